@@ -34,6 +34,7 @@ from exo_cli.engine.core.errors import (
     WaitTimeoutError,
 )
 from exo_cli.engine.core.quantities import seconds_of
+from exo_cli.engine.installation import install_command
 from exo_cli.engine.paths import Paths, find_paths
 from exo_cli.settings import source_of
 from exo_cli.showing import Showing
@@ -46,7 +47,7 @@ __all__ = [
     "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "ConflictError", "Console",
     "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format", "HeadersOption",
     "Host", "InfeasibleError", "InternalError", "NotFoundError", "OutputOption", "Paths", "PluginFacts",
-    "UnavailableError", "UsageError", "WaitTimeoutError",
+    "UnavailableError", "UsageError", "WaitTimeoutError", "install_command",
 ]  # fmt: skip
 
 API_VERSION = 1

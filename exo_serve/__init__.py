@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import EndpointOption, FailedError, Host, UsageError
+from exo_cli.api import EndpointOption, FailedError, Host, UsageError, install_command
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 LISTEN = "127.0.0.1:8000"
@@ -46,7 +46,7 @@ def serve(
         import h11  # noqa: F401
         import prometheus_client  # noqa: F401
     except ImportError as error:
-        raise FailedError(f"exo serve needs {error.name}, which is not there", "pip install 'exo-cli[serve]'") from None
+        raise FailedError(f"exo serve needs {error.name}, which is not there", install_command("serve")) from None
     from exo_serve.desk import Desk
     from exo_serve.gate import Gate, read_keys
     from exo_serve.running import run

@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import FailedError, Host, NotFoundError, UsageError
+from exo_cli.engine.installation import reinstall_command
 
 app = typer.Typer(
     help="Print the completion script of a shell, or install it.",
@@ -50,9 +51,7 @@ def _script(shell: Shell) -> str:
     for path in (checkout / name, Path(sysconfig.get_path("data")) / "share" / place):
         if path.is_file():
             return path.read_text()
-    raise NotFoundError(
-        f"the script for {shell} is not installed beside this program", "pip install --force-reinstall exo-cli"
-    )
+    raise NotFoundError(f"the script for {shell} is not installed beside this program", reinstall_command())
 
 
 def _printing(shell: Shell) -> Callable[[typer.Context], None]:

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Host, NotFoundError
+from exo_cli.engine.installation import reinstall_command
 from exo_cli.roff import plain
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -49,5 +50,5 @@ def _pages() -> dict[str, Path]:
     """Every page of this program, by its name without `exo-`."""
     folder = next((each for each in FOLDERS if (each / "man1/exo.1").is_file()), None)
     if folder is None:
-        raise NotFoundError("the pages are not installed beside this program", "pip install --force-reinstall exo-cli")
+        raise NotFoundError("the pages are not installed beside this program", reinstall_command())
     return {page.stem.removeprefix("exo-"): page for page in sorted(folder.glob("man[157]/exo*.[157]"))}

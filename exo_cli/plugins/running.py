@@ -16,6 +16,7 @@ import typer
 
 from exo_cli.api import Host, PluginFacts
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError
+from exo_cli.engine.installation import PACKAGE, pip_command
 from exo_cli.plugins import PROGRAM, RUNS, entry_points, is_allowed, may_run, scan, search_path
 from exo_cli.settings import configure
 
@@ -93,7 +94,9 @@ def load(plugin: PluginFacts) -> Any:
 def broken(plugin: PluginFacts, how: str, error: BaseException) -> InternalError:
     """A plugin's failure, with whose it is and how to be rid of it."""
     summary = " ".join(f"{type(error).__name__}: {error}".split())[:300]
-    hints = [f"exo plugin doctor {plugin.name}", *([f"pip uninstall {plugin.dist}"] if plugin.dist else [])]
+    hints = [f"exo plugin doctor {plugin.name}"]
+    if plugin.dist and plugin.dist != PACKAGE:
+        hints.append(pip_command("uninstall", plugin.dist))
     return InternalError(f"the plugin {plugin} {how}: {summary}", *hints, code="plugin", details={"dist": plugin.dist})
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from exo_cli import plugins
 from exo_cli.commands import plugin
+from exo_cli.engine.installation import pip_command
 
 METADATA = "Metadata-Version: 2.1\nName: {0}\nVersion: 1.2\nSummary: says {0}\n\nSummary: not this\n"
 MODULES = {
@@ -97,7 +98,7 @@ def test_a_broken_one_is_named_and_the_rest_works(exo, site, home, name, said):
     first, *others = ended.err.splitlines()
     assert first.startswith(f"error: the plugin {name} (exo-{name} 1.2) {said}")
     assert f"hint: exo plugin doctor {name}" in others
-    assert f"hint: pip uninstall exo-{name}" in others
+    assert "hint: " + pip_command("uninstall", f"exo-{name}") in others
     assert said.split(": ")[1] in next((home / "state").glob("crash-*.log")).read_text()
     assert exo("--help").code == 0
     assert exo("well", "you").code == 0

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from exo_cli.app import main
 from exo_cli.engine.core import planner
+from exo_cli.engine.installation import upgrade_command
 from tests.engine.test_recorder import live, recorded
 
 
@@ -141,7 +142,7 @@ def test_a_newer_one_asks_for_a_newer_program(exo, recording, lines):
     for pieces in ((with_changes(lines[0], format=2, novelty=1), *lines[1:]), (lines[0], unheard_of)):
         ended = exo("replay", recording(*pieces), "--rerun")
         assert (ended.code, ended.out) == (12, "")
-        assert "hint: pip install --upgrade exo-cli" in ended.err
+        assert f"hint: {upgrade_command()}" in ended.err
 
 
 def test_a_line_without_end_is_not_read_to_its_end(exo, recording, lines, monkeypatch):

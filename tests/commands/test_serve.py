@@ -10,6 +10,7 @@ import sys
 
 import pytest
 
+from exo_cli.engine.installation import install_command
 from tests.fakes_control import STARTED, chunks, result, script
 
 READY = {"items": [{"model": "m", "status": "ready"}]}
@@ -122,7 +123,7 @@ def test_without_the_extra(exo, monkeypatch, library):
     monkeypatch.setitem(sys.modules, library, None)
     ended = exo("serve")
     assert ended.code == 1
-    assert ended.err == f"error: exo serve needs {library}, which is not there\nhint: pip install 'exo-cli[serve]'\n"
+    assert ended.err == f"error: exo serve needs {library}, which is not there\nhint: {install_command('serve')}\n"
     assert exo("serve", "--help").code == 0
 
 

@@ -7,6 +7,7 @@ from exo_cli.api import Client, Host
 from exo_cli.commands.doctor.finding import NOTE, WELL, WRONG, Finding
 from exo_cli.commands.doctor.network import known, looked_at
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.installation import upgrade_command
 
 
 def node(client: Client) -> Iterator[Finding]:
@@ -32,7 +33,7 @@ def versions(client: Client) -> Iterator[Finding]:
     there = {str(each["version"]) for each in nodes}
     if len(there) > 1:
         which = ", ".join(f"{each['name']} {each['version']}" for each in nodes)
-        yield Finding("versions", WRONG, f"the nodes differ: {which}", "pip install --upgrade exo-cli")
+        yield Finding("versions", WRONG, f"the nodes differ: {which}", upgrade_command())
     else:
         yield Finding("versions", WELL, f"{len(nodes)} node{'s' * (len(nodes) != 1)}, exo {', '.join(there)}")
 

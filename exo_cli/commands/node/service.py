@@ -29,7 +29,7 @@ def group(start: Callable[..., None]) -> typer.Typer:
     own, theirs = inspect.signature(_install).parameters, inspect.signature(start).parameters
     shared = [each for name, each in theirs.items() if name not in _OTHERS]
 
-    def command(ctx: typer.Context, show: bool, **_: object) -> None:
+    def command(ctx: typer.Context, show: PrintOption = False, **_: object) -> None:
         _install(ctx, show)
 
     command.__doc__ = _install.__doc__

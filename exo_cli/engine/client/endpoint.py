@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.errors import AuthError, ConflictError, ExitCode, ExoError, UnavailableError, kind_of
+from exo_cli.engine.installation import resolve_install_hint
 
 CONTROL = 1
 CONNECT_SECONDS = 2.0
@@ -48,7 +49,7 @@ def error_of(written: Message) -> ExoError:
     number = written.get("exit", 1)
     code = ExitCode(number) if number in set(ExitCode) else ExitCode.FAILED
     kind = kind_of(code)
-    hints = [str(hint) for hint in written.get("hints") or ()]
+    hints = [resolve_install_hint(str(hint)) for hint in written.get("hints") or ()]
     return kind(
         str(written.get("message", "the node gave no reason")),
         *hints,

@@ -6,7 +6,6 @@ was folded. A log with a gap is folded as it is; behind one, nothing is compared
 """
 
 import math
-import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
@@ -95,7 +94,7 @@ class Fold:
         if unknown:
             self.state.index += 1
             why = f"record {self.state.index} is of an event type that this version does not know"
-            self.findings.add(at_point("unknown_event", self.state.index, why, "pip install --upgrade exo-cli"))
+            self.findings.add(at_point("unknown_event", self.state.index, why, "exo --version  # needs a newer exo"))
 
     def tear(self, path: str, offset: int, n_bytes: int) -> None:
         """The log has a torn tail: so many bytes from the offset on are no record."""
@@ -260,7 +259,7 @@ class Fold:
             return
         self.diverged = True
         why = f"at record {index} the state has the hash {computed}, and the log says {recorded}"
-        remedy = f"pip install {shlex.quote(f'exo-cli=={version}')}" if version else "exo --version"
+        remedy = f"exo --version  # replay with version {version!a}" if version else "exo --version"
         self.findings.add(at_point("diverged", index, why, remedy))
 
     def _count(self, name: str) -> None:

@@ -24,6 +24,7 @@ from exo_cli.engine.core.lines import (
     decode_line,
     decode_lines,
 )
+from exo_cli.engine.installation import upgrade_command
 from exo_cli.engine.log.sources import PACKED, open_source, reading
 from exo_cli.engine.paths.target import shown, unwritable
 
@@ -244,7 +245,7 @@ class _Scan:
             yield Skipped(self.path, self.number, self.offset, str(error), unknown=True)
             return
         if isinstance(error, NewerFormatError):
-            raise self._refusal(f"cannot be used: {error}", "pip install --upgrade exo-cli") from None
+            raise self._refusal(f"cannot be used: {error}", upgrade_command()) from None
         written = raw.rstrip(b"\0")
         if is_last and self.newest:
             if len(written) < len(raw) and (whole := self._whole(written)):

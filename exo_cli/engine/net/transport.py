@@ -13,6 +13,7 @@ import trio
 
 from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.core.secret import Secret
+from exo_cli.engine.installation import pip_command
 from exo_cli.engine.net.addresses import (
     BLOCK,
     CONTROL,
@@ -91,7 +92,7 @@ class NngTransport:
             undo.callback(transport._close)
             if not await transport._hears_itself(_from_here(literal, port), wait_readable):
                 if transport.refused.get(WRONG_SECRET):
-                    raise FailedError("pynng does not take its own secret", "pip install 'pynng>=0.9,<1'")
+                    raise FailedError("pynng does not take its own secret", pip_command("install", "pynng>=0.9,<1"))
                 transport.note = "waiting for descriptors does not work here: messages are received one by one"
                 transport._ear.hear_one_by_one()
             undo.pop_all()

@@ -12,6 +12,7 @@ from exo_cli.engine.core.items import moment
 from exo_cli.engine.core.lines import BadLineError, NewerFormatError
 from exo_cli.engine.core.rerun import Difference, Rerun
 from exo_cli.engine.core.steps import LIMIT_BYTES, decode_beginning, decode_step
+from exo_cli.engine.installation import upgrade_command
 from exo_cli.engine.log.sources import open_source, piped_source
 from exo_cli.engine.replaying.source import STANDARD_INPUT
 
@@ -84,7 +85,7 @@ def _lines(file: BinaryIO, name: str) -> Iterator[_Line]:
 
 def _refusal(name: str, number: int, error: BadLineError) -> BadDataError:
     is_newer = isinstance(error, NewerFormatError)
-    hint = "pip install --upgrade exo-cli" if is_newer else "exo node start --record FILE"
+    hint = upgrade_command() if is_newer else "exo node start --record FILE"
     details: dict[str, object] = {"path": name, "line": number}
     return BadDataError(f"{name}: line {number} cannot be used: {error}", hint, details=details)
 

@@ -15,6 +15,7 @@ import pynng
 
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.secret import Secret
+from exo_cli.engine.installation import pip_command
 
 _KEY_NAME = b"exo"  # TLS wants one, and sends it in the clear
 _LET_GO_SECONDS = 5.0
@@ -32,7 +33,7 @@ def _this_pynng() -> Iterator[None]:
     except (AttributeError, TypeError, pynng.NNGException) as error:
         # Not the error itself: it may quote what it was given, and that may be the secret.
         what = f"pynng {pynng.__version__} is not as it should be ({type(error).__name__})"
-        raise FailedError(what, "pip install 'pynng>=0.9,<1'") from None
+        raise FailedError(what, pip_command("install", "pynng>=0.9,<1")) from None
 
 
 @functools.cache  # for good: a socket points to it and does not hold it
