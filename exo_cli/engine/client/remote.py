@@ -23,6 +23,8 @@ from exo_cli.engine.client.endpoint import (
 )
 from exo_cli.engine.core import wire
 from exo_cli.engine.core.errors import AuthError, ExoError, UnavailableError, UsageError, error_for
+from exo_cli.engine.core.halves import paired
+from exo_cli.engine.core.limits import check_size, check_structure
 from exo_cli.engine.core.secret import Secret
 from exo_cli.engine.net.addresses import BLOCK, join_address, split_address
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
@@ -66,7 +68,11 @@ class RemoteLink:
     def ask(self, method: str, params: Message, deadline_seconds: float | None) -> Answering:
         """Ask over the control socket, follow over the data socket."""
         end = None if deadline_seconds is None else time.monotonic() + deadline_seconds
-        reply = self._request(wire.Control(method=method, params=params), deadline_seconds or ANSWER_SECONDS)
+        # The node checks too, but a request far beyond the limits cannot be encoded or delivered.
+        check_structure(params)
+        request = wire.Control(method=method, params=paired(params))
+        check_size(len(_packed(request)))
+        reply = self._request(request, deadline_seconds or ANSWER_SECONDS)
         if not isinstance(reply, wire.ControlReply):
             raise unavailable(self._endpoint, "something that is not an exo node answers", "foreign")
         if reply.stream_id is None:

@@ -1,0 +1,121 @@
+"""Size and depth limits for requests and input files, and the checks that enforce them.
+
+The node checks every request, whichever client sent it. Ranges of single fields are on the request models in `tasks`.
+"""
+
+import json
+import math
+from typing import TYPE_CHECKING
+
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.quantities import bytes_said
+
+if TYPE_CHECKING:
+    from exo_cli.engine.core.tasks import GenerationParams
+
+MAX_REQUEST_BYTES = 16 << 20
+MAX_DEPTH = 128
+"""Nested arrays and objects. Pydantic parses 200 levels, including the envelope around a request."""
+MAX_VALUES = 500_000
+"""Values in one request or file. Validation runs on the event loop that also sends heartbeats."""
+MAX_INTEGER_DIGITS = 100
+MAX_SCHEMA_REF_DEPTH = 1024
+"""See `_ref_depth`. llguidance follows `$ref` recursively, and a native stack overflow cannot be caught."""
+MAX_ERROR_CHARACTERS = 1 << 16
+"""Error messages may quote the request."""
+
+MAX_FILE_BYTES = 4 << 20
+"""A JSON or TOML input file, including config.toml."""
+MAX_TOML_KEY_PARTS = 16
+"""tomllib takes quadratic time and memory in the parts of a dotted key."""
+MAX_TOML_ITEMS = 100_000
+
+TOO_DEEP = f"is nested more than {MAX_DEPTH} levels deep"
+TOO_LARGE = f"is larger than {bytes_said(MAX_REQUEST_BYTES)}"
+TOO_MANY_DIGITS = f"contains an integer of more than {MAX_INTEGER_DIGITS} digits"
+_INTEGER_BOUND = 10**MAX_INTEGER_DIGITS
+
+
+def find_violation(document: object) -> str | None:
+    """Describe the limit that parsed JSON or TOML exceeds, as the predicate of a sentence; None if there is none."""
+    level, depth, count = [document], 0, 1
+    while level:
+        children: list[object] = []
+        for value in level:
+            if isinstance(value, dict | list | tuple):
+                count += len(value)
+                if depth == MAX_DEPTH:
+                    return TOO_DEEP
+                if count > MAX_VALUES:
+                    return f"contains more than {MAX_VALUES} values"
+                children.extend(value.values() if isinstance(value, dict) else value)
+            elif isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
+                return TOO_MANY_DIGITS
+            elif isinstance(value, float) and math.isnan(value):
+                return "contains NaN"
+        level, depth = children, depth + 1
+    return None
+
+
+def limit_error(violation: str, subject: str = "the request") -> UsageError:
+    """Build the error for a request that exceeds a limit."""
+    return UsageError(f"{subject} {violation}", "exo chat --help", code="bad_request")
+
+
+def check_structure(document: object, subject: str = "the request") -> None:
+    """Raise UsageError if parsed JSON exceeds a limit."""
+    if violation := find_violation(document):
+        raise limit_error(violation, subject)
+
+
+def check_size(size_bytes: int) -> None:
+    """Raise UsageError if an encoded request is too large."""
+    if size_bytes > MAX_REQUEST_BYTES:
+        raise limit_error(TOO_LARGE)
+
+
+def check_generation(params: "GenerationParams") -> None:
+    """Raise UsageError if a validated chat or image request, or the JSON schema in it, exceeds a limit.
+
+    Checking the raw request is not enough: validation converts strings to numbers, and presets add messages.
+    """
+    fields = params.model_dump(exclude_defaults=True)
+    check_structure(fields)
+    check_size(len(params.model_dump_json(exclude_defaults=True).encode()))
+    if "json_schema" in fields:
+        _check_schema(fields["json_schema"])
+
+
+def _check_schema(text: str) -> None:
+    subject = "the JSON schema"
+    try:
+        schema = json.loads(text)
+    except json.JSONDecodeError:
+        return  # The engine reports syntax errors.
+    except ValueError:
+        raise limit_error(TOO_MANY_DIGITS, subject) from None
+    except RecursionError:
+        raise limit_error(TOO_DEEP, subject) from None
+    check_structure(schema, subject)
+    if _ref_depth(schema) > MAX_SCHEMA_REF_DEPTH:
+        raise limit_error(f"has too many $ref targets: they could nest over {MAX_SCHEMA_REF_DEPTH} levels", subject)
+
+
+def _ref_depth(schema: object) -> int:
+    """Return an upper bound on the nesting that following `$ref` adds, without resolving any reference.
+
+    A target is expanded at most once on a path, so the bound is the sum of the deepest use of each target.
+    """
+    deepest: dict[tuple[int, str], int] = {}
+    stack = [(schema, 1, 0)]
+    while stack:
+        value, depth, base = stack.pop()
+        if isinstance(value, list):
+            stack.extend((child, depth, base) for child in value)
+        elif isinstance(value, dict):
+            if isinstance(value.get("$id"), str) or isinstance(value.get("id"), str):
+                base = id(value)  # The same reference means another target under another base URI.
+            if isinstance(ref := value.get("$ref"), str):
+                deepest[base, ref] = max(depth, deepest.get((base, ref), 0))
+            stack.extend((child, depth + 1, base) for child in value.values())
+    return sum(deepest.values())
