@@ -1,7 +1,7 @@
 """Cordons: which nodes are to be left, and which instances are on their way to others. All of it is in the state."""
 
 from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from exo_cli.engine.core.idleness import serves
 from exo_cli.engine.core.shards import Instance
@@ -48,6 +48,6 @@ def is_overdue(state: State, instance: Instance, at: datetime) -> bool:
         cordon = state.cordons.get(node_id)
         if cordon is None or cordon.ends_after_seconds is None or cordon.since is None:
             continue
-        if at - cordon.since >= timedelta(seconds=cordon.ends_after_seconds):
+        if (at - cordon.since).total_seconds() >= cordon.ends_after_seconds:
             return True
     return False

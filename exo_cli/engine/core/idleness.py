@@ -5,7 +5,7 @@ when it is over: `busy` are the instances of whose open chats their nodes tell.
 """
 
 from collections.abc import Collection, Iterator
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance
@@ -43,7 +43,7 @@ def is_expired(state: State, instance: Instance, at: datetime, busy: Collection[
     if instance.keep_alive_seconds is None or not is_idle(state, instance, busy):
         return False
     since = idle_since(state, instance)
-    return since is not None and at - since >= timedelta(seconds=instance.keep_alive_seconds)
+    return since is not None and (at - since).total_seconds() >= instance.keep_alive_seconds
 
 
 def least_recently_used(state: State, busy: Collection[str]) -> Iterator[Instance]:
