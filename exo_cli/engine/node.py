@@ -114,9 +114,9 @@ class Node:
         self.name = options.name or platform.node() or self.node_id
         cluster, trusts_code = (self.node_id, self._ask_data, lambda: self.state), options.trusts_code
         self.store = (
-            SharingStore(paths.models, *cluster, trusts_code=trusts_code)
+            SharingStore(paths.models, *cluster, trusts_code=trusts_code, conversions=paths.converted)
             if options.share
-            else ModelStore(paths.models, trusts_code=trusts_code)
+            else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         )
         self._stopping = trio.Event()
         self.fault: ExoError | None = None

@@ -35,9 +35,10 @@ class SharingStore(ModelStore):
         environment: Mapping[str, str] | None = None,
         *,
         trusts_code: bool = False,
+        conversions: Path | None = None,
     ) -> None:
         """`ask(address, message, timeout)` reaches another node's data socket; the rest as for any store."""
-        super().__init__(models, environment, trusts_code=trusts_code)
+        super().__init__(models, environment, trusts_code=trusts_code, conversions=conversions)
         self._node_id, self._ask, self._state = node_id, ask, state
         self._wanted = dict[tuple[str, str], Others]()
         self._free_at = 0.0

@@ -233,6 +233,7 @@ class Model(BaseModel):
     missing: list[str] | None = None
     path: str | None = None
     instances: list[str] | None = None
+    warning: str | None = None
     origin: str | None = Field(default=None, alias="from")
     context_tokens: int | None = None
     sampling: Plain | None = None
@@ -260,6 +261,7 @@ class NodeModel(BaseModel):
     instances: list[str] | None
     path: str | None
     layers: list[Layers] | None = None
+    warning: str | None = None
     progress: str | None = None
     error: str | None = None
 

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from tests.e2e.cluster import wait_until
+from tests.hub import Hub, running
 from tests.inference.tiny import write_model
 
 pytestmark = pytest.mark.long
@@ -43,3 +44,16 @@ def test_one_that_is_broken_off_leaves_nothing(models, start_program):
         -signal.SIGINT, "interrupted; nothing was made of org/tiny",
     )  # fmt: skip
     assert sorted(path.name for path in models.iterdir()) == ["org--tiny"]
+
+
+@pytest.mark.parametrize("source", ["hub", "folder"])
+def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tmp_path, source):
+    folder = (models / "org--tiny").rename(tmp_path / "tiny")
+    with running(Hub(files={file.name: file.read_bytes() for file in folder.iterdir()})) as hub:
+        for variable in ("EXO_OFFLINE", "HF_HUB_OFFLINE"):
+            monkeypatch.delenv(variable, raising=False)
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)
+        ended = program("models", "convert", "org/tiny" if source == "hub" else str(folder), "-o", "json", timeout=100)
+    assert ended.code == 0, ended.err
+    item = json.loads(ended.out)["item"]
+    assert (item["model"].removeprefix("org/"), item["status"], item["commit"]) == ("tiny-4bit", "whole", None)

@@ -143,7 +143,9 @@ def test_revisions_in_the_hub_s_cache(home):
         lambda folder: (folder / LARGE).unlink(),
         lambda folder: (folder / "config.json").unlink(),
         lambda folder: (folder / "tokenizer.json").unlink(),
-        lambda folder: (folder / "model.safetensors.index.json").write_text('{"weight_map": {"a": "b.safetensors"}}'),
+        lambda folder: (folder / "model.safetensors.index.json").write_text(
+            '{"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}'
+        ),
         lambda folder: (folder / "model.safetensors.index.json").write_text("{"),
     ],
 )

@@ -294,3 +294,23 @@ async def test_two_fetches_of_one_model_transfer_it_once(home, hub):
             nursery.start_soon(store.fetch, CARD, lambda *at, each=each: each.append(at))
     assert hub.served_bytes == len(WEIGHTS)
     assert seen[0][-1] == seen[1][-1]
+
+
+SHARDS = {f"model-0000{i}-of-00002.safetensors": safetensors(100, i) for i in (1, 2)}
+
+
+@pytest.mark.parametrize("weights", [{LARGE: WEIGHTS}, SHARDS], ids=["single", "sharded"])
+async def test_stale_index_is_ignored(home, hub, weights):
+    stale = {f"model.layers.{i}.w": f"model-0000{i + 1}-of-00005.safetensors" for i in range(2)}
+    del hub.files[LARGE]
+    hub.files |= weights | {"model.safetensors.index.json": json.dumps({"weight_map": stale}).encode()}
+    store = a_store(home, hub)
+    card = await store.resolve("org/tiny")
+    folder = await store.fetch(card, lambda *_: None, range(1, 2))
+    assert {file.name for file in folder.glob("*.safetensors")} == set(weights)
+    assert await store.resolve("org/tiny") == card
+    (folder / ".exo-files.json").unlink()
+    assert (await store.resolve(str(folder))).storage_bytes == sum(map(len, weights.values()))
+    (folder / max(weights)).unlink()
+    with refused(errors.BadDataError, permanent=True, match="lacks"):
+        await store.resolve(str(folder))

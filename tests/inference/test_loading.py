@@ -218,3 +218,12 @@ def test_a_node_can_say_how_weights_are_held(tmp_path, order, asked, is_wide):
     own = Own(tmp_path, cpu_dtype=asked)
     engine = MlxEngine(Setting(instance, instance.shards[0], 1, order, *own), "")
     assert engine._choose().float32 == is_wide
+
+
+def test_stale_index_loads_the_same_weights(tmp_path):
+    folder = write_model(tmp_path / "m", "llama")
+    expected = weights(load(folder))
+    stale = dict.fromkeys(expected, "model-00001-of-00005.safetensors")
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": stale}))
+    actual = weights(load(folder))
+    assert all(mx.array_equal(actual[name], value) for name, value in expected.items())

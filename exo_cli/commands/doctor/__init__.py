@@ -59,6 +59,7 @@ def _findings(host: Host) -> Iterator[Finding]:
     yield from found("engine", partial(machine.engines, host))
     yield from found("memory", machine.memory)
     yield from found("disk", partial(machine.disk, host))
+    yield from found("models", partial(machine.models, host))
     try:
         client = host.connect()
     except ExoError as error:

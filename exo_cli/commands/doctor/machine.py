@@ -11,6 +11,7 @@ from exo_cli import __version__
 from exo_cli.api import Host
 from exo_cli.commands.doctor.finding import NOTE, WELL, WRONG, Finding
 from exo_cli.engine.core.quantities import bytes_said
+from exo_cli.engine.installation import backend_install_command
 
 FEW_BYTES, SCARCE_BYTES = 5 << 30, 1 << 30
 _HEAD_BYTES = 4096
@@ -51,11 +52,14 @@ def engines(host: Host) -> Iterator[Finding]:
 
     has = backends(host.config.cache)
     if has.fault:
-        yield Finding("engine", WRONG, has.fault, f"{quote(sys.executable)} -c 'import mlx.core'")
+        yield Finding("engine", WRONG, has.fault, backend_install_command())
     else:
         # What runs on no backend plays a script, for tests.
-        real = [each for each in has.engines if each not in ENGINES or ENGINES[each].backends]
+        real = [each for each in has.engines if each not in ENGINES or ENGINES[each].backends or ENGINES[each].is_extra]
         yield Finding("engine", WELL, f"{', '.join(real)} on {', '.join(has.names)}")
+        if "mlx" not in has.engines:
+            detail = "mlx is unavailable, so only GGUF models run, each on one node"
+            yield Finding("engine", NOTE, detail, backend_install_command())
 
 
 def memory() -> Iterator[Finding]:
@@ -81,6 +85,19 @@ def disk(host: Host) -> Iterator[Finding]:
             yield Finding("disk", state, f"{bytes_said(free)} are free for the {name} in {folder}", remedy)
         else:
             yield Finding("disk", WRONG, f"the {name} cannot be written in {there}", f"ls -ld {quote(str(there))}")
+
+
+def models(host: Host) -> Iterator[Finding]:
+    """Report models that may be corrupt, and the disk space taken by cached GGUF conversions."""
+    from exo_cli.engine.store.conversions import ConversionCache
+    from exo_cli.engine.store.inventory import stored_models
+    from exo_cli.engine.store.places import places
+
+    for model in stored_models([place for place in places(host.config.models, os.environ) if place.is_ours]):
+        if model.warning:
+            yield Finding("models", NOTE, f"{model.name} {model.warning}", "exo models import FILE.gguf NEW_NAME")
+    if size := sum(entry.here_bytes for entry in ConversionCache(host.config.converted).entries()):
+        yield Finding("models", WELL, f"cached GGUF conversions take {bytes_said(size)} in {host.config.converted}")
 
 
 def ports(*, node_runs: bool) -> Iterator[Finding]:

@@ -78,7 +78,15 @@ def list_models(
 
 
 def _list(host: Host) -> None:
-    host.show_list(model_views.MODEL, ask(host, "models"), "no models")
+    reply = ask(host, "models")
+    host.show_list(model_views.MODEL, reply, "no models")
+    for item in reply["items"]:
+        _warn(host, item)
+
+
+def _warn(host: Host, item: Message) -> None:
+    if warning := item.get("warning"):
+        host.console.say(f"warning: {item.get('model')} {warning}")
 
 
 @app.command()
@@ -180,7 +188,7 @@ def import_model(
 ) -> None:
     """Take a model folder or a GGUF file into exo's own folder, and print where it lies then.
 
-    The files are linked where the disk can, else copied, and stay where they are; a GGUF file is made into a folder.
+    The files are linked where the disk can, else copied, and stay where they are; a GGUF file is kept unchanged.
     The model can be placed by its name on each machine that has it.
     """
     host = Host.of(ctx)
@@ -192,7 +200,7 @@ def import_model(
 @app.command()
 def convert(
     ctx: typer.Context,
-    model: ModelArgument,
+    model: Annotated[str, typer.Argument(metavar="MODEL", help="A model name, a ./folder or a ./file.gguf.")],
     bits: BitsOption = 4,
     to: ToOption = None,
     output: OutputOption = None,
@@ -205,7 +213,9 @@ def convert(
     host, name = Host.of(ctx), model_name(model)
     host.interrupted = f"interrupted; nothing was made of {name}"
     named = {} if to is None else {"name": model_name(to)}
-    host.show_word(model_views.MODEL, ask(host, "convert_model", model=name, bits=bits, **named), "path")
+    reply = ask(host, "convert_model", model=name, bits=bits, **named)
+    host.show_word(model_views.MODEL, reply, "path")
+    _warn(host, reply["item"])
 
 
 @app.command()

@@ -33,6 +33,8 @@ from exo_cli.engine.inference.precision import (
     unpacked,
 )
 from exo_cli.engine.inference.stage import Share, narrow
+from exo_cli.engine.installation import install_command
+from exo_cli.engine.store.files import INDEX, weight_files
 
 nn: Any = mlx.nn  # Its names come without types.
 
@@ -151,7 +153,7 @@ def _prepare_stored(module: Any) -> None:
     if has_kernels() or is_packed(module):
         compute_in_float32(module)
     elif has_half_experts(module):
-        why = "experts of 16 bits run on a CPU only with what exo-cli[cpu] installs"
+        why = f"16-bit experts need the cpu extra to run on a CPU: {install_command('cpu')}"
         raise EngineError(why, "unsupported_model")
 
 
@@ -200,10 +202,13 @@ def _quick(folder: Folder, share: Share) -> Any:
 
 def _weights(folder: Folder, layers: range) -> dict[str, mx.array]:
     """All weights in the files that have some of these layers; no others need be here, and nothing is read yet."""
-    if places := json_if_any(folder.path, "model.safetensors.index.json").get("weight_map"):
+    try:
+        files = weight_files(folder.path)
+    except (OSError, ValueError) as error:
+        raise EngineError(f"{folder.path}: {error}", "bad_model") from error
+    # The index may be stale, so it selects files only in a partial download.
+    if not all(file.is_file() for file in files) and (places := json_if_any(folder.path, INDEX).get("weight_map")):
         files = sorted({folder.path / file for name, file in places.items() if layer_of(name) in layers})
-    else:
-        files = sorted(folder.path.glob("model*.safetensors"))
     if missing := [file.name for file in files if not file.is_file()]:
         raise EngineError(f"{folder.path} lacks {', '.join(missing)}", "bad_model")
     if not files:

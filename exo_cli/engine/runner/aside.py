@@ -14,6 +14,8 @@ from pathlib import Path
 
 from exo_cli.engine.inference import EngineError
 
+NO_BACKEND_EXIT_CODE = 3
+
 
 def probe() -> int:
     """Print one JSON line about what could run here, or one line on why nothing can (then the code is 1)."""
@@ -37,6 +39,13 @@ def convert(source: str, target: str) -> int:
 
 def pack(source: str, target: str, bits: str) -> int:
     """Make the folder `target` of the one at `source`, with so many bits a weight; the same about what went wrong."""
+    from exo_cli.engine.inference.backends import backends
+
+    try:
+        backends()
+    except EngineError as error:
+        sys.stderr.write(f"{error}\n")
+        return NO_BACKEND_EXIT_CODE
     from exo_cli.engine.inference.packing import packed
 
     return _made(lambda: packed(Path(source), Path(target), int(bits)))

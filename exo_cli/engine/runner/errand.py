@@ -6,6 +6,8 @@ from pathlib import Path
 import trio
 
 from exo_cli.engine.core.errors import BadDataError, FailedError
+from exo_cli.engine.installation import backend_install_command
+from exo_cli.engine.runner.aside import NO_BACKEND_EXIT_CODE
 from exo_cli.engine.runner.supervisor import CHILD
 
 
@@ -13,7 +15,7 @@ async def run(*arguments: str | Path) -> None:
     """Have the child program do one thing, which `arguments` say.
 
     Raises:
-        BadDataError: it cannot be done with this model; its one line says why.
+        BadDataError: it cannot be done with this model, or without mlx; its one line says why.
         FailedError: the child ended without a word; killed, most often, for want of memory.
     """
     command = [*CHILD, *map(str, arguments)]
@@ -22,6 +24,8 @@ async def run(*arguments: str | Path) -> None:
         start_new_session=True,
     )  # fmt: skip
     said = done.stderr.decode(errors="replace").strip().splitlines()
+    if done.returncode == NO_BACKEND_EXIT_CODE and said:
+        raise BadDataError(said[-1][:500], backend_install_command())
     if done.returncode == 1 and said:
         raise BadDataError(said[-1][:500], "exo models search  # models that mlx reads as they are")
     if done.returncode:

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from pathlib import Path
 
@@ -16,6 +16,7 @@ MANIFEST = ".exo-files.json"
 # One of these holds the vocabulary. Caches of other programs have models without one, which cannot answer.
 _VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
 _BESIDE_WEIGHTS = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
+_SHARD = re.compile(r"model-([0-9]+)-of-([0-9]+)\.safetensors")
 _HEADER_BYTES = 1 << 27
 EVERYTHING = Need()
 
@@ -59,14 +60,22 @@ def weight_files(folder: Path) -> list[Path]:
         OSError, ValueError: its index cannot be read.
     """
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
-    names = os.listdir(folder) if index is None else ()  # noqa: PTH208 - names are wanted
+    names = set(os.listdir(folder))  # noqa: PTH208 - names are wanted
+    # A partial download lacks files that its index rightly names.
+    if (
+        index is not None
+        and MANIFEST in names
+        and isinstance(listed := read_json(folder / MANIFEST).get("files"), dict)
+    ):
+        names.update(listed)
     return [folder / name for name in weights_among(names, index)]
 
 
-def weights_among(names: Iterable[str], index: Mapping[str, object] | None) -> list[str]:
+def weights_among(names: Collection[str], index: Mapping[str, object] | None) -> list[str]:
     """The files with the weights of a model, among all of its files: the one rule, whoever asks and whatever is here.
 
-    Those that the index names; without one the single file, or what mlx-lm takes for parts of it.
+    Those that the index names; without one the single file, or what mlx-lm takes for parts of it. A stale index,
+    one that names absent files next to a complete set of weights, is ignored as mlx-lm ignores it.
 
     Raises:
         ValueError: the index names no files, or files elsewhere.
@@ -81,7 +90,21 @@ def weights_among(names: Iterable[str], index: Mapping[str, object] | None) -> l
     # An index does not point out of its folder.
     if any("/" in name or name.startswith(".") or not name.endswith(".safetensors") for name in wanted):
         raise ValueError(f"{INDEX} names files elsewhere")
+    absent = wanted.difference(names)
+    if absent and (complete := _complete_weight_set(names)):
+        lacks_shard = not wanted.isdisjoint(complete) and any(name.startswith("model") for name in absent)
+        if not lacks_shard:
+            return complete
     return sorted(wanted)
+
+
+def _complete_weight_set(names: Collection[str]) -> list[str]:
+    """Return `model.safetensors`, or the `model-I-of-N.safetensors` files if all N are present, or nothing."""
+    files = weights_among(names, None)
+    if files == ["model.safetensors"]:
+        return files
+    shards = [(int(match[1]), int(match[2])) for name in files if (match := _SHARD.fullmatch(name))]
+    return files if shards and sorted(shards) == [(i + 1, len(shards)) for i in range(len(shards))] else []
 
 
 def is_beside_weights(name: str) -> bool:
@@ -115,14 +138,27 @@ def _is_whole(file: Path) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _said_bytes(file: Path, size_bytes: int, _changed_at: int) -> int:
+def _said_bytes(file: Path, _size_bytes: int, _changed_at: int) -> int:
     """How long a safetensors file has to be: the length of its header, the header, and the end of the last tensor."""
-    with file.open("rb") as stream:
-        header_bytes = int.from_bytes(stream.read(8), "little")
-        if header_bytes > min(size_bytes, _HEADER_BYTES):
-            return -1
-        tensors = parsed_json(stream.read(header_bytes), file.name)
+    header_bytes, tensors = read_safetensors_header(file)
     ends = [
         entry["data_offsets"][1] for entry in tensors.values() if isinstance(entry, dict) and "data_offsets" in entry
     ]
     return 8 + header_bytes + max(ends, default=0)
+
+
+def read_safetensors_header(file: Path) -> tuple[int, dict[str, object]]:
+    """Return the length and content of a safetensors header. Raises OSError or ValueError."""
+    with file.open("rb") as stream:
+        header_bytes = int.from_bytes(stream.read(8), "little")
+        if header_bytes > min(file.stat().st_size, _HEADER_BYTES):
+            raise ValueError(f"{file.name} has an invalid header length")
+        return header_bytes, parsed_json(stream.read(header_bytes), file.name)
+
+
+def gguf_parts(file: Path) -> list[Path]:
+    """Return all parts of a split GGUF model, present or not, or just `file` if it is not split."""
+    match = re.fullmatch(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf", file.name)
+    if match is None:
+        return [file]
+    return [file.with_name(f"{match[1]}-{i + 1:05}-of-{match[2]}.gguf") for i in range(int(match[2]))] or [file]

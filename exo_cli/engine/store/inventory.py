@@ -12,7 +12,8 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import ConflictError, NotFoundError
 from exo_cli.engine.core.layers import Runs
-from exo_cli.engine.store.files import CONFIG, EVERYTHING, MANIFEST, missing_files
+from exo_cli.engine.store import legacy_imports
+from exo_cli.engine.store.files import CONFIG, EVERYTHING, MANIFEST, gguf_parts, missing_files
 from exo_cli.engine.store.manifest import bytes_here, held, is_intact, read_manifest, size_of
 from exo_cli.engine.store.places import Place, commit_of, own_folders
 
@@ -21,7 +22,7 @@ from exo_cli.engine.store.places import Place, commit_of, own_folders
 class StoredModel:
     """A model in a folder. `missing`: the files that it lacks, or has a part of; `total_bytes`: None if unknown.
 
-    `layers`: those that could be run, where it is not whole.
+    `layers`: those that could be run, where it is not whole. `warning`: why its weights may be wrong.
     """
 
     name: str
@@ -32,6 +33,7 @@ class StoredModel:
     total_bytes: int | None
     missing: tuple[str, ...]
     layers: Runs = ()
+    warning: str | None = None
 
     @property
     def is_whole(self) -> bool:
@@ -71,7 +73,9 @@ def model_at(path: Path) -> StoredModel:
 
 def _stored(name: str, folder: Path, place: Place) -> StoredModel:
     if folder.is_file():
-        return StoredModel(name, folder, place, None, size_of(folder), size_of(folder), ())
+        parts = gguf_parts(folder)
+        here, missing = sum(map(size_of, parts)), tuple(part.name for part in parts if not part.is_file())
+        return StoredModel(name, folder, place, None, here, None if missing else here, missing)
     missing, manifest = tuple(missing_files(folder)), read_manifest(folder)
     if manifest is not None:
         wanted = manifest.part(EVERYTHING)
@@ -79,13 +83,14 @@ def _stored(name: str, folder: Path, place: Place) -> StoredModel:
         layers = manifest.layers_without(missing) if missing else ()
         return StoredModel(name, folder, place, manifest.commit, here, total, missing, layers)
     here = sum(size_of(file) for file in folder.iterdir())
-    return StoredModel(name, folder, place, commit_of(folder), here, None if missing else here, missing)
+    warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
+    return StoredModel(name, folder, place, commit_of(folder), here, None if missing else here, missing, (), warning)
 
 
 def verified(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
     """Read every file of a model and compare it with its hash; `on_progress(read_bytes, total_bytes)`."""
     folder, manifest = model.folder, read_manifest(model.folder)
-    inside = [folder] if folder.is_file() else sorted(folder.iterdir())
+    inside = gguf_parts(folder) if folder.is_file() else sorted(folder.iterdir())
     files = [file for file in inside if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}
     told: dict[bool | None, list[str]] = {True: [], False: [], None: []}

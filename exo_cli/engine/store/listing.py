@@ -57,6 +57,8 @@ def _listed(hub: Endpoint, name: str) -> tuple[Manifest, dict[str, str]]:
     for file in sorted(file for file in entries if is_beside_weights(file) or is_code(file) or file in weights):
         files[file], hashes[file] = _known(entries[file]) or _asked(hub, name, _path(repository, commit, file))
     places = cast("dict[object, object]", index["weight_map"]) if index else {}
+    if set(map(str, places.values())) != set(weights):
+        places = {}  # A stale index cannot tell which files a shard needs.
     return Manifest(repository, commit, files, hashes), {str(weight): str(file) for weight, file in places.items()}
 
 

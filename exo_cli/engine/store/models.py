@@ -21,6 +21,7 @@ from exo_cli.engine.core.layers import Runs
 from exo_cli.engine.core.needs import TRUST, Need, own_code_refused
 from exo_cli.engine.store import folders, hub_client, inventory
 from exo_cli.engine.store.catalogue import catalogue, repository_of
+from exo_cli.engine.store.conversions import ConversionCache
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.inventory import StoredModel, Verification
 from exo_cli.engine.store.manifest import bytes_here, layers_in, read_manifest, weight_bytes
@@ -37,11 +38,17 @@ class ModelStore:
     """A `ports.Store`. Several nodes may share one models folder."""
 
     def __init__(
-        self, models: Path, environment: Mapping[str, str] | None = None, *, trusts_code: bool = False
+        self,
+        models: Path,
+        environment: Mapping[str, str] | None = None,
+        *,
+        trusts_code: bool = False,
+        conversions: Path | None = None,
     ) -> None:
         """Keep fetched models in `models`. `environment` is where the variables come from (None: our own).
 
-        Models that bring code of their own are refused, unless the node `trusts_code`.
+        Models that bring code of their own are refused, unless the node `trusts_code`. `conversions` is the folder
+        where runners cache converted GGUF files.
 
         Raises:
             UsageError: a variable names a folder by a relative path.
@@ -49,6 +56,7 @@ class ModelStore:
         self._environment, self._trusts_code = os.environ if environment is None else environment, trusts_code
         self._places = places(models, self._environment)
         self.presets = Presets(models / ".presets")
+        self.conversions = ConversionCache(conversions)
 
     # For the node ----------------------------------------------------------------------------------------------------
 
@@ -156,6 +164,8 @@ class ModelStore:
             place, hint = self._looked_in(), f"exo place {card.model_id}  # fetches it"
         else:
             place, hint = str(card.path), "copy it to the same path on each machine that runs a part of it"
+            if card.source == "gguf":
+                hint += f", or there: exo models import FILE {card.model_id}"
         raise NotFoundError(f"{card.model_id} is not in {place}", hint, details=_PERMANENT)
 
     def models(self, name: str | None = None) -> list[StoredModel]:
@@ -222,6 +232,8 @@ class ModelStore:
             NotFoundError: it is in none of them.
             ConflictError: it is being fetched.
         """
+        if deleted := self.conversions.remove(name):
+            return deleted
         self._judge(name)
         if deleted := inventory.remove(self._places, repository_of(name)):
             return deleted

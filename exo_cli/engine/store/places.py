@@ -14,6 +14,7 @@ from typing import Literal
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.ids import model_name_fault
+from exo_cli.engine.store.files import CONFIG, MANIFEST, gguf_parts
 from exo_cli.engine.store.manifest import is_commit, read_manifest
 
 READ_ONLY = "read-only"
@@ -43,9 +44,11 @@ class Place:
         return self.root / (repository if self.layout == "nested" else name.replace("/", "--"))
 
     def file(self, name: str) -> Path | None:
-        """The GGUF file of a name, where people keep such files; None if there is none."""
-        file = self.root / f"{name.replace('/', '--')}.gguf"
-        return file if self.kind == READ_ONLY and file.is_file() else None
+        """The GGUF file of a name, imported or where people keep such files; None if there is none."""
+        stem = name.replace("/", "--")
+        if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
+            return file
+        return _imported_gguf(self.root / stem) if self.is_ours or self.kind == READ_ONLY else None
 
     def models(self) -> Iterator[tuple[str, Path]]:
         """Names, and folders or GGUF files, of what may be models here."""
@@ -57,7 +60,8 @@ class Place:
                 and not path.name.startswith(".")
                 and (path.is_dir() or path == self.file(name))
             ):
-                yield name, path
+                file = self.file(name)
+                yield name, file if file and file.parent == path else path
 
     def _name_of(self, folder: Path) -> str:
         if self.layout == "nested":
@@ -67,6 +71,17 @@ class Place:
         repo = folder.parent.parent
         name = repo.name.removeprefix("models--").replace("--", "/", 1)
         return name if _commit_in(repo / "refs" / "main") == folder.name else f"{name}@{folder.name}"
+
+
+def _imported_gguf(folder: Path) -> Path | None:
+    """Return the first file of a folder that holds exactly one GGUF model, as `models import` leaves it."""
+    try:
+        files = sorted(file for file in folder.glob("*.gguf") if file.is_file() and not file.name.startswith("._"))
+        if not files or (folder / CONFIG).exists() or (folder / MANIFEST).exists():
+            return None
+    except OSError:
+        return None
+    return files[0] if set(files) <= set(gguf_parts(files[0])) else None
 
 
 def places(models: Path, environment: Mapping[str, str]) -> tuple[Place, ...]:

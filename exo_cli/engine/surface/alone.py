@@ -38,7 +38,7 @@ def ask(method: str, params: Params, on_event: Callable[[Item], None]) -> Item:
 
     paths = find_paths()
     state = _own_state(paths.cache) if method == "fit_models" else State()
-    nobody = Nobody(ModelStore(paths.models), state)
+    nobody = Nobody(ModelStore(paths.models, conversions=paths.converted), state)
     try:
         return {**trio.run(of_models(nobody)[method], params, tell), "revision": None}
     except BaseExceptionGroup as group:

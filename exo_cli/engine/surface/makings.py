@@ -1,7 +1,8 @@
 """Makings: models that are made on this machine under a new name, of files that are here."""
 
+import re
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -36,14 +37,10 @@ class Makings:
         if not path.is_absolute():
             raise UsageError("path has to be a whole one", "exo models import --help")
         card = await self._node.store.resolve(str(path))
-        name = card.model_id if (given := text(params, "model")) is None else given
+        name = _default_name(card.model_id) if (given := text(params, "model")) is None else given
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, card.storage_bytes)
-        if card.source == "gguf":
-            await tell(progress_event(name, "converting", "from GGUF"))
-            await _made(target, "--convert", path, target)
-        else:
-            note = progress_note(tell, name, "copying")
-            await trio.to_thread.run_sync(taken_over, path, target, note, need_of(card))
+        note = progress_note(tell, name, "copying")
+        await trio.to_thread.run_sync(taken_over, path, target, note, need_of(card))
         return await self._shelves.whole_item(name)
 
     async def convert_model(self, params: Params, tell: Tell) -> Item:
@@ -63,13 +60,20 @@ class Makings:
                 f"{asked} brings program code of its own; what mlx-lm knows can be packed", "exo models search"
             )
         given = text(params, "name")
-        name = f"{card.model_id.partition('@')[0]}-{bits}bit" if given is None else given
+        name = f"{_default_name(card.model_id)}-{bits}bit" if given is None else given
         needed = card.storage_bytes * bits // 16
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, needed)
-        source = cast("Item", (await self._shelves.pull_model({"model": asked}, tell))["item"])
+        if card.source == "hub":
+            await self._shelves.pull_model({"model": asked}, tell)
+        source = await trio.to_thread.run_sync(self._node.store.model_path, card)
         await tell(progress_event(name, "packing", f"into {bits} bits"))
-        await _made(target, "--pack", str(source["path"]), target, str(bits))
+        await _made(target, "--pack", source, target, str(bits))
         return await self._shelves.whole_item(name)
+
+
+def _default_name(model_id: str) -> str:
+    """Strip the revision, or the part number of a split GGUF file."""
+    return re.sub(r"@.*|-00001-of-[0-9]{5}$", "", model_id)
 
 
 async def _made(target: Path, *arguments: str | Path) -> None:

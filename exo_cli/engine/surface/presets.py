@@ -142,4 +142,5 @@ def stored_item(stored: "StoredModel") -> Item:
         "commit": stored.commit,
         "missing": list(stored.missing),
         "path": str(stored.folder),
+        **({"warning": stored.warning} if stored.warning else {}),
     }

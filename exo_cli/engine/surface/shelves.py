@@ -63,12 +63,14 @@ class Shelves:
     async def models(self, params: Params, _tell: Tell) -> Item:
         """`model` (else all); the result's items are its copies, whole ones first.
 
-        Presets stand before them, unless `presets` is false.
+        Presets stand before them, unless `presets` is false. Cached GGUF conversions come last.
         """
         name, store = text(params, "model"), self._node.store
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
-        if name is None or not items:
+        cached = await trio.to_thread.run_sync(store.conversions.entries, name)
+        if name is None or not (items or cached):
             items += [self._item(each) for each in await trio.to_thread.run_sync(store.models, name)]
+        items += map(self._item, cached)
         return {"revision": self._node.state.index, "items": items}
 
     async def pull_model(self, params: Params, tell: Tell) -> Item:

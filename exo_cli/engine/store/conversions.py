@@ -1,0 +1,38 @@
+"""Listing and deleting the safetensors copies that the mlx engine caches for GGUF files.
+
+They are listed with the models because they take as much disk space, but they cannot be placed by name.
+"""
+
+import shutil
+from pathlib import Path
+
+from exo_cli.engine.store.files import CONFIG
+from exo_cli.engine.store.inventory import StoredModel
+from exo_cli.engine.store.manifest import size_of
+from exo_cli.engine.store.places import Place
+
+
+class ConversionCache:
+    """The cached conversions in one folder. All methods block on the disk."""
+
+    def __init__(self, root: Path | None) -> None:
+        """Use the runners' cache folder; None stands for an empty cache."""
+        self._root = root
+
+    def entries(self, name: str | None = None) -> list[StoredModel]:
+        """Return all conversions, or the one called `name`."""
+        if self._root is None:
+            return []
+        place, entries = Place(self._root, "cache", "flat"), list[StoredModel]()
+        for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
+            if name in (None, folder.name) and not folder.is_symlink():
+                size = sum(map(size_of, folder.glob("*")))
+                entries.append(StoredModel(folder.name, folder, place, None, size, size, ()))
+        return entries
+
+    def remove(self, name: str) -> list[Path]:
+        """Delete the conversion called `name`, if there is one, and return the deleted folders."""
+        folders = [entry.folder for entry in self.entries(name)]
+        for folder in folders:
+            shutil.rmtree(folder)
+        return folders

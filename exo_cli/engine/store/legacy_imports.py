@@ -1,0 +1,36 @@
+"""Detection of models that exo 0.1.0 may have corrupted while importing a GGUF file.
+
+That version converted on import. It decoded Q4_K tensors incorrectly, stored them as float16, and read only the first
+part of a split file. It did not record the source, so a float16 matrix from an F16 file cannot be told from a bad one.
+"""
+
+from pathlib import Path
+from typing import Any
+
+from exo_cli.engine.parsed import read_json
+from exo_cli.engine.store.files import CONFIG, MANIFEST, read_safetensors_header
+
+WARNING = "may be corrupt (converted from GGUF by exo 0.1.0); import the GGUF file again"
+# Exactly what that version wrote. Later conversions also have `head_dim`.
+_CONFIG_KEYS = {
+    "model_type", "hidden_size", "num_hidden_layers", "intermediate_size", "num_attention_heads", "num_key_value_heads",
+    "rms_norm_eps", "vocab_size", "rope_theta", "rope_traditional", "tie_word_embeddings", "attention_bias",
+    "max_position_embeddings", "eos_token_id", "bos_token_id",
+}  # fmt: skip
+_WEIGHTS_PER_LAYER = 9
+
+
+def may_be_corrupt(folder: Path) -> bool:
+    """Return whether a folder is such an import, or was quantized from one."""
+    try:
+        config: dict[str, Any] = read_json(folder / CONFIG)
+        if config.keys() - {"quantization", "quantization_config"} != _CONFIG_KEYS or (folder / MANIFEST).exists():
+            return False
+        if "quantization_config" in config:  # Written by `models convert`, whose input had only float matrices.
+            return True
+        header: dict[str, Any] = read_safetensors_header(folder / "model.safetensors")[1]
+        weights = [tensor for name, tensor in header.items() if name.endswith(".weight")]
+        expected = _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + (2 if config["tie_word_embeddings"] else 3)
+        return len(weights) < expected or any(each["dtype"] == "F16" and len(each["shape"]) > 1 for each in weights)
+    except (OSError, ValueError, LookupError, TypeError):
+        return False

@@ -1,0 +1,77 @@
+"""Imported GGUF files, imports made by exo 0.1.0, and cached conversions."""
+
+import filecmp
+import json
+
+import numpy as np
+import pytest
+import trio
+from safetensors.numpy import save_file
+
+from exo_cli.engine.paths import find_paths
+from exo_cli.engine.store import ModelStore
+from exo_cli.engine.store.copying import taken_over
+from tests.engine.test_places import a_model
+from tests.inference.smollm import gguf_file
+
+LEGACY_CONFIG = {
+    "model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "intermediate_size": 64, "num_attention_heads": 2,
+    "num_key_value_heads": 2, "rms_norm_eps": 1e-5, "vocab_size": 64, "rope_theta": 1e4, "rope_traditional": True,
+    "tie_word_embeddings": True, "attention_bias": False, "max_position_embeddings": 64, "eos_token_id": 2,
+    "bos_token_id": 1,
+}  # fmt: skip
+
+
+def show(exo, name):
+    return json.loads(exo("models", "show", name, "-o", "json").out)["item"]
+
+
+def test_import_keeps_the_gguf(exo, home):
+    kept = home / "models/me--mine" / gguf_file().name
+    assert exo("models", "import", str(gguf_file()), "me/mine").out == f"{kept}\n"
+    assert filecmp.cmp(kept, gguf_file(), shallow=False)
+    store = ModelStore(home / "models")
+    card = trio.run(store.resolve, "me/mine")
+    assert (card.model_id, card.source) == ("me/mine", "gguf")
+    assert store.find(card.model_copy(update={"path": "/on/another/node.gguf"})) == kept
+    assert exo("models", "import", str(gguf_file()), "me/mine").code == 11
+    assert exo("models", "rm", "me/mine").code == 0
+    assert (kept.parent.exists(), gguf_file().exists()) == (False, True)
+
+
+def test_all_parts_of_a_split_gguf_are_kept_and_counted(exo, home, tmp_path):
+    parts = [tmp_path / f"x-0000{i}-of-00003.gguf" for i in (1, 2, 3)]
+    for file in (*parts, tmp_path / "unrelated.gguf"):
+        file.write_bytes(bytes(10))
+    taken_over(parts[0], home / "models/split", lambda *_: None)
+    assert show(exo, "split")["total_bytes"] == 30
+    (home / "models/split" / parts[1].name).unlink()
+    assert show(exo, "split")["missing"] == [parts[1].name]
+
+
+@pytest.mark.parametrize(
+    ("config", "dtype", "n_weights", "flagged"),
+    [
+        pytest.param({}, "float16", 11, True, id="K-quants"),
+        pytest.param({}, "uint32", 11, False, id="Q8_0"),
+        pytest.param({}, "uint32", 5, True, id="first part only"),
+        pytest.param({"quantization_config": {}}, "uint32", 11, True, id="quantized afterwards"),
+        pytest.param({"architectures": []}, "float16", 11, False, id="not from GGUF"),
+    ],
+)
+def test_legacy_imports_are_flagged(exo, home, config, dtype, n_weights, flagged):
+    folder = a_model(home / "models/old", **{"config.json": json.dumps(LEGACY_CONFIG | config).encode()})
+    save_file({f"{i}.weight": np.zeros((2, 2), dtype) for i in range(n_weights)}, folder / "model.safetensors")
+    assert ("warning: old may be corrupt" in exo("models").err) is flagged
+    item = show(exo, "old")
+    assert (item["status"], "warning" in item) == ("whole", flagged)
+
+
+@pytest.mark.usefixtures("home")
+def test_cached_conversions_are_listed_and_removable(exo):
+    folder = a_model(find_paths().converted / "org--x-0123456789abcdef")
+    assert folder.name in exo("models").out
+    item = show(exo, folder.name)
+    assert (item["keeper"], item["here_bytes"]) == ("cache", sum(file.stat().st_size for file in folder.iterdir()))
+    assert exo("models", "rm", folder.name).code == 0
+    assert not folder.exists()
