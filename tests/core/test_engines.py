@@ -5,7 +5,7 @@ import pytest
 from exo_cli.engine.core.engines import OF_OTHERS, engine_facts, runs_on
 from exo_cli.engine.core.errors import Refused
 from exo_cli.engine.core.placement import choose, kinds, nearest
-from exo_cli.engine.core.placement.memory import cost_of
+from exo_cli.engine.core.placement.memory import cost_of, node_memory
 from exo_cli.engine.core.wishes import with_engine
 from tests.builders import MIB, a_card, a_node, a_state, a_wish, an_instance
 
@@ -26,8 +26,36 @@ def test_a_whole_gguf_file_goes_to_llamacpp_where_no_gpu_is():
     assert chosen(a_cluster(a="mlx_cpu"), a_wish(CARD)) == "llamacpp"
     assert chosen({"a": a_node(engines=("mlx", "scripted"))}, a_wish(CARD)) == "mlx", "the extra is not there"
     assert chosen(a_cluster(a="mlx_cpu"), a_wish(a_card())) == "mlx", "no GGUF file"
-    assert chosen(a_cluster(a="mlx_cpu", b="mlx_metal"), a_wish(CARD)) == "mlx"
+    assert chosen(a_cluster(a="mlx_cpu", b="mlx_cuda"), a_wish(CARD)) == "mlx"
     assert chosen(a_cluster(a="mlx_cpu", b="mlx_cuda"), a_wish(CARD, nodes=("a",))) == "llamacpp"
+
+
+@pytest.mark.parametrize(
+    ("backends", "engine"),
+    [
+        (("mlx_metal", "mlx_cpu"), "llamacpp"),
+        (("mlx_cuda", "mlx_cpu", "llamacpp_gpu"), "llamacpp"),
+        (("mlx_cuda", "mlx_cpu", "llamacpp_cpu"), "mlx"),
+        (("llamacpp_cpu",), "llamacpp"),
+    ],
+)
+def test_llamacpp_is_preferred_where_it_can_use_the_hardware(backends, engine):
+    state = a_state(nodes={"a": a_node(backends=backends, engines=BOTH)})
+    assert with_engine(state, a_wish(CARD)).engine == engine
+    assert with_engine(state, a_wish(CARD), mlx_supported=False).engine == "llamacpp"
+
+
+@pytest.mark.parametrize(("build", "uses_vram"), [("llamacpp_cpu", False), ("llamacpp_gpu", True)])
+def test_only_a_gpu_build_of_llamacpp_is_charged_against_vram(build, uses_vram):
+    vram, ram = 2048 * MIB, 4096 * MIB
+    nodes = {
+        "a": a_node(backends=("mlx_cuda", build), engines=BOTH, model_memory_bytes=vram, memory_available_bytes=ram)
+    }
+    plan = choose(a_state(nodes=nodes), a_wish(CARD, engine="llamacpp"))
+    assert plan.offer.memory["a"].free_bytes == (vram if uses_vram else ram)
+    state, size = a_state(nodes=nodes, instances=[plan.instance("x")]), plan.parts[0].memory_bytes
+    assert node_memory(state, "llamacpp")["a"].reserved_bytes == size
+    assert node_memory(state, "mlx")["a"].reserved_bytes == (size if uses_vram else 0)
 
 
 @pytest.mark.parametrize("split", [{"min_nodes": 2}, {"strategy": "tensor"}, {"nodes": ("a", "b"), "layers": (6, 6)}])

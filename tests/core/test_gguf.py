@@ -8,9 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.gguf import ShortHeaderError, card_from_gguf, facts_from_gguf
+from exo_cli.engine.core.gguf import ShortHeaderError, card_from_headers, facts_from_gguf, parse_header
 
 UINT32, STRING, ARRAY, UINT64 = 4, 8, 9, 10
+
+
+def card_from_gguf(name, head, file_bytes, path=None):
+    return card_from_headers(name, [parse_header(head, file_bytes)], path=path)
 
 
 def text(value):

@@ -10,6 +10,7 @@ import pytest
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.gguf import converted, converted_in
+from tests.inference.extra import with_llamacpp
 from tests.inference.smollm import gguf_file
 
 
@@ -23,10 +24,9 @@ def write_gguf(path, tensors=None, **facts):
 @pytest.mark.parametrize(
     ("facts", "tensors", "words"),
     [
-        ({"general.architecture": "mamba"}, None, "family 'mamba' are not supported"),
-        ({}, {"blk.0.ssm.weight": mx.zeros((4, 32))}, r"a tensor 'blk\.0\.ssm\.weight'"),
-        ({}, {"rope_freqs.weight": mx.zeros((4, 32))}, r"a tensor 'rope_freqs\.weight'"),
-        ({}, None, "does not say|has no"),
+        ({"general.architecture": "mamba"}, None, "architecture 'mamba'"),
+        ({}, {"blk.0.ssm.weight": mx.zeros((4, 32))}, r"tensor 'blk\.0\.ssm\.weight'"),
+        ({"llama.embedding_length": mx.array(32), "llama.attention.head_count": mx.array(1)}, None, "does not say"),
     ],
 )
 def test_what_is_not_known_is_refused_and_leaves_nothing(tmp_path, facts, tensors, words):
@@ -78,6 +78,14 @@ def test_the_probe_says_why_nothing_can_run(tmp_path):
     assert done.stdout.count("\n") == 1
     assert "mlx" in done.stdout
     assert "Traceback" not in done.stderr
+
+
+def test_the_probe_finds_llamacpp_without_mlx(tmp_path):
+    (tmp_path / "mlx.py").write_text("raise ImportError('no mlx')")
+    env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{with_llamacpp()['PYTHONPATH']}"}
+    facts = json.loads(subprocess.run(child("--probe"), capture_output=True, timeout=60, check=True, env=env).stdout)
+    assert sorted(facts["engines"]) == ["llamacpp", "scripted"]
+    assert facts["backends"] in (["llamacpp_cpu"], ["llamacpp_gpu"])
 
 
 @pytest.mark.long

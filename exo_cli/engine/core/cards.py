@@ -20,6 +20,7 @@ class ModelCard(Value):
     `bits`: of a weight, None for 16; so many packed ones as `group_size` have a scale in common. `inner_size`: numbers
     between the matrices after attention, or their common divisor where layers differ. Older cards lack both.
     `own_code`: the model wants code run that comes with it; None: it does not.
+    The card of a GGUF model placed on the mlx engine has the sizes of the converted weights, not those of the file.
     Figures are bounded: cards come from files and from peers, and placement counts with them.
     """
 

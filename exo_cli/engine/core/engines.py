@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.topology import NodeFacts
 
+LLAMACPP_CPU, LLAMACPP_GPU = "llamacpp_cpu", "llamacpp_gpu"
+"""Entries of `NodeFacts.backends`, after those of MLX. Nodes of version 0.1.0 report neither."""
+
 
 @dataclass(frozen=True, slots=True)
 class EngineFacts:
@@ -20,7 +23,8 @@ class EngineFacts:
     vocabulary. `step_bytes`: more on a CPU, for each attention head and position of the context, while it computes.
     `cpu_number_bytes`: what a number in a cache takes there; `cpu_bytes`: what the runner takes more in any case.
     Every engine answers chats; one that `makes_images` answers image requests too. One with `splits_known` splits only
-    models whose families its strategies name.
+    models whose families its strategies name. `gpu_batch_tokens`: the prefill batch for which it allocates buffers on a
+    GPU.
     """
 
     backends: tuple[str, ...]
@@ -34,11 +38,18 @@ class EngineFacts:
     contexts: int = 1
     cpu_number_bytes: int = 2
     cpu_bytes: int = 0
+    gpu_batch_tokens: int = 0
 
 
 ENGINES: dict[str, EngineFacts] = {
     "llamacpp": EngineFacts(
-        backends=(), runner_bytes=62 << 20, token_bytes=640, splits=False, is_extra=True, contexts=3
+        backends=(),
+        runner_bytes=62 << 20,
+        token_bytes=640,
+        splits=False,
+        is_extra=True,
+        contexts=3,
+        gpu_batch_tokens=512,
     ),
     "mlx": EngineFacts(
         backends=("mlx_metal", "mlx_cuda", "mlx_cpu"),
@@ -80,6 +91,13 @@ def runs_on(engine: str, node: NodeFacts) -> bool:
 def has_gpu(node: NodeFacts) -> bool:
     """Whether mlx computes on something faster than a processor there."""
     return not {"mlx_metal", "mlx_cuda"}.isdisjoint(node.backends)
+
+
+def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
+    """Whether an engine is known to compute on a node's CPU. The Apple silicon build of llama.cpp uses Metal."""
+    if engine == "llamacpp":
+        return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
+    return next((each for each in node.backends if each in engine_facts(engine).backends), "") == "mlx_cpu"
 
 
 def makes_images(instance: Instance) -> bool:

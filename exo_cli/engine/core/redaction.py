@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any, Final, cast, get_args
 
 from exo_cli.engine.core.chunks import FinishReason
-from exo_cli.engine.core.engines import ENGINES
+from exo_cli.engine.core.engines import ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.ids import instance_id_in
 from exo_cli.engine.core.lines import Header
@@ -57,7 +57,7 @@ def words() -> frozenset[str]:
     """The protocol's own words: what a field may hold by its type, and what our own code puts into the free ones."""
     backends = (each for facts in ENGINES.values() for each in facts.backends)
     typed = (*_constants(Record.model_json_schema()), *get_args(FinishReason), *ENGINES, *STRATEGIES, *backends)
-    return frozenset({*typed, *_FREE_WORDS})
+    return frozenset({*typed, *_FREE_WORDS, LLAMACPP_CPU, LLAMACPP_GPU})
 
 
 def _constants(schema: Any) -> Iterator[str]:

@@ -6,7 +6,7 @@ The decider's half that knows placement; see there.
 from collections.abc import Collection
 
 from exo_cli.engine.core.cordons import staying
-from exo_cli.engine.core.engines import has_gpu
+from exo_cli.engine.core.engines import has_gpu, runs_on, runs_on_cpu
 from exo_cli.engine.core.errors import ExitCode, Refused
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -60,11 +60,11 @@ def _fits(instance: Instance, wish: PlaceInstance) -> bool:
     )
 
 
-def with_engine(state: State, wish: PlaceInstance) -> PlaceInstance:
+def with_engine(state: State, wish: PlaceInstance, *, mlx_supported: bool = True) -> PlaceInstance:
     """A wish for which nobody has named an engine, with the one that suits.
 
-    That which runs the model already; else llamacpp where it can, which is for a GGUF file that stays whole, on nodes
-    without a GPU of which one has the engine and room; else mlx.
+    A model that is already placed keeps its engine. An unsplit GGUF model goes to llamacpp, unless mlx can run it and
+    llamacpp has no room or would leave a GPU unused. Everything else goes to mlx.
     """
     with_mlx, with_llamacpp = (wish.model_copy(update={"engine": name}) for name in ("mlx", "llamacpp"))
     for each in (with_llamacpp, with_mlx):
@@ -72,10 +72,17 @@ def with_engine(state: State, wish: PlaceInstance) -> PlaceInstance:
             return each
     is_whole = wish.model_card.source == "gguf" and wish.min_nodes == 1 and not (wish.strategy or wish.layers)
     pool = [node.facts for node_id, node in state.nodes.items() if not wish.nodes or node_id in wish.nodes]
-    if not is_whole or any(has_gpu(each) for each in pool):
+    if not is_whole or not any(runs_on("llamacpp", each) for each in pool):
         return with_mlx
+    if not mlx_supported or not any(runs_on("mlx", each) for each in pool):
+        return with_llamacpp
     plan = planned(state, with_llamacpp)[1]
-    return with_llamacpp if isinstance(plan, Plan) and not plan.missing_bytes else with_mlx
+    if not isinstance(plan, Plan) or plan.missing_bytes:
+        return with_mlx
+    gpu_needs_mlx = any(
+        has_gpu(each) and (not runs_on("llamacpp", each) or runs_on_cpu("llamacpp", each)) for each in pool
+    )
+    return with_mlx if gpu_needs_mlx and plan.offer.on_cpu(plan.parts[0].node_id) else with_llamacpp
 
 
 def _shares(instance: Instance) -> dict[str, int]:

@@ -10,7 +10,9 @@ import time
 from functools import cache
 from importlib.util import find_spec
 
+from exo_cli.engine.core.engines import LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.inference import EngineError, engines_here
+from exo_cli.engine.installation import backend_install_command
 from exo_cli.engine.machine import memory_bytes
 
 _GLIBC_NEEDED = (2, 35)
@@ -23,13 +25,26 @@ def facts() -> dict[str, object]:
     Raises:
         EngineError: no backend works; one line says why and what to install.
     """
-    names = backends()
+    engines = engines_here()
+    try:
+        names = backends()
+    except EngineError:
+        if "llamacpp" not in engines:
+            raise
+        names = []
+        engines.remove("mlx")
     total, available = memory_bytes()
     memory: dict[str, int] = {"total_bytes": total, "available_bytes": available}
     if "mlx_metal" in names:
         memory["working_set_bytes"] = working_set_bytes()
-    memory["bytes_per_second"] = bytes_per_second()
-    return {"backends": names, "engines": engines_here(), "memory": memory}
+    if names:
+        memory["bytes_per_second"] = bytes_per_second()
+    if "llamacpp" in engines:
+        from exo_cli.engine.inference.llamacpp import has_gpu_device
+
+        # Listing a Metal device may compile its shaders, which can outlast the probe's timeout.
+        names.append(LLAMACPP_GPU if "mlx_metal" in names or has_gpu_device() else LLAMACPP_CPU)
+    return {"backends": names, "engines": engines, "memory": memory}
 
 
 def backends() -> list[str]:
@@ -121,5 +136,5 @@ def _why_not(error: Exception) -> str:
     if sys.platform == "linux":
         if library != "glibc" or tuple(map(int, version.split(".")[:2])) < _GLIBC_NEEDED:
             return f"mlx needs glibc 2.35 or newer (this system has {library or 'another libc'} {version})".rstrip()
-        return f"mlx has no backend here: install exo-cli[cpu] or exo-cli[cuda] ({type(error).__name__}: {error})"
+        return f"mlx has no backend here ({type(error).__name__}: {error}): {backend_install_command()}"
     return f"mlx cannot be used here ({type(error).__name__}: {error})"

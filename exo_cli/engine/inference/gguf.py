@@ -3,7 +3,6 @@
 It knows the llama family with a byte-level BPE tokenizer; anything else is refused by name, because a guess would
 answer nonsense without an error. Points that cost time to find:
 
-* mx.load reads GGUF with its facts; quantised tensors come back as weight, scales and biases, in groups of 32.
 * the llama converter of GGUF permutes q and k, so rope runs in its interleaved form: rope_traditional.
 * tensors of one file differ in bits: those that are not 4 have a row of their own in config["quantization"].
 * "smollm" splits digits one by one before the byte-level step.
@@ -12,30 +11,24 @@ answer nonsense without an error. Points that cost time to find:
 import hashlib
 import json
 import re
+import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.core.gguf import CONTROL, USER_DEFINED
+from exo_cli.engine.core.gguf import CONTROL, GROUP_SIZE, USER_DEFINED, Header
+from exo_cli.engine.core.gguf_mlx import ROPE_FREQS, affine_bits, linear_rope_factor, module_name, unsupported_feature
+from exo_cli.engine.gguf_reader import read_header, read_headers
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.once import made_once
 
-_FORMAT = 1
+_FORMAT = 2
 """Raised when the folder of the same file would come out differently; it is part of the folder's name in a cache."""
-_GROUP_SIZE = 32
 _NORMAL_BITS = 4
-_TENSORS = {
-    "attn_q": "self_attn.q_proj",
-    "attn_k": "self_attn.k_proj",
-    "attn_v": "self_attn.v_proj",
-    "attn_output": "self_attn.o_proj",
-    "ffn_gate": "mlp.gate_proj",
-    "ffn_up": "mlp.up_proj",
-    "ffn_down": "mlp.down_proj",
-    "attn_norm": "input_layernorm",
-    "ffn_norm": "post_attention_layernorm",
-}
-_OUTER = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
+_VOCABULARY = ("tokenizer.ggml.tokens", "tokenizer.ggml.merges", "tokenizer.ggml.token_type")
+# Files often name only one of their stop tokens; llama.cpp recognizes the others by their text too.
+_STOP_TOKENS = frozenset({"<|eot_id|>", "<|eom_id|>", "<|end_of_text|>", "<|im_end|>"})
+_LLAMA3_ORIGINAL_CONTEXT = 8192
 _LLAMA3 = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}|"
     r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -43,11 +36,16 @@ _LLAMA3 = (
 
 
 def converted_in(cache_folder: Path, source: Path) -> Path:
-    """The folder made of `source`, in the cache; made now if it is not there or the file has changed."""
-    facts = source.stat()
-    key = f"{source.resolve()}\x1f{facts.st_size}\x1f{facts.st_mtime_ns}\x1f{_FORMAT}"
-    name = f"{re.sub(r'[^A-Za-z0-9._-]', '_', source.stem)[:64]}-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
-    return converted(source, cache_folder / name)
+    """The folder made of `source`, in the cache; made now if it is not there or any of its parts has changed."""
+    # Format 1 decoded Q4_K incorrectly.
+    shutil.rmtree(cache_folder / _cache_name([source], 1), ignore_errors=True)
+    return converted(source, cache_folder / _cache_name(list(model_headers(source)), _FORMAT))
+
+
+def _cache_name(parts: list[Path], version: int) -> str:
+    key = "".join(f"{part.resolve()}\x1f{part.stat().st_size}\x1f{part.stat().st_mtime_ns}\x1f" for part in parts)
+    digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()
+    return f"{re.sub(r'[^A-Za-z0-9._-]', '_', parts[0].stem)[:64]}-{digest[:16]}"
 
 
 def converted(source: Path, target: Path) -> Path:
@@ -57,23 +55,31 @@ def converted(source: Path, target: Path) -> Path:
     return made_once(target, lambda draft: _convert(source, draft))
 
 
-def _convert(source: Path, draft: Path) -> None:
-    import mlx.core as mx
-
+def model_headers(source: Path) -> dict[Path, Header]:
+    """Return the header of each part of a model. Raises EngineError if a part is missing or damaged."""
     try:
-        with mx.stream(mx.cpu):
-            loaded: Any = mx.load(str(source), format="gguf", return_metadata=True)
-    except (RuntimeError, ValueError) as error:
+        return read_headers(source)
+    except (OSError, ValueError) as error:
         raise EngineError(f"{source} cannot be read as GGUF: {error}", "bad_model") from error
-    weights, meta = loaded
-    facts = _Facts(meta)
+
+
+def _convert(source: Path, draft: Path) -> None:
+    from exo_cli.engine.inference.gguf_weights import write_safetensors
+
+    headers = model_headers(source)
+    if feature := unsupported_feature(list(headers.values())):
+        raise _unsupported(feature)
+    facts = _Facts(read_header(source, _VOCABULARY).metadata)
     draft.mkdir()
-    if (family := facts.text("general.architecture")) != "llama":
-        raise EngineError(f"GGUF files of the family {family!a} are not supported (llama is)", "unsupported_model")
-    tensors = {_renamed(name): value for name, value in weights.items()}
-    (draft / "config.json").write_text(json.dumps(_config(facts, tensors), indent=1))
-    mx.save_safetensors(str(draft / "model.safetensors"), tensors, metadata={"format": "mlx"})
+    (draft / "config.json").write_text(json.dumps(_config(facts, headers), indent=1))
     _write_tokenizer(draft, facts)
+    write_safetensors(headers, draft / "model.safetensors")
+
+
+def _unsupported(feature: str) -> EngineError:
+    return EngineError(
+        f"the mlx engine does not support the GGUF {feature}: use --engine llamacpp", "unsupported_model"
+    )
 
 
 class _Facts:
@@ -84,11 +90,11 @@ class _Facts:
 
     def number(self, key: str, default: float | None = None) -> Any:
         value = self._meta.get(key)
-        if value is None:
+        if not isinstance(value, int | float):
             if default is None:
                 raise EngineError(f"the GGUF file does not say {key}", "bad_model")
             return default
-        return value.item()
+        return value
 
     def text(self, key: str) -> str | None:
         value = self._meta.get(key)
@@ -102,27 +108,16 @@ class _Facts:
 
     def numbers(self, key: str) -> list[int]:
         value = self._meta.get(key)
-        return [] if value is None else value.tolist()
+        return value if isinstance(value, list) else []
 
 
-def _renamed(name: str) -> str:
-    if layer := re.fullmatch(r"blk\.(\d+)\.(\w+)\.(\w+)", name):
-        if layer[2] in _TENSORS:
-            return f"model.layers.{layer[1]}.{_TENSORS[layer[2]]}.{layer[3]}"
-    else:
-        outer, _, kind = name.partition(".")
-        if outer in _OUTER:
-            return f"{_OUTER[outer]}.{kind}"
-    raise EngineError(f"the GGUF file has a tensor {name!a} that this conversion does not know", "unsupported_model")
-
-
-def _config(facts: _Facts, tensors: Mapping[str, Any]) -> dict[str, Any]:
-    quantization: dict[str, Any] = {"group_size": _GROUP_SIZE, "bits": _NORMAL_BITS}
-    names = [name.removesuffix(".scales") for name in tensors if name.endswith(".scales")]
-    for name in names:
-        bits = tensors[name + ".weight"].shape[-1] * 32 // (tensors[name + ".scales"].shape[-1] * _GROUP_SIZE)
-        if bits != _NORMAL_BITS:
-            quantization[name] = {"group_size": _GROUP_SIZE, "bits": bits}
+def _config(facts: _Facts, headers: Mapping[Path, Header]) -> dict[str, Any]:
+    tensors = {tensor.name: tensor for header in headers.values() for tensor in header.tensors}
+    quantized = {module_name(tensor): bits for tensor in tensors.values() if (bits := affine_bits(tensor))}
+    overrides = {
+        name: {"group_size": GROUP_SIZE, "bits": bits} for name, bits in quantized.items() if bits != _NORMAL_BITS
+    }
+    quantization = {"group_size": GROUP_SIZE, "bits": _NORMAL_BITS, **overrides}
     config = {
         "model_type": "llama",
         "hidden_size": facts.number("llama.embedding_length"),
@@ -130,31 +125,86 @@ def _config(facts: _Facts, tensors: Mapping[str, Any]) -> dict[str, Any]:
         "intermediate_size": facts.number("llama.feed_forward_length"),
         "num_attention_heads": (heads := facts.number("llama.attention.head_count")),
         "num_key_value_heads": facts.number("llama.attention.head_count_kv", heads),
+        "head_dim": facts.number("llama.attention.key_length", facts.number("llama.embedding_length") // heads),
         "rms_norm_eps": facts.number("llama.attention.layer_norm_rms_epsilon"),
         "vocab_size": len(facts.words("tokenizer.ggml.tokens")),
         "rope_theta": facts.number("llama.rope.freq_base", 10000.0),
         "rope_traditional": True,
-        "tie_word_embeddings": "lm_head.weight" not in tensors,
-        "attention_bias": "model.layers.0.self_attn.q_proj.bias" in tensors,
+        "tie_word_embeddings": "output.weight" not in tensors,
+        "attention_bias": "blk.0.attn_q.bias" in tensors,
+        "mlp_bias": "blk.0.ffn_up.bias" in tensors,
         "max_position_embeddings": facts.number("llama.context_length"),
-        "eos_token_id": facts.number("tokenizer.ggml.eos_token_id"),
+        "eos_token_id": _stop_token_ids(facts),
         "bos_token_id": facts.number("tokenizer.ggml.bos_token_id"),
     }
-    return {**config, "quantization": quantization} if names else config
+    if scaling := _rope_scaling(headers, config["rope_theta"], config["head_dim"]):
+        config["rope_scaling"] = scaling
+    return {**config, "quantization": quantization} if quantized else config
+
+
+def _stop_token_ids(facts: _Facts) -> list[int]:
+    eos = facts.number("tokenizer.ggml.eos_token_id")
+    named = (facts.number(f"tokenizer.ggml.{name}_token_id", eos) for name in ("eot", "eom"))
+    by_text = (index for index, token in enumerate(facts.words("tokenizer.ggml.tokens")) if token in _STOP_TOKENS)
+    return list(dict.fromkeys((eos, *named, *by_text)))
+
+
+def _rope_scaling(headers: Mapping[Path, Header], theta: float, head_dim: int) -> dict[str, Any] | None:
+    from exo_cli.engine.inference.gguf_weights import read_floats
+
+    for file, header in headers.items():
+        for tensor in header.tensors:
+            if tensor.name == ROPE_FREQS:
+                if tensor.shape != (head_dim // 2,):
+                    raise _unsupported(f"tensor {ROPE_FREQS} of shape {tensor.shape}")
+                return _llama3_scaling(read_floats(file, header, tensor), theta)
+    factor = linear_rope_factor(next(iter(headers.values())).metadata)
+    return None if factor == 1 else {"rope_type": "linear", "factor": factor}
+
+
+def _llama3_scaling(divisors: Any, theta: float) -> dict[str, Any] | None:
+    """Recover Llama 3's RoPE scaling parameters from the per-frequency divisors that GGUF stores in their place.
+
+    Each divisor is `1 / ((1 - s) / factor + s)`, where s rises linearly from 0 to 1 as the number of rotations within
+    the original context goes from `low` to `high`.
+    """
+    import numpy as np
+
+    if np.all(divisors == 1):
+        return None
+    factor, low, high = float(divisors.max()), 1.0, 4.0
+    rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
+    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
+    if len(np.unique(divisors[ramp])) > 1:
+        width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))
+        high = low + width
+    smooth = np.clip((rotations - low) / (high - low), 0, 1)
+    if not (factor > 1 and 0 < low < high and np.allclose(1 / ((1 - smooth) / factor + smooth), divisors, rtol=1e-4)):
+        raise _unsupported(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
+    return {
+        "rope_type": "llama3",
+        "factor": factor,
+        "low_freq_factor": low,
+        "high_freq_factor": high,
+        "original_max_position_embeddings": _LLAMA3_ORIGINAL_CONTEXT,
+    }
 
 
 def _write_tokenizer(draft: Path, facts: _Facts) -> None:
-    from tokenizers import AddedToken, Tokenizer, decoders, models
+    from tokenizers import AddedToken, Tokenizer, decoders, models, processors
 
-    if (kind := facts.text("tokenizer.ggml.model")) != "gpt2":
-        raise EngineError(f"GGUF tokenizers of the kind {kind!a} are not supported (gpt2 is)", "unsupported_model")
     tokens = facts.words("tokenizer.ggml.tokens")
     vocabulary = {token: number for number, token in enumerate(tokens)}
     merges: list[tuple[str, str]] = []
     for line in facts.words("tokenizer.ggml.merges"):
         left, _, right = line.partition(" ")
         merges.append((left, right))
-    tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges))
+    is_llama3 = facts.text("tokenizer.ggml.pre") == "llama-bpe"
+    tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, ignore_merges=is_llama3))
+    if facts.number("tokenizer.ggml.add_bos_token", is_llama3):
+        bos = facts.number("tokenizer.ggml.bos_token_id")
+        special_tokens = [(tokens[bos], bos)]
+        tokenizer.post_processor = processors.TemplateProcessing([tokens[bos], "$A"], special_tokens=special_tokens)
     tokenizer.pre_tokenizer = _pre_tokenizer(facts.text("tokenizer.ggml.pre") or "gpt-2")
     tokenizer.decoder = decoders.ByteLevel()
     kinds = facts.numbers("tokenizer.ggml.token_type")
@@ -190,8 +240,4 @@ def _pre_tokenizer(name: str) -> Any:
             pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
         ],
     }
-    if name not in kinds:
-        raise EngineError(
-            f"the GGUF pre-tokenizer {name!a} is not supported ({', '.join(kinds)} are)", "unsupported_model"
-        )
     return pre_tokenizers.Sequence(kinds[name]())

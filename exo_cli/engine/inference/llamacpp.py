@@ -28,15 +28,18 @@ from exo_cli.engine.inference import (
     Setting,
 )
 from exo_cli.engine.inference.chunks import Request
+from exo_cli.engine.inference.gguf import model_headers
 from exo_cli.engine.inference.stepwise import PENALTIES, Chunk, Steps
 from exo_cli.engine.inference.wording import Wording
+from exo_cli.engine.installation import install_command
+from exo_cli.engine.machine import memory_bytes
 
 if TYPE_CHECKING:
     import xllamacpp
 
 MOST_AT_WORK = 8
 CHUNK_TOKENS = 96
-"""So many tokens of prompts are read in a step: a cancel waits for no more, and neither do those that write.
+"""So many tokens of prompts are read in a CPU step: a cancel waits for no more, and neither do those that write.
 
 Fewer make reading slower, more keep the first of many requests waiting for the last.
 """
@@ -85,14 +88,20 @@ class LlamaCppEngine:
         """Read the file, then start the server on what is in memory by then."""
         if not model_path.is_file():
             raise EngineError(f"the engine llamacpp reads GGUF files, and {model_path.name} is none", "bad_model")
-        _read_ahead(model_path, len(self._setting.shard.layers), on_progress, cancelled)
+        parts = list(model_headers(model_path))
+        _read_ahead(parts, len(self._setting.shard.layers), on_progress, cancelled)
         try:
             import xllamacpp
         except ImportError as error:
-            raise EngineError(f"install exo-cli[llamacpp] ({error})", "no_backend") from error
+            raise EngineError(f"llama.cpp is missing ({error}): {install_command('llamacpp')}", "no_backend") from error
         self._wording = Wording(model_path)
         params = xllamacpp.CommonParams()
         self._describe(params, model_path)
+        model_bytes = sum(part.stat().st_size for part in parts)
+        # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. A model that was forced onto
+        # a node with too little memory stays mapped, so that it can be paged.
+        if not has_gpu_device() and model_bytes < memory_bytes()[1]:
+            params.load_mode = xllamacpp.llama_load_mode.LLAMA_LOAD_MODE_NONE
         # By its ending the server knows a socket, whose path has to be short, whatever TMPDIR says.
         with tempfile.TemporaryDirectory(prefix="exo-", dir="/tmp") as folder:
             params.hostnames = [f"{folder}/s.sock"]
@@ -101,7 +110,7 @@ class LlamaCppEngine:
             except RuntimeError as error:
                 what = f"llama.cpp cannot load {model_path.name}: its reason is in the log of this runner"
                 raise EngineError(what, "bad_model") from error
-        return Loaded(model_path.stat().st_size, "llama.cpp, weights as stored")
+        return Loaded(model_bytes, "llama.cpp, weights as stored")
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Answer a request."""
@@ -163,7 +172,10 @@ class LlamaCppEngine:
         params.cpuparams.n_threads = params.cpuparams_batch.n_threads = self._setting.threads
         params.n_parallel, params.kv_unified = MOST_AT_WORK, True
         params.n_ctx, params.kv_unified_per_slot = self._cache_tokens, self._context_tokens
-        params.n_batch = params.n_ubatch = CHUNK_TOKENS
+        if has_gpu_device():
+            params.n_ubatch = ENGINES["llamacpp"].gpu_batch_tokens
+        else:
+            params.n_batch = params.n_ubatch = CHUNK_TOKENS
         kept = self._setting.instance.model_card.kv_bytes(self._context_tokens, len(self._setting.shard.layers), 2)
         params.cache_ram_mib, params.cache_idle_slots, params.n_ctx_checkpoints = 1 + (kept >> 20), True, 1
         params.fit_params, params.warmup, params.ui, params.n_threads_http = False, False, False, 1
@@ -197,12 +209,24 @@ class LlamaCppEngine:
             self._made.put((task_id, error))
 
 
-def _read_ahead(file: Path, layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
+def has_gpu_device() -> bool:
+    """Whether the installed llama.cpp build finds a GPU. The default Linux wheel is CPU-only."""
+    try:
+        import xllamacpp
+    except ImportError:
+        return False
+    types = xllamacpp.ggml_backend_dev_type
+    gpus = (types.GGML_BACKEND_DEVICE_TYPE_GPU, types.GGML_BACKEND_DEVICE_TYPE_IGPU)
+    return any(device["type"] in gpus for device in xllamacpp.get_device_info())
+
+
+def _read_ahead(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
     """Bring a file into memory piece by piece: the server reads it in one go, and nobody is heard meanwhile."""
-    total, read, piece = file.stat().st_size, 0, bytearray(_READ_BYTES)
-    with file.open("rb", buffering=0) as source:
-        while count := source.readinto(piece):
-            if cancelled():
-                raise CalledOffError("load")
-            read += count
-            on_progress(read * layers // max(read, total), layers)
+    total, read, piece = sum(part.stat().st_size for part in parts), 0, bytearray(_READ_BYTES)
+    for part in parts:
+        with part.open("rb", buffering=0) as source:
+            while count := source.readinto(piece):
+                if cancelled():
+                    raise CalledOffError("load")
+                read += count
+                on_progress(read * layers // max(read, total), layers)

@@ -4,19 +4,20 @@ import os
 import re
 import shlex
 from collections.abc import Mapping
-from functools import lru_cache
+from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, NotFoundError
-from exo_cli.engine.core.gguf import ShortHeaderError, card_from_gguf
+from exo_cli.engine.core.gguf import Header, card_from_headers
+from exo_cli.engine.core.gguf_mlx import converted_card
 from exo_cli.engine.core.ids import derived, model_name_fault
+from exo_cli.engine.gguf_reader import read_headers
 from exo_cli.engine.parsed import read_json
 from exo_cli.engine.store.files import CONFIG, brings_code, missing_files
 from exo_cli.engine.store.manifest import weight_bytes
 from exo_cli.engine.store.places import commit_of
 
-_FIRST_READ_BYTES, _LAST_READ_BYTES = 1 << 22, 1 << 26
 NAMES = "exo place smollm2  # or org/name[@revision], ./folder, /a/file.gguf"
 _PERMANENT: dict[str, object] = {"permanent": True}
 
@@ -68,37 +69,33 @@ def card_of_facts(answer: Mapping[str, object], name: str) -> ModelCard:
 
 def card_of_file(file: Path, name: str) -> ModelCard:
     """The card of a GGUF file."""
+    return read_gguf(file, name)[0]
+
+
+def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
+    """Return the card of a GGUF model and the headers of its parts. Raises BadDataError."""
     try:
-        found = file.stat()
-        return _read_card(file, name, found.st_size, found.st_mtime_ns)
+        headers = list(read_headers(file).values())
+        return card_from_headers(name, headers, path=str(file)), headers
     except (OSError, ValueError) as error:
         raise BadDataError(f"{file}: {error}", f"ls -l {shlex.quote(str(file))}", details=_PERMANENT) from None
 
 
-@lru_cache(maxsize=64)
-def _read_card(file: Path, name: str, size_bytes: int, _changed_at: int) -> ModelCard:
-    """Read the header: a tenth of a second, so not twice of the same file."""
-    length = _FIRST_READ_BYTES
-    while True:
-        with file.open("rb") as stream:
-            head = stream.read(length)
-        try:
-            return card_from_gguf(name, head, size_bytes, path=str(file))
-        except ShortHeaderError:
-            if length >= _LAST_READ_BYTES:
-                raise
-            length *= 4
-
-
 def is_the_one(file: Path, card: ModelCard) -> bool:
     """Whether a GGUF file is the one that the card was made of, wherever that lay."""
-    try:
-        found = file.stat()
-        return file.suffix == ".gguf" and _read_card(
-            file, card.model_id, found.st_size, found.st_mtime_ns
-        ) == card.model_copy(update={"path": str(file)})
-    except (OSError, ValueError):
+    if file.suffix != ".gguf":
         return False
+    try:
+        stored, headers = read_gguf(file, card.model_id)
+    except BadDataError:
+        return False
+    candidates = [stored, converted_card(stored, headers)]
+    # Cards in logs from 0.1.0 cover only the first part of a split model, and have the first layer's head counts.
+    with suppress(ValueError):
+        candidates.append(card_from_headers(card.model_id, headers[:1]))
+    has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
+    ignored = {"path", "n_heads", "n_kv_heads", "head_dim"} if has_per_layer_heads else {"path"}
+    return any(each.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for each in candidates)
 
 
 def _name_of(path: Path) -> str:

@@ -1,20 +1,29 @@
 """Placing: a request to place a model as a wish, and what a dry run answers. Whatever is wrong names its option."""
 
+import shlex
+from pathlib import Path
 from typing import cast
 
+import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.control import Params
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import AUTO, runs_on
 from exo_cli.engine.core.errors import ConflictError, ExoError, InfeasibleError, Refused, UsageError, error_for
+from exo_cli.engine.core.gguf import Header
+from exo_cli.engine.core.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.intents import PlaceInstance
 from exo_cli.engine.core.items import Item, instance_item
 from exo_cli.engine.core.placement import Plan, choose, fit_of, fit_of_placed, kinds
+from exo_cli.engine.core.placement.nearest import command_of
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import rules_of
-from exo_cli.engine.core.wishes import fitting, planned, unchanged
+from exo_cli.engine.core.wishes import fitting, planned, unchanged, with_engine
+from exo_cli.engine.installation import install_command
 from exo_cli.engine.probe import runs_family
+from exo_cli.engine.store.folders import read_gguf
 from exo_cli.engine.surface.asked import chosen_node
 
 _OPTIONS = {
@@ -55,6 +64,38 @@ def wish_of(
             f"{option}: {problem['msg'].removeprefix('Value error, ')} (given: {problem['input']!a:.60})",
             "exo place --help",
         ) from None
+
+
+async def gguf_headers(card: ModelCard) -> list[Header]:
+    """Return the headers of a GGUF model's parts, or an empty list for any other model."""
+    if card.source != "gguf" or card.path is None:
+        return []
+    return (await trio.to_thread.run_sync(read_gguf, Path(card.path), card.model_id))[1]
+
+
+def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) -> PlaceInstance:
+    """Choose an engine if the request names none, and size the model as that engine will hold it.
+
+    Raises:
+        InfeasibleError: the engine cannot run the model.
+    """
+    card, feature = request.model_card, unsupported_feature(headers) if headers else None
+    if request.engine == AUTO:
+        request = with_engine(state, request, mlx_supported=feature is None)
+    refuse_unknown(request)
+    if request.engine == "llamacpp" and card.source != "gguf":
+        why = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
+        hint = f"{command_of(PlaceInstance(model_card=card))} --engine mlx"
+        raise InfeasibleError(why, hint, code="unsupported_model")
+    if request.engine != "mlx" or not headers:
+        return request
+    if feature:
+        hints = [f"exo place {shlex.quote(card.path or card.model_id)} --engine llamacpp  # runs on one node"]
+        if not any(runs_on("llamacpp", node.facts) for node in state.nodes.values()):
+            hints.insert(0, install_command("llamacpp"))
+        why = f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}"
+        raise InfeasibleError(why, *hints, code="unsupported_model")
+    return request.model_copy(update={"model_card": converted_card(card, headers)})
 
 
 def refuse_unknown(wish: PlaceInstance) -> None:

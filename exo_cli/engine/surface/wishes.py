@@ -7,7 +7,6 @@ import trio
 
 from exo_cli.engine.control import Params, Tell
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.engines import AUTO
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError, UsageError, error_for
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import model_name_fault
@@ -22,11 +21,11 @@ from exo_cli.engine.core.intents import (
 from exo_cli.engine.core.items import Item, going_items, instance_item, instance_items, runner_items
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.wire import Answer
-from exo_cli.engine.core.wishes import planned, with_engine
+from exo_cli.engine.core.wishes import planned
 from exo_cli.engine.fresh import fresh_id
 from exo_cli.engine.surface.asked import chosen, chosen_instance, text
 from exo_cli.engine.surface.of_nodes import link_item, no_majority, no_master, node_items
-from exo_cli.engine.surface.placing import kind_items, missing_bytes, plan_item, refuse_unknown, wish_of
+from exo_cli.engine.surface.placing import gguf_headers, kind_items, missing_bytes, plan_item, resolve_engine, wish_of
 from exo_cli.engine.surface.presets import meant, preset_of
 
 if TYPE_CHECKING:
@@ -83,13 +82,13 @@ class Wishes:
             params = {**params, "context_tokens": params.get("context_tokens") or preset.context_tokens}
         engine = self._node.engine_name(text(params, "engine"))
         card = await self._card(name, engine)
+        headers = await gguf_headers(card)
         state, kept_seconds = self._node.state, self._node.options.keep_alive_seconds
         before = state.last_ending(card.model_id) if params.get("again") else None
         if before is not None and before.reason is not DeleteReason.REQUESTED:
             kept_seconds = before.keep_alive_seconds
         wish = wish_of(params, card, engine, node_items(self._node), kept_seconds)
-        wish = with_engine(state, wish) if engine == AUTO else wish
-        refuse_unknown(wish)
+        wish = resolve_engine(state, wish, headers)
         if params.get("dry_run"):
             if params.get("all"):
                 return {"revision": state.index, "items": kind_items(state, wish)}

@@ -98,7 +98,7 @@ def fit_of_placed(state: State, instance: Instance) -> Fit:
         "strategy": instance.strategy,
         "context_tokens": instance.context_tokens,
     }
-    return _fit(about, _memory(state, node_memory(state), parts, ()), 0, None)
+    return _fit(about, _memory(state, node_memory(state, instance.engine), parts, ()), 0, None)
 
 
 def _fit(about: dict[str, object], memory: tuple[NodeFit, ...], missing_bytes: int, nearest: Nearest | None) -> Fit:
@@ -137,7 +137,7 @@ def displaced(state: State, instance: Instance) -> Refused | None:
     """Why an instance that had failed for good cannot be tried again: others were given its memory meanwhile."""
     if not has_given_up(state, instance):
         return None
-    memory = node_memory(state)
+    memory = node_memory(state, instance.engine)
     for shard in instance.shards:
         needed, node = shard_bytes(instance, shard), memory.get(shard.node_id)
         # What was forced onto a node never fitted, and may come back all the same.

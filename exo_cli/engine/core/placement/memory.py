@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.engines import engine_facts
+from exo_cli.engine.core.engines import engine_facts, runs_on_cpu
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance, Precision, Shard
@@ -58,10 +58,17 @@ def cost_of(
     if precision == "float32":
         ends, layers = 4 * _embedding_numbers(card), 4 * int(layers * 8 / _bits(card))
         unpacked = layers // card.n_layers if _is_packed(card) else 0
+    if engine == "llamacpp" and _embedding_numbers(card) == card.vocab_size * card.hidden_size:
+        # A tied embedding is held twice: as stored for lookups, and repacked or on the GPU as the output head.
+        ends *= 2
     ends += facts.token_bytes * card.vocab_size
     step = on_cpu * facts.step_bytes * card.n_heads * context_tokens // parts
     # What unpacking the last layer takes beside it is free again before the first step.
     runner = facts.runner_bytes + on_cpu * facts.cpu_bytes + max(step, unpacked)
+    if not on_cpu:
+        # Per token of a prefill batch, in float32: logits, three MLP activations and the attention mask.
+        activations = card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + facts.contexts * context_tokens
+        runner += 4 * facts.gpu_batch_tokens * activations
     cache = card.kv_bytes(facts.contexts * context_tokens, 1, width)
     layer = -(-(-(-layers // card.n_layers) + cache) // parts)
     return Cost(runner, ends, layer)
@@ -119,18 +126,24 @@ class NodeMemory:
         return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
 
 
-def node_memory(state: State) -> dict[str, NodeMemory]:
-    """What each node has."""
+def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
+    """What each node has for an engine. On a CUDA node, VRAM and host memory are separate pools."""
+
+    def bypasses_vram(name: str, node_id: str) -> bool:
+        facts = state.nodes[node_id].facts
+        return "mlx_cuda" in facts.backends and runs_on_cpu(name, facts)
+
     reserved, loaded = dict.fromkeys(state.nodes, 0), dict.fromkeys(state.nodes, 0)
     for instance, shard in _held(state):
-        if shard.node_id in reserved:
+        node_id = shard.node_id
+        if node_id in reserved and bypasses_vram(instance.engine, node_id) == bypasses_vram(engine, node_id):
             size = shard_bytes(instance, shard)
             reserved[shard.node_id] += size
             runner = state.runners.get(shard.runner_id)
             loaded[shard.node_id] += size if runner is not None and runner.status.type in SERVING else 0
     found: dict[str, NodeMemory] = {}
     for node_id, node in state.nodes.items():
-        free = node.facts.model_memory_bytes
+        free = None if bypasses_vram(engine, node_id) else node.facts.model_memory_bytes
         # A node of an earlier version says what is free: what is loaded there is out of it already.
         free = node.facts.memory_available_bytes + loaded[node_id] if free is None else free
         found[node_id] = NodeMemory(free, margin_bytes(node.facts), reserved[node_id])

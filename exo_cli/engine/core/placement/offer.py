@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.cordons import cordoned, said
-from exo_cli.engine.core.engines import ENGINES, engine_facts, engine_name, runs_on
+from exo_cli.engine.core.engines import ENGINES, engine_facts, engine_name, runs_on, runs_on_cpu
 from exo_cli.engine.core.errors import ExitCode, Refused
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.intents import PlaceInstance
@@ -57,9 +57,8 @@ class Offer:
         return cost_of(self.card, engine, context_tokens, parts=parts, on_cpu=on_cpu, precision=precision)
 
     def on_cpu(self, node_id: str) -> bool:
-        """Whether the engine computes on the processor of a node: it takes the first backend that it knows."""
-        known = engine_facts(self.wish.engine).backends
-        return next((each for each in self.state.nodes[node_id].facts.backends if each in known), "") == "mlx_cpu"
+        """Whether the engine computes on the processor of a node."""
+        return runs_on_cpu(self.wish.engine, self.state.nodes[node_id].facts)
 
     def rooms(self, context_tokens: int, n_nodes: int) -> dict[str, Room]:
         """Each node's room for one part of n; hundreds of groups may ask for the same."""
@@ -92,7 +91,7 @@ def offered(state: State, wish: PlaceInstance) -> Offer | Refused:
         fault = f"{asked} nodes are asked for, {len(able)} can run {card.model_id}{left_out(state, wish)}"
     if fault is not None:
         return refused(fault, "exo node list")
-    memory = node_memory(state)
+    memory = node_memory(state, wish.engine)
     node_ids = tuple(able if wish.nodes else sorted(able, key=_Liking(state, card, memory).of))
     return Offer(wish, strategy, node_ids, tuple(groups(state, node_ids)), memory, sizes, state)
 

@@ -77,7 +77,7 @@ def _part(offer: Offer, context_tokens: int, node_ids: Sequence[str], rank: int,
         return cost.of(len(layers), is_first=rank == 0)
 
     precision: Precision | None = None
-    if on_cpu and offer.state.nodes[node_ids[rank]].facts.widens:
+    if on_cpu and offer.wish.engine == "mlx" and offer.state.nodes[node_ids[rank]].facts.widens:
         precision = "float32" if size("float32") <= usable else "stored"
     needed = size(precision)
     return Part(node_ids[rank], layers, needed, max(0, needed - usable), precision)

@@ -21,7 +21,7 @@ def tokens_per_second(plan: Plan, active_share: float = 1.0) -> float | None:
         speed = plan.offer.state.nodes[part.node_id].facts.bytes_per_second
         if speed is None:
             return None
-        on_cpu = plan.offer.on_cpu(part.node_id)
+        on_cpu = plan.offer.wish.engine == "mlx" and plan.offer.on_cpu(part.node_id)
         head, layer = weight_bytes(plan.offer.card, part.precision, on_cpu=on_cpu)
         seconds.append((active_share * layer / parts * len(part.layers) + head * (rank == 0)) / speed)
     whole = sum(seconds) if parts == 1 else max(seconds)

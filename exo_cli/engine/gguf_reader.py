@@ -1,0 +1,69 @@
+"""Read the headers of a GGUF model from disk, including every part of a split model."""
+
+import re
+from collections.abc import Collection
+from functools import lru_cache
+from pathlib import Path
+
+from exo_cli.engine.core.gguf import Header, ShortHeaderError, parse_header
+
+_FIRST_READ_BYTES, _MAX_HEADER_BYTES = 1 << 22, 1 << 26
+
+
+def read_headers(file: Path) -> dict[Path, Header]:
+    """Return the header of each part of a model, in order. `file` is its first or only part.
+
+    Raises:
+        OSError: a part cannot be read.
+        ValueError: a part is missing, damaged or belongs to another model.
+    """
+    first = _cached_header(file)
+    count = first.metadata.get("split.count")
+    if not isinstance(count, int) or count < 2:
+        return {file: first}
+    name = re.fullmatch(rf"(.*)-\d{{5}}-of-{count:05}\.gguf", file.name)
+    first_name = f"{name[1] if name else 'NAME'}-00001-of-{count:05}.gguf"
+    if first.metadata.get("split.no"):
+        raise ValueError(f"not the first part of a split GGUF: use {first_name}")
+    if name is None or file.name != first_name:
+        raise ValueError(f"the first part of a split GGUF must be named {first_name}")
+    headers, n_tensors = {file: first}, first.metadata.get("split.tensors.count")
+    for index in range(1, count):
+        part = file.with_name(f"{name[1]}-{index + 1:05}-of-{count:05}.gguf")
+        if not part.is_file():
+            raise ValueError(f"part {index + 1} of {count} is missing: {part.name}")
+        try:
+            headers[part] = _cached_header(part)
+        except ValueError as error:
+            raise ValueError(f"{part.name}: {error}") from error
+        if headers[part].metadata.get("split.no") != index:
+            raise ValueError(f"{part.name} is not part {index + 1} of this model")
+    names = {tensor.name for header in headers.values() for tensor in header.tensors}
+    if len(names) != n_tensors:
+        raise ValueError(f"the {count} parts hold {len(names)} tensors, expected {n_tensors!a:.40}")
+    return headers
+
+
+def read_header(file: Path, arrays: Collection[str] = ()) -> Header:
+    """Read the header of one file, with the full contents of the named metadata arrays."""
+    length = _FIRST_READ_BYTES
+    while True:
+        with file.open("rb") as stream:
+            head = stream.read(length)
+        try:
+            return parse_header(head, file.stat().st_size, arrays)
+        except ShortHeaderError:
+            if length >= _MAX_HEADER_BYTES:
+                raise
+            length *= 4
+
+
+def _cached_header(file: Path) -> Header:
+    stat = file.stat()
+    return _header_of_version(file, stat.st_size, stat.st_mtime_ns)
+
+
+@lru_cache(maxsize=128)
+def _header_of_version(file: Path, _size_bytes: int, _mtime_ns: int) -> Header:
+    # Cached because skipping over the vocabulary takes about 0.1 s.
+    return read_header(file)
