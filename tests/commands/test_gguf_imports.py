@@ -8,6 +8,7 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
+from exo_cli.engine.inference.gguf import cache_names
 from exo_cli.engine.paths import find_paths
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.copying import taken_over
@@ -35,7 +36,9 @@ def test_import_keeps_the_gguf(exo, home):
     assert (card.model_id, card.source) == ("me/mine", "gguf")
     assert store.find(card.model_copy(update={"path": "/on/another/node.gguf"})) == kept
     assert exo("models", "import", str(gguf_file()), "me/mine").code == 11
+    cached = a_model(find_paths().converted / cache_names([kept])[-1])
     assert exo("models", "rm", "me/mine").code == 0
+    assert not cached.exists()
     assert (kept.parent.exists(), gguf_file().exists()) == (False, True)
 
 

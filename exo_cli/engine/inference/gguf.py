@@ -42,6 +42,11 @@ def converted_in(cache_folder: Path, source: Path) -> Path:
     return converted(source, cache_folder / _cache_name(list(model_headers(source)), _FORMAT))
 
 
+def cache_names(parts: list[Path]) -> list[str]:
+    """Return the cache folder names of a model's current and outdated conversions. Raises OSError."""
+    return [_cache_name(parts, version) for version in range(1, _FORMAT + 1)]
+
+
 def _cache_name(parts: list[Path], version: int) -> str:
     key = "".join(f"{part.resolve()}\x1f{part.stat().st_size}\x1f{part.stat().st_mtime_ns}\x1f" for part in parts)
     digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()

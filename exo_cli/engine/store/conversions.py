@@ -6,10 +6,20 @@ They are listed with the models because they take as much disk space, but they c
 import shutil
 from pathlib import Path
 
-from exo_cli.engine.store.files import CONFIG
+from exo_cli.engine.store.files import CONFIG, gguf_parts
 from exo_cli.engine.store.inventory import StoredModel
 from exo_cli.engine.store.manifest import size_of
 from exo_cli.engine.store.places import Place
+
+
+def conversion_names(model: Path | None) -> list[str]:
+    """Return the names under which a GGUF file's conversions are cached; none for anything else."""
+    from exo_cli.engine.inference.gguf import cache_names
+
+    try:
+        return cache_names(gguf_parts(model)) if model and model.is_file() else []
+    except OSError:
+        return []
 
 
 class ConversionCache:

@@ -21,7 +21,7 @@ from exo_cli.engine.core.layers import Runs
 from exo_cli.engine.core.needs import TRUST, Need, own_code_refused
 from exo_cli.engine.store import folders, hub_client, inventory
 from exo_cli.engine.store.catalogue import catalogue, repository_of
-from exo_cli.engine.store.conversions import ConversionCache
+from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.inventory import StoredModel, Verification
 from exo_cli.engine.store.manifest import bytes_here, layers_in, read_manifest, weight_bytes
@@ -228,6 +228,8 @@ class ModelStore:
     def remove(self, name: str) -> list[Path]:
         """Delete a model from our own folders, whole or not; which were deleted. Links go, what they point to stays.
 
+        An imported GGUF is deleted with its cached conversion. `name` may also be that of a conversion.
+
         Raises:
             NotFoundError: it is in none of them.
             ConflictError: it is being fetched.
@@ -235,8 +237,9 @@ class ModelStore:
         if deleted := self.conversions.remove(name):
             return deleted
         self._judge(name)
+        cached = conversion_names(file_of([place for place in self._places if place.is_ours], repository_of(name)))
         if deleted := inventory.remove(self._places, repository_of(name)):
-            return deleted
+            return deleted + [folder for each in cached for folder in self.conversions.remove(each)]
         raise inventory.not_here(name, self.models(name))
 
     # -----------------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.core.items import Item
 from exo_cli.engine.core.quantities import bytes_said
 from exo_cli.engine.store.catalogue import repository_of
+from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.inventory import not_here
 from exo_cli.engine.surface.asked import text
 from exo_cli.engine.surface.presets import preset_items, preset_of, stored_item
@@ -118,7 +119,7 @@ class Shelves:
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
             item: Item = {"model": name, "deleted": [str(file)], "kept": preset.model}
             return {"revision": self._node.state.index, "item": item}
-        if users := self._users(name):
+        if users := self._users(name) or await self._conversion_users(name):
             raise ConflictError(f"{name} is placed on this node", f"exo delete {users[0]}")
         folders = await trio.to_thread.run_sync(self._node.store.remove, name)
         return {"revision": self._node.state.index, "item": {"model": name, "deleted": [str(each) for each in folders]}}
@@ -131,6 +132,14 @@ class Shelves:
             if instance.shard_on(self._node.node_id)
             and repository_of(instance.model_card.model_id) == repository_of(name)
         ]
+
+    async def _conversion_users(self, name: str) -> list[str]:
+        """Return the local mlx instances that run from the cached conversion `name`."""
+        node = self._node
+        local = [each for each in node.state.instances.values() if each.engine == "mlx" and each.shard_on(node.node_id)]
+        return await trio.to_thread.run_sync(
+            lambda: [each.instance_id for each in local if name in conversion_names(node.store.find(each.model_card))]
+        )
 
     def _item(self, stored: "StoredModel") -> Item:
         return {**stored_item(stored), "instances": self._users(stored.name)}
