@@ -1,0 +1,62 @@
+"""Check that the installed exo-cli still has every released command, flag, choice, config key and variable.
+
+Usage: PYTHON tests/compat/check_flags.py
+
+Needs only exo-cli in PYTHON's environment and runs from any directory. Lists what is missing and exits with 1.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import typer
+
+from exo_cli.app.tree import BUILTIN, app, load
+from exo_cli.plugins.running import own_plugins
+from exo_cli.settings import long_name, variable_of
+
+FLAGS_FILE = Path(__file__).resolve().parents[1] / "data" / "compat" / "579156e" / "surface" / "flags.json"
+
+
+def describe_command(command, path):
+    prefix = " ".join(["exo", *path])
+    yield prefix
+    arguments = [param for param in command.params if param.param_type_name == "argument"]
+    for param in command.params:
+        if param in arguments:
+            spellings = [f"ARG{arguments.index(param) + 1}"]
+        else:
+            spellings = [flag if param.is_flag else f"{flag} VALUE" for flag in (*param.opts, *param.secondary_opts)]
+            if name := long_name(param):
+                key = ".".join([*path, name])
+                yield f"config key {key}, variable {variable_of(key)}"
+        for spelling in spellings:
+            yield f"{prefix} {spelling}"
+            if param.multiple or param.nargs == -1:
+                yield f"{prefix} {spelling} (repeatable)"
+            if param.envvar:
+                yield f"{prefix} {spelling} (variable {param.envvar})"
+            for choice in param.type_descriptor.choices or ():
+                yield f"{prefix} {spelling}={choice}"
+    for name, child in getattr(command, "commands", {}).items():
+        yield from describe_command(child, [*path, name])
+
+
+def installed_flags():
+    flags = set(describe_command(typer.main.get_command(app), []))
+    for name, command in ({name: load(name) for name in BUILTIN} | own_plugins()).items():
+        flags.update(describe_command(command, [name]))
+    return flags
+
+
+def main():
+    released = set(json.loads(FLAGS_FILE.read_text()))
+    missing = sorted(released - installed_flags())
+    for entry in missing:
+        print(f"missing: {entry}", file=sys.stderr)
+    print(f"{len(released) - len(missing)} of {len(released)} released CLI entries found")
+    return 1 if missing else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,73 @@
+"""Access to the frozen fixtures, and comparisons that allow additions and ignore prose."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+RELEASE = Path(__file__).parents[1] / "data" / "compat" / "579156e"
+PROGRAMS = RELEASE / "programs"
+EXO = Path(sys.executable).with_name("exo")
+
+
+def read_fixture(name):
+    return json.loads((RELEASE / name).read_text("utf-8"))
+
+
+def assert_superset(name, entries):
+    """Assert that `entries` includes everything that the release produced, as listed in `surface/NAME.json`."""
+    missing = sorted(set(read_fixture(f"surface/{name}.json")) - set(entries))
+    assert not missing, "\n".join([f"missing from {name}:", *missing])
+
+
+def json_leaves(value, path=""):
+    """Yield (path, scalar) pairs. The elements of a list share one path."""
+    if isinstance(value, dict):
+        for key, child in value.items():
+            yield from json_leaves(child, f"{path}.{key}")
+    elif isinstance(value, list):
+        for child in value:
+            yield from json_leaves(child, f"{path}[]")
+    else:
+        yield path, value
+
+
+def json_entries(value, path=""):
+    """Return the path of each scalar, and `path=value` unless the value is prose (contains a space)."""
+    leaves = list(json_leaves(value, path))
+    return {key for key, _ in leaves} | {f"{key}={leaf}" for key, leaf in leaves if " " not in str(leaf)}
+
+
+def schema_entries(schema, definitions, path, ancestors=()):
+    """Yield the property paths and enum values of a JSON Schema, regardless of the names of its definitions."""
+    if not isinstance(schema, dict):
+        return
+    yield path
+    if (name := schema.get("$ref", "").rpartition("/")[2]) and name not in ancestors:
+        yield from schema_entries(definitions[name], definitions, path, (*ancestors, name))
+    for value in [schema["const"]] if "const" in schema else schema.get("enum", ()):
+        yield f"{path}={value}"
+    children = [(f".{key}", child) for key, child in schema.get("properties", {}).items()]
+    children += [("", child) for key in ("anyOf", "oneOf", "allOf") for child in schema.get(key, ())]
+    children += [("[]", schema.get("items")), (".*", schema.get("additionalProperties"))]
+    for suffix, child in children:
+        yield from schema_entries(child, definitions, path + suffix, ancestors)
+
+
+def plugin_environment():
+    """Return the variables that make the frozen plugins discoverable."""
+    return {"PYTHONPATH": str(PROGRAMS), "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}"}
+
+
+def run_exo(*args, exit_code=0, **variables):
+    """Run a command, check its exit code and return its stdout."""
+    result = subprocess.run(
+        [EXO, *map(str, args)], env=os.environ | variables, input="", capture_output=True, text=True, check=False
+    )
+    assert result.returncode == exit_code, result.stdout[-3000:] + result.stderr
+    return result.stdout
+
+
+def run_exo_json(*args, **options):
+    return json.loads(run_exo(*args, "-o", "json", **options))

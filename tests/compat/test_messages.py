@@ -1,0 +1,68 @@
+"""Released messages decode, and encode to the same JSON: a released node rejects fields that it does not know."""
+
+import json
+
+import pytest
+from pydantic import TypeAdapter
+
+from exo_cli.engine.agreeing import Key
+from exo_cli.engine.core.beacons import beacon_key, seal
+from exo_cli.engine.core.events import Event
+from exo_cli.engine.core.ids import derived
+from exo_cli.engine.core.intents import Command
+from exo_cli.engine.core.invitation import Closed, Half, Handover, Knock, Proof, Sealed
+from exo_cli.engine.core.secret import parse_secret
+from exo_cli.engine.core.wire import Vote, pack, unpack
+from exo_cli.engine.paths.peers import Peers
+from exo_cli.engine.runner.frames import ORDERS, REPORTS, encode
+from tests.compat.fixtures import RELEASE, assert_superset, json_leaves
+
+MESSAGE_TYPES = {
+    "commands": Command,
+    "events": Event,
+    "pairing": Knock | Half | Proof | Sealed | Closed | Handover,
+    "vote-file": Vote,
+    "peers-file": Peers,
+}
+
+
+def read_samples(name):
+    return (RELEASE / "messages" / f"{name}.jsonl").read_bytes().splitlines()
+
+
+@pytest.mark.parametrize("name", MESSAGE_TYPES)
+def test_round_trip(name):
+    adapter = TypeAdapter(MESSAGE_TYPES[name])
+    for sample in read_samples(name):
+        assert json.loads(adapter.dump_json(adapter.validate_json(sample), exclude_none=True)) == json.loads(sample)
+
+
+def test_peer_messages():
+    for sample in read_samples("peer"):
+        expected, *expected_payload = sample.split(b"\0")
+        actual, *payload = pack(unpack(sample)).split(b"\0")
+        assert (json.loads(actual), payload) == (json.loads(expected), expected_payload)
+
+
+def test_frames_to_a_runner():
+    """These may gain fields, because a runner is never older than the node that spawned it."""
+    for sample in read_samples("runner-input"):
+        actual = json.loads(encode(ORDERS.validate_json(sample)))
+        assert set(json_leaves(actual)) >= set(json_leaves(json.loads(sample)))
+
+
+def test_frames_from_a_runner():
+    for sample in read_samples("runner-output"):
+        assert json.loads(encode(REPORTS.validate_json(sample))) == json.loads(sample)
+
+
+def test_derived_keys_and_names():
+    secret, pairing_key = parse_secret("exo-secret-1-" + "A" * 43), Key(bytes(32))
+    entries = [
+        f"fingerprint {secret.fingerprint}",
+        f"beacon {seal(beacon_key(secret), '192.0.2.1:7101', 1.0).hex()}",
+        f"pairing proof {pairing_key.proof}",
+        f"pairing ciphertext {pairing_key.seal(b'text')}",
+        f"service unit {derived('exo', '/srv/exo')}",
+    ]
+    assert_superset("derived", entries)

@@ -1,0 +1,89 @@
+"""A released node that keeps running during an upgrade can still drive the subprocesses that it spawns."""
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from importlib.metadata import version
+
+import pytest
+
+from exo_cli.engine.probe import backends, installed
+from tests.compat.fixtures import RELEASE, assert_superset, json_entries, read_fixture
+from tests.hub import Hub, running
+
+MODEL_DIR = RELEASE / "home" / "models" / "org--tiny"
+
+
+@contextmanager
+def spawn_module(role, *args, **variables):
+    command = [sys.executable, "-P", "-m", read_fixture("surface/subprocesses.json")[role], *map(str, args)]
+    with subprocess.Popen(
+        command, env=os.environ | variables, cwd=MODEL_DIR, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def run_runner_session(cache_dir, prefix_dir):
+    """Send the released frames to an MLX runner and return the final frame of the request."""
+    flags = ("--cache", cache_dir, "--prefixes", prefix_dir, 1 << 30, "--cpu-dtype", "stored", "--trust-remote-code")
+    with spawn_module("runner", *flags) as runner:
+        runner.stdin.write((RELEASE / "messages" / "runner-session.jsonl").read_bytes())
+        runner.stdin.flush()
+        result = next(frame for frame in map(json.loads, runner.stdout) if frame["type"] == "Done")
+        runner.stdin.write(b'{"type":"Stop"}\n')
+        runner.stdin.flush()
+        assert runner.wait(60) == 0
+    return result
+
+
+@pytest.mark.long
+def test_runner_reuses_a_released_prefix_cache(tmp_path):
+    # The released folder key. It depends on file times and library versions, so it cannot be frozen.
+    files = [(path.name, path.stat().st_size, path.stat().st_mtime_ns) for path in sorted(MODEL_DIR.glob("*.*"))]
+    for mode in read_fixture("caches/prefix-modes.json"):
+        key = hashlib.sha256(json.dumps([files, [version("mlx"), version("mlx-lm")], mode]).encode()).hexdigest()[:32]
+        shutil.copytree(RELEASE / "caches" / "prefixes", tmp_path / "prefixes" / key)
+    result = run_runner_session(tmp_path / "cache", tmp_path / "prefixes")
+    assert result["error"] is None
+    assert result["usage"]["cached_tokens"] > result["usage"]["prompt_tokens"] // 2
+
+
+@pytest.mark.long
+def test_runner_probe():
+    with spawn_module("runner", "--probe") as runner:
+        report = json.load(runner.stdout)
+    assert [type(report[key]) for key in ("backends", "engines", "memory")] == [list, list, dict]
+
+
+def test_probe_cache(tmp_path):
+    cached = read_fixture("caches/backends.json") | {"installed": installed()}
+    (tmp_path / "backends.json").write_text(json.dumps(cached))
+    assert backends(tmp_path).bytes_per_second == cached["found"]["bytes_per_second"]
+
+
+@pytest.mark.long
+def test_hub_frames_and_manifest(tmp_path):
+    files = {path.name: path.read_bytes() for path in MODEL_DIR.glob("[!.]*")}
+    requests = {
+        "config": ("config", "org/tiny"),
+        "files": ("files", "org/tiny", "0:1+code", tmp_path),
+        "search": ("search", "tiny"),
+        "missing": ("config", "org/missing"),
+    }
+    entries = set()
+    for name, args in requests.items():
+        hub = Hub(files=files, found=[{"id": "org/tiny", "downloads": 1}], status=404 if name == "missing" else None)
+        with running(hub), spawn_module("hub", *args, HF_ENDPOINT=hub.url) as process:
+            output = process.stdout.read().decode().replace(str(tmp_path), "FOLDER").replace(hub.url, "URL")
+        # Only the last frame of each kind: intermediate progress depends on timing.
+        frames = {kind: body for line in output.splitlines() for kind, body in json.loads(line).items()}
+        entries |= json_entries(frames, name)
+    entries |= json_entries(json.loads((tmp_path / ".exo-files.json").read_text()), "manifest")
+    assert_superset("hub", entries)
