@@ -86,18 +86,23 @@ def read(file: Path) -> dict[str, Any]:
     try:
         if file.is_fifo():  # it might never end
             raise BadDataError(f"{file} is a pipe, and no file", f"ls -l {file}")
-        text = file.read_bytes().decode()
+        with file.open("rb") as stream:
+            # Imported late: most invocations have no config file.
+            from exo_cli.documents import check_file_size, parse_toml
+            from exo_cli.engine.core.limits import MAX_FILE_BYTES
+
+            content = stream.read(MAX_FILE_BYTES + 1)
+        check_file_size(content, str(file), str(file))
+        text = content.decode()
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
         raise unusable(file, error, "cannot read") from None
     except UnicodeDecodeError:
         raise BadDataError(f"{file} is not UTF-8 text", f"file {file}") from None
-    import tomllib
-
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+        return parse_toml(text, str(file), str(file))
+    except ValueError as error:
         raise BadDataError(f"{file} is no TOML: {error}", f"{OFF}=1 exo config path") from None
 
 

@@ -10,8 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from exo_cli.api import AuthError, UsageError
+from exo_cli.api import AuthError, BadDataError, UsageError
 from exo_serve.http import Headers
+
+MAX_KEY_FILE_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +70,14 @@ def read_keys(path: Path) -> tuple[str, ...]:
 
     Raises:
         UsageError: there are none, or others can read them.
+        BadDataError: the file is too large.
     """
     try:
-        mode, lines = path.stat().st_mode, path.read_text().splitlines()
+        with path.open("rb") as stream:
+            content = stream.read(MAX_KEY_FILE_BYTES + 1)
+        if len(content) > MAX_KEY_FILE_BYTES:
+            raise BadDataError(f"{path} is longer than {MAX_KEY_FILE_BYTES >> 20} MiB", f"ls -lh {path}")
+        mode, lines = path.stat().st_mode, content.decode("utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"cannot read the keys in {path}: {error}", f"ls -l {path}") from None
     if mode & 0o077:

@@ -160,7 +160,7 @@ def test_a_conversation_is_lost_to_no_file(session, node, tmp_path):
     for line, shows in (
         (f"/load {odd}", "1 messages go on"),
         (f"/save {kept}", "1 messages are in"),
-        (f"/load {tmp_path / 'deep.json'}", "is no JSON"),
+        (f"/load {tmp_path / 'deep.json'}", "levels deep"),
         (f"/load {tmp_path / 'none.json'}", "holds no conversation"),
         (f"/save {tmp_path / 'slow'}", "that is no file"),
     ):

@@ -23,6 +23,9 @@ MAX_SCHEMA_REF_DEPTH = 1024
 """See `_ref_depth`. llguidance follows `$ref` recursively, and a native stack overflow cannot be caught."""
 MAX_ERROR_CHARACTERS = 1 << 16
 """Error messages may quote the request."""
+MIN_SAMPLING_VALUE = 1e-6
+"""Smaller values leave the range of float32 in a sampler. Below it, temperature means greedy decoding; top_p and
+repetition_penalty are raised to it."""
 
 MAX_FILE_BYTES = 4 << 20
 """A JSON or TOML input file, including config.toml."""
@@ -36,7 +39,7 @@ TOO_MANY_DIGITS = f"contains an integer of more than {MAX_INTEGER_DIGITS} digits
 _INTEGER_BOUND = 10**MAX_INTEGER_DIGITS
 
 
-def find_violation(document: object) -> str | None:
+def find_violation(document: object, *, allow_nan: bool = False) -> str | None:
     """Describe the limit that parsed JSON or TOML exceeds, as the predicate of a sentence; None if there is none."""
     level, depth, count = [document], 0, 1
     while level:
@@ -51,7 +54,7 @@ def find_violation(document: object) -> str | None:
                 children.extend(value.values() if isinstance(value, dict) else value)
             elif isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
                 return TOO_MANY_DIGITS
-            elif isinstance(value, float) and math.isnan(value):
+            elif isinstance(value, float) and math.isnan(value) and not allow_nan:
                 return "contains NaN"
         level, depth = children, depth + 1
     return None
