@@ -1,13 +1,10 @@
 """A released node that keeps running during an upgrade can still drive the subprocesses that it spawns."""
 
-import hashlib
 import json
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
-from importlib.metadata import version
 
 import pytest
 
@@ -30,9 +27,9 @@ def spawn_module(role, *args, **variables):
             process.kill()
 
 
-def run_runner_session(cache_dir, prefix_dir):
-    """Send the released frames to an MLX runner and return the final frame of the request."""
-    flags = ("--cache", cache_dir, "--prefixes", prefix_dir, 1 << 30, "--cpu-dtype", "stored", "--trust-remote-code")
+@pytest.mark.long
+def test_runner_accepts_released_flags_and_frames(tmp_path):
+    flags = ("--cache", tmp_path, "--prefixes", tmp_path, 1 << 30, "--cpu-dtype", "stored", "--trust-remote-code")
     with spawn_module("runner", *flags) as runner:
         runner.stdin.write((RELEASE / "messages" / "runner-session.jsonl").read_bytes())
         runner.stdin.flush()
@@ -40,19 +37,7 @@ def run_runner_session(cache_dir, prefix_dir):
         runner.stdin.write(b'{"type":"Stop"}\n')
         runner.stdin.flush()
         assert runner.wait(60) == 0
-    return result
-
-
-@pytest.mark.long
-def test_runner_reuses_a_released_prefix_cache(tmp_path):
-    # The released folder key. It depends on file times and library versions, so it cannot be frozen.
-    files = [(path.name, path.stat().st_size, path.stat().st_mtime_ns) for path in sorted(MODEL_DIR.glob("*.*"))]
-    for mode in read_fixture("caches/prefix-modes.json"):
-        key = hashlib.sha256(json.dumps([files, [version("mlx"), version("mlx-lm")], mode]).encode()).hexdigest()[:32]
-        shutil.copytree(RELEASE / "caches" / "prefixes", tmp_path / "prefixes" / key)
-    result = run_runner_session(tmp_path / "cache", tmp_path / "prefixes")
-    assert result["error"] is None
-    assert result["usage"]["cached_tokens"] > result["usage"]["prompt_tokens"] // 2
+    assert (result["reason"], result["usage"]["tokens"]) == ("length", 2)
 
 
 @pytest.mark.long

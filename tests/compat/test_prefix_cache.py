@@ -1,0 +1,33 @@
+"""A node finds and reuses a prefix cache that the release saved."""
+
+import hashlib
+import json
+import shutil
+from contextlib import closing
+from importlib.metadata import version
+
+import pytest
+
+from tests.compat.fixtures import RELEASE, read_fixture
+from tests.e2e.cluster import Home
+
+
+def released_folder_key(model_dir, mode):
+    """The key depends on file times and library versions, so the formula is pinned instead of its result."""
+    files = [(path.name, path.stat().st_size, path.stat().st_mtime_ns) for path in sorted(model_dir.glob("*.*"))]
+    return hashlib.sha256(json.dumps([files, [version("mlx"), version("mlx-lm")], mode]).encode()).hexdigest()[:32]
+
+
+@pytest.mark.long
+def test_first_request_hits_the_cache(tmp_path):
+    model_dir = shutil.copytree(RELEASE / "home" / "models" / "org--tiny", tmp_path / "tiny")
+    with closing(Home(tmp_path / "home", tmp_path / "scratch")) as home:
+        for mode, folder in zip(
+            read_fixture("caches/prefix-modes.json"), ("prefixes", "prefixes-kernels"), strict=True
+        ):
+            key = released_folder_key(model_dir, mode)
+            shutil.copytree(RELEASE / "caches" / folder, home.path / "cache" / "prefixes" / key)
+        home.start("--save-prefixes", "1GB")
+        chat = home.exo("chat", "-m", model_dir, "--max-tokens", 1, "-o", "json", "a shared prefix " * 6, seconds=90)
+    usage = chat.ok().item["usage"]
+    assert usage["cached_tokens"] > usage["prompt_tokens"] // 2
