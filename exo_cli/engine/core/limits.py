@@ -21,6 +21,10 @@ MAX_VALUES = 500_000
 MAX_INTEGER_DIGITS = 100
 MAX_SCHEMA_REF_DEPTH = 1024
 """See `_ref_depth`. llguidance follows `$ref` recursively, and a native stack overflow cannot be caught."""
+MAX_LLAMACPP_ARRAY_ITEMS = 1 << 16
+"""Sum of the array bounds in a JSON schema. The llguidance inside llama.cpp allocates a grammar rule per item."""
+LONG_PROMPT_CHARACTERS = 1 << 18
+"""A longer prompt is compared with the context before it is tokenized, which can take minutes and gigabytes."""
 MAX_ERROR_CHARACTERS = 1 << 16
 """Error messages may quote the request."""
 MIN_SAMPLING_VALUE = 1e-6

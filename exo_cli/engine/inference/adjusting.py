@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import mlx.core as mx
 
+from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
 from exo_cli.engine.core.tasks import PLAIN, Bias, Sampling
 from exo_cli.engine.inference import check_tokens
 
@@ -30,7 +31,7 @@ def changes_for(
             )
         )
     # Last, as llama.cpp does it: the two engines choose alike.
-    if (penalty := chosen.repetition_penalty or 1.0) != 1:
+    if (penalty := max(chosen.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)) != 1:
         context = chosen.repetition_context or 1
         changes.append(lambda logits: _less_likely(logits, penalty, _last(context, prompt, written)))
     return changes

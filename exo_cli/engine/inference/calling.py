@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from exo_cli.engine.core.halves import paired
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.families import part_of_mlx_lm
@@ -118,7 +119,7 @@ def arguments_of(call: ToolCall) -> dict[str, Any]:
         EngineError: they are no JSON object.
     """
     try:
-        arguments = json.loads(call.arguments)
+        arguments = paired(json.loads(call.arguments))
     except (ValueError, RecursionError):
         arguments = None
     if not isinstance(arguments, dict):

@@ -10,12 +10,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from exo_cli.engine.core.chunks import Chance, Chosen, FinishReason, Usage
+from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MIN_SAMPLING_VALUE
 from exo_cli.engine.core.tasks import PLAIN, ChatParams, Sampling
 from exo_cli.engine.fresh import fresh_seed
 from exo_cli.engine.inference import Cancelled, ContextOverflowError, EngineError, Piece, Result, check_tokens
 from exo_cli.engine.inference.due import LEAST, Due
 from exo_cli.engine.inference.grammar import Grammar, as_text, of_letters
 from exo_cli.engine.inference.listening import MARK_CHARACTERS, listened, may_think
+from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.inference.speech import Said, Speech, with_last
 from exo_cli.engine.inference.stepwise import PENALTIES, Chunk
 from exo_cli.engine.inference.wording import Wording
@@ -33,10 +35,14 @@ class Request:
         """Make the prompt. Raises EngineError where it is refused."""
         self._began = time.perf_counter()
         self._params, self._cancelled, self._context_tokens = params, cancelled, context_tokens
-        self._sampling = params.sampling.or_else(PLAIN)
+        self._sampling = _clamp_sampling(params.sampling.or_else(PLAIN), context_tokens, wording.size)
         self._seed = fresh_seed() if params.sampling.seed is None else params.sampling.seed
         _check(params, wording.size)
         self._prompt, self._speech = _opened(task_id, params, wording)
+        characters = sum(len(part) for part in self._prompt if isinstance(part, str))
+        if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * wording.max_token_characters):
+            reason = f"the prompt has {characters} characters; the context holds {context_tokens} tokens"
+            raise EngineError(reason, "context_overflow")
         self._marks, self._begins_blank = wording.marks, wording.begins_blank
         self._held: tuple[str, Sequence[Chosen], int] | None = None
         self._due = None if params.top_logprobs is None else Due()
@@ -53,6 +59,7 @@ class Request:
         """Whether nothing more is wanted of the server."""
         return self._reason is not None or self.failure is not None
 
+    @convert_panics()
     def ask(self) -> dict[str, object]:
         """As the server is asked, or in steps.
 
@@ -164,6 +171,19 @@ class Request:
             return ContextOverflowError(int(fault["n_prompt_tokens"]), self._context_tokens)
         code = "bad_request" if fault.get("type") == "invalid_request_error" else "generation_failed"
         return EngineError(f"llama.cpp: {fault.get('message')}", code)
+
+
+def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) -> Sampling:
+    """Fit values into llama.cpp's int32 and float32. It also allocates `repetition_context` entries up front."""
+    values = sampling.model_dump(exclude_none=True)
+    for name, most in (("top_k", vocab_size), ("repetition_context", context_tokens), ("max_tokens", context_tokens)):
+        if name in values:
+            values[name] = min(values[name], most)
+    for name in ("top_p", "repetition_penalty"):
+        values[name] = max(values[name], MIN_SAMPLING_VALUE)
+    if values["temperature"] < MIN_SAMPLING_VALUE:
+        values["temperature"] = 0.0
+    return sampling.model_copy(update=values)
 
 
 def _opened(task_id: str, params: ChatParams, wording: Wording) -> tuple[list[int | str], Speech]:

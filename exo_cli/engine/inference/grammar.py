@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
+from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.formats import exact
 from exo_cli.engine.inference.letters import Letters
@@ -146,11 +147,23 @@ def as_text(schema: str) -> str:
 
     made = LLMatcher.grammar_from_json_schema(_over_letters().as_made(schema), overrides=_OPTIONS)
     [found] = json.loads(made)["grammars"]
+    if _sum_array_bounds(found["json_schema"]) > MAX_LLAMACPP_ARRAY_ITEMS:
+        reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
+        raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
     # It lets a model write blanks forever, unless their places are fixed.
     blanks = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
     options = {name: value for name, value in _OPTIONS.items() if name != "whitespace_pattern"} | blanks
     written = {**found["json_schema"], "x-guidance": options}
     return f"%llguidance {{}}\nstart: %json {json.dumps(written)}"
+
+
+def _sum_array_bounds(schema: object) -> float:
+    if isinstance(schema, list):
+        return sum(map(_sum_array_bounds, schema))
+    if not isinstance(schema, dict):
+        return 0
+    bounds = [bound for key in ("minItems", "maxItems") if isinstance(bound := schema.get(key), int | float)]
+    return max([0, *bounds]) + sum(map(_sum_array_bounds, schema.values()))
 
 
 def _refused(why: str) -> EngineError:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import Cancelled
+from exo_cli.engine.inference.panics import convert_panics
 
 _WAIT_SECONDS = 0.005
 """How soon a request that has just come is taken up, and a cancel noticed, where nobody else is at work."""
@@ -56,7 +57,8 @@ class Joining:
             if waiting is None or waiting.cancelled():
                 return
             try:
-                self._make(waiting.params)
+                with convert_panics():
+                    self._make(waiting.params)
             except Exception as error:  # Whatever it is, it is this request's alone.
                 waiting.failure = error
         waiting.is_made.set()

@@ -4,10 +4,12 @@ It knows tokens and text, and the order in which endings are checked. It does no
 work.
 """
 
+import json
 import time
 from collections.abc import Iterator
 
 from exo_cli.engine.core.chunks import FinishReason, Usage
+from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.fresh import fresh_seed
 from exo_cli.engine.inference import Cancelled, ContextOverflowError, EngineError, Result, check_tokens
@@ -17,6 +19,8 @@ from exo_cli.engine.inference.odds import Odds
 from exo_cli.engine.inference.sampling import Sampler
 from exo_cli.engine.inference.speech import Said, Speech, with_last
 from exo_cli.engine.inference.tokens import Vocabulary
+
+_SLICE_CHARACTERS = 1 << 14
 
 
 class Request:
@@ -32,6 +36,7 @@ class Request:
         """
         self._began = time.perf_counter()
         self.task_id, self.cancelled = task_id, cancelled
+        _precheck_length(params, vocabulary, context_tokens)
         self.prompt, self._speech = (_raw if params.raw else _opened)(task_id, params, vocabulary)
         if vocabulary.size is not None:
             check_tokens("the prompt", self.prompt, vocabulary.size)
@@ -93,6 +98,26 @@ class Request:
         )
         reason = "stop" if self._speech.is_over else reason
         yield Result(reason, usage, self._seed, stopped_by=self._speech.stopped_by)
+
+
+def _precheck_length(params: ChatParams, vocabulary: Vocabulary, context_tokens: int) -> None:
+    """Reject text far beyond the context without tokenizing all of it, which would stall every other request.
+
+    Slicing makes the count approximate, so anything up to twice the context is left to the exact check. Reasoning
+    from earlier turns is not counted, because templates drop it.
+    """
+    parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.offered]
+    for message in params.messages:
+        parts.append(message.content.rpartition("</think>")[2] if message.role == "assistant" else message.content)
+        parts.extend(call.arguments for call in message.calls)
+    text, tokens = "\n".join(parts), 0
+    if len(text) <= LONG_PROMPT_CHARACTERS:
+        return
+    for start in range(0, len(text), _SLICE_CHARACTERS):
+        tokens += len(vocabulary.encode(text[start : start + _SLICE_CHARACTERS]))
+        if tokens > 2 * context_tokens:
+            reason = f"the prompt has more than {2 * context_tokens} tokens; the context holds {context_tokens}"
+            raise EngineError(reason, "context_overflow")
 
 
 def _opened(task_id: str, params: ChatParams, vocabulary: Vocabulary) -> tuple[list[int], Speech]:

@@ -8,13 +8,12 @@ from collections.abc import Sequence
 
 import mlx.core as mx
 
+from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
 from exo_cli.engine.core.tasks import PLAIN, Sampling
 from exo_cli.engine.inference.adjusting import Change
 from exo_cli.engine.inference.odds import Odds
 
 _NEVER = -float("inf")
-_COLDEST = 1e-6
-"""Below it only the likeliest has a chance, and float32 no room for the others."""
 
 
 class Sampler:
@@ -25,12 +24,12 @@ class Sampler:
         self._seed, self._changes, self._odds = seed, changes, odds
         sampling = sampling.or_else(PLAIN)
         temperature = sampling.temperature or 0.0
-        self._temperature = temperature if temperature >= _COLDEST else 0.0
+        self._temperature = temperature if temperature >= MIN_SAMPLING_VALUE else 0.0
         self._filters: list[Change] = []
         if top_k := sampling.top_k:
             self._filters.append(lambda logprobs: _top_k(logprobs, top_k))
         if (top_p := sampling.top_p or 1.0) < 1:
-            self._filters.append(lambda logprobs: _top_p(logprobs, top_p))
+            self._filters.append(lambda logprobs: _top_p(logprobs, max(top_p, MIN_SAMPLING_VALUE)))
         if min_p := sampling.min_p:
             self._filters.append(lambda logprobs: _min_p(logprobs, min_p))
 

@@ -45,6 +45,7 @@ class Wording:
         }
         marks |= {tokens[special[name]]: special[name] for name in _ENDS if name in special}
         self.size = len(tokens)
+        self.max_token_characters = max(map(len, tokens), default=0)
         # The longest first: one may be the beginning of another.
         self._marks = {mark: marks[mark] for mark in sorted(marks, key=len, reverse=True) if mark}
         self.marks = tuple(self._marks)
