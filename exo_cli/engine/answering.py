@@ -7,6 +7,8 @@ plane. What is not ours (another protocol, another cluster) is refused and count
 from collections.abc import Awaitable, Callable
 
 from exo_cli.engine.chats import Chats
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.limits import check_generation, check_size
 from exo_cli.engine.core.wire import (
     Control,
     Envelope,
@@ -16,6 +18,7 @@ from exo_cli.engine.core.wire import (
     GetPiece,
     Message,
     Next,
+    OpenChat,
     Refusal,
     pack,
     unpack,
@@ -43,7 +46,14 @@ class Answering:
 
     async def _answer(self, payload: bytes, answer: Callable[[Envelope], Awaitable[Message]]) -> bytes:
         try:
-            said = await answer(unpack(payload))
+            envelope = unpack(payload)
+            if isinstance(envelope.body, Control):
+                check_size(len(payload))
+            elif isinstance(envelope.body, OpenChat):
+                check_generation(envelope.body.params)
+            said = await answer(envelope)
+        except UsageError as error:
+            said = Refusal(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
         except ForeignMessageError as error:
             said = self._refuse(error.reason, str(error)[:2000])
         return pack(self._pump.replica.envelope(said))

@@ -5,9 +5,11 @@ params and a `tell` for events; its return value is the one result. Closing a co
 """
 
 import contextlib
+import errno
 import json
 import logging
 import os
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import cast
@@ -15,14 +17,16 @@ from typing import cast
 import trio
 from pydantic import ValidationError
 
+from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import ExoError, InternalError, UsageError
 from exo_cli.engine.core.halves import SURROGATE, paired
 
 Params = dict[str, object]
 Tell = Callable[[dict[str, object]], Awaitable[None]]
 Method = Callable[[Params, Tell], Awaitable[dict[str, object]]]
-LINE_LIMIT_BYTES = 16 << 20
+LINE_LIMIT_BYTES = limits.MAX_REQUEST_BYTES
 SEND_SECONDS = 60.0
+_LEADING_ID = re.compile(rb'\s*\{\s*"id"\s*:\s*([0-9]{1,18})\s*,')
 _LOG = logging.getLogger(__name__)
 
 
@@ -38,8 +42,8 @@ def error_frame(error: ExoError) -> dict[str, object]:
     """An error as a client gets it."""
     return {
         "code": error.code,
-        "message": error.message,
-        "hints": list(error.hints),
+        "message": error.message[: limits.MAX_ERROR_CHARACTERS],
+        "hints": [hint[: limits.MAX_ERROR_CHARACTERS] for hint in error.hints],
         "exit": int(error.exit_code),
         "details": error.details,
     }
@@ -48,6 +52,7 @@ def error_frame(error: ExoError) -> dict[str, object]:
 async def answer(method: Method, params: Params, tell: Tell) -> dict[str, object]:
     """Run a method to its one last frame: `{"result":...}` or `{"error":...}`, whatever it raises but GoneError."""
     try:
+        limits.check_structure(params)
         return {"result": await method(params, tell)}
     except ExoError as error:
         return {"error": error_frame(error)}
@@ -61,6 +66,8 @@ async def answer(method: Method, params: Params, tell: Tell) -> dict[str, object
         why = next(iter(str(error).splitlines()), type(error).__name__)
         return {"error": error_frame(UsageError(f"the request cannot be used: {why}"))}
     except Exception as error:
+        if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
+            return {"error": error_frame(UsageError("a name or path in the request is too long", "exo models"))}
         _LOG.exception("a control method failed")
         return {"error": error_frame(InternalError(f"{type(error).__name__}: {error}", "exo node logs"))}
 
@@ -103,6 +110,8 @@ class ControlServer:
                 await _Connection(stream, self._methods).run(self._hello())
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # It went away; what it had asked for was cancelled with it.
+        except* Exception:
+            _LOG.exception("closed a control connection after an unexpected error")
         finally:
             self.connections -= 1
             if self.connections == 0:
@@ -124,23 +133,32 @@ class _Connection:
         async with trio.open_nursery() as nursery:
             buffer = bytearray()
             while chunk := await self._stream.receive_some(65536):
-                buffer += chunk
-                while (end := buffer.find(b"\n")) >= 0:
-                    line = bytes(buffer[:end])
-                    del buffer[: end + 1]
-                    self._obey(line, nursery)
-                if len(buffer) > LINE_LIMIT_BYTES:
+                *line_ends, rest = chunk.split(b"\n")
+                for line_end in line_ends:
+                    self._obey(bytes(buffer) + line_end, nursery)
+                    buffer.clear()
+                # Discard the rest of an oversized line, so that the client can finish sending and read the error.
+                if len(buffer) <= LINE_LIMIT_BYTES:
+                    buffer += rest
+                elif not _LEADING_ID.match(buffer):
                     break
             nursery.cancel_scope.cancel()
 
     def _obey(self, line: bytes, nursery: trio.Nursery) -> None:
+        if len(line) > LINE_LIMIT_BYTES:
+            self._reject(line, limits.TOO_LARGE, nursery)
+            return
         try:
             text = line.decode()
             frame = json.loads(text)
             if SURROGATE.search(text):
                 frame = paired(frame)
-        except (ValueError, RecursionError):
+        except (json.JSONDecodeError, UnicodeDecodeError):
             nursery.cancel_scope.cancel()
+            return
+        except (ValueError, RecursionError) as error:
+            violation = limits.TOO_DEEP if isinstance(error, RecursionError) else limits.TOO_MANY_DIGITS
+            self._reject(line, violation, nursery)
             return
         if not isinstance(frame, dict):
             nursery.cancel_scope.cancel()
@@ -157,6 +175,14 @@ class _Connection:
             scope = self._running[number] = trio.CancelScope()
             nursery.start_soon(self._answer, number, fields, scope)
 
+    def _reject(self, line: bytes, violation: str, nursery: trio.Nursery) -> None:
+        """Fail a request that cannot be parsed within the limits. Without a leading id, close the connection."""
+        if found := _LEADING_ID.match(line):
+            frame: Params = {"id": int(found[1]), "error": error_frame(limits.limit_error(violation))}
+            nursery.start_soon(self._send, frame)
+        else:
+            nursery.cancel_scope.cancel()
+
     async def _answer(self, number: int, fields: Params, scope: trio.CancelScope) -> None:
         async def tell(event: dict[str, object]) -> None:
             await self._send({"id": number, "event": event})
@@ -167,6 +193,10 @@ class _Connection:
                 method = self._methods.get(str(fields.get("method")), _unknown_method)
                 last = await answer(method, cast("Params", params) if isinstance(params, dict) else {}, tell)
                 await self._send({"id": number, **last})
+        except (ValueError, TypeError, RecursionError) as error:
+            _LOG.exception("cannot encode a control response")
+            failure = InternalError(f"cannot encode the response: {error}", "exo node logs")
+            await self._send({"id": number, "error": error_frame(failure)})
         finally:
             self._running.pop(number, None)
 

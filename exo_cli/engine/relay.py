@@ -12,7 +12,7 @@ import trio
 
 from exo_cli.engine.control import SEND_SECONDS, Method, Params, answer, tell_nobody
 from exo_cli.engine.core.errors import ExitCode
-from exo_cli.engine.core.wire import Control, ControlReply, Message, Refusal
+from exo_cli.engine.core.wire import HINT_CHARACTERS, Control, ControlReply, Message, Refusal
 from exo_cli.engine.fresh import fresh_id
 from exo_cli.engine.surface import HERE, TELLING
 
@@ -116,7 +116,7 @@ def _plain(value: object) -> Frame:
 
 def _refusal(error: Frame) -> Refusal:
     hints = error.get("hints")
-    hint = str(hints[0]) if isinstance(hints, list) and hints else None
+    hint = str(hints[0])[:HINT_CHARACTERS] if isinstance(hints, list) and hints else None
     number = error.get("exit")
     return Refusal(
         code=str(error.get("code"))[:64],

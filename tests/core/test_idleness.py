@@ -247,3 +247,8 @@ def test_nothing_goes_for_what_never_fits():
     refused = evicting(a_full_node(x=1), layer_bytes=1 << 30)
     assert refused.exit_code == ExitCode.INFEASIBLE
     assert "in_use" not in refused.details
+
+
+def test_a_keep_alive_beyond_the_range_of_timedelta_never_expires():
+    state = a_state(instances=[an_instance("i", ("a",), keep_alive_seconds=2**63)], runners={"i-0": "Ready"})
+    assert unload(state, 1e6) == ()

@@ -6,9 +6,11 @@ import struct
 from contextlib import asynccontextmanager
 from itertools import count
 
+import pytest
 import trio
 
 from exo_cli.engine.control import ControlServer
+from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.tasks import ChatParams
 
@@ -189,3 +191,24 @@ async def test_what_a_method_fails_with_is_told_and_nobody_is_cut_off(tmp_path):
             "BrokenResourceError: another node is gone",
         ]
         await stream.aclose()
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        pytest.param(b"[" * 100_000 + b"]" * 100_000, limits.TOO_DEEP, id="deep"),
+        pytest.param(b"9" * 5000, limits.TOO_MANY_DIGITS, id="digits"),
+        pytest.param(b"[" + b"0," * limits.MAX_VALUES + b"0]", "values", id="wide"),
+        pytest.param(b"NaN", "NaN", id="nan"),
+        pytest.param(b"0", "cannot encode the response", id="response"),
+    ],
+)
+async def test_a_bad_request_or_response_leaves_the_connection_open(tmp_path, value, message):
+    async def method(params, _tell):
+        return {("not a JSON key",): 1} if params else {}
+
+    async with a_server(tmp_path, method=method) as server, await connected(server) as stream:
+        await stream.send_all(b'{"id": 1, "method": "method", "params": {"x": %s}}\n' % value)
+        assert message in json.loads(await stream.receive_some(4096))["error"]["message"]
+        await stream.send_all(asked(2, "method"))
+        assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {}}

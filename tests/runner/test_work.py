@@ -5,9 +5,10 @@ import os
 import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import Piece, Result
-from exo_cli.engine.runner.frames import REPORTS, Done, Generate
-from exo_cli.engine.runner.inbox import Inbox
+from exo_cli.engine.runner.frames import REPORTS, Done, Generate, encode_order
+from exo_cli.engine.runner.inbox import Inbox, Refusal
 from exo_cli.engine.runner.outgoing import Outgoing
 from exo_cli.engine.runner.work import Work
 
@@ -48,3 +49,26 @@ def test_what_fails_after_a_task_has_ended_ends_it_no_second_time(pipe):
     work.go_on()
     reports = [REPORTS.validate_json(line) for line in os.read(out, 1 << 16).splitlines()]
     assert [(each.task_id, each.reason) for each in reports if isinstance(each, Done)] == [("a", "stop"), ("b", "stop")]
+
+
+@pytest.mark.parametrize("error", [ValueError("bad \ud800"), type("PanicException", (BaseException,), {})("bad")])
+def test_a_panic_or_unencodable_error_fails_only_its_request(pipe, error):
+    class FailingEngine:
+        def begin(self, *_):
+            raise error
+
+    out, into = pipe
+    work = Work(FailingEngine(), 0, Inbox(out, print), Outgoing(into))
+    work.take_up(Generate(task_id="a", params=ChatParams(messages=(ChatMessage(role="user", content="x"),))))
+    assert "bad" in REPORTS.validate_json(os.read(out, 1 << 16)).error
+    assert work.count == 0
+
+
+def test_an_unencodable_request_is_rejected_and_keeps_its_turn(pipe):
+    tool = Tool(name="f", parameters={"x": object()})
+    params = ChatParams(messages=(ChatMessage(role="user", content="x"),), tools=(tool,))
+    reports = []
+    inbox = Inbox(pipe[0], reports.append)
+    inbox._take(encode_order(Generate(task_id="a", params=params)))
+    assert [(done.task_id, done.code) for done in reports] == [("a", "bad_request")]
+    assert inbox.next() == Refusal("a")

@@ -4,6 +4,8 @@ Orders come on the child's standard input; end of file there means that the node
 Reports leave on the child's original standard output, which the child moves away from fd 1 before anything can print.
 """
 
+import json
+from contextlib import suppress
 from typing import Annotated, Literal
 
 from pydantic import Field, TypeAdapter
@@ -11,6 +13,7 @@ from pydantic import Field, TypeAdapter
 from exo_cli.engine.core.chunks import Chosen, FinishReason, TextKind, Usage
 from exo_cli.engine.core.ids import AnId
 from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.core.runners import RunnerStatus, Value
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import GenerationParams
@@ -138,10 +141,23 @@ Report = Annotated[StatusReport | Step | Done | Memory, Field(discriminator="typ
 ORDERS: TypeAdapter[Order] = TypeAdapter(Order)
 REPORTS: TypeAdapter[Report] = TypeAdapter(Report)
 LIMIT_BYTES = 16 * 1024 * 1024
-ORDER_LIMIT_BYTES = 4 * LIMIT_BYTES
+ORDER_LIMIT_BYTES = 4 * MAX_REQUEST_BYTES
 """A chat of many short turns is written nearly three times as long here as by the client, who may write 16 MiB."""
 
 
 def encode(frame: Value) -> bytes:
     """One line, newline included."""
     return frame.model_dump_json().encode() + b"\n"
+
+
+def encode_order(order: Order) -> bytes:
+    """Encode an order, replacing a request that cannot be sent with one that the runner rejects as `bad_request`.
+
+    The request cannot simply be dropped: the other ranks already count it, and rank 0 must tell them to skip it.
+    """
+    if not isinstance(order, Generate):
+        return encode(order)
+    with suppress(ValueError):
+        if len(line := encode(order)) <= ORDER_LIMIT_BYTES:
+            return line
+    return json.dumps({"type": order.type, "task_id": order.task_id, "params": "unencodable"}).encode() + b"\n"

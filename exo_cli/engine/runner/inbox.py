@@ -163,6 +163,6 @@ class Inbox:
             if fields["type"] == "Generate":
                 self._refuse(_TASK_ID.validate_python(fields["task_id"]), "bad_request", fault)
                 return
-        except (ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError, RecursionError):
             pass
         self._entries.put(Unreadable(fault))

@@ -21,7 +21,7 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
-from exo_cli.engine.runner.frames import LIMIT_BYTES, REPORTS, Assign, Order, Report, StatusReport, Stop, encode
+from exo_cli.engine.runner.frames import LIMIT_BYTES, REPORTS, Assign, Order, Report, StatusReport, Stop, encode_order
 from exo_cli.engine.runner.pipe import Intake, Lines, OverlongLineError, RotatedFile, Tail
 from exo_cli.engine.runner.watch import Patience, Watch
 
@@ -176,7 +176,7 @@ class Runner:
             try:
                 async for order in self._orders:
                     self._watch.ordered(order)
-                    await self._stdin.send_all(encode(order))
+                    await self._stdin.send_all(encode_order(order))
             except trio.BrokenResourceError:
                 return  # It reads no more; how it ends says why, and later orders find the channel broken.
 

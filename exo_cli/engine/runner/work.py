@@ -11,6 +11,7 @@ from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import Engine, EngineError, GroupLostError, Made, Piece, Result
+from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner import aside
 from exo_cli.engine.runner.frames import Done, Generate, Step, StepImage, StepText
 from exo_cli.engine.runner.inbox import Inbox
@@ -49,15 +50,17 @@ class Work:
         Raises:
             GroupLostError: a rank is gone; the task has its Done.
         """
-        self._digests[order.task_id] = "" if order.params is None else _digest(order.params)
+        self._digests[order.task_id] = ""
         try:
             if order.params is None:
                 self._follow()
                 self._end(order.task_id, Result("stop"))
                 return
+            self._digests[order.task_id] = _digest(order.params)
             if self._rank != 0:
                 raise EngineError("only rank 0 takes the words of a request", "wrong_rank")
-            self._engine.begin(order.task_id, order.params, lambda: self._inbox.cancelled(order.task_id))
+            with convert_panics():
+                self._engine.begin(order.task_id, order.params, lambda: self._is_cancelled(order.task_id))
         except Exception as error:
             self._end(order.task_id, error)
             if isinstance(error, GroupLostError):
@@ -70,13 +73,18 @@ class Work:
             GroupLostError: a rank is gone; all tasks have their Done.
         """
         try:
-            self._hand_out(list(self._engine.step()))
+            with convert_panics():
+                self._hand_out(list(self._engine.step()))
         except Exception as error:
             # Not one of them: the next ones would fail the same way.
             for task_id in list(self._digests):
                 self._end(task_id, error)
             if isinstance(error, GroupLostError):
                 raise
+
+    def _is_cancelled(self, task_id: str) -> bool:
+        # After a failed step the engine may still hold tasks that have already been reported as failed.
+        return task_id not in self._digests or self._inbox.cancelled(task_id)
 
     def _follow(self) -> None:
         if self._rank == 0:
@@ -108,7 +116,8 @@ class Work:
             Done(
                 task_id=task_id,
                 reason=ending.reason,
-                error=ending.error,
+                # A message may quote a lone surrogate, which cannot be encoded.
+                error=ending.error and ending.error.encode(errors="replace").decode(),
                 code=ending.code or (UNNAMED_CODE if ending.reason == "error" else None),
                 usage=ending.usage,
                 seed=ending.seed,

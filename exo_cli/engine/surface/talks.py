@@ -15,6 +15,7 @@ from exo_cli.engine.core.errors import (
     WaitTimeoutError,
 )
 from exo_cli.engine.core.items import Item
+from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.core.wire import OpenChat
 from exo_cli.engine.elsewhere import CATCH_UP_SECONDS
@@ -56,6 +57,7 @@ class Talks:
         preset = await preset_of(self._node, model)
         if preset and isinstance(wanted, ChatParams):
             wanted = preset.applied(wanted)
+        check_generation(wanted)
         deadline, has_answered = trio.current_time() + seconds(params, 600.0), False
         places_for = _client(params) if params.get("place") and isinstance(wanted, ChatParams) else None
         room: int | None = None
