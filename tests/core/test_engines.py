@@ -114,3 +114,9 @@ def test_the_nearest_thing_keeps_the_engine():
     wish = a_wish(CARD, engine="llamacpp", min_nodes=2)
     near = nearest(a_state(nodes=a_cluster(a="mlx_cpu")), wish)
     assert near.command == "exo place tiny --engine llamacpp"
+
+
+def test_cpu_working_memory_has_a_floor_for_short_contexts():
+    card = a_card(context_length=8192)
+    short, medium, long = (cost_of(card, "mlx", tokens).runner_bytes for tokens in (256, 4096, 8192))
+    assert short == medium < long

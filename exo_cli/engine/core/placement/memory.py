@@ -19,6 +19,9 @@ from exo_cli.engine.core.topology import NodeFacts
 
 # Kept back on each node: free memory is an estimate, and changes below a sixteenth are not reported.
 MARGIN_SHARE, MARGIN_MOST_BYTES = 32, 1 << 30
+# Prefill buffers and KV cache growth do not shrink with the context, so working memory is reserved for at least this
+# many tokens.
+_MIN_STEP_TOKENS = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +65,8 @@ def cost_of(
         # A tied embedding is held twice: as stored for lookups, and repacked or on the GPU as the output head.
         ends *= 2
     ends += facts.token_bytes * card.vocab_size
-    step = on_cpu * facts.step_bytes * card.n_heads * context_tokens // parts
+    step_tokens = max(context_tokens, min(_MIN_STEP_TOKENS, card.context_length))
+    step = on_cpu * facts.step_bytes * card.n_heads * step_tokens // parts
     # What unpacking the last layer takes beside it is free again before the first step.
     runner = facts.runner_bytes + on_cpu * facts.cpu_bytes + max(step, unpacked)
     if not on_cpu:
