@@ -6,6 +6,9 @@
 #   ISSUE=A                      which tests/accept/*.py "make accept" runs
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
+#   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b or all (default)
+#   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
+#   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)
 
 PROMPT ?= What is the capital of France? Answer in one sentence.
 SEEDS ?= 200
@@ -21,13 +24,14 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp ready chat test check lock bench accept docs sim soak clean
+.PHONY: help env llamacpp ready chat test test-models check lock bench accept docs sim soak clean
 
 help:
 	@echo "make env      make .venv from the lock"
 	@echo "make llamacpp fetch what the tests of the engine llamacpp need"
 	@echo "make chat     ask the small model something: make chat PROMPT=\"...\""
 	@echo "make test     the quick tests"
+	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
 	@echo "make check    all that .ci/run does, but without installing system packages"
 	@echo "make accept   the long tests: make accept ISSUE=A"
 	@echo "make sim      the cluster under faults: make sim SEEDS=200"
@@ -53,6 +57,10 @@ chat: ready
 # A worker that crashes ends the run: xdist would go on without it, and wait for ever at the end.
 test: ready
 	@.venv/bin/pytest -q -n 3 --max-worker-restart 0 --dist loadfile --no-loadscope-reorder -m "not system and not long and not accept"
+
+test-models: llamacpp
+	@.venv/bin/pytest tests/models -q -rfEs --tb=short $(if $(MODELS),--models="$(MODELS)") \
+		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)")
 
 check:
 	@.ci/run --without-packages

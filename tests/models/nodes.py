@@ -1,0 +1,90 @@
+"""Nodes driven only through an `exo` executable and its JSON output, and their runners as the OS sees them."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from tests.e2e.cluster import free_port
+
+_USER_SETTINGS = ("EXO_", "XDG_", "HF_HOME", "HF_HUB_CACHE", "PYTHONPATH")
+
+
+class Node:
+    """A node with its own home directory, which runs for the duration of a `with` block."""
+
+    def __init__(self, program, home, env, peer=None):
+        self.name = home.name
+        self.address = f"127.0.0.1:{free_port()}"
+        self._program, self._home, self._peer = program, home, peer
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(_USER_SETTINGS)}
+        self._env = inherited | {"HOME": str(home), "EXO_HOME": str(home / "exo")} | env
+
+    def __enter__(self):
+        join = ["--peer", self._peer.address] if self._peer else []
+        item = self.exo("node", "start", "-d", "--no-beacon", "--listen", self.address, "--name", self.name, *join)
+        self.id, self.process = item["node_id"], psutil.Process(item["pid"])
+        return self
+
+    def __exit__(self, *exc_info):
+        with suppress(psutil.NoSuchProcess):
+            self.process.terminate()
+            for process in psutil.wait_procs([self.process], timeout=30)[1]:
+                process.kill()
+
+    def exo(self, *args):
+        """Run a command that must succeed and return the item or items of its JSON output."""
+        command = [str(arg) for arg in (self._program, *args, "-o", "json")]
+        # Outside the checkout, so that an installed exo cannot import from it.
+        result = subprocess.run(
+            command, cwd=self._home, env=self._env, stdin=subprocess.DEVNULL, capture_output=True, text=True
+        )
+        assert result.returncode == 0, f"{' '.join(command)} exited with {result.returncode}:\n{result.stderr[-2000:]}"
+        document = json.loads(result.stdout)
+        return document["item"] if "item" in document else document["items"]
+
+    def runner_libraries(self):
+        """Return the names of the files mapped by the runner, which is the node's largest child (Linux only)."""
+        runner = max(self.process.children(), key=lambda child: child.memory_info().rss)
+        return {Path(mapping.path).name for mapping in runner.memory_maps()}
+
+
+@contextmanager
+def track_peak_memory(nodes):
+    """Yield {node id: peak RSS in bytes of its largest descendant}. The values are final when the block ends."""
+    peaks = {node.id: 0 for node in nodes}
+    done = threading.Event()
+
+    def sample():
+        for node in nodes:
+            for child in node.process.children(recursive=True):
+                with suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
+                    peaks[node.id] = max(peaks[node.id], _peak_rss_bytes(child))
+
+    def poll():
+        while not done.wait(0.1):
+            sample()
+        sample()
+
+    with ThreadPoolExecutor(1) as pool:
+        polling = pool.submit(poll)
+        try:
+            yield peaks
+        finally:
+            done.set()
+        polling.result()
+
+
+def _peak_rss_bytes(process):
+    """Return the kernel's high-water mark on Linux, and the current RSS elsewhere."""
+    if sys.platform == "linux":
+        for line in Path(f"/proc/{process.pid}/status").read_text().splitlines():
+            if line.startswith("VmHWM:"):
+                return int(line.split()[1]) * 1024
+    return process.memory_info().rss

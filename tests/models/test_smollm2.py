@@ -1,0 +1,181 @@
+"""SmolLM2 in each supported format, on each engine, on one node and split over two.
+
+The `run` fixture places each case once and records what happened. Each test checks one property of that record.
+"""
+
+import math
+import sys
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from statistics import fmean
+
+import mlx.core as mx
+import pytest
+
+from tests.models import reference
+from tests.models.model_cache import REPOS
+from tests.models.nodes import track_peak_memory
+
+pytestmark = pytest.mark.timeout(3600)
+
+SYSTEM = "Be helpful."
+QUESTION = "What is the capital of France?"
+CONTEXT_TOKENS = 256
+MIB = 1 << 20
+
+# The tensor type that each GGUF variant is there to test.
+TENSOR_TYPES = {
+    "F16": "F16",
+    "BF16": "BF16",
+    "Q8_0": "Q8_0",
+    "Q4_0": "Q4_0",
+    "Q4_K_M": "Q4_K",
+    "Q5_K_M": "Q5_K",
+    "Q6_K": "Q6_K",
+    "IQ4_XS": "IQ4_XS",
+    "split": "Q8_0",
+}
+
+# Limits on the mean absolute logprob error, in nats.
+FLOAT32_TOLERANCE = 0.01
+# llama.cpp rounds activations to 8 or 16 bits, and MLX computes in 16 bits on a GPU.
+LOW_PRECISION_TOLERANCE = 0.3
+
+
+@dataclass(frozen=True)
+class Case:
+    size: str
+    variant: str
+    engine: str = "mlx"
+    n_nodes: int = 1
+
+    def __str__(self):
+        return f"{self.size}-{self.variant}-{self.engine}-{self.n_nodes}node"
+
+
+CASES = [
+    *(Case("135m", variant, engine) for variant in TENSOR_TYPES for engine in ("mlx", "llamacpp")),
+    Case("135m", "Q4_K_M", n_nodes=2),
+    Case("135m", "published", n_nodes=2),
+    Case("135m", "converted"),
+    *(Case("1.7b", variant, n_nodes=n) for variant in ("Q4_K_M", "published", "converted") for n in (1, 2)),
+    Case("1.7b", "Q4_K_M", "llamacpp"),
+]
+
+
+@dataclass(frozen=True)
+class Run:
+    path: Path
+    backends: list[str]
+    answer: dict
+    reserved_bytes: dict[str, int]
+    peak_bytes: dict[str, int]
+    libraries: list[set[str]]
+
+
+def pytest_generate_tests(metafunc):
+    cases = [case for case in CASES if metafunc.config.getoption("models") in ("all", case.size)]
+    metafunc.parametrize("case", cases, ids=str, scope="module")
+
+
+@cache
+def prepare_gguf(model_cache, size, variant):
+    """Return the first file of a GGUF variant, after checking that it contains the tensor type under test."""
+    files = model_cache.split_gguf(size) if variant == "split" else [model_cache.gguf(size, variant)]
+    assert (len(files) > 1) == (variant == "split")
+    # llama-quantize falls back to other types where a row is not a multiple of 256 wide. In the 135M model, only
+    # ffn_down can be a K-quant or IQ4_XS.
+    assert TENSOR_TYPES[variant] in model_cache.tensor_types(files[-1])
+    return files[0]
+
+
+@cache
+def convert_model(node, repo):
+    item = node.exo("models", "convert", repo)
+    path = Path(item["path"])
+    dtypes = [tensor.dtype for file in path.glob("*.safetensors") for tensor in mx.load(str(file)).values()]
+    assert mx.uint32 in dtypes, "the converted model has no quantized weights"
+    return item["model"], path
+
+
+def prepare_model(case, model_cache, node):
+    """Return the argument for `exo place` and the path that the reference loads."""
+    if case.variant in TENSOR_TYPES:
+        path = prepare_gguf(model_cache, case.size, case.variant)
+        return path, path
+    repo, checkpoint = REPOS[case.size], model_cache.checkpoint(case.size)
+    return convert_model(node, repo) if case.variant == "converted" else (repo, checkpoint)
+
+
+@pytest.fixture(scope="module")
+def run(case, model_cache, get_cluster):
+    nodes = get_cluster(case.size, case.engine)[: case.n_nodes]
+    exo, backends = nodes[0].exo, nodes[0].backends
+    model, path = prepare_model(case, model_cache, nodes[0])
+    place = ["place", model, "--engine", case.engine, "--context", CONTEXT_TOKENS, "--min-nodes", case.n_nodes]
+    place += ["--nodes", ",".join(node.name for node in nodes)]
+    chat = ["chat", "--no-start", "--no-place", "--temperature", 0, "--system", SYSTEM]
+    reserved_bytes = {shard["node_id"]: shard["memory_bytes"] for shard in exo(*place, "--dry-run")["shards"]}
+    try:
+        with track_peak_memory(nodes) as peak_bytes:
+            instance = exo(*place, "--timeout", "30m")
+            assert (instance["engine"], set(instance["nodes"])) == (case.engine, {node.id for node in nodes})
+            answer = exo(*chat, "--max-tokens", 10, "--top-logprobs", 5, QUESTION)
+            # The reservation covers a full KV cache, so fill it.
+            usage = exo(*chat, "--max-tokens", 2, " word" * (CONTEXT_TOKENS - 24))["usage"]
+            assert usage["prompt_tokens"] > 0.95 * CONTEXT_TOKENS
+        libraries = [node.runner_libraries() for node in nodes] if is_linux_cpu(backends) else []
+    finally:
+        for instance_id in {runner["instance_id"] for runner in exo("runners")}:
+            exo("delete", instance_id)
+    return Run(path, backends, answer, reserved_bytes, peak_bytes, libraries)
+
+
+def is_linux_cpu(backends):
+    return sys.platform == "linux" and "mlx_cuda" not in backends
+
+
+def test_answer_is_correct(run):
+    assert "Paris" in run.answer["text"]
+
+
+def test_logprobs_match_reference(case, run, model_cache, record_property):
+    prompt = reference.tokenize_chat(model_cache.checkpoint(case.size), SYSTEM, QUESTION)
+    assert run.answer["usage"]["prompt_tokens"] == len(prompt)
+    steps = run.answer["logprobs"]["content"]
+    completion = tuple(step["token_id"] for step in steps)
+    if case.variant in TENSOR_TYPES:
+        expected = reference.llama_cpp_logprobs(model_cache.program("llama-server"), run.path, prompt, completion)
+        tolerance = LOW_PRECISION_TOLERANCE
+    else:
+        expected = reference.mlx_lm_logprobs(run.path, prompt, completion)
+        tolerance = FLOAT32_TOLERANCE if is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
+
+    error = fmean(
+        abs(candidate["logprob"] - row.get(candidate["token_id"], -math.inf))
+        for step, row in zip(steps, expected, strict=True)
+        for candidate in step["top_logprobs"]
+    )
+    record_property("mean logprob error", f"{error:.4f}, limit {tolerance}")
+    assert error <= tolerance, run.answer["text"]
+    for token, row in zip(completion, expected, strict=True):
+        assert row[token] >= max(row.values()) - 2 * tolerance, "not the reference's greedy token, nor a near tie"
+
+
+def test_peak_memory_is_within_reservation(run, record_property):
+    if "mlx_cuda" in run.backends:
+        pytest.skip("RSS does not measure CUDA device memory")
+    usage = [(run.peak_bytes[node_id], reserved) for node_id, reserved in run.reserved_bytes.items()]
+    summary = ", ".join(f"{peak // MIB} of {reserved // MIB} MiB" for peak, reserved in usage)
+    record_property("peak memory", summary)
+    assert all(0 < peak <= reserved for peak, reserved in usage), summary
+
+
+def test_runner_uses_tuned_cpu_path(case, run):
+    """Without OpenBLAS and the JIT kernels, the mlx engine still answers correctly but is many times slower."""
+    if not is_linux_cpu(run.backends):
+        pytest.skip("the tuned CPU path is for Linux nodes without a GPU")
+    required = {"mlx": ["libopenblas", "libllvmlite"], "llamacpp": ["xllamacpp"]}[case.engine]
+    for libraries in run.libraries:
+        assert [prefix for prefix in required if not any(name.startswith(prefix) for name in libraries)] == []
