@@ -8,7 +8,7 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
-from exo_cli.engine.inference.gguf import cache_names
+from exo_cli.engine.gguf_cache import cache_names
 from exo_cli.engine.paths import find_paths
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.copying import taken_over

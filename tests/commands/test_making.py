@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from exo_cli.engine.installation import backend_install_command
 from tests.e2e.cluster import wait_until
 from tests.hub import Hub, running
 from tests.inference.tiny import write_model
@@ -57,3 +58,11 @@ def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tm
     assert ended.code == 0, ended.err
     item = json.loads(ended.out)["item"]
     assert (item["model"].removeprefix("org/"), item["status"], item["commit"]) == ("tiny-4bit", "whole", None)
+
+
+@pytest.mark.usefixtures("models")
+def test_convert_without_mlx_gives_the_install_command(program, monkeypatch, tmp_path):
+    (tmp_path / "mlx.py").write_text("raise ImportError('no libmlx')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    ended = program("models", "convert", "org/tiny", timeout=100)
+    assert (ended.code, ended.err.splitlines()[-1]) == (12, f"hint: {backend_install_command()}")

@@ -8,9 +8,7 @@ answer nonsense without an error. Points that cost time to find:
 * "smollm" splits digits one by one before the byte-level step.
 """
 
-import hashlib
 import json
-import re
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -18,12 +16,11 @@ from typing import Any
 
 from exo_cli.engine.core.gguf import CONTROL, GROUP_SIZE, USER_DEFINED, Header
 from exo_cli.engine.core.gguf_mlx import ROPE_FREQS, affine_bits, linear_rope_factor, module_name, unsupported_feature
+from exo_cli.engine.gguf_cache import cache_name
 from exo_cli.engine.gguf_reader import read_header, read_headers
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.once import made_once
 
-_FORMAT = 2
-"""Raised when the folder of the same file would come out differently; it is part of the folder's name in a cache."""
 _NORMAL_BITS = 4
 _VOCABULARY = ("tokenizer.ggml.tokens", "tokenizer.ggml.merges", "tokenizer.ggml.token_type")
 # Files often name only one of their stop tokens; llama.cpp recognizes the others by their text too.
@@ -38,19 +35,8 @@ _LLAMA3 = (
 def converted_in(cache_folder: Path, source: Path) -> Path:
     """The folder made of `source`, in the cache; made now if it is not there or any of its parts has changed."""
     # Format 1 decoded Q4_K incorrectly.
-    shutil.rmtree(cache_folder / _cache_name([source], 1), ignore_errors=True)
-    return converted(source, cache_folder / _cache_name(list(model_headers(source)), _FORMAT))
-
-
-def cache_names(parts: list[Path]) -> list[str]:
-    """Return the cache folder names of a model's current and outdated conversions. Raises OSError."""
-    return [_cache_name(parts, version) for version in range(1, _FORMAT + 1)]
-
-
-def _cache_name(parts: list[Path], version: int) -> str:
-    key = "".join(f"{part.resolve()}\x1f{part.stat().st_size}\x1f{part.stat().st_mtime_ns}\x1f" for part in parts)
-    digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()
-    return f"{re.sub(r'[^A-Za-z0-9._-]', '_', parts[0].stem)[:64]}-{digest[:16]}"
+    shutil.rmtree(cache_folder / cache_name([source], 1), ignore_errors=True)
+    return converted(source, cache_folder / cache_name(list(model_headers(source))))
 
 
 def converted(source: Path, target: Path) -> Path:

@@ -12,9 +12,8 @@ import traceback
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.inference import EngineError
-
-NO_BACKEND_EXIT_CODE = 3
 
 
 def probe() -> int:
@@ -45,7 +44,7 @@ def pack(source: str, target: str, bits: str) -> int:
         backends()
     except EngineError as error:
         sys.stderr.write(f"{error}\n")
-        return NO_BACKEND_EXIT_CODE
+        return ExitCode.UNAVAILABLE
     from exo_cli.engine.inference.packing import packed
 
     return _made(lambda: packed(Path(source), Path(target), int(bits)))

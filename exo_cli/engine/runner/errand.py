@@ -5,9 +5,8 @@ from pathlib import Path
 
 import trio
 
-from exo_cli.engine.core.errors import BadDataError, FailedError
+from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.installation import backend_install_command
-from exo_cli.engine.runner.aside import NO_BACKEND_EXIT_CODE
 from exo_cli.engine.runner.supervisor import CHILD
 
 
@@ -24,7 +23,7 @@ async def run(*arguments: str | Path) -> None:
         start_new_session=True,
     )  # fmt: skip
     said = done.stderr.decode(errors="replace").strip().splitlines()
-    if done.returncode == NO_BACKEND_EXIT_CODE and said:
+    if done.returncode == ExitCode.UNAVAILABLE and said:
         raise BadDataError(said[-1][:500], backend_install_command())
     if done.returncode == 1 and said:
         raise BadDataError(said[-1][:500], "exo models search  # models that mlx reads as they are")

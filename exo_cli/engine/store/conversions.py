@@ -6,6 +6,7 @@ They are listed with the models because they take as much disk space, but they c
 import shutil
 from pathlib import Path
 
+from exo_cli.engine.gguf_cache import cache_names
 from exo_cli.engine.store.files import CONFIG, gguf_parts
 from exo_cli.engine.store.inventory import StoredModel
 from exo_cli.engine.store.manifest import size_of
@@ -14,8 +15,6 @@ from exo_cli.engine.store.places import Place
 
 def conversion_names(model: Path | None) -> list[str]:
     """Return the names under which a GGUF file's conversions are cached; none for anything else."""
-    from exo_cli.engine.inference.gguf import cache_names
-
     try:
         return cache_names(gguf_parts(model)) if model and model.is_file() else []
     except OSError:
