@@ -34,11 +34,11 @@ def test_a_gguf_file_runs_on_llamacpp_unless_somebody_says_otherwise(home):
 
 
 def test_what_is_charged_for_it_is_what_it_takes(home):
-    """Weights that lie in the file's own pages are counted with it, whoever else maps them."""
+    """The reservation also covers the empty prompt cache, and a copy of the embedding that only some CPUs need."""
     home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, seconds=100).ok()
     [process] = home.runner_processes()[-1:]
     home.exo("chat", "--", "word " * 300, seconds=100)
     planned = home.exo(
         "place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "--dry-run", "-o", "json"
     )
-    assert 0.9 < process.memory_info().rss / planned.ok().item["needed_bytes"] < 1.1
+    assert 0.8 < process.memory_info().rss / planned.ok().item["needed_bytes"] <= 1

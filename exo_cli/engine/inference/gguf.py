@@ -8,6 +8,7 @@ answer nonsense without an error. Points that cost time to find:
 * "smollm" splits digits one by one before the byte-level step.
 """
 
+import ctypes
 import json
 import shutil
 from collections.abc import Callable, Mapping
@@ -43,7 +44,11 @@ def converted(source: Path, target: Path) -> Path:
     """The folder `target`, made of `source` if it is not there: whole or not at all, and by one process."""
     if not source.is_file():
         raise EngineError(f"{source} is no file", "bad_model")
-    return made_once(target, lambda draft: _convert(source, draft))
+    made_once(target, lambda draft: _convert(source, draft))
+    # glibc otherwise keeps the heap used to build the tokenizer, which is not part of the runner's reservation.
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(ctypes.c_size_t(0))
+    return target
 
 
 def model_headers(source: Path) -> dict[Path, Header]:

@@ -62,7 +62,7 @@ def cost_of(
         ends, layers = 4 * _embedding_numbers(card), 4 * int(layers * 8 / _bits(card))
         unpacked = layers // card.n_layers if _is_packed(card) else 0
     if engine == "llamacpp" and _embedding_numbers(card) == card.vocab_size * card.hidden_size:
-        # A tied embedding is held twice: as stored for lookups, and repacked or on the GPU as the output head.
+        # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
         ends *= 2
     ends += facts.token_bytes * card.vocab_size
     step_tokens = max(context_tokens, min(_MIN_STEP_TOKENS, card.context_length))
