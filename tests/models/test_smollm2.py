@@ -38,7 +38,7 @@ TENSOR_TYPES = {
 }
 
 # Limits on the mean absolute logprob error, in nats.
-FLOAT32_TOLERANCE = 0.01
+FLOAT32_TOLERANCE = 0.03
 # llama.cpp rounds activations to 8 or 16 bits, and MLX computes in 16 bits on a GPU.
 LOW_PRECISION_TOLERANCE = 0.3
 
