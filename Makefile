@@ -3,7 +3,7 @@
 #   PYTHON=/path/to/python3.12   the Python to use (else the first on PATH from 3.11 to 3.14)
 #   BACKEND=cuda                 the CUDA build of MLX on Linux (else the CPU build; macOS always has Metal)
 #   PROMPT="..."                 what "make chat" asks
-#   ISSUE=A                      which tests/accept/*.py "make accept" runs
+#   SUITE=replay                 which tests/accept/*.py "make accept" runs
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
 #   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b or all (default)
@@ -33,7 +33,7 @@ help:
 	@echo "make test     the quick tests"
 	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
 	@echo "make check    all that .ci/run does, but without installing system packages"
-	@echo "make accept   the long tests: make accept ISSUE=A"
+	@echo "make accept   the long tests: make accept SUITE=replay"
 	@echo "make sim      the cluster under faults: make sim SEEDS=200"
 	@echo "make soak     real nodes that are killed and frozen while people chat: make soak MINUTES=10"
 	@echo "make bench    measure"
@@ -66,8 +66,8 @@ check:
 	@.ci/run --without-packages
 
 accept: llamacpp
-	@test -f "tests/accept/$(ISSUE).py" || { echo "usage: make accept ISSUE=..., one of:" tests/accept/*.py; exit 2; }
-	@.venv/bin/pytest --timeout 7200 -m accept "tests/accept/$(ISSUE).py"
+	@test -f "tests/accept/$(SUITE).py" || { echo "usage: make accept SUITE=..., one of:" tests/accept/*.py; exit 2; }
+	@.venv/bin/pytest --timeout 7200 -m accept "tests/accept/$(SUITE).py"
 
 sim: ready
 	@.venv/bin/python -m tests.sim --seeds $(SEEDS)

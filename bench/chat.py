@@ -14,9 +14,9 @@ from pathlib import Path
 from bench.inference import endless
 from bench.measure import Row, asked, ratio, spread
 from bench.serve import placed, widened
-from exo_cli.engine.machine import cores
 from exo_cli.engine.probe import threads_for
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.system.resources import cores
 from tests.e2e.cluster import Home
 
 ROUNDS, TOKENS = 7, 96

@@ -11,9 +11,9 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from bench.measure import Row, interleaved, ratio, spread
-from tests.commands.shells import Shell
 from tests.e2e.cluster import PROGRAM, Home
-from tests.fakes_control import FakeNode, result
+from tests.support.fake_rpc_server import FakeNode, result
+from tests.support.shells import Shell
 
 ROUNDS, BEST_OF, PLUGINS, TABS = 30, 6, 50, 8
 FLOOR = (sys.executable, "-c", "pass")

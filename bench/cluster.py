@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from itertools import count, repeat
 from pathlib import Path
 
-from bench.logs import write
 from bench.measure import Row, ratio, spread
+from bench.synthetic_logs import write
 from exo_cli.engine.core.events import Event, NodeGatheredInfo, NodeJoined, TermStarted
 from exo_cli.engine.core.topology import NodeFacts
 from tests.e2e.cluster import Home, wait_until

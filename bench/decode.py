@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from bench.measure import Row, ratio, spread
-from exo_cli.engine.machine import cores
 from exo_cli.engine.probe import threads_for
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.system.resources import cores
 
 CONTEXTS = (128, 512, 1024, 2048, 4096, 8000)
 ROUNDS, TOKENS, SKIPPED = 5, 16, 4
@@ -52,18 +52,17 @@ def measured(cache_folder: Path, threads: int) -> None:
     from mlx_lm.generate import generate_step
 
     from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
-    from exo_cli.engine.inference import Piece, backends
-    from exo_cli.engine.inference.batch import CPU_CHUNK, Batch, Limits
-    from exo_cli.engine.inference.forward import Alone
-    from exo_cli.engine.inference.gguf import converted_in
-    from exo_cli.engine.inference.loading import load_model, open_folder
-    from exo_cli.engine.inference.precision import Precision
-    from exo_cli.engine.inference.products import hasten
-    from exo_cli.engine.inference.stage import Share, Stage
-    from exo_cli.engine.inference.tokens import open_vocabulary
-    from tests.inference.smollm import LAYERS, gguf_file
+    from exo_cli.engine.inference import Piece
+    from exo_cli.engine.inference.mlx import device
+    from exo_cli.engine.inference.mlx.cpu.linear import hasten
+    from exo_cli.engine.inference.mlx.gguf import converted_in
+    from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_folder
+    from exo_cli.engine.inference.mlx.model_runner import Alone, Share, Stage
+    from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK, Batch, Limits
+    from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+    from tests.engine.inference.smollm import LAYERS, gguf_file
 
-    backends.set_blas_threads(threads)
+    device.set_blas_threads(threads)
     folder = open_folder(converted_in(cache_folder, gguf_file()), cache_folder)
     whole = Share(range(LAYERS))
     model = load_model(folder, whole, Precision(False, ""), lambda *_: None, lambda: False)

@@ -19,14 +19,14 @@ from functools import partial
 from pathlib import Path
 
 from bench.measure import Row, asked, ratio, spread
-from exo_cli.engine.machine import cores
 from exo_cli.engine.probe import threads_for
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.runner.frames import Done, Step
+from exo_cli.engine.runner.protocol import Done, Step
+from exo_cli.engine.system.resources import cores
 from tests.e2e.cluster import free_port
-from tests.inference.groups import Group
-from tests.inference.smollm import LAYERS, gguf_file
-from tests.runner.a_child import Child
+from tests.engine.inference.rank_groups import Group
+from tests.engine.inference.smollm import LAYERS, gguf_file
+from tests.engine.runner.child_harness import Child
 
 ROUNDS, TOKENS, ANSWER_TOKENS, MANY, CONTEXT = 5, 32, 128, 8, 8192
 THEIR_TOKENS, THEIR_WORDS = 12, 48
@@ -35,7 +35,7 @@ LONG = 2000
 
 def endless(cache: Path) -> Path:
     """The small model as a folder, with an end that it never says."""
-    from exo_cli.engine.inference.gguf import converted_in
+    from exo_cli.engine.inference.mlx.gguf import converted_in
 
     folder = cache / "endless"
     shutil.copytree(converted_in(cache, gguf_file()), folder)

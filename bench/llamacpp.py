@@ -19,13 +19,13 @@ from typing import Any
 import psutil
 
 from bench.measure import Row, asked, ratio, spread
-from exo_cli.engine.machine import cores
 from exo_cli.engine.probe import threads_for
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.runner.frames import Done
-from tests.inference.extra import FOLDER
-from tests.inference.smollm import LAYERS, gguf_file
-from tests.runner.a_child import Child
+from exo_cli.engine.runner.protocol import Done
+from exo_cli.engine.system.resources import cores
+from tests.engine.inference.llamacpp_env import FOLDER
+from tests.engine.inference.smollm import LAYERS, gguf_file
+from tests.engine.runner.child_harness import Child
 
 ROUNDS, TOKENS, MANY, CONTEXT = 5, 64, 8, 4096
 KINDS = {"reads": (1, 400, 1), "writes": (1, 0, TOKENS), "many": (MANY, 0, TOKENS)}

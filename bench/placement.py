@@ -6,11 +6,11 @@ from collections.abc import Callable
 from itertools import permutations
 
 from bench.measure import Row, interleaved, spread
-from exo_cli.engine.core.intents import PlaceInstance
 from exo_cli.engine.core.placement import kinds, plan_for
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge
-from tests.builders import MIB, a_card, a_node, a_state, a_wish
+from tests.support.builders import MIB, a_card, a_node, a_state, a_wish
 
 BARS_MS = {16: 10.0, 100: 100.0}
 TIMES = 10

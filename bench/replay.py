@@ -10,11 +10,11 @@ from datetime import timedelta
 from itertools import count
 from pathlib import Path
 
-from bench.logs import BEGAN, events_of, instance_of, write
 from bench.measure import Row, interleaved, ratio, spread
+from bench.synthetic_logs import BEGAN, events_of, instance_of, write
 from exo_cli.engine.core.events import By, Event, InstanceCreated, NodeJoined, Record, RunnerStatusUpdated, TermStarted
-from exo_cli.engine.core.lines import decode_line, encode_record
-from exo_cli.engine.core.replay import Fold
+from exo_cli.engine.core.protocol.log_format import decode_line, encode_record
+from exo_cli.engine.core.replay.fold import Fold
 from exo_cli.engine.core.runners import (
     RunnerConnecting,
     RunnerIdle,
@@ -24,8 +24,8 @@ from exo_cli.engine.core.runners import (
     RunnerStatus,
 )
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.log.rotation import Limits
-from exo_cli.engine.replaying import replay
+from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.replay import replay
 
 EVENTS = 100_000
 LONG, SHORT = 1_000_000, 10_000
@@ -39,7 +39,7 @@ COMING_UP: tuple[RunnerStatus, ...] = (
 SIZE = """
 import resource, sys
 from pathlib import Path
-from exo_cli.engine.replaying import replay
+from exo_cli.engine.replay import replay
 replay(sys.argv[1])
 if sys.platform == "darwin":
     print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)

@@ -25,12 +25,12 @@ import psutil
 from bench.inference import endless
 from bench.llamacpp import a_server
 from bench.measure import Row, ratio, spread
-from exo_cli.engine.machine import cores
 from exo_cli.engine.probe import threads_for
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.system.resources import cores
 from tests.e2e.cluster import Home, free_port, wait_until
-from tests.inference.extra import FOLDER
-from tests.inference.smollm import gguf_file
+from tests.engine.inference.llamacpp_env import FOLDER
+from tests.engine.inference.smollm import gguf_file
 
 ROUNDS, TOKENS, TOKEN = 20, 2000, "word"
 SAID = [{"role": "user", "content": "hi"}]

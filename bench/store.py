@@ -13,10 +13,10 @@ from pathlib import Path
 import psutil
 
 from bench.measure import Row, ratio, spread
-from exo_cli.engine.core.needs import Need
+from exo_cli.engine.core.models.weight_files import Need
 from exo_cli.engine.store.manifest import Manifest
 from tests.e2e.cluster import Home, wait_until
-from tests.hub import COMMIT, LARGE, NEEDED, WEIGHTS, Hub, git_blob, running, sha256
+from tests.support.fake_hub import COMMIT, LARGE, NEEDED, WEIGHTS, Hub, git_blob, running, sha256
 
 ROUNDS, MEGABYTES = 3, 256
 PLAIN = """

@@ -12,12 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol
 
 import typer
 
-from exo_cli import __version__, views
-from exo_cli.answers import AnswerFormat, AnswerWriter
-from exo_cli.console import Console, Format
+from exo_cli import __version__
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Answering, Endpoint, Message, local_endpoint
-from exo_cli.engine.client.keeping import Keeping
+from exo_cli.engine.client.watch import Keeping
 from exo_cli.engine.core.errors import (
     AuthError,
     BadDataError,
@@ -33,15 +31,18 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.core.quantities import seconds_of
-from exo_cli.engine.installation import install_command
-from exo_cli.engine.paths import Paths, find_paths
+from exo_cli.engine.core.lib.units import seconds_of
+from exo_cli.engine.system.installation import install_command
+from exo_cli.engine.system.paths import Paths, find_paths
 from exo_cli.settings import source_of
-from exo_cli.showing import Showing
+from exo_cli.ui import views
+from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
+from exo_cli.ui.console import Console, Format
+from exo_cli.ui.output import Showing
 
 if TYPE_CHECKING:
     # Offered too, but as a type alone: whoever has a Host gets one from it, and trio is not imported before.
-    from exo_cli.engine.client.asynchronous import AsyncClient as AsyncClient
+    from exo_cli.engine.client.async_client import AsyncClient as AsyncClient
 
 __all__ = [
     "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "ConflictError", "Console",
@@ -104,7 +105,7 @@ class Host(Showing):
 
     def asynchronous(self) -> "AsyncClient":
         """The node for a program on trio, which asks for many things at once."""
-        from exo_cli.engine.client.asynchronous import AsyncClient
+        from exo_cli.engine.client.async_client import AsyncClient
 
         return AsyncClient(self.endpoint)
 
@@ -224,7 +225,7 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
 def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence[str]) -> None:
     """Raises UsageError: what is printed has no such fields, or has all of them anyway."""
     if paths:
-        from exo_cli.picking import check
+        from exo_cli.ui.output import check
 
         command, source = _command(ctx), source_of(ctx, option)
         listed = f"exo {command} --fields help" if any(each.name == "fields" for each in ctx.command.params) else ""

@@ -126,7 +126,7 @@ def _values(kind: "str | tuple[str, ...] | list[str]") -> Found | None:
 
 def _of_node(kind: str) -> Found:
     """What this machine's node says, else what it said last."""
-    from exo_cli.engine.paths import find_paths
+    from exo_cli.engine.system.paths import find_paths
 
     paths = find_paths()
     cache = f"{paths.cache}/complete-{kind}"

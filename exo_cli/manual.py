@@ -4,6 +4,10 @@
 command that mends it; the two differ in their last lines alone. The tree has the commands of this distribution that
 come as plugins too. The pages of sections 5 and 7 are written by hand, but for the examples of `docs/scripting.md`; the
 table of exit codes in one of them is checked against the enum.
+
+Guides: a document in Markdown as a page of man(7), so that whoever has only the program can read it too. Pure.
+
+Of Markdown it knows what our documents have: headings, paragraphs, code, links and tables of two columns.
 """
 
 import enum
@@ -18,17 +22,65 @@ from typing import Any
 import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 
-from exo_cli import __version__, guide
-from exo_cli.app.tree import LazyGroup, app, load
+from exo_cli import __version__
+from exo_cli.app import LazyGroup, app, load
 from exo_cli.commands import TABLE
 from exo_cli.commands.config import options as settings_in
 from exo_cli.commands.events import event_types
-from exo_cli.console import Format
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.options import CPU_DTYPES
-from exo_cli.plugins.running import own_plugins
-from exo_cli.roff import escaped, paragraphs
-from exo_cli.schemas import fields_of, writing
+from exo_cli.plugins.loader import own_plugins
+from exo_cli.schemas import fields_of, generate
+from exo_cli.ui.console import Format
+from exo_cli.ui.roff import escaped, paragraphs
+
+_INLINE = re.compile(r"`([^`]+)`|\[([^]]+)\]\([^)]+\)")
+
+
+def guide_page(markdown: str, name: str, head: str) -> str:
+    """The page of a document; its first line is what it is about, `head` the line with `.TH`."""
+    title, _, rest = markdown.partition("\n")
+    about = title.removeprefix("# ")
+    named = f"{escaped(name)} \\- {escaped(about[:1].lower() + about[1:])}"
+    return "\n".join([head, ".SH NAME", named, ".SH DESCRIPTION", *_lines(rest.strip())]) + "\n"
+
+
+def _lines(text: str) -> Iterator[str]:
+    """Every block of the text. What is code is known by the fences around it, whatever it looks like."""
+    is_first = True
+    for number, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
+        if number % 2:
+            yield from (".PP", ".nf", *map(escaped, piece.rstrip().split("\n")), ".fi")
+            continue
+        for block in filter(None, piece.strip().split("\n\n")):
+            if block.startswith("## "):
+                yield f".SH {escaped(block[3:].upper())}"
+            elif block.startswith("|"):
+                yield from _table(block)
+            else:
+                yield from (() if is_first else (".PP",))
+                yield from map(_said, block.split("\n"))
+            is_first = block.startswith("## ")
+
+
+def _table(block: str) -> Iterator[str]:
+    """A tag and a text for each row, under what the first column is."""
+    rows = [re.split(r"(?<!\\) \| ", line.strip("| ")) for line in block.split("\n")]
+    yield f".SS {escaped(rows[0][0])}"
+    for left, right in rows[2:]:
+        yield from (".TP", _said(left), _said(right))
+
+
+def _said(line: str) -> str:
+    """A line of running text, with its code in bold."""
+    found, end = "", 0
+    for match in _INLINE.finditer(line):
+        found += escaped(line[end : match.start()]) + (
+            f"\\fB{escaped(match[1])}\\fR" if match[1] else escaped(match[2])
+        )
+        end = match.end()
+    return found + escaped(line[end:])
+
 
 CHECKOUT = Path(__file__).parents[1]
 COMMAND_TABLE = "exo_cli/_command_table.py"
@@ -42,7 +94,7 @@ Kind = str | tuple[str, ...] | list[str] | None
 KINDS: dict[str, Kind] = {
     "INSTANCE": "instance", "NODE": "node", "RUNNER": "runner", "MODEL": "model", "LOG": "file", "FILE": "file",
     "FORMAT": tuple(f"{each}=" if each is Format.VALUE else each.value for each in Format),
-    "DTYPE": CPU_DTYPES, "KIND": writing.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
+    "DTYPE": CPU_DTYPES, "KIND": generate.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "WHAT": ("ready", "running", "created", "deleted"),
     "TYPE": tuple(event_types()),
     "TOPIC|COMMAND": (*(row.name for row in TABLE), *TOPICS),
@@ -251,9 +303,9 @@ def pages() -> dict[str, str]:
 
 def texts() -> dict[str, str]:
     """Every file that is written from the tree, by its path in the checkout."""
-    schemas = {f"exo_cli/schemas/{name}": text for name, text in writing.texts().items()}
+    schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.texts().items()}
     head = f'.TH EXO\\-SCRIPTING 7 {_date()} "exo {__version__}" "exo Manual"'
-    scripting = guide.page(EXAMPLES.read_text(encoding="utf-8"), "exo-scripting", head)
+    scripting = guide_page(EXAMPLES.read_text(encoding="utf-8"), "exo-scripting", head)
     return {COMMAND_TABLE: completion_table(), **schemas, **pages(), "man/man7/exo-scripting.7": scripting}
 
 

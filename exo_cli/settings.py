@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
-from exo_cli.engine.paths import NAME, find_paths, unusable
+from exo_cli.engine.system.paths import NAME, find_paths, unusable
 
 FILE = "config.toml"
 OFF = "EXO_NO_CONFIG"
@@ -88,8 +88,8 @@ def read(file: Path) -> dict[str, Any]:
             raise BadDataError(f"{file} is a pipe, and no file", f"ls -l {file}")
         with file.open("rb") as stream:
             # Imported late: most invocations have no config file.
-            from exo_cli.documents import check_file_size, parse_toml
             from exo_cli.engine.core.limits import MAX_FILE_BYTES
+            from exo_cli.input_files import check_file_size, parse_toml
 
             content = stream.read(MAX_FILE_BYTES + 1)
         check_file_size(content, str(file), str(file))

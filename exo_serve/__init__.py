@@ -47,9 +47,9 @@ def serve(
         import prometheus_client  # noqa: F401
     except ImportError as error:
         raise FailedError(f"exo serve needs {error.name}, which is not there", install_command("serve")) from None
-    from exo_serve.desk import Desk
-    from exo_serve.gate import Gate, read_keys
-    from exo_serve.running import run
+    from exo_serve.auth import Gate, read_keys
+    from exo_serve.context import Desk
+    from exo_serve.server import run
 
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     names = dict(_pair(each) for each in alias or ())

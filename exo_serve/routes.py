@@ -2,22 +2,66 @@
 
 A row's handler answers an exchange or raises an ExoError; an error that comes before the answer is written in the words
 of that row's API.
+
+The table of routes as an OpenAPI 3.1 document, from the bodies that judge the requests.
 """
 
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from pydantic.json_schema import JsonSchemaMode, models_json_schema
+
+from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, NotFoundError, UsageError
-from exo_serve import anthropic, completions, images, looks, ollama, openai, responses, tags, watching
-from exo_serve.answering import Errors, Voice, answer, refuse
-from exo_serve.asking import Asking, read
-from exo_serve.desk import Desk
-from exo_serve.generation import Generation, unforeseen
-from exo_serve.http import Exchange
-from exo_serve.responding import ResponseVoice
-from exo_serve.wire import LeftError
+from exo_serve import handlers
+from exo_serve.apis import anthropic, ollama, openai, openai_responses
+from exo_serve.apis.openai_responses import ResponseVoice
+from exo_serve.context import Desk
+from exo_serve.generation import Generation, Item, unforeseen
+from exo_serve.http import Exchange, LeftError
+from exo_serve.streaming import Errors, Voice, answer, refuse
+from exo_serve.validation import Asking, read
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+def document(routes: "Iterable[Route]") -> Item:
+    """Paths with their bodies."""
+    table = tuple(routes)
+    mode: JsonSchemaMode = "validation"
+    bodies = [(route.body, mode) for route in table if route.body is not None]
+    references, schemas = models_json_schema(bodies, ref_template="#/components/schemas/{model}")
+    paths = dict[str, Item]()
+    for route in table:
+        operation = paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
+        if route.body is not None:
+            content = {route.body.media_type: {"schema": references[route.body, mode]}}
+            operation["requestBody"] = {"required": True, "content": content}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "exo serve", "version": __version__},
+        "paths": paths,
+        "components": {"schemas": schemas.get("$defs", {})},
+    }
+
+
+def _operation(route: "Route") -> Item:
+    answers = {"200": "The answer", "default": "An error, in the words of this API"}
+    operation: Item = {
+        "summary": route.summary,
+        "responses": {status: {"description": text} for status, text in answers.items()},
+    }
+    if route.path.endswith("{id}"):
+        text = {"type": "string", "minLength": 1}
+        operation["parameters"] = [{"name": "id", "in": "path", "required": True, "schema": text}]
+    if route.query is not None:
+        fields = route.query.model_json_schema()["properties"]
+        operation["parameters"] = [{"name": name, "in": "query", "schema": schema} for name, schema in fields.items()]
+    return operation
+
 
 Handle = Callable[[Desk, Exchange, str], Awaitable[None]]
 
@@ -68,7 +112,7 @@ async def generate_or_load(desk: Desk, exchange: Exchange, _id: str) -> None:
     if body.prompt:
         await _generate(desk, exchange, body, ollama.generate_voice, "ollama-")
     else:
-        await looks.load(desk, exchange, body)
+        await handlers.load(desk, exchange, body)
 
 
 async def cancel(desk: Desk, exchange: Exchange, generation_id: str) -> None:
@@ -81,7 +125,6 @@ async def cancel(desk: Desk, exchange: Exchange, generation_id: str) -> None:
 
 async def describe(_desk: Desk, exchange: Exchange, _id: str) -> None:
     """This table as an OpenAPI document."""
-    from exo_serve.openapi import document
 
     await exchange.reply(200, document(ROUTES))
 
@@ -98,29 +141,29 @@ ROUTES = (
         "POST",
         "/v1/completions",
         "Have a model go on with a text",
-        generating(completions.CompletionRequest, completions.CompletionVoice, "cmpl-"),
-        completions.CompletionRequest,
+        generating(openai.CompletionRequest, openai.CompletionVoice, "cmpl-"),
+        openai.CompletionRequest,
     ),
     Route(
         "POST",
         "/v1/responses",
         "Have a model answer, as a response",
-        generating(responses.ResponseRequest, ResponseVoice, "resp_"),
-        responses.ResponseRequest,
+        generating(openai_responses.ResponseRequest, ResponseVoice, "resp_"),
+        openai_responses.ResponseRequest,
     ),
     Route(
         "POST",
         "/v1/images/generations",
         "Have a model make images",
-        generating(images.ImageRequest, images.ImageVoice, "img_"),
-        images.ImageRequest,
+        generating(openai.ImageRequest, openai.ImageVoice, "img_"),
+        openai.ImageRequest,
     ),
     Route(
         "POST",
         "/v1/images/edits",
         "Have a model change an image",
-        generating(images.ImageEditRequest, images.ImageVoice, "img_"),
-        images.ImageEditRequest,
+        generating(openai.ImageEditRequest, openai.ImageVoice, "img_"),
+        openai.ImageEditRequest,
     ),
     Route(
         "POST",
@@ -146,32 +189,36 @@ ROUTES = (
         ollama.GenerateRequest,
         ollama.errors,
     ),
-    Route("GET", "/api/tags", "List the placed models, as Ollama does", looks.list_tags, errors=ollama.errors),
-    Route("GET", "/api/ps", "List the models that are ready, as Ollama does", looks.list_running, errors=ollama.errors),
-    Route("POST", "/api/show", "Show a placed model, as Ollama does", looks.show_tag, tags.ShowRequest, ollama.errors),
+    Route("GET", "/api/tags", "List the placed models, as Ollama does", handlers.list_tags, errors=ollama.errors),
+    Route(
+        "GET", "/api/ps", "List the models that are ready, as Ollama does", handlers.list_running, errors=ollama.errors
+    ),
+    Route(
+        "POST", "/api/show", "Show a placed model, as Ollama does", handlers.show_tag, ollama.ShowRequest, ollama.errors
+    ),
     Route(
         "POST",
         "/api/pull",
         "Say whether a model is placed, as Ollama fetches one",
-        looks.pull_tag,
-        tags.ShowRequest,
+        handlers.pull_tag,
+        ollama.ShowRequest,
         ollama.errors,
     ),
-    Route("GET", "/", "Say that somebody is there", looks.greet),
-    Route("GET", "/api/version", "Show the version, as Ollama does", looks.show_version, errors=ollama.errors),
-    Route("GET", "/v1/models", "List the placed models", looks.list_models),
-    Route("GET", "/v1/models/{id}", "Show a placed model", looks.show_model),
+    Route("GET", "/", "Say that somebody is there", handlers.greet),
+    Route("GET", "/api/version", "Show the version, as Ollama does", handlers.show_version, errors=ollama.errors),
+    Route("GET", "/v1/models", "List the placed models", handlers.list_models),
+    Route("GET", "/v1/models/{id}", "Show a placed model", handlers.show_model),
     Route("POST", "/v1/cancel/{id}", "End an answer by its id", cancel),
-    Route("GET", "/state", "Show the state of the cluster", watching.show_state),
+    Route("GET", "/state", "Show the state of the cluster", handlers.show_state),
     Route(
         "GET",
         "/events",
         "Follow the log of the cluster",
-        watching.follow_events,
-        query=watching.EventsQuery,
+        handlers.follow_events,
+        query=handlers.EventsQuery,
     ),
-    Route("GET", "/health", "Say whether a request would be answered", looks.health),
-    Route("GET", "/metrics", "Measure what was asked and answered, for Prometheus", looks.measure),
+    Route("GET", "/health", "Say whether a request would be answered", handlers.health),
+    Route("GET", "/metrics", "Measure what was asked and answered, for Prometheus", handlers.measure),
     Route("GET", "/openapi.json", "Describe all of this", describe),
 )
 

@@ -5,11 +5,17 @@ import signal
 
 import pytest
 
+pytest_plugins = ["tests.support.cli_fixtures"]
+
 _COUNT = itertools.count()
 
 
 def pytest_addoption(parser):
-    parser.addoption("--rewrite", action="store_true", help="write tests/scripts/*.txt anew; then read the diff")
+    parser.addoption(
+        "--rewrite",
+        action="store_true",
+        help="write tests/engine/core/consensus/scenarios/*.txt anew; then read the diff",
+    )
 
 
 def pytest_configure():
@@ -20,7 +26,7 @@ def pytest_configure():
 def pytest_collection_modifyitems(items):
     """The files that mostly wait for processes come first: while they wait, the other workers compute."""
     waiting = ("e2e", "inference", "runner")
-    items.sort(key=lambda item: item.path.parent.name not in waiting)
+    items.sort(key=lambda item: set(waiting).isdisjoint(item.nodeid.split("/")))
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,7 @@
 
 A round does one bad thing, chosen by dice, and wishes during it; afterwards all has to be well again within a deadline.
 The dice come from the seed; when things happen hangs on the machine, so the same seed does the same, not at the same
-moment. The ends of chats are judged in `tests/soakers.py`.
+moment. The ends of chats are judged in `tests/support/soak_clients.py`.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import ExoError
 from tests.e2e.cluster import Home, Item, alive, called, processes_of
-from tests.soakers import Chatter, Diary
+from tests.support.soak_clients import Chatter, Diary
 
 NODES, CHATTERS = 3, 4
 WELL_SECONDS = 60.0

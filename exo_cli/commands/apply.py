@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Client, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
-from exo_cli.console import MACHINE, Format, visible
-from exo_cli.declared import CHANGE, Change, FileOption, PruneOption, declared_in, differences
+from exo_cli.desired_state import CHANGE, Change, FileOption, PruneOption, declared_in, differences
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.ui.console import MACHINE, Format, visible
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

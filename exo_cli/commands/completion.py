@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import FailedError, Host, NotFoundError, UsageError
-from exo_cli.engine.installation import reinstall_command
+from exo_cli.engine.system.installation import reinstall_command
 
 app = typer.Typer(
     help="Print the completion script of a shell, or install it.",

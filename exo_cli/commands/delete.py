@@ -6,12 +6,12 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import consent, views
 from exo_cli.api import EndpointOption, Host, OutputOption
-from exo_cli.console import MACHINE, Format, described, visible
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
+from exo_cli.ui import confirm, views
+from exo_cli.ui.console import MACHINE, Format, described, visible
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -118,7 +118,7 @@ def _all(host: Host, client: Client, *, yes: bool) -> list[str]:
         names = ", ".join(f"{each['instance_id']} ({views.said(each.get('model'))})" for each in items)
         about, unasked = "all instances are to be deleted", "exo delete --all --yes"
         question = f"This takes off {names}, and their chats end. Go on?"
-        consent.ask(host.console, question, about=about, unasked=unasked)
+        confirm.ask(host.console, question, about=about, unasked=unasked)
     return [str(each["instance_id"]) for each in items]
 
 

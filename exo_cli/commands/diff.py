@@ -3,7 +3,7 @@
 import typer
 
 from exo_cli.api import EndpointOption, ExitCode, HeadersOption, Host, OutputOption
-from exo_cli.declared import CHANGE, FileOption, PruneOption, declared_in, differences
+from exo_cli.desired_state import CHANGE, FileOption, PruneOption, declared_in, differences
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

@@ -10,8 +10,8 @@ import typer
 
 from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.client.keeping import Keeping
-from exo_cli.watches import RECONNECT_SECONDS, ReconnectOption
+from exo_cli.engine.client.watch import Keeping
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

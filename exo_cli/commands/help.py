@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Host, NotFoundError
-from exo_cli.engine.installation import reinstall_command
-from exo_cli.roff import plain
+from exo_cli.engine.system.installation import reinstall_command
+from exo_cli.ui.roff import plain
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 # In a checkout, and where the wheel puts them.

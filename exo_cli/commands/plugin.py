@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import views
 from exo_cli.api import HeadersOption, Host, OutputOption, PluginFacts
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import InternalError, NotFoundError
+from exo_cli.ui import views
 
 app = typer.Typer(
     help="Look at the commands that other packages add.",
@@ -112,7 +112,7 @@ def _examined(plugin: PluginFacts) -> Message:
 def _probe(plugin: PluginFacts) -> Message:
     try:
         done = subprocess.run(
-            [sys.executable, "-P", "-m", "exo_cli.plugins.running", plugin.name, plugin.target],
+            [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],
             capture_output=True,
             stdin=subprocess.DEVNULL,
             timeout=LOAD_SECONDS,

@@ -5,11 +5,12 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import replay_views, views, watches
+from exo_cli import watch as exo_cli_watch
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption
-from exo_cli.console import visible
 from exo_cli.engine.core.errors import ExoError, UsageError
-from exo_cli.watches import RECONNECT_SECONDS, ReconnectOption, WatchOption
+from exo_cli.ui import replay, views
+from exo_cli.ui.console import visible
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
@@ -52,7 +53,7 @@ def list_runners(
 
 def _list(host: Host, is_watched: bool, reconnect_seconds: float) -> None:
     if is_watched:
-        watches.watch(host, views.RUNNER, "runners", reconnect_seconds)
+        exo_cli_watch.watch(host, views.RUNNER, "runners", reconnect_seconds)
     with host.connect() as client:
         host.show_list(views.RUNNER, client.call("runners"), "no runners")
 
@@ -71,11 +72,11 @@ def why(
     with host.connect() as client:
         reply = client.call("why", id=_named(subject))
     if not host.takes_summary:
-        host.show_list(replay_views.REASON, reply)
+        host.show_list(replay.REASON, reply)
     elif not reply["items"]:
         host.console.say("no model is placed")
     else:
-        for line in replay_views.reason_lines(reply["items"]):
+        for line in replay.reason_lines(reply["items"]):
             host.console.data(line)
 
 

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import typer
 
 from exo_cli.api import EndpointOption, Host, NotFoundError, UsageError
-from exo_cli.engine.core.inside import at
+from exo_cli.engine.core.lib.json_values import at
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -43,7 +43,7 @@ def state(
 
 def _state_at(host: Host, index: int) -> object:
     """Raises UsageError, NotFoundError: the log is elsewhere, or does not have it."""
-    from exo_cli.engine.replaying import replay
+    from exo_cli.engine.replay import replay
 
     if host.endpoint.socket_path != str(host.config.control_socket):
         raise UsageError("--at reads the log of this machine, not of another node", "exo state --at INDEX")

@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import views
 from exo_cli.api import BadStateError, EndpointOption, ExitCode, FailedError, Format, Host, OutputOption
-from exo_cli.columns import Table
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.quantities import bytes_said
-from exo_cli.engine.core.terms import term_said
+from exo_cli.engine.core.consensus.terms import term_said
+from exo_cli.engine.core.lib.units import bytes_said
+from exo_cli.ui import views
+from exo_cli.ui.table import Table
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 STATUS = views.Kind("Status", "cluster", "cluster_id", ())

@@ -4,10 +4,11 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import views, watches
+from exo_cli import watch as exo_cli_watch
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, UsageError
-from exo_cli.console import visible
-from exo_cli.watches import RECONNECT_SECONDS, ReconnectOption, WatchOption
+from exo_cli.ui import views
+from exo_cli.ui.console import visible
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
@@ -45,7 +46,7 @@ def list_tasks(
 
 def _list(host: Host, is_watched: bool, reconnect_seconds: float) -> None:
     if is_watched:
-        watches.watch(host, views.TASK, "tasks", reconnect_seconds)
+        exo_cli_watch.watch(host, views.TASK, "tasks", reconnect_seconds)
     with host.connect() as client:
         reply = client.call("tasks")
     if reply["silent"]:

@@ -5,8 +5,9 @@ import sys
 
 import typer
 
-from exo_cli import __version__, views
+from exo_cli import __version__
 from exo_cli.api import Host, OutputOption
+from exo_cli.ui import views
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 VERSION = views.Kind("Version", "version", "version", ())

@@ -4,11 +4,11 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import views
 from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOption
-from exo_cli.console import visible
-from exo_cli.engine.client.keeping import Keeping
-from exo_cli.watches import RECONNECT_SECONDS, ReconnectOption
+from exo_cli.engine.client.watch import Keeping
+from exo_cli.ui import views
+from exo_cli.ui.console import visible
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 AWAITED = views.Kind(
@@ -85,8 +85,8 @@ def _check_paths(paths: list[str], targets: list[str]) -> None:
     """Raises UsageError: nothing that is waited for has such a field, so that it would be waited for in vain."""
     if not paths:
         return
-    from exo_cli.picking import check
     from exo_cli.schemas import fields_in
+    from exo_cli.ui.output import check
 
     kinds = {each.partition("/")[0].capitalize() for each in targets}
     some = [kind for kind in FIELDS if kind in kinds] if kinds <= {*FIELDS} else FIELDS  # a model's name says no kind

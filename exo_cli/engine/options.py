@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from exo_cli.engine.core.needs import TRUST
+from exo_cli.engine.core.models.weight_files import TRUST
 
 PREFIXES = "--prefixes"
 """The option of a runner: a folder, and how many bytes it may hold."""

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
     from exo_cli.engine.core.cards import ModelCard
     from exo_cli.engine.core.events import Record
-    from exo_cli.engine.core.layers import Runs
-    from exo_cli.engine.core.lines import Closing, Header
-    from exo_cli.engine.core.secret import Secret
-    from exo_cli.engine.runner.frames import Assign, Order, Report
+    from exo_cli.engine.core.models.weight_files import Runs
+    from exo_cli.engine.core.protocol.log_format import Closing, Header
+    from exo_cli.engine.core.protocol.secret import Secret
+    from exo_cli.engine.runner.protocol import Assign, Order, Report
 
 Handler = Callable[[bytes], Awaitable[bytes]]
 Heard = tuple[str, bytes]

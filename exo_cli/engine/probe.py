@@ -23,9 +23,9 @@ import psutil
 
 from exo_cli import __version__
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.machine import cores, memory_bytes
 from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.plugged import plugged_engines
+from exo_cli.engine.plugins import plugged_engines
+from exo_cli.engine.system.resources import cores, memory_bytes
 
 CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
 PROBE_SECONDS = 20.0

@@ -41,7 +41,7 @@ class Plugin:
 
     def run(self, host: "Host", arguments: list[str]) -> int:
         """Run it with the words that follow its name; its exit code."""
-        from exo_cli.plugins.running import run
+        from exo_cli.plugins.loader import run
 
         return run(host, self, arguments)
 
@@ -103,7 +103,7 @@ def entry_points() -> list[Plugin]:
 
 
 def _cache() -> str:
-    from exo_cli.engine.paths import find_paths
+    from exo_cli.engine.system.paths import find_paths
 
     return f"{find_paths().cache}/plugins-{sys.version_info[0]}.{sys.version_info[1]}.tsv"
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from exo_cli.commands.cluster.joining import parse_invitation
-from exo_cli.engine.paths import HomeLock, find_paths
-from exo_cli.engine.paths.secret import fresh_secret, keep_secret
-from tests.fakes_control import FakeNode, result
+from exo_cli.commands.cluster import parse_invitation
+from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret
+from exo_cli.engine.system.paths import HomeLock, find_paths
+from tests.support.fake_rpc_server import FakeNode, result
 
 EXAMPLE = "hint: exo cluster join k7mr-3xwt@192.168.1.20"
 

@@ -6,8 +6,8 @@ import subprocess
 import pytest
 
 from exo_cli.commands.completion import PLACES, Shell
-from tests.commands.shells import COMPLETIONS
-from tests.programs import needs
+from tests.support.shells import COMPLETIONS
+from tests.support.system_requirements import needs
 
 
 @pytest.fixture

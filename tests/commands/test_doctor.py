@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from exo_cli.commands.doctor import machine
-from exo_cli.engine.paths import HomeLock, find_paths
-from tests.builders import a_card, a_node, a_state, an_instance
-from tests.fakes_control import HELLO, result
+from exo_cli.commands import doctor
+from exo_cli.engine.system.paths import HomeLock, find_paths
+from tests.support.builders import a_card, a_node, a_state, an_instance
+from tests.support.fake_rpc_server import HELLO, result
 
 OWN = {"node_id": "n-aaaaaaaaaaaa", "name": "fake", "read_only": None, "phase": "master", "tried": {}, "unmet": [],
        "listen": None, "beacon": None, "chaos": None}  # fmt: skip
@@ -29,13 +29,13 @@ def a_program(tmp_path):
 
 def test_another_program_of_this_name_is_found_wherever_it_stands_on_the_path(a_program):
     other, ours = a_program("a", "#!/bin/sh\n"), a_program("b", "from exo_cli.__main__ import main\n")
-    first = list(machine.programs({"PATH": f"{other.parent}:{ours.parent}"}))
+    first = list(doctor.programs({"PATH": f"{other.parent}:{ours.parent}"}))
     assert [each.state for each in first] == ["wrong", "note"]
     assert "another program" in first[0].detail
     assert first[0].remedy.startswith("alias exo=")
-    then = list(machine.programs({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
+    then = list(doctor.programs({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
     assert [(each.state, str(other) in each.detail) for each in then] == [("well", False), ("note", True)]
-    assert [each.state for each in machine.programs({"PATH": ""})] == ["note"]
+    assert [each.state for each in doctor.programs({"PATH": ""})] == ["note"]
 
 
 def test_who_holds_a_home_and_does_not_answer_is_named(exo):

@@ -8,12 +8,12 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
-from exo_cli.engine.gguf_cache import cache_names
-from exo_cli.engine.paths import find_paths
 from exo_cli.engine.store import ModelStore
-from exo_cli.engine.store.copying import taken_over
-from tests.engine.test_places import a_model
-from tests.inference.smollm import gguf_file
+from exo_cli.engine.store.files import taken_over
+from exo_cli.engine.store.gguf_cache import cache_names
+from exo_cli.engine.system.paths import find_paths
+from tests.engine.inference.smollm import gguf_file
+from tests.engine.store.test_locations import a_model
 
 LEGACY_CONFIG = {
     "model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "intermediate_size": 64, "num_attention_heads": 2,

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from exo_cli.engine.core.errors import ConflictError
-from tests.commands.conftest import Ended
-from tests.engine.test_places import a_model
-from tests.fakes_control import error, result, script
+from tests.engine.store.test_locations import a_model
+from tests.support.cli_fixtures import Ended
+from tests.support.fake_rpc_server import error, result, script
 
 WHOLE = {
     "model": "org/tiny", "status": "whole", "here_bytes": 2048, "total_bytes": 2048, "keeper": "huggingface",

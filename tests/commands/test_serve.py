@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from exo_cli.engine.installation import install_command
-from tests.fakes_control import STARTED, chunks, result, script
+from exo_cli.engine.system.installation import install_command
+from tests.support.fake_rpc_server import STARTED, chunks, result, script
 
 READY = {"items": [{"model": "m", "status": "ready"}]}
 CHAT = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True})

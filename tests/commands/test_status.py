@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.fakes_control import result
+from tests.support.fake_rpc_server import result
 
 WELL = {
     "health": "ok",

@@ -6,10 +6,10 @@ import subprocess
 import pytest
 
 from exo_cli.engine.core.errors import NotFoundError
-from exo_cli.top_view import Picture, page_lines, top_lines
-from tests.commands.terminal import Terminal
+from exo_cli.ui.top import Picture, page_lines, top_lines
 from tests.e2e.cluster import wait_until
-from tests.fakes_control import error, result, script
+from tests.support.fake_rpc_server import error, result, script
+from tests.support.terminal import Terminal
 
 NODES = [
     {

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import typer
 
-from exo_cli.app.tree import BUILTIN, app, load
-from exo_cli.plugins.running import own_plugins
+from exo_cli.app import BUILTIN, app, load
+from exo_cli.plugins.loader import own_plugins
 from exo_cli.settings import long_name, variable_of
 
 FLAGS_FILE = Path(__file__).resolve().parents[1] / "data" / "compat" / "579156e" / "surface" / "flags.json"

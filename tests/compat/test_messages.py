@@ -5,16 +5,16 @@ import json
 import pytest
 from pydantic import TypeAdapter
 
-from exo_cli.engine.agreeing import Key
-from exo_cli.engine.core.beacons import beacon_key, seal
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.ids import derived
-from exo_cli.engine.core.intents import Command
-from exo_cli.engine.core.invitation import Closed, Half, Handover, Knock, Proof, Sealed
-from exo_cli.engine.core.secret import parse_secret
-from exo_cli.engine.core.wire import Vote, pack, unpack
-from exo_cli.engine.paths.peers import Peers
-from exo_cli.engine.runner.frames import ORDERS, REPORTS, encode
+from exo_cli.engine.core.protocol.beacon import beacon_key, seal
+from exo_cli.engine.core.protocol.commands import Command
+from exo_cli.engine.core.protocol.invitation import Closed, Half, Handover, Knock, Proof, Sealed
+from exo_cli.engine.core.protocol.messages import Vote, pack, unpack
+from exo_cli.engine.core.protocol.secret import parse_secret
+from exo_cli.engine.net.pake import Key
+from exo_cli.engine.runner.protocol import ORDERS, REPORTS, encode
+from exo_cli.engine.system.known_peers import Peers
 from tests.compat.fixtures import RELEASE, assert_superset, json_leaves
 
 MESSAGE_TYPES = {

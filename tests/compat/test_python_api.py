@@ -8,8 +8,8 @@ from pkgutil import resolve_name
 import pytest
 
 from exo_cli import api
-from exo_cli.columns import Table
-from exo_cli.engine.client.asynchronous import AsyncClient
+from exo_cli.engine.client.async_client import AsyncClient
+from exo_cli.ui.table import Table
 from tests.compat.fixtures import assert_superset, read_fixture
 
 SURFACE = read_fixture("surface/python.json")

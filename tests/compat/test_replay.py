@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 import zstandard
 
-from exo_cli.engine.replaying.rerunning import rerun
+from exo_cli.engine.replay.experiments import rerun
 from tests.compat.fixtures import (
     PROGRAMS,
     RELEASE,

@@ -10,7 +10,7 @@ import pytest
 
 from exo_cli.engine.probe import backends, installed
 from tests.compat.fixtures import RELEASE, assert_superset, json_entries, read_fixture
-from tests.hub import Hub, running
+from tests.support.fake_hub import Hub, running
 
 MODEL_DIR = RELEASE / "home" / "models" / "org--tiny"
 

@@ -7,10 +7,10 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.runner.frames import Cancel, Done, Generate, Step, Stop
-from tests.inference.extra import with_llamacpp
-from tests.inference.tiny import TOLD, write_gguf_model
-from tests.runner.a_child import Child, a_chat, tokens_of
+from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
+from tests.engine.inference.llamacpp_env import with_llamacpp
+from tests.engine.inference.tiny_models import TOLD, write_gguf_model
+from tests.engine.runner.child_harness import Child, a_chat, tokens_of
 
 LAYERS, CONTEXT = 2, 512
 SCRIPT = 'seats 8\nrate 2000\nrepeat forever token "w{n} "'

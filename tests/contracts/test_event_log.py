@@ -6,11 +6,11 @@ import pytest
 
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.events import By, Record, RunnerStatusUpdated, TaskDeleted
-from exo_cli.engine.core.lines import Closing, Header
+from exo_cli.engine.core.protocol.log_format import Closing, Header
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
-from exo_cli.engine.log.rotation import Limits
+from exo_cli.engine.log.segment import Limits
 from exo_cli.engine.ports import EventLog
 
 

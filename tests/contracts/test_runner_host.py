@@ -11,10 +11,10 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.runner.frames import Assign, Cancel, Done, Generate, Load, StatusReport, Step, Stop, Warmup
+from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, StatusReport, Step, Stop, Warmup
 from exo_cli.engine.runner.supervisor import Ladder, ProcessHost
-from tests.fakes import FakeRunnerHost
-from tests.runner.a_child import tokens_of
+from tests.engine.runner.child_harness import tokens_of
+from tests.support.fakes import FakeRunnerHost
 
 ENDS = ("RunnerFailed", "RunnerShutdown")
 ENDLESS = "rate 200\nrepeat forever token word"

@@ -16,7 +16,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from exo_cli.engine.core.secret import Secret
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import first_free_block
 from exo_cli.engine.net.chaos import FaultyTransport
 from exo_cli.engine.net.faults import Faults

@@ -23,8 +23,8 @@ import psutil
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.paths import find_paths
-from tests.inference import smollm
+from exo_cli.engine.system.paths import find_paths
+from tests.engine.inference import smollm
 
 PROGRAM = Path(sys.executable).with_name("exo")
 FOR_EVER = ("--max-tokens", 1_000_000)

@@ -6,11 +6,11 @@ from time import time_ns
 import pytest
 import trio
 
-from exo_cli.engine.core.beacons import FRESH_SECONDS, beacon_key, seal
-from exo_cli.engine.net.beacon import Beacon
+from exo_cli.engine.core.protocol.beacon import FRESH_SECONDS, beacon_key, seal
 from exo_cli.engine.net.interfaces import interfaces
-from exo_cli.engine.paths.peers import peers_file
-from exo_cli.engine.paths.secret import fresh_secret, keep_secret
+from exo_cli.engine.net.multicast import Beacon
+from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret
+from exo_cli.engine.system.known_peers import peers_file
 from tests.e2e.cluster import free_port, wait_until
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from exo_cli.engine.core.errors import UsageError
 from tests.e2e.cluster import called, wait_until
-from tests.hub import LARGE, NEEDED, Hub, running
-from tests.inference.tiny import write_model
+from tests.engine.inference.tiny_models import write_model
+from tests.support.fake_hub import LARGE, NEEDED, Hub, running
 
 
 def told(records):

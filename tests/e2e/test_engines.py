@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.inference.extra import with_llamacpp
-from tests.inference.smollm import QUESTION
+from tests.engine.inference.llamacpp_env import with_llamacpp
+from tests.engine.inference.smollm import QUESTION
 
 pytestmark = [pytest.mark.model, pytest.mark.long, pytest.mark.timeout(400)]
 

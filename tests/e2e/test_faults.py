@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import FOR_EVER, alive, wait_until
-from tests.hub import Hub, running
+from tests.support.fake_hub import Hub, running
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.engine.test_places import a_model
+from tests.engine.store.test_locations import a_model
 
 pytestmark = pytest.mark.long
 SETTINGS = ("--context", 64, "--temperature", 0.25, "--top-k", 7, "--system", "Be brief.")

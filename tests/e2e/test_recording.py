@@ -5,9 +5,9 @@ import stat
 
 import pytest
 
-from exo_cli.engine.core import planner
 from exo_cli.engine.core.errors import ExitCode
-from exo_cli.engine.replaying.rerunning import rerun
+from exo_cli.engine.core.scheduler import planner
+from exo_cli.engine.replay.experiments import rerun
 from tests.e2e.cluster import wait_until
 
 CANARY = "xylophone-canary-4711"

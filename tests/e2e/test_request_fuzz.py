@@ -14,13 +14,14 @@ import pytest
 
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_cli.engine.core import limits, wire
+from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import ExitCode, ExoError, UsageError
+from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.tasks import ChatParams, Sampling
 from exo_cli.engine.net.blocking import BlockingRequester
 from tests.e2e.cluster import wait_until
-from tests.inference import tiny
-from tests.inference.extra import with_llamacpp
+from tests.engine.inference import tiny_models
+from tests.engine.inference.llamacpp_env import with_llamacpp
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 SEED = int(os.environ.get("FUZZ_SEED", "0"))
@@ -157,15 +158,17 @@ def test_limits_are_the_same_on_every_route(client):
 def test_the_node_does_not_rely_on_checks_by_the_sender(cluster):
     owner, _ = cluster
     deep = CHAT | {"tools": [{"name": "f", "parameters": nested(150)}]}
-    forwarded = wire.OpenChat(task_id="t-1", instance_id=owner.runners()[0]["instance_id"], params=ChatParams(**deep))
+    forwarded = messages.OpenChat(
+        task_id="t-1", instance_id=owner.runners()[0]["instance_id"], params=ChatParams(**deep)
+    )
     with closing(BlockingRequester(owner.address, None)) as requester:
         for body, message in [
             (forwarded, limits.TOO_DEEP),
-            (wire.Control(method="status", params=deep), limits.TOO_DEEP),
-            (wire.Control(method="status", params={"x": "x" * limits.MAX_REQUEST_BYTES}), limits.TOO_LARGE),
+            (messages.Control(method="status", params=deep), limits.TOO_DEEP),
+            (messages.Control(method="status", params={"x": "x" * limits.MAX_REQUEST_BYTES}), limits.TOO_LARGE),
         ]:
-            reply = requester.request(wire.pack(wire.Envelope(source="test", body=body)), 30, body is forwarded)
-            assert message in wire.unpack(reply).body.reason
+            reply = requester.request(messages.pack(messages.Envelope(source="test", body=body)), 30, body is forwarded)
+            assert message in messages.unpack(reply).body.reason
 
 
 def test_random_chats(client):
@@ -213,7 +216,7 @@ def engine_home(request, new_home, homes):
     home = new_home(cache=homes / f"cache-fuzz-{request.param}")
     if request.param == "llamacpp":
         home.environment |= with_llamacpp()
-    model = tiny.write_gguf_model(homes / f"fuzz-{request.param}.gguf")
+    model = tiny_models.write_gguf_model(homes / f"fuzz-{request.param}.gguf")
     home.start(core=0)
     home.exo("place", model, "--engine", request.param, seconds=200).ok()
     yield home

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli._command_table import TABLE
 from tests.e2e.cluster import wait_until
-from tests.programs import needs
+from tests.support.system_requirements import needs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "scripting.md").read_text()
 STRICT = "set -euo pipefail\ncd {}\n{}"

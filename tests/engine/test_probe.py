@@ -12,16 +12,9 @@ import pytest
 
 from exo_cli.engine import probe
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.probe import (
-    Backends,
-    backends,
-    gpu_memory_bytes,
-    interface_addresses,
-    node_facts,
-    threads_for,
-)
-from exo_cli.engine.surface.placing import refuse_unknown
-from tests.builders import a_card, a_wish
+from exo_cli.engine.probe import Backends, backends, gpu_memory_bytes, interface_addresses, node_facts, threads_for
+from exo_cli.engine.rpc.handlers.instances import refuse_unknown
+from tests.support.builders import a_card, a_wish
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 import mlx.core as mx
 import pytest
 
-from tests.inference.extra import with_llamacpp
+from tests.engine.inference.llamacpp_env import with_llamacpp
 from tests.models.model_cache import REPOS, ModelCache
 from tests.models.nodes import Node
 

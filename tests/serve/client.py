@@ -12,8 +12,8 @@ from typing import Any
 import h11
 import trio
 
-from exo_serve.desk import Desk
-from exo_serve.running import serve
+from exo_serve.context import Desk
+from exo_serve.server import serve
 
 CHAT = "/v1/chat/completions"
 ANSWER_SECONDS = 30

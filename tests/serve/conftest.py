@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from exo_cli.engine.client.asynchronous import AsyncClient
+from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_serve.desk import Desk
-from tests.fakes_control import FakeNode, Method
+from exo_serve.context import Desk
 from tests.serve.client import Served
+from tests.support.fake_rpc_server import FakeNode, Method
 
 
 @pytest.fixture

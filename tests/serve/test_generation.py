@@ -7,7 +7,7 @@ import trio
 
 from exo_cli.api import BadStateError
 from exo_serve.generation import HELD_PIECES, Asked, End, Generation, Piece
-from tests.fakes_control import ANSWER, chunks, script
+from tests.support.fake_rpc_server import ANSWER, chunks, script
 
 
 @pytest.fixture

@@ -4,8 +4,7 @@ import pytest
 import trio
 
 from exo_cli.api import ExoError
-from exo_serve.http import BODY_BYTES, BODY_SECONDS, Exchange, Server
-from exo_serve.wire import HEAD_BYTES, IDLE_SECONDS, WRITE_SECONDS
+from exo_serve.http import BODY_BYTES, BODY_SECONDS, HEAD_BYTES, IDLE_SECONDS, WRITE_SECONDS, Exchange, Server
 from tests.serve.client import Connection
 
 GET = b"GET /a%20b?c HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -203,6 +202,6 @@ async def test_it_ends_when_all_is_answered(server, stream):
 
 def test_the_limits_fit_together():
     """A request that is taken fits into what a node reads, also when each letter takes three bytes on the way."""
-    from exo_cli.engine.control import LINE_LIMIT_BYTES
+    from exo_cli.engine.rpc.server import LINE_LIMIT_BYTES
 
     assert 3 * BODY_BYTES + HEAD_BYTES < LINE_LIMIT_BYTES

@@ -3,8 +3,8 @@
 from prometheus_client.parser import text_string_to_metric_families
 
 from exo_cli.api import NotFoundError
-from tests.fakes_control import STARTED, answers, chunks, error, result, script
 from tests.serve.client import CHAT, HI
+from tests.support.fake_rpc_server import STARTED, answers, chunks, error, result, script
 
 STATUS = {"item": {"index": 41, "log_bytes": 9000, "term": 3, "nodes": 2, "instances": 1, "open_streams": 1}}
 

@@ -7,7 +7,7 @@ import argparse
 import sys
 import time
 
-from tests.sim.story import run
+from tests.sim.scenario import run
 from tests.sim.world import BrokenPromiseError, World
 
 TRACE_LINES = 60

@@ -3,15 +3,15 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.effects import Appended, AppendFailed, Input
+from exo_cli.engine.core.consensus.effects import Appended, AppendFailed, Input
 from exo_cli.engine.core.events import Record, TermStarted
-from exo_cli.engine.core.lines import Header, decode_line, encode_header, encode_record
+from exo_cli.engine.core.protocol.log_format import Header, decode_line, encode_header, encode_record
+from exo_cli.engine.core.protocol.messages import GetTail, Tail, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
-from exo_cli.engine.core.wire import GetTail, Tail, Vote
 
 if TYPE_CHECKING:
-    from tests.sim.shell import Shell
+    from tests.sim.node import Shell
 
 TAIL_BYTES = 1 << 20
 

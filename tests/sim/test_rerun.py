@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core import planner
 from exo_cli.engine.core.errors import ExitCode
-from exo_cli.engine.replaying.rerunning import rerun
-from tests.sim.story import run
+from exo_cli.engine.core.scheduler import planner
+from exo_cli.engine.replay.experiments import rerun
+from tests.sim.scenario import run
 
 pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
@@ -60,7 +60,7 @@ def test_stepped_again_they_have_no_difference(recordings):
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
 def test_nor_in_a_process_whose_sets_have_another_order(recordings, hash_seed):
-    script = "import sys; from exo_cli.engine.replaying.rerunning import rerun\n"
+    script = "import sys; from exo_cli.engine.replay.experiments import rerun\n"
     script += "sys.exit(sum(rerun(file)['exit_code'] for file in sys.argv[1:]))"
     done = subprocess.run(
         [sys.executable, "-c", script, *map(str, recordings)],

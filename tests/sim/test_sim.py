@@ -5,12 +5,12 @@ The seeds of REGRESSIONS once broke a promise; what was wrong then is said besid
 
 import pytest
 
-from exo_cli.engine.core.backoff import KeyedBackoff
-from exo_cli.engine.core.intents import DeleteInstance
-from tests.builders import a_card, a_wish
-from tests.sim.load import Clients
-from tests.sim.story import a_world, run
+from exo_cli.engine.core.protocol.commands import DeleteInstance
+from exo_cli.engine.core.scheduler.planner import KeyedBackoff
+from tests.sim.scenario import a_world, run
+from tests.sim.workload import Clients
 from tests.sim.world import World
+from tests.support.builders import a_card, a_wish
 
 REGRESSIONS = {
     27: "who had voted in a later term followed the master of the earlier one",

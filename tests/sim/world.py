@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 
-from exo_cli.engine.core.effects import Ask, Publish
-from exo_cli.engine.core.wire import Message, pack
-from exo_cli.engine.recorder import Recorder
+from exo_cli.engine.core.consensus.effects import Ask, Publish
+from exo_cli.engine.core.protocol.messages import Message, pack
+from exo_cli.engine.node.recorder import Recorder
 
 if TYPE_CHECKING:
-    from exo_cli.engine.core.replica import Replica
-    from tests.sim.shell import Shell
+    from exo_cli.engine.core.consensus.replica import Replica
+    from tests.sim.node import Shell
 
 
 class BrokenPromiseError(AssertionError):

@@ -2,6 +2,8 @@
 
 The answer goes to stdout as it comes, everything else to stderr. Without a node it starts one for its own duration: the
 node ends by itself when the last connection to it closes, however this process ends, so nothing is left running.
+
+The options of `exo chat`: what each is called, and what its help says.
 """
 
 from collections.abc import Sequence
@@ -10,17 +12,156 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, model_name
-from exo_cli.commands.chat import options as given
-from exo_cli.commands.chat.answering import answer
-from exo_cli.commands.chat.attaching import MOST_BYTES, TOO_LONG, piped, texts_of
-from exo_cli.commands.chat.placing import prepare
-from exo_cli.commands.chat.session import converse
-from exo_cli.commands.chat.talk import Talk
-from exo_cli.commands.chat.wishes import sampling_in, wishes_in
+from exo_cli.commands.chat.request import MOST_BYTES, TOO_LONG, piped, sampling_in, texts_of, wishes_in
+from exo_cli.commands.chat.session import Talk, answer, converse, prepare
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.background import start_solo
+from exo_cli.engine.client.daemon import start_solo
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.settings import is_given
+
+DEFAULT_MAX_TOKENS = 512
+"""A small model may never come to an end. On two cores of a CPU smollm2 says these in a minute."""
+
+Model = Annotated[
+    str | None,
+    typer.Option(
+        "--model",
+        "-m",
+        metavar="MODEL",
+        help="Which model; placed when it is not.",
+        show_default="the ready one, else the last used",
+    ),
+]
+File = Annotated[
+    list[str] | None,
+    typer.Option(metavar="FILE", help="A text file that is part of the question (-: stdin); repeatable."),
+]
+System = Annotated[str | None, typer.Option(metavar="TEXT", help="Instructions before the conversation.")]
+MaxTokens = Annotated[
+    int, typer.Option(min=1, metavar="N", help="Stop after this many tokens.", show_default="512, or a full context")
+]
+Temperature = Annotated[
+    float | None,
+    typer.Option(
+        min=0,
+        max=10,
+        metavar="T",
+        help="How freely to choose; 0 takes the likeliest.",
+        show_default="the model's, else 0.7",
+    ),
+]
+TopP = Annotated[
+    float | None,
+    typer.Option(
+        min=0.001,
+        max=1,
+        metavar="P",
+        help="Choose from the likeliest that add up to this.",
+        show_default="the model's, else 1.0, all",
+    ),
+]
+TopK = Annotated[
+    int | None,
+    typer.Option(
+        min=0, metavar="N", help="Choose from this many of the likeliest.", show_default="the model's, else 0, all"
+    ),
+]
+MinP = Annotated[
+    float | None,
+    typer.Option(
+        min=0,
+        max=1,
+        metavar="P",
+        help="Leave out what is rarer, relative to the likeliest.",
+        show_default="the model's, else 0.0, none",
+    ),
+]
+RepetitionPenalty = Annotated[
+    float | None,
+    typer.Option(
+        min=0.01,
+        max=10,
+        metavar="P",
+        help="Above 1: choose less of what stood before, in the prompt too.",
+        show_default="1.0, none",
+    ),
+]
+RepetitionContext = Annotated[
+    int | None,
+    typer.Option(min=1, metavar="N", help="How many tokens back that looks.", show_default="64"),
+]
+PresencePenalty = Annotated[
+    float | None,
+    typer.Option(
+        min=-2,
+        max=2,
+        metavar="P",
+        help="Choose less of what the answer has said.",
+        show_default="0.0, none",
+    ),
+]
+FrequencyPenalty = Annotated[
+    float | None,
+    typer.Option(
+        min=-2,
+        max=2,
+        metavar="P",
+        help="The same, for each time that it was said.",
+        show_default="0.0, none",
+    ),
+]
+LogitBias = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="TOKEN=B",
+        help="Add B (-100 to 100) to the odds of a token; repeatable. --top-logprobs tells its number.",
+    ),
+]
+JsonSchema = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Answer with JSON of the schema in this file; - is stdin.")
+]
+TopLogprobs = Annotated[
+    int | None,
+    typer.Option(
+        min=0,
+        max=20,
+        metavar="N",
+        help="With -o json or jsonl: tell how likely each token was, and the N likeliest in its place.",
+    ),
+]
+Seed = Annotated[
+    int | None,
+    typer.Option(min=0, max=2**32 - 1, metavar="N", help="Repeat the same choices.", show_default="drawn anew"),
+]
+Stop = Annotated[list[str] | None, typer.Option(metavar="TEXT", help="Stop before this text; repeatable.")]
+Think = Annotated[
+    bool | None,
+    typer.Option(
+        "--think/--no-think",
+        help="Whether the model thinks before it answers, if it can; thoughts go to stderr.",
+        show_default="as the model does",
+    ),
+]
+Tools = Annotated[
+    str | None,
+    typer.Option(metavar="FILE", help="Offer the tools in this JSON file (-: stdin); a call is printed as JSON."),
+]
+Timeout = Annotated[
+    float | None,
+    typer.Option(
+        metavar="TIME",
+        help="The longest that an answer may take, with all that it waits for.",
+        show_default="no limit",
+    ),
+]
+Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Whether stdin may be part of the prompt.")]
+Start = Annotated[
+    bool, typer.Option("--start/--no-start", help="Whether to start a node for this chat when none runs.")
+]
+Place = Annotated[bool, typer.Option("--place/--no-place", help="Whether to place the model when it is not.")]
+Stats = Annotated[bool, typer.Option("--stats", help="Say on stderr what the answer took.")]
+Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Format of the answer.")]
+
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 START_SECONDS = 30.0
@@ -32,31 +173,31 @@ def chat(
     prompt: Annotated[
         str | None, typer.Argument(metavar="PROMPT", help="What to ask; stdin is added when it is a pipe or a file.")
     ] = None,
-    model: given.Model = None,
-    file: given.File = None,
-    system: given.System = None,
-    max_tokens: given.MaxTokens = given.DEFAULT_MAX_TOKENS,
-    temperature: given.Temperature = None,
-    top_p: given.TopP = None,
-    top_k: given.TopK = None,
-    min_p: given.MinP = None,
-    repetition_penalty: given.RepetitionPenalty = None,
-    repetition_context: given.RepetitionContext = None,
-    presence_penalty: given.PresencePenalty = None,
-    frequency_penalty: given.FrequencyPenalty = None,
-    logit_bias: given.LogitBias = None,
-    json_schema: given.JsonSchema = None,
-    top_logprobs: given.TopLogprobs = None,
-    seed: given.Seed = None,
-    stop: given.Stop = None,
-    think: given.Think = None,
-    tools: given.Tools = None,
-    timeout: given.Timeout = None,
-    read_stdin: given.Stdin = True,
-    start: given.Start = True,
-    place: given.Place = True,
-    stats: given.Stats = False,
-    output: given.Output = AnswerFormat.TEXT,
+    model: Model = None,
+    file: File = None,
+    system: System = None,
+    max_tokens: MaxTokens = DEFAULT_MAX_TOKENS,
+    temperature: Temperature = None,
+    top_p: TopP = None,
+    top_k: TopK = None,
+    min_p: MinP = None,
+    repetition_penalty: RepetitionPenalty = None,
+    repetition_context: RepetitionContext = None,
+    presence_penalty: PresencePenalty = None,
+    frequency_penalty: FrequencyPenalty = None,
+    logit_bias: LogitBias = None,
+    json_schema: JsonSchema = None,
+    top_logprobs: TopLogprobs = None,
+    seed: Seed = None,
+    stop: Stop = None,
+    think: Think = None,
+    tools: Tools = None,
+    timeout: Timeout = None,
+    read_stdin: Stdin = True,
+    start: Start = True,
+    place: Place = True,
+    stats: Stats = False,
+    output: Output = AnswerFormat.TEXT,
     endpoint: EndpointOption = None,
 ) -> None:
     """Talk to a model.

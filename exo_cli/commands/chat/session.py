@@ -1,23 +1,261 @@
 """A session: turn after turn on one connection. An error ends a turn, not the session.
 
 Lines that begin with / are for the session and not for the model. `COMMANDS` is the table of them.
+
+One answer: asked for, shown as it comes, and the model placed first where it is not.
+
+Which model a chat is with, and placing it where it is not: the node refuses, this does what would help.
+
+The model that somebody chatted with last is kept in the state folder, for those who name none.
+
+A talk: what goes with every turn, how long one may take, and the turns so far.
 """
 
 import json
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from exo_cli.api import BadDataError, Host
-from exo_cli.commands.chat.answering import answer
-from exo_cli.commands.chat.talk import Talk
-from exo_cli.console import CLEARED
-from exo_cli.documents import document_in
+from exo_cli.api import (
+    PRODUCT,
+    AnswerFormat,
+    AnswerWriter,
+    BadDataError,
+    ExoError,
+    Host,
+    InfeasibleError,
+    NotFoundError,
+    UsageError,
+    WaitTimeoutError,
+)
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.paths.target import whole_file
+from exo_cli.engine.client.endpoint import Answering, Message
+from exo_cli.engine.system.files import whole_file
+from exo_cli.engine.system.paths import made_folder
+from exo_cli.input_files import document_in
+from exo_cli.ui import views
+from exo_cli.ui.console import CLEARED
+
+
+@dataclass(slots=True)
+class Talk:
+    """See the module. `named`: the model as somebody asked for it, and could place it again.
+
+    `wishes` are what else the node is told of each answer: the tools that are offered, whether to think, a schema.
+    `unanswered`: the last question, if its answer was cut short; it is in no later turn unless it is asked again.
+    """
+
+    model: str | None
+    sampling: Message
+    stop: list[str]
+    timeout_seconds: float | None
+    format: AnswerFormat
+    stats: bool
+    may_place: bool
+    messages: list[Message] = field(default_factory=list[Message])
+    unanswered: Message | None = None
+    named: str | None = None
+    wishes: Message = field(default_factory=dict[str, object])
+    _ends_at: float | None = None
+
+    def begin(self) -> None:
+        """A turn begins, and its time runs: placing the model is part of it."""
+        self._ends_at = None if self.timeout_seconds is None else time.monotonic() + self.timeout_seconds
+
+    @property
+    def left_seconds(self) -> float | None:
+        """What is left of the turn's time, to a tenth; None: it may take as long as it takes."""
+        return None if self._ends_at is None else max(0.0, round(self._ends_at - time.monotonic(), 1))
+
+
+DEFAULT_MODEL = "smollm2"
+"""The small model: it is fetched when somebody first asks it something."""
+LOAD_SECONDS = 900.0
+TURN_SECONDS = 1.0
+_NAME_BYTES = 4096
+
+
+def prepare(host: Host, client: Client, talk: Talk) -> None:
+    """On a node that is there for chats alone: put the model there before anything is asked of it."""
+    if not client.hello.get("solo") or not talk.may_place:
+        return
+    instances: list[Message] = client.call("instances").get("items") or []
+    if talk.model is None and instances:
+        _wait_ready(host, client, talk, instances[0])
+    else:
+        _place(host, client, talk, talk.model or last_model(host) or DEFAULT_MODEL)
+
+
+def mend(host: Host, client: Client, talk: Talk, refused: ExoError) -> None:
+    """Do what lets a refused chat begin: choose the model that was used last, or place the one that is missing; of none
+    that was ever named the small one.
+
+    Raises the refusal where nothing would help, or nothing may be placed.
+    """
+    wanted = talk.model or last_model(host) or (DEFAULT_MODEL if refused.code == "no_instance" else None)
+    if refused.code not in {"no_instance", "several_models"} or wanted is None:
+        raise refused
+    talk.named = wanted
+    if refused.code == "several_models":
+        talk.model = wanted
+    elif talk.may_place:
+        _place(host, client, talk, wanted)
+    else:
+        raise NotFoundError(f"{wanted} is not placed", f"exo place {wanted}", code=refused.code)
+
+
+def _place(host: Host, client: Client, talk: Talk, model: str) -> None:
+    found = _placed(host, client, talk, model)
+    talk.named, talk.model = model, str(found.get("preset") or found["model"])
+    for instance_id in found.get("evicted") or ():
+        host.console.say(f"{instance_id} is idle, and goes for it")
+    if found.get("context_tokens"):
+        host.console.say(views.place_line(found))
+    _wait_ready(host, client, talk, found)
+
+
+def _placed(host: Host, client: Client, talk: Talk, model: str) -> Message:
+    """The instance. Where another model is in use, and in the way, this one waits its turn."""
+    while True:
+        try:
+            wish = {"model": model, "evict": True, "again": True, **host.command()}
+            item: Message = client.call("place", deadline_seconds=60, **wish)["item"]
+        except InfeasibleError as refused:
+            in_use = refused.details.get("in_use")
+            if not isinstance(in_use, list):
+                raise
+            names = ", ".join(map(str, cast("list[object]", in_use)))
+            if talk.left_seconds == 0:
+                what = f"{model} had no turn within {talk.timeout_seconds:g} s: {names} is in use, and in the way"
+                raise WaitTimeoutError(what, "exo runners", *refused.hints) from None
+            host.console.progress(f"{model} waits its turn: {names} is in use, and in the way")
+            time.sleep(TURN_SECONDS if talk.left_seconds is None else min(TURN_SECONDS, talk.left_seconds))
+        else:
+            host.console.end_progress()
+            return item
+
+
+def _wait_ready(host: Host, client: Client, talk: Talk, item: Message) -> None:
+    if item.get("status") != "ready":
+        left_seconds = talk.left_seconds
+        host.bring_up(client, item, LOAD_SECONDS if left_seconds is None else min(LOAD_SECONDS, left_seconds))
+
+
+def _kept(host: Host) -> Path:
+    return host.config.state / "last-model"
+
+
+def last_model(host: Host) -> str | None:
+    """What was chatted with last in this home; None when nobody did, or nobody can tell."""
+    with suppress(OSError, UnicodeDecodeError), _kept(host).open("rb") as file:
+        return file.read(_NAME_BYTES).decode().strip() or None
+    return None
+
+
+def remember(host: Host, model: str) -> None:
+    """Keep it for the next chat. One that cannot be kept is in nobody's way."""
+    if last_model(host) != model:
+        with suppress(OSError, ExoError):
+            made_folder(host.config.state)
+            _kept(host).write_text(f"{model}\n")
+
+
+_TRIES = 4
+"""What was placed for a chat may have had to go again before it began, if many want their models at once."""
+
+
+def answer(host: Host, client: Client, talk: Talk) -> str:
+    """Show one answer as it comes; its text. If it ends early, what has come so far stays, on a line of its own."""
+    for _ in range(_TRIES - 1):
+        try:
+            return _answer(host, client, talk)
+        except ExoError as error:
+            if error.details.get("begun"):
+                raise
+            mend(host, client, talk, error)
+    return _answer(host, client, talk)
+
+
+def _answer(host: Host, client: Client, talk: Talk) -> str:
+    left_seconds = talk.left_seconds
+    asking = client.stream(
+        "chat",
+        model=talk.model,
+        messages=talk.messages,
+        sampling=talk.sampling,
+        stop=talk.stop,
+        deadline_seconds=left_seconds,
+        timeout_seconds=left_seconds,
+        client=PRODUCT,
+        **talk.wishes,
+    )
+    writer = AnswerWriter(host.console, talk.format)
+    try:
+        result = _pump(host, asking, writer, talk)
+    except ExoError as error:
+        error = _of_option(error, talk)
+        if isinstance(error, WaitTimeoutError) and talk.timeout_seconds is not None:
+            error = WaitTimeoutError(
+                f"no whole answer within {talk.timeout_seconds:g} s, in which a model is also loaded",
+                f"exo chat --timeout {2 * talk.timeout_seconds or 60:g}",
+            )
+        error.details["begun"] = writer.has_begun
+        raise error from None
+    finally:
+        asking.close()
+        host.console.end_progress()
+        writer.end()
+    item: Message = result.get("item") or {}
+    writer.finish(item)
+    if item.get("finish_reason") == "length":
+        host.console.say(_cut_off(item, talk))
+    if talk.stats:
+        host.console.say(views.chat_figures(item))
+    return writer.text
+
+
+def _of_option(error: ExoError, talk: Talk) -> ExoError:
+    """What the node does not take of a request, in the words of who typed it."""
+    field, _, why = error.message.partition(": ")
+    name = field.partition(".")[0]
+    if not isinstance(error, UsageError) or error.hints or name not in {"stop", *talk.wishes}:
+        return error
+    return UsageError(f"--{name.replace('_', '-')}: {why}", "exo chat --help", code=error.code)
+
+
+def _cut_off(item: Message, talk: Talk) -> str:
+    """Which of the two lengths ended an answer that the model had not ended."""
+    tokens = (item.get("usage") or {}).get("tokens")
+    why = "--max-tokens" if tokens == talk.sampling["max_tokens"] else "the context is full"
+    return f"stopped at {tokens} tokens ({why})"
+
+
+def _pump(host: Host, asking: Answering, writer: AnswerWriter, talk: Talk) -> Message:
+    while True:
+        try:
+            event = next(asking)
+        except StopIteration as end:
+            result: Message = end.value
+            return result
+        match event.get("type"):
+            case "waiting":
+                host.console.progress(str(event.get("text", "")))
+            case "started":
+                host.console.end_progress()
+                writer.about = event
+                remember(host, talk.named or str(event.get("model")))
+            case "chunk":
+                writer.chunk(str(event.get("text", "")), event.get("logprobs"))
+            case "reasoning":
+                writer.think(str(event.get("text", "")), event.get("logprobs"))
+            case "call":
+                writer.call(event)
+            case _:
+                pass
+
 
 _LONG = '"""'
 _ROLES = {role: role for role in ("system", "user", "assistant")}

@@ -2,20 +2,55 @@
 
 `options` has the options, `asked` what was given, `ways` which way of answering that is: each has a module of its own,
 imported when asked.
+
+Progress: how far the reading of a long log is, for a person who waits.
 """
 
 import errno
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 
 import typer
 
 from exo_cli.api import Host
 from exo_cli.commands.replay import options
-from exo_cli.commands.replay.asked import Asked
-from exo_cli.commands.replay.options import ReplayFormat
-from exo_cli.commands.replay.progress import progress_shown
-from exo_cli.commands.replay.ways import way_of
+from exo_cli.commands.replay.options import Asked, ReplayFormat, way_of
 from exo_cli.settings import is_given, untyped
+from exo_cli.ui.console import Console
+
+PATIENCE_SECONDS = 1.0
+_BAR = 30
+
+
+@contextmanager
+def progress_shown(console: Console) -> Iterator[None]:
+    """Have it drawn, once reading takes longer than a second, until the block ends; nothing where nobody looks."""
+    if not console.redraws:
+        yield
+        return
+    from exo_cli.engine.replay.source import Source
+
+    began = time.monotonic()
+
+    def tell(lines: int, part: float | None) -> None:
+        if time.monotonic() - began >= PATIENCE_SECONDS:
+            console.progress(progress_line(lines, part))
+
+    Source.on_progress = tell
+    try:
+        yield
+    finally:
+        Source.on_progress = None
+        console.end_progress()
+
+
+def progress_line(lines: int, part: float | None) -> str:
+    """A bar where it is known how much there is, and the records that were read."""
+    done = "" if part is None else f"{'#' * int(_BAR * part):<{_BAR}} {part:4.0%}  "
+    return f"{done}{lines:,} records read"
+
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

@@ -3,13 +3,129 @@
 Asks with `call`, follows with `stream`. A node on this machine is reached through its socket; one at HOST:PORT through
 the route between nodes, which is imported only then. Every wait has an end: connecting takes at most 2 s, a plain
 answer has a deadline, and a stream that falls silent is checked by greeting the node anew.
+
+The way to a node on this machine: lines of JSON over its unix socket.
 """
 
+import json
+import math
+import socket
+import time
+from contextlib import suppress
 from typing import Any, Protocol, cast
 
-from exo_cli.engine.client.endpoint import ANSWER_SECONDS, Answering, Endpoint, Message
-from exo_cli.engine.client.local import LocalLink
-from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
+from exo_cli.engine.client.endpoint import (
+    ANSWER_SECONDS,
+    CONNECT_SECONDS,
+    LINE_BYTES,
+    SILENCE_SECONDS,
+    Answering,
+    Endpoint,
+    Message,
+    error_of,
+    read_hello,
+    read_line,
+    unavailable,
+    unreachable,
+)
+from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
+
+
+class LocalLink:
+    """Lines of JSON over a unix socket."""
+
+    def __init__(self, endpoint: Endpoint, path: str) -> None:
+        """Connect and hear the greeting."""
+        self._endpoint, self._path = endpoint, path
+        self._buffer = bytearray()
+        self._last_id = 0
+        self.hello: Message = {}
+        self._socket = self._connect()
+        try:
+            self.hello = self._greeting()
+        except BaseException:
+            self._socket.close()
+            raise
+
+    def ask(self, method: str, params: Message, deadline_seconds: float | None) -> Answering:
+        """Ask under a new id; answers to earlier ids (cancelled ones) are passed over."""
+        self._last_id += 1
+        asked, over = self._last_id, False
+        end = None if deadline_seconds is None else time.monotonic() + deadline_seconds
+        self._send({"id": asked, "method": method, "params": params})
+        try:
+            while True:
+                message = self._receive(end)
+                if message.get("id") != asked:
+                    continue
+                if "event" in message:
+                    yield message["event"]
+                    if end is not None and time.monotonic() > end:
+                        raise unavailable(self._endpoint, "the node does not come to an end", "hung")
+                    continue
+                over = True
+                if "error" in message:
+                    raise error_of(message["error"])
+                return cast("Message", message.get("result") or {})
+        finally:
+            if not over:
+                with suppress(ExoError):
+                    self._send({"id": asked, "cancel": True})
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+    def _connect(self) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            connection.settimeout(CONNECT_SECONDS)
+            connection.connect(self._path)
+        except OSError as error:
+            connection.close()
+            raise unreachable(self._endpoint, self._path, error) from None
+        return connection
+
+    def _greeting(self) -> Message:
+        return read_hello(self._endpoint, self._receive(time.monotonic() + CONNECT_SECONDS))
+
+    def _send(self, message: Message) -> None:
+        try:
+            self._socket.settimeout(ANSWER_SECONDS)
+            self._socket.sendall(json.dumps(message).encode() + b"\n")
+        except TimeoutError:
+            raise unavailable(self._endpoint, "the node does not take what is sent", "hung") from None
+        except OSError:
+            raise unavailable(self._endpoint, "the node ended the connection", "lost") from None
+
+    def _receive(self, end: float | None) -> Message:
+        """The next line. `end` (monotonic) is when an answer is overdue; on the way to it, silence is probed."""
+        searched = 0
+        while (cut := self._buffer.find(b"\n", searched)) < 0:
+            searched = len(self._buffer)
+            if searched > LINE_BYTES:
+                raise unavailable(self._endpoint, "something that is not an exo node answers", "foreign")
+            self._buffer += self._read(end)
+        line = bytes(self._buffer[:cut])
+        del self._buffer[: cut + 1]
+        return read_line(self._endpoint, line)
+
+    def _read(self, end: float | None) -> bytes:
+        while True:
+            left = math.inf if end is None else end - time.monotonic()
+            if left <= 0:
+                raise unavailable(self._endpoint, "the node does not answer", "hung")
+            try:
+                self._socket.settimeout(min(left, SILENCE_SECONDS))
+                if piece := self._socket.recv(1 << 16):
+                    return piece
+            except TimeoutError:
+                if self.hello and left > SILENCE_SECONDS:
+                    LocalLink(self._endpoint, self._path).close()
+                continue
+            except OSError:
+                pass
+            raise unavailable(self._endpoint, "the node ended the connection", "lost")
 
 
 class Link(Protocol):

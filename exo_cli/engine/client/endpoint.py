@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.errors import AuthError, ConflictError, ExitCode, ExoError, UnavailableError, kind_of
-from exo_cli.engine.installation import resolve_install_hint
+from exo_cli.engine.system.installation import resolve_install_hint
 
-CONTROL = 1
+CONTROL_VERSION = 1
 CONNECT_SECONDS = 2.0
 ANSWER_SECONDS = 15.0
 # A stream may be silent for long (a prompt of thousands of tokens); after this much of it the node is greeted anew.
@@ -39,7 +39,7 @@ class Endpoint:
 
 def local_endpoint() -> Endpoint:
     """The socket of the node that uses the same folders as this process."""
-    from exo_cli.engine.paths import find_paths
+    from exo_cli.engine.system.paths import find_paths
 
     return Endpoint(f"unix:{find_paths().control_socket}")
 
@@ -115,10 +115,10 @@ def read_hello(endpoint: Endpoint, line: Message) -> Message:
     hello = line.get("hello")
     if not isinstance(hello, dict) or "control" not in hello:
         raise unavailable(endpoint, "something that is not an exo node answers", "foreign")
-    if hello["control"] != CONTROL:
-        older = "node" if cast("int", hello["control"]) < CONTROL else "command"
+    if hello["control"] != CONTROL_VERSION:
+        older = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
         raise ConflictError(
-            f"the {older} is the older side (control protocol {hello['control']} there, {CONTROL} here)",
+            f"the {older} is the older side (control protocol {hello['control']} there, {CONTROL_VERSION} here)",
             "exo node stop",
         )
     return cast("Message", hello)
@@ -144,7 +144,7 @@ def process_state(pid: int) -> str | None:
 
 def _holder() -> int | None:
     """The process that holds this home."""
-    from exo_cli.engine.paths import find_paths
+    from exo_cli.engine.system.paths import find_paths
 
     try:
         pid = find_paths().lock.read_text().strip()

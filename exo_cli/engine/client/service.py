@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from exo_cli.engine.core.errors import ExitCode, FailedError
-from exo_cli.engine.paths import Paths, made_folder, unusable
+from exo_cli.engine.system.paths import Paths, made_folder, unusable
 
 CALL_SECONDS = 60.0
 STOP_SECONDS = 20

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pydantic import Field
 
 from exo_cli.engine.core.ids import AModelName, AnId
-from exo_cli.engine.core.layers import text_facts
+from exo_cli.engine.core.models.weight_files import text_facts
 from exo_cli.engine.core.runners import Value
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.ids import AModelName, AnId
-from exo_cli.engine.core.layers import Runs, is_among
+from exo_cli.engine.core.models.weight_files import Runs, is_among
 from exo_cli.engine.core.runners import RunnerStatus, Value
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import Task, TaskStatus

@@ -12,10 +12,10 @@ from itertools import chain
 
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.history import Placed, about
-from exo_cli.engine.core.invariants.checks import Checks
+from exo_cli.engine.core.invariants.checker import Checks
+from exo_cli.engine.core.invariants.deadlock import judge_standstill
 from exo_cli.engine.core.invariants.findings import Finding, Findings, Key, key_of
 from exo_cli.engine.core.reducer import fold_event
-from exo_cli.engine.core.standstill import judge_standstill
 from exo_cli.engine.core.state import State
 
 ROUNDS_MAX = 20_000

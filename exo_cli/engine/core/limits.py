@@ -8,7 +8,7 @@ import math
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.quantities import bytes_said
+from exo_cli.engine.core.lib.units import bytes_said
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.tasks import GenerationParams

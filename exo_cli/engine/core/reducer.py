@@ -2,6 +2,8 @@
 
 It also folds logs whose events should never have happened, so that stale state shows honestly; refusing is the
 decider's job. `apply` changes the state it is given; `applied` is the pure form for laws and what-if folds.
+
+Failing: what is kept of failures, so that a back-off survives everything; the fifth in a row is terminal.
 """
 
 from collections.abc import Callable, Mapping
@@ -32,8 +34,8 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
     VotersChanged,
 )
-from exo_cli.engine.core.failing import give_another_go, note_service, raise_failures
 from exo_cli.engine.core.runners import (
+    SERVING,
     RunnerConnected,
     RunnerConnecting,
     RunnerFailed,
@@ -48,8 +50,69 @@ from exo_cli.engine.core.runners import (
     changed,
 )
 from exo_cli.engine.core.shards import Instance
-from exo_cli.engine.core.state import ENDINGS_KEPT, OUTCOMES_KEPT, Cordon, Ending, Node, Outcome, Runner, State
+from exo_cli.engine.core.state import (
+    ENDINGS_KEPT,
+    OUTCOMES_KEPT,
+    Cordon,
+    Ending,
+    Failures,
+    Node,
+    Outcome,
+    Runner,
+    State,
+)
 from exo_cli.engine.core.tasks import GENERATIONS
+
+STABLE_SECONDS = 60.0
+FAILURES_MAX = 5
+
+
+def give_another_go(state: State, runner_id: str) -> None:
+    """Shutting the terminally failed runner down (not a sibling of it) is how its instance is started again."""
+    instance = state.instance_of_runner(runner_id)
+    failures = state.failures.get(instance.instance_id) if instance is not None else None
+    if instance is not None and failures is not None and failures.terminal and failures.runner_id == runner_id:
+        del state.failures[instance.instance_id]
+
+
+def raise_failures(
+    state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
+) -> None:
+    """A runner failed: one more, unless a sibling told of the same fault."""
+    instance_id = instance.instance_id
+    siblings = [state.runners.get(each) for each in instance.runner_ids if each != runner_id]
+    if any(each is not None and isinstance(each.status, RunnerFailed) for each in siblings):
+        return  # one fault, seen by two ranks, counts once
+    earlier = state.failures.get(instance_id)
+    count = earlier.count + 1 if earlier is not None and not _has_held(earlier, at) else 1
+    state.failures[instance_id] = Failures(
+        count=count,
+        last_index=index,
+        last_at=at,
+        last_error=status.error_message,
+        runner_id=runner_id,
+        phase=status.phase,
+        terminal=count >= FAILURES_MAX,
+    )
+
+
+def note_service(state: State, instance: Instance, status: RunnerStatus, at: datetime | None) -> None:
+    """What serves for a minute, at rest or at work, clears what went wrong before it."""
+    failures = state.failures.get(instance.instance_id)
+    if failures is None or failures.terminal:
+        return
+    if _has_held(failures, at):
+        del state.failures[instance.instance_id]
+        return
+    since = (failures.serving_since or at) if status.type in SERVING else None
+    if since != failures.serving_since:
+        state.failures[instance.instance_id] = changed(failures, {"serving_since": since})
+
+
+def _has_held(failures: Failures, at: datetime | None) -> bool:
+    since = failures.serving_since
+    return since is not None and at is not None and (at - since).total_seconds() >= STABLE_SECONDS
+
 
 _AT_THE_END = ("tokens", "seconds", "finish_reason", "error_message")
 # Statuses that say no more than their name: the state shares one of each, and the decoded ones are let go of at once.

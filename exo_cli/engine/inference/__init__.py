@@ -16,7 +16,7 @@ from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.plugged import plugged_engines
+from exo_cli.engine.plugins import plugged_engines
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]
@@ -180,8 +180,8 @@ class Engine(Protocol):
 Factory = Callable[[Setting, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
-    "llamacpp": ("exo_cli.engine.inference.llamacpp", "LlamaCppEngine"),
-    "mlx": ("exo_cli.engine.inference.mlx", "MlxEngine"),
+    "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "LlamaCppEngine"),
+    "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
 _LIBRARIES = {"llamacpp": "xllamacpp"}

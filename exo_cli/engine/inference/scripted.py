@@ -1,15 +1,55 @@
 """The scripted engine: does on cue what a real one does by accident. The instance says `scripted:FILE`.
 
-The format of the file is described in `exo_cli.engine.inference.script`. Tokens go through the same stop strings and
+The format of the file is described in `exo_cli.engine.inference.scripted`. Tokens go through the same stop strings and
 the same limit on their number as those of a model, and no more images come than were asked for; a cancel is obeyed at
 every step except in `block hard`. It needs no model and no mlx.
+
+Tasks that each are a generator of their own, going on in turn: for engines that have no batch.
+
+It knows what a step gives, and nothing of what the generators do. One that has nothing to give yet gives the seconds
+for which that will be so at least; it must not wait by itself, or all the others wait with it.
+
+Reading the script of the scripted engine: text to directives, with the number of the line at fault.
+
+The format, one directive a line; blank lines and lines that begin with `#` are ignored:
+
+    token TEXT          one token of output; `"..."` is a JSON string (for blanks at the ends and for line ends);
+                        {n} in it is the number of tokens before it in this request
+    image DATA          one image, as base64; for image requests: they pass over tokens, as chats pass over images
+    partial DATA        the same, of an image that is not finished
+    echo                the last user message, one token a word; of an edit the image that was given
+    sleep SECONDS       wait
+    rate TOKENS         from here on at most so many tokens a second (0: as fast as they come)
+    repeat N DIRECTIVE  do it N times; `repeat forever DIRECTIVE` until the request is cancelled or full
+    block               never go on; a cancel (or the order to stop) ends it
+    block hard          never go on, whatever happens
+    raise MESSAGE       fail here
+    abort               the process aborts (a real SIGABRT)
+    exit CODE           the process exits
+    print TEXT          print on standard output, as a library might
+    finish REASON       the request ends here: stop (also the end of the script) or length
+    layers N            while loading: report N layers as loaded
+    once FILE DIRECTIVE only if FILE is not there yet; it is made (so that a restarted process gets past it)
+
+    seats N             so many requests are at work at once (1 unless it is said)
+    on PHASE DIRECTIVE  do it in that phase, not in a request; PHASE is connect, load, warmup, follow or stop
+
+    request N:          the lines below are the body of the Nth request of this process (counted from 1)
+    rank N:             the lines below hold on that rank only
+    always:             the lines below are for requests without a body of their own, on every rank (as at the top)
+
+How the ranks of a group find each other when no library does that. It knows addresses, and nothing of work.
 """
 
+import base64
+import json
 import os
+import re
+import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import repeat
 from pathlib import Path
 from typing import cast
@@ -17,24 +57,218 @@ from typing import cast
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.tasks import GenerationParams, ImageParams
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
     CalledOffError,
     Cancelled,
     EngineError,
     Loaded,
     Made,
+    Piece,
     Progress,
     Result,
     Setting,
 )
-from exo_cli.engine.inference.calling import CallReader, writing
-from exo_cli.engine.inference.marks import Thinking
-from exo_cli.engine.inference.meeting import meet
-from exo_cli.engine.inference.script import Directive, read_script
-from exo_cli.engine.inference.speech import Speech
-from exo_cli.engine.inference.turns import Turns, Work
+from exo_cli.engine.inference.text.output_parser import Speech, Thinking
+from exo_cli.engine.inference.text.tool_parser import CallReader, writing
 
+_MEET_SECONDS = 30.0
 _POLL_SECONDS = 0.005
+
+
+def meet(ring: Sequence[str], rank: int) -> None:
+    """Return when all ranks are in here: each listens at its own endpoint and reaches all others.
+
+    Raises:
+        EngineError: somebody did not come within `_MEET_SECONDS`.
+    """
+    addresses = [(host.strip("[]"), int(port)) for host, _, port in (each.rpartition(":") for each in ring)]
+    end = time.monotonic() + _MEET_SECONDS
+    family = socket.AF_INET6 if ":" in addresses[rank][0] else socket.AF_INET
+    with socket.create_server(addresses[rank], family=family, backlog=len(ring)) as server:
+        for other in (address for at, address in enumerate(addresses) if at != rank):
+            while True:
+                try:
+                    socket.create_connection(other, timeout=1.0).close()
+                    break
+                except OSError as error:
+                    if time.monotonic() > end:
+                        raise EngineError(f"no rank at {other[0]}:{other[1]}: {error}", "no_group") from None
+                    time.sleep(_POLL_SECONDS)
+        for _ in ring[1:]:
+            server.settimeout(max(0.001, end - time.monotonic()))
+            try:
+                server.accept()[0].close()
+            except TimeoutError:
+                raise EngineError("not all ranks came", "no_group") from None
+
+
+PHASES = ("connect", "load", "warmup", "follow", "stop")
+REASONS = ("stop", "length")
+
+
+@dataclass(frozen=True, slots=True)
+class Directive:
+    """One thing to do. `count` is None for ever; `inner` is what `repeat` and `once` do."""
+
+    verb: str
+    text: str = ""
+    number: float = 0
+    count: int | None = None
+    inner: "Directive | None" = None
+
+
+@dataclass(slots=True)
+class Script:
+    """What a rank does: bodies of requests by their number (0: any other), and directives by phase."""
+
+    seats: int = 1
+    requests: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
+    phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
+
+    def body(self, number: int) -> list[Directive]:
+        """What the request of that number does."""
+        return self.requests.get(number, self.requests.get(0, []))
+
+
+def read_script(lines: Iterable[str], rank: int) -> Script:
+    """The script as it holds for one rank.
+
+    Raises:
+        EngineError: a line is wrong; the message has its number.
+    """
+    script, request, here = Script(), 0, True
+    for number, raw in enumerate(lines, 1):
+        line = raw.strip()
+        if not line or line.startswith("#"):
+            continue
+        try:
+            if section := re.fullmatch(r"(request|rank|always)(?:\s+(\d+))?\s*:", line):
+                request, here = _section(section[1], section[2], rank)
+            elif line.startswith("seats "):
+                script.seats = max(1, int(_number("seats", line.removeprefix("seats ").strip())))
+            elif line.startswith("on "):
+                phase, _, rest = line.removeprefix("on ").strip().partition(" ")
+                if phase not in PHASES:
+                    raise ValueError(f"unknown phase {phase!r} (known: {', '.join(PHASES)})")
+                directive = _directive(rest)
+                if here:
+                    script.phases.setdefault(phase, []).append(directive)
+            else:
+                directive = _directive(line)
+                if here:
+                    script.requests.setdefault(request, []).append(directive)
+        except ValueError as error:
+            raise EngineError(f"script line {number}: {error}", "bad_script") from error
+    return script
+
+
+def _section(kind: str, number: str | None, rank: int) -> tuple[int, bool]:
+    if (number is None) != (kind == "always"):
+        raise ValueError("expected `request N:`, `rank N:` or `always:`")
+    if kind == "rank":
+        return 0, int(number or 0) == rank
+    return int(number or 0), True
+
+
+def _directive(line: str) -> Directive:
+    verb, _, rest = line.strip().partition(" ")
+    rest = rest.strip()
+    if verb in ("token", "raise", "print"):
+        return Directive(verb, text=_text(rest))
+    if verb in ("image", "partial"):
+        return Directive(verb, text=_picture(verb, rest))
+    if verb in ("sleep", "rate", "exit", "layers"):
+        return Directive(verb, number=_number(verb, rest))
+    if verb in ("abort", "echo"):
+        if rest:
+            raise ValueError(f"{verb} takes nothing, got {rest!r}")
+        return Directive(verb)
+    if verb == "block" and rest in ("", "hard"):
+        return Directive(verb, text=rest)
+    if verb == "finish" and rest in REASONS:
+        return Directive(verb, text=rest)
+    if verb in ("repeat", "once"):
+        argument, _, inner = rest.partition(" ")
+        if not inner.strip():
+            raise ValueError(f"{verb} needs an argument and a directive")
+        if verb == "once":
+            return Directive(verb, text=argument, inner=_directive(inner))
+        count = None if argument == "forever" else int(_number(verb, argument))
+        return Directive(verb, count=count, inner=_directive(inner))
+    raise ValueError(f"cannot read {line!r}")
+
+
+def _text(rest: str) -> str:
+    if not rest.startswith('"'):
+        return rest
+    value: object = json.loads(rest)
+    if not isinstance(value, str):
+        raise ValueError(f"{rest} is no JSON string")
+    return value
+
+
+def _picture(verb: str, rest: str) -> str:
+    try:
+        if base64.b64decode(rest, validate=True):
+            return rest
+    except ValueError:
+        pass
+    raise ValueError(f"{verb} needs base64, got {rest[:40]!r}")
+
+
+def _number(verb: str, rest: str) -> float:
+    try:
+        value = float(rest)
+    except ValueError:
+        raise ValueError(f"{verb} needs a number, got {rest!r}") from None
+    if not 0 <= value < 1e9:
+        raise ValueError(f"{verb} needs a number from 0, got {rest!r}")
+    return value
+
+
+Work = Iterator[Piece | ToolCall | Image | Result | float]
+_LONGEST_WAIT_SECONDS = 0.005
+"""How soon a cancel is noticed."""
+
+
+class Turns:
+    """The tasks at work."""
+
+    def __init__(self) -> None:
+        """Nobody is at work."""
+        self._work: dict[str, Work] = {}
+
+    def begin(self, task_id: str, work: Work) -> None:
+        """Take one up."""
+        self._work[task_id] = work
+
+    def step(self) -> Iterator[tuple[str, Made]]:
+        """Go on with each of them once; waits a moment when nobody has anything."""
+        waits = [_LONGEST_WAIT_SECONDS]
+        has_made = False
+        for task_id, work in list(self._work.items()):
+            made = _next(work)
+            if isinstance(made, float):
+                waits.append(made)
+                continue
+            has_made = True
+            if isinstance(made, Result | Exception):
+                del self._work[task_id]
+            yield task_id, made
+        if not has_made:
+            time.sleep(max(0.0, min(waits)))
+
+
+def _next(work: Work) -> Made | float:
+    try:
+        return next(work)
+    except StopIteration:
+        return EngineError("the engine ended without a result")
+    except Exception as error:  # Whatever it is, it is this task's alone.
+        return error
+
+
 _FOR_EVER = float("inf")
 
 Played = str | Image | float

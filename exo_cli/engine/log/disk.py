@@ -11,7 +11,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.lines import (
+from exo_cli.engine.core.protocol.log_format import (
     LINE_LIMIT_BYTES,
     BadLineError,
     Closing,
@@ -22,11 +22,10 @@ from exo_cli.engine.core.lines import (
     encode_header,
     encode_record,
 )
-from exo_cli.engine.log.rotation import Limits, sweep, tidy
-from exo_cli.engine.log.scan import Entry, Torn, scan, segments_of
-from exo_cli.engine.log.segment import Pen, Segment, make_folder_durable, write_file
+from exo_cli.engine.log.reader import Entry, Torn, scan, segments_of
+from exo_cli.engine.log.segment import Limits, Pen, Segment, make_folder_durable, sweep, tidy, write_file
 from exo_cli.engine.log.sources import PACKED
-from exo_cli.engine.paths import Lock
+from exo_cli.engine.system.paths import Lock
 
 _NEW = "new.tmp"
 _RESTART = "restart.tmp"

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.lines import LINE_LIMIT_BYTES, Closing, Header, decode_line, encode_record
-from exo_cli.engine.log.rotation import Limits
+from exo_cli.engine.core.protocol.log_format import LINE_LIMIT_BYTES, Closing, Header, decode_line, encode_record
+from exo_cli.engine.log.segment import Limits
 
 
 class MemoryLog:

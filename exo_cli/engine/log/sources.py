@@ -14,7 +14,7 @@ from typing import BinaryIO, Literal
 import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
-from exo_cli.engine.paths.target import shown
+from exo_cli.engine.system.files import shown
 
 Format = Literal["ours", "frames", "array"]
 PACKED = ".zst"

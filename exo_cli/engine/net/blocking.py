@@ -3,10 +3,10 @@
 import socket
 import time
 
-from exo_cli.engine.core.secret import Secret
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import CONTROL, DATA, split_address, wants_secret
+from exo_cli.engine.net.contract import FAILED, NOBODY_SECONDS
 from exo_cli.engine.net.nng import Limits, Line
-from exo_cli.engine.net.rules import FAILED, NOBODY_SECONDS
 
 _SEND_SECONDS = 0.1  # then look whether there is still a connection
 _SOON_SECONDS = 0.1  # a node that is there is connected by then

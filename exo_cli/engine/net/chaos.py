@@ -6,7 +6,7 @@ between two such nodes has each fault once, as in a `MemoryNetwork` with the sam
 
 import trio
 
-from exo_cli.engine.core.secret import Secret
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.faults import Dice, Faults, Inbox
 from exo_cli.engine.ports import Handler, Heard, Transport
 

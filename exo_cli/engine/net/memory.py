@@ -13,9 +13,8 @@ from dataclasses import dataclass, field
 import trio
 
 from exo_cli.engine.core.errors import ConflictError
-from exo_cli.engine.core.secret import Secret
-from exo_cli.engine.net.faults import Dice, Faults, Inbox
-from exo_cli.engine.net.rules import (
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.net.contract import (
     CONTROL_WORKERS,
     DATA_WORKERS,
     FAILED,
@@ -24,6 +23,7 @@ from exo_cli.engine.net.rules import (
     TOPICS,
     answer,
 )
+from exo_cli.engine.net.faults import Dice, Faults, Inbox
 from exo_cli.engine.ports import Handler, Heard
 
 

@@ -2,18 +2,37 @@
 
 Three sockets listen for each node: requests at PORT, published topics at PORT+1, long requests (data) at PORT+2.
 What is published may be lost without a word, in three places; the protocol above counts and asks again.
+
+Strangers: who connects and does not prove to have the secret. nng would wait for them for ever, a file for each.
+
+nng shows connections only once they are good, so the others are found among the files of this process.
+
+The requests of a node to one socket of another: whether somebody is there, and if not, why.
+
+Hearing: one reader over several subscriber sockets, woken by their descriptors. It knows neither nng nor topics.
+
+Reading until nothing is ready and then waiting for the descriptor takes whole batches and costs a fraction of an
+asynchronous receive for each message. Where waiting on the descriptor does not work, `hear_one_by_one` is the way out.
+Invariant: what was taken from a socket lies in `_heard` until it is returned, so cancelling loses nothing.
 """
 
 import contextlib
+import errno
+import functools
 import itertools
 import logging
+import resource
+import selectors
+import socket
 from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Protocol
 
 import trio
 
 from exo_cli.engine.core.errors import FailedError, UsageError
-from exo_cli.engine.core.secret import Secret
-from exo_cli.engine.installation import pip_command
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import (
     BLOCK,
     CONTROL,
@@ -23,14 +42,283 @@ from exo_cli.engine.net.addresses import (
     is_unspecified,
     join_address,
     outward_host,
+    split_address,
+    wants_secret,
 )
-from exo_cli.engine.net.hearing import Ear, WaitReadable
-from exo_cli.engine.net.nng import Exchanges, Limits, Publisher, Subscriber, replier
-from exo_cli.engine.net.nng.below import WRONG_SECRET, Called
-from exo_cli.engine.net.peer import Peer
-from exo_cli.engine.net.rules import CONTROL_WORKERS, DATA_WORKERS, FAILED, answer
-from exo_cli.engine.net.strangers import Strangers
+from exo_cli.engine.net.contract import CONTROL_WORKERS, DATA_WORKERS, FAILED, NOBODY_SECONDS, OTHER_SECRET, answer
+from exo_cli.engine.net.nng import (
+    WRONG_SECRET,
+    Called,
+    Exchange,
+    Exchanges,
+    Limits,
+    Publisher,
+    Subscriber,
+    replier,
+    requester,
+)
 from exo_cli.engine.ports import Handler, Heard
+from exo_cli.engine.system.installation import pip_command
+
+WaitReadable = Callable[[int], Awaitable[None]]
+
+
+class Source(Protocol):
+    """A subscriber socket: a descriptor that is readable when something is ready, and two ways to take it."""
+
+    descriptor: int
+
+    def take(self) -> list[Heard]:
+        """What is ready. Raises ClosedResourceError."""
+        ...
+
+    async def take_one(self) -> Heard:
+        """Wait for one message. Raises ClosedResourceError; loses nothing when cancelled."""
+        ...
+
+
+class Ear:
+    """Hears all sources; one task at a time."""
+
+    def __init__(self, sources: Sequence[Source], wait_readable: WaitReadable) -> None:
+        """Put the descriptors into one selector, which is a descriptor itself: one wait instead of one a source."""
+        self._sources = sources
+        self._heard: list[Heard] = []
+        self._wait_readable = wait_readable
+        self._selector = selectors.DefaultSelector()
+        for source in sources:
+            self._selector.register(source.descriptor, selectors.EVENT_READ)
+        self._descriptor = _descriptor_of(self._selector)
+
+    def hear_one_by_one(self) -> None:
+        """Do without the descriptors from now on."""
+        self._descriptor = None
+
+    async def hear(self) -> list[Heard]:
+        """Wait until there is something, and take all of it."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while True:
+            for source in self._sources:
+                self._heard += source.take()
+            if self._heard:
+                break
+            await self._wait()
+        # A plain checkpoint here could be cancelled, and what was taken would be lost to the caller for now.
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        heard, self._heard = self._heard, []
+        return heard
+
+    async def _wait(self) -> None:
+        if self._descriptor is not None:
+            await self._wait_readable(self._descriptor)
+            self._selector.select(0)  # a kqueue in a kqueue stays readable until it is asked
+            return
+        async with trio.open_nursery() as nursery:
+            for source in self._sources:
+                nursery.start_soon(self._take_one, source, nursery.cancel_scope)
+
+    async def _take_one(self, source: Source, others: trio.CancelScope) -> None:
+        try:
+            self._heard.append(await source.take_one())
+        except trio.ClosedResourceError:
+            pass  # the next take() says so, outside of an exception group
+        finally:
+            others.cancel()
+
+    def close(self) -> None:
+        """Wake who waits (it sees ClosedResourceError). Call it before the sources close: they own the descriptors."""
+        if self._descriptor is not None:
+            trio.lowlevel.notify_closing(self._descriptor)
+            self._descriptor = None
+        self._selector.close()
+
+
+def _descriptor_of(selector: selectors.BaseSelector) -> int | None:
+    """Descriptor of an epoll or kqueue; the other selectors have none."""
+    number = getattr(selector, "fileno", None)
+    return None if number is None else int(number())
+
+
+_STRANGER_SECONDS = 0.5  # to find out who it is that does not answer
+
+
+class Peer:
+    """The requests to one socket of another node."""
+
+    def __init__(self, address: str, which: int, limits: Limits, secret: Secret | None) -> None:
+        """Begin to connect. Raises ValueError: that is no address."""
+        self._address, self._which, self._secret = address, which, secret
+        self._token = trio.lowlevel.current_trio_token()
+        self._connections: set[int] = set()
+        self._waiting = trio.lowlevel.ParkingLot()
+        self._sending: set[trio.CancelScope] = set()
+        self._asked = 0
+        self._closed = False
+        self._exchanges = requester(address, which, limits, secret, self._on_change_in_thread)
+
+    def rekey(self, secret: Secret) -> None:
+        """Connect anew, with another secret."""
+        self._secret = secret
+        self._exchanges.rekey(secret)
+
+    @property
+    def idle(self) -> bool:
+        """Nobody asks and nobody is there: a new one dials at once, this one only after its pause."""
+        return not self._asked and not self._connections
+
+    def _on_change_in_thread(self, connection: int, is_there: bool) -> None:
+        with contextlib.suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self._on_change, connection, is_there)
+
+    def _on_change(self, connection: int, is_there: bool) -> None:
+        if is_there:
+            self._connections.add(connection)
+            self._waiting.unpark_all()
+        else:
+            self._connections.discard(connection)
+            for scope in self._sending:
+                scope.cancel()
+
+    async def ask(self, payload: bytes, timeout_seconds: float) -> bytes:
+        """One exchange within the deadline, once there is a connection."""
+        deadline = trio.current_time() + timeout_seconds
+        self._asked += 1
+        try:
+            while True:
+                await self._wait_connected(min(deadline, trio.current_time() + NOBODY_SECONDS))
+                with trio.fail_at(deadline), self._exchanges.exchange() as exchange:
+                    if await self._sent(exchange, payload):
+                        return await exchange.receive()
+        except trio.BrokenResourceError:
+            self._check_open()  # closing a socket resets its connections first
+            raise
+        finally:
+            self._asked -= 1
+
+    async def _sent(self, exchange: Exchange, payload: bytes) -> bool:
+        """False when the connection was lost before nng took the message: then nobody has seen it."""
+        with trio.CancelScope() as scope:
+            self._sending.add(scope)
+            try:
+                await exchange.send(payload)
+            finally:
+                self._sending.discard(scope)
+        return not scope.cancelled_caught
+
+    async def _wait_connected(self, deadline: float) -> None:
+        """Without a connection, sending would wait inside nng, where "nobody there" cannot be told from "busy"."""
+        with trio.move_on_at(deadline):
+            while not self._connections and not self._closed:
+                await self._waiting.park()
+        self._check_open()
+        if not self._connections:
+            raise trio.BrokenResourceError(await self._why_nobody())
+
+    async def _why_nobody(self) -> str:
+        if self._exchanges.refused[WRONG_SECRET]:
+            return OTHER_SECRET
+        if self._secret is None:
+            host, port = split_address(self._address)
+            ask = functools.partial(wants_secret, host, port + self._which, _STRANGER_SECONDS)
+            with contextlib.suppress(OSError):
+                if await trio.to_thread.run_sync(ask, abandon_on_cancel=True):
+                    return "it asks for a secret, and this node has none"
+        return "nobody is there"
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise trio.ClosedResourceError("this transport was closed")
+
+    def close(self) -> None:
+        """End all that is asked."""
+        self._closed = True
+        self._waiting.unpark_all()
+        self._exchanges.close()
+
+
+PATIENCE_SECONDS = 10.0
+_FILES_MAX = 1 << 16
+_FAMILIES = (socket.AF_INET, socket.AF_INET6)
+_Call = tuple[int, str, int]
+"""The port that is called, and host and port from where."""
+
+
+class Strangers:
+    """Those who call at some ports of this machine, and since when."""
+
+    def __init__(self, ports: Collection[int]) -> None:
+        """Nobody was seen yet."""
+        self._ports = ports
+        self._since: dict[_Call, float] = {}
+
+    def part(self, known: Collection[int], now: float) -> int:
+        """Hang up on whoever is a stranger for too long, and say how many. `known`: from which ports others call."""
+        since, count = dict[_Call, float](), 0
+        for file in _files():
+            call = _call_at(file)
+            if call is None or call[0] not in self._ports or call[2] in known:
+                continue
+            since[call] = self._since.get(call, now)
+            if now - since[call] >= PATIENCE_SECONDS:
+                count += _hung_up(file, call)
+        self._since = since
+        return count
+
+
+def _files() -> Collection[int]:
+    """The numbers of the open files; where strangers have taken all, none is left to look with, and any may be one."""
+    try:
+        return [int(each.name) for each in Path("/dev/fd").iterdir()]
+    except OSError:
+        return range(min(_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
+
+
+def _call_at(file: int) -> _Call | None:
+    """Of a number that may be anything. It is not doubled: macOS ends a process that does so with a file of its own."""
+    with contextlib.suppress(OSError):
+        opened = socket.socket(fileno=file)
+        try:
+            return _call_of(opened)
+        finally:
+            opened.detach()
+    return None
+
+
+def _call_of(opened: socket.socket) -> _Call | None:
+    if opened.family not in _FAMILIES:
+        return None
+    host, place = opened.getpeername()[:2]
+    return opened.getsockname()[1], host, place
+
+
+def _hung_up(file: int, call: _Call) -> bool:
+    with contextlib.suppress(OSError), _held(file) as held:
+        if _call_of(held) == call:
+            held.shutdown(socket.SHUT_RDWR)  # for nng it is as if they had hung up
+            return True
+    return False
+
+
+@contextlib.contextmanager
+def _held(file: int) -> Iterator[socket.socket]:
+    """Under a number of its own: nng may close the other at any moment, and the system give it to something else.
+
+    Where no number is left, that is risked: at worst a good connection begins anew.
+    """
+    try:
+        own = socket.fromfd(file, _FAMILIES[0], socket.SOCK_STREAM)
+    except OSError as error:
+        if error.errno != errno.EMFILE:
+            raise
+        own = socket.socket(fileno=file)
+        try:
+            yield own
+        finally:
+            own.detach()
+    else:
+        with own:
+            yield own
+
 
 _log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from exo_cli.engine.core.needs import TRUST
+from exo_cli.engine.core.models.weight_files import TRUST
 from exo_cli.engine.core.runners import (
     RunnerConnected,
     RunnerConnecting,
@@ -38,21 +38,19 @@ from exo_cli.engine.core.runners import (
 )
 from exo_cli.engine.inference import CalledOffError, Engine, GroupLostError, Own, Setting, engine_for
 from exo_cli.engine.options import CPU_DTYPE, CPU_DTYPES, PREFIXES
-from exo_cli.engine.runner import aside
-from exo_cli.engine.runner.frames import (
-    Assign,
-    Connect,
-    Done,
-    Generate,
-    Load,
-    Memory,
-    StatusReport,
-    Stop,
-    Warmup,
+from exo_cli.engine.runner import oneshot
+from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate, Load, Memory, StatusReport, Stop, Warmup
+from exo_cli.engine.runner.worker import (
+    Entry,
+    Inbox,
+    OrderError,
+    Outgoing,
+    Refusal,
+    Unreadable,
+    Work,
+    own_pipes,
+    sentence,
 )
-from exo_cli.engine.runner.inbox import Entry, Inbox, Refusal, Unreadable
-from exo_cli.engine.runner.outgoing import Outgoing, own_pipes
-from exo_cli.engine.runner.work import OrderError, Work, sentence
 
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 
@@ -83,7 +81,7 @@ class Child:
             self._end()
         except Exception as error:
             if isinstance(error, GroupLostError):
-                aside.print_stack(error)
+                oneshot.print_stack(error)
             else:
                 traceback.print_exc()
             self._outgoing.send(
@@ -204,7 +202,7 @@ class Child:
         work = self._work
         self._outgoing.send(
             Memory(
-                resident_bytes=aside.resident_bytes(),
+                resident_bytes=oneshot.resident_bytes(),
                 model_bytes=self._model_bytes,
                 cache_bytes=self._engine.cache_bytes,
                 prompt_tokens=work.prompt_tokens if work else 0,
@@ -237,7 +235,7 @@ def _default_cache() -> Path:
 
 def main(arguments: list[str]) -> int:
     """Be a runner, or do one of the other things."""
-    if arguments and (errand := aside.ERRANDS.get(arguments[0])):
+    if arguments and (errand := oneshot.ERRANDS.get(arguments[0])):
         return errand(*arguments[1:])
     parser = argparse.ArgumentParser(prog="exo_cli.engine.runner.child", description="A runner, for a node to start.")
     parser.add_argument("--cache", type=Path, metavar="FOLDER", help="where converted models are kept")

@@ -6,11 +6,11 @@ They are listed with the models because they take as much disk space, but they c
 import shutil
 from pathlib import Path
 
-from exo_cli.engine.gguf_cache import cache_names
 from exo_cli.engine.store.files import CONFIG, gguf_parts
+from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.store.inventory import StoredModel
+from exo_cli.engine.store.locations import Place
 from exo_cli.engine.store.manifest import size_of
-from exo_cli.engine.store.places import Place
 
 
 def conversion_names(model: Path | None) -> list[str]:

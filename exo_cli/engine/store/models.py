@@ -17,16 +17,16 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.ids import model_name_fault
-from exo_cli.engine.core.layers import Runs
-from exo_cli.engine.core.needs import TRUST, Need, own_code_refused
-from exo_cli.engine.store import folders, hub_client, inventory
+from exo_cli.engine.core.models.weight_files import TRUST, Need, Runs, own_code_refused
+from exo_cli.engine.store import inventory
 from exo_cli.engine.store.catalogue import catalogue, repository_of
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.files import missing_files
+from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.inventory import StoredModel, Verification
+from exo_cli.engine.store.locations import commit_of, file_of, folders_of, own_folders, places, target
 from exo_cli.engine.store.manifest import bytes_here, layers_in, read_manifest, weight_bytes
-from exo_cli.engine.store.parts import Parts
-from exo_cli.engine.store.places import commit_of, file_of, folders_of, own_folders, places, target
+from exo_cli.engine.store.peer_transfer import Parts
 from exo_cli.engine.store.presets import Presets
 
 OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
@@ -69,10 +69,10 @@ class ModelStore:
     async def _card(self, name: str) -> ModelCard:
         name = await trio.to_thread.run_sync(self._meant, name)
         if _is_path(name):
-            return await trio.to_thread.run_sync(folders.card_of_path, Path(name))
+            return await trio.to_thread.run_sync(inventory.card_of_path, Path(name))
         self._judge(name)
         if file := await trio.to_thread.run_sync(file_of, self._places, name):
-            return await trio.to_thread.run_sync(folders.card_of_file, file, name)
+            return await trio.to_thread.run_sync(inventory.card_of_file, file, name)
         # Other nodes may have another catalogue: what the cluster hears is the name that is the same for all.
         name = repository_of(name)
         if card := await trio.to_thread.run_sync(self._local_card, name):
@@ -80,7 +80,7 @@ class ModelStore:
         if "/" not in name:
             raise await trio.to_thread.run_sync(self._unknown, name)
         self._refuse_offline(name)
-        return folders.card_of_facts(await hub_client.ask("config", repository_of(name), self._environment), name)
+        return inventory.card_of_facts(await client.ask("config", repository_of(name), self._environment), name)
 
     def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
         """Where the complete files of a card lie, or of some of its layers; else None. Waits for the disk."""
@@ -91,7 +91,7 @@ class ModelStore:
         if card.source == "gguf":
             # The same file may lie elsewhere on this machine than where the card was made.
             files = (path if path and path.is_absolute() else None, file_of(self._places, card.model_id))
-            return next((file for file in files if file and folders.is_the_one(file, card)), None)
+            return next((file for file in files if file and inventory.is_the_one(file, card)), None)
         return None if path is None or not path.is_absolute() or missing_files(path) else path
 
     def layers(self, card: ModelCard) -> Runs | None:
@@ -126,7 +126,7 @@ class ModelStore:
             if card.commit:
                 name = f"{name.partition('@')[0]}@{card.commit}"
             which: list[str | Path] = [need_of(card, layers).word, folder, *copies]
-            await hub_client.ask("files", name, self._environment, *which, on_progress=hub_client.rising(on_progress))
+            await client.ask("files", name, self._environment, *which, on_progress=client.rising(on_progress))
             if not await trio.to_thread.run_sync(self.find, card, layers):
                 # Only where nobody knew the commit: the card is of another program's copy.
                 line = f"the hub has other weights of {card.model_id} than the copy that was placed"
@@ -191,7 +191,7 @@ class ModelStore:
         """
         if switch := self._offline_switch():
             raise UnavailableError("offline", f"unset {switch}", details=_PERMANENT)
-        answer = await hub_client.ask("search", words, self._environment)
+        answer = await client.ask("search", words, self._environment)
         models = cast("list[Mapping[str, object]]", answer["models"])
         return [each for each in models if not model_name_fault(str(each["repository"]))]
 
@@ -254,7 +254,7 @@ class ModelStore:
         if fault := model_name_fault(name):
             short = [each.name for each in catalogue().values()]
             near = get_close_matches(name.replace(":", "-"), short, n=1)
-            meant = f"exo place {name}/" if name in {".", ".."} else folders.NAMES
+            meant = f"exo place {name}/" if name in {".", ".."} else inventory.NAMES
             raise UsageError(fault, *[f"exo place {each}" for each in near] or [meant], details=_PERMANENT)
 
     def _unknown(self, name: str) -> NotFoundError:
@@ -276,7 +276,7 @@ class ModelStore:
         found = list(self._folders(name))
         whole = (folder for folder in found if not missing_files(folder))
         folder = next(whole, None) or next(filter(layers_in, found), None)
-        return folders.card_of_folder(folder, name, "hub") if folder else None
+        return inventory.card_of_folder(folder, name, "hub") if folder else None
 
     def _looked_in(self) -> str:
         """The folders in which a model was looked for, for people."""

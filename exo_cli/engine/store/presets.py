@@ -16,7 +16,7 @@ from exo_cli.engine.core.errors import BadDataError, UsageError, first_problem
 from exo_cli.engine.core.ids import AModelName, model_name_fault
 from exo_cli.engine.core.runners import Value
 from exo_cli.engine.core.tasks import Bias, ChatMessage, ChatParams, Sampling
-from exo_cli.engine.paths import made_folder
+from exo_cli.engine.system.paths import made_folder
 
 _FILE_BYTES = 1 << 20
 

@@ -7,15 +7,11 @@ many rooms), `offer`, `plan`, `choosing`, `evicting`, and for people `fit`, `nea
 from dataclasses import replace
 
 from exo_cli.engine.core.errors import ExitCode, Refused
-from exo_cli.engine.core.intents import PlaceInstance
-from exo_cli.engine.core.placement.choosing import choose
-from exo_cli.engine.core.placement.evicting import in_the_way, with_those_in_use, without
-from exo_cli.engine.core.placement.fit import Fit, displaced, fit_of, fit_of_placed
-from exo_cli.engine.core.placement.kinds import kinds
-from exo_cli.engine.core.placement.nearest import command_of, nearest
-from exo_cli.engine.core.placement.offer import left_out
-from exo_cli.engine.core.placement.plan import Plan
-from exo_cli.engine.core.placement.speed import tokens_per_second
+from exo_cli.engine.core.placement.explain import Fit, command_of, displaced, fit_of, fit_of_placed, kinds, nearest
+from exo_cli.engine.core.placement.feasibility import left_out
+from exo_cli.engine.core.placement.plan import Plan, tokens_per_second
+from exo_cli.engine.core.placement.selection import choose, in_the_way, with_those_in_use, without
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 
 __all__ = [

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.engines import engine_facts, runs_on_cpu
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.placement.engines import engine_facts, runs_on_cpu
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance, Precision, Shard
 from exo_cli.engine.core.state import State

@@ -41,8 +41,8 @@ class Row:
 
 
 STRATEGIES: dict[str, Row] = {
-    "pipeline": Row("exo_cli.engine.core.strategies.pipeline", "exo_cli.engine.inference.parallel.pipeline"),
-    "tensor": Row("exo_cli.engine.core.strategies.tensor", "exo_cli.engine.inference.parallel.tensor"),
+    "pipeline": Row("exo_cli.engine.core.strategies.pipeline", "exo_cli.engine.inference.mlx.parallel.pipeline"),
+    "tensor": Row("exo_cli.engine.core.strategies.tensor", "exo_cli.engine.inference.mlx.parallel.tensor"),
 }
 
 

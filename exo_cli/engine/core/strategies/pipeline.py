@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.families import FAMILIES
+from exo_cli.engine.core.models.architectures import FAMILIES
 
 families = frozenset(FAMILIES)
 

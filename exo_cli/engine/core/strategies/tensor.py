@@ -6,7 +6,7 @@ Attention is cut by heads, what follows it by the numbers between its matrices; 
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.families import FAMILIES
+from exo_cli.engine.core.models.architectures import FAMILIES
 
 families = frozenset(name for name, family in FAMILIES.items() if family.has_shard)
 

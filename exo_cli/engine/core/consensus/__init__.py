@@ -1,0 +1,1 @@
+"""Log replication, master election and failure detection, as sans-IO state machines."""

@@ -1,0 +1,1 @@
+"""Pure utilities: units and JSON values."""

@@ -1,0 +1,1 @@
+"""Model architectures and the mapping from layers to weight files."""

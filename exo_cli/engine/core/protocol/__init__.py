@@ -1,0 +1,1 @@
+"""Serialized types: commands, peer messages, the log format and pairing."""

@@ -1,0 +1,1 @@
+"""Pure analysis of event logs: folding, diffs, timelines and redaction."""

@@ -1,0 +1,1 @@
+"""Scheduling: commands become events (decider), and state becomes node actions (planner)."""

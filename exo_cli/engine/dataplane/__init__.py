@@ -1,0 +1,1 @@
+"""Admission, forwarding and streaming of generation requests."""

@@ -1,0 +1,1 @@
+"""JIT-compiled CPU kernels for the MLX engine."""

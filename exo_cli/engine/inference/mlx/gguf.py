@@ -1,0 +1,245 @@
+"""A GGUF file as a folder that mlx-lm reads: config.json, model.safetensors and the files of its tokenizer.
+
+It knows the llama family with a byte-level BPE tokenizer; anything else is refused by name, because a guess would
+answer nonsense without an error. Points that cost time to find:
+
+* the llama converter of GGUF permutes q and k, so rope runs in its interleaved form: rope_traditional.
+* tensors of one file differ in bits: those that are not 4 have a row of their own in config["quantization"].
+* "smollm" splits digits one by one before the byte-level step.
+"""
+
+import ctypes
+import json
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from exo_cli.engine.core.gguf import CONTROL, GROUP_SIZE, USER_DEFINED, Header
+from exo_cli.engine.core.models.gguf_mlx import (
+    ROPE_FREQS,
+    affine_bits,
+    linear_rope_factor,
+    module_name,
+    unsupported_feature,
+)
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.store.gguf_cache import cache_name
+from exo_cli.engine.store.gguf_reader import read_header, read_headers
+from exo_cli.engine.system.files import made_once
+
+_NORMAL_BITS = 4
+_VOCABULARY = ("tokenizer.ggml.tokens", "tokenizer.ggml.merges", "tokenizer.ggml.token_type")
+# Files often name only one of their stop tokens; llama.cpp recognizes the others by their text too.
+_STOP_TOKENS = frozenset({"<|eot_id|>", "<|eom_id|>", "<|end_of_text|>", "<|im_end|>"})
+_LLAMA3_ORIGINAL_CONTEXT = 8192
+_LLAMA3 = (
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}|"
+    r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+
+
+def converted_in(cache_folder: Path, source: Path) -> Path:
+    """The folder made of `source`, in the cache; made now if it is not there or any of its parts has changed."""
+    # Format 1 decoded Q4_K incorrectly.
+    shutil.rmtree(cache_folder / cache_name([source], 1), ignore_errors=True)
+    return converted(source, cache_folder / cache_name(list(model_headers(source))))
+
+
+def converted(source: Path, target: Path) -> Path:
+    """The folder `target`, made of `source` if it is not there: whole or not at all, and by one process."""
+    if not source.is_file():
+        raise EngineError(f"{source} is no file", "bad_model")
+    made_once(target, lambda draft: _convert(source, draft))
+    # glibc otherwise keeps the heap used to build the tokenizer, which is not part of the runner's reservation.
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(ctypes.c_size_t(0))
+    return target
+
+
+def model_headers(source: Path) -> dict[Path, Header]:
+    """Return the header of each part of a model. Raises EngineError if a part is missing or damaged."""
+    try:
+        return read_headers(source)
+    except (OSError, ValueError) as error:
+        raise EngineError(f"{source} cannot be read as GGUF: {error}", "bad_model") from error
+
+
+def _convert(source: Path, draft: Path) -> None:
+    from exo_cli.engine.inference.mlx.gguf_weights import write_safetensors
+
+    headers = model_headers(source)
+    if feature := unsupported_feature(list(headers.values())):
+        raise _unsupported(feature)
+    facts = _Facts(read_header(source, _VOCABULARY).metadata)
+    draft.mkdir()
+    (draft / "config.json").write_text(json.dumps(_config(facts, headers), indent=1))
+    _write_tokenizer(draft, facts)
+    write_safetensors(headers, draft / "model.safetensors")
+
+
+def _unsupported(feature: str) -> EngineError:
+    return EngineError(
+        f"the mlx engine does not support the GGUF {feature}: use --engine llamacpp", "unsupported_model"
+    )
+
+
+class _Facts:
+    """Typed reading of what a GGUF file says of itself."""
+
+    def __init__(self, meta: Mapping[str, Any]) -> None:
+        self._meta = meta
+
+    def number(self, key: str, default: float | None = None) -> Any:
+        value = self._meta.get(key)
+        if not isinstance(value, int | float):
+            if default is None:
+                raise EngineError(f"the GGUF file does not say {key}", "bad_model")
+            return default
+        return value
+
+    def text(self, key: str) -> str | None:
+        value = self._meta.get(key)
+        return value if isinstance(value, str) else None
+
+    def words(self, key: str) -> list[str]:
+        value = self._meta.get(key)
+        if not isinstance(value, list):
+            raise EngineError(f"the GGUF file has no {key}", "bad_model")
+        return value
+
+    def numbers(self, key: str) -> list[int]:
+        value = self._meta.get(key)
+        return value if isinstance(value, list) else []
+
+
+def _config(facts: _Facts, headers: Mapping[Path, Header]) -> dict[str, Any]:
+    tensors = {tensor.name: tensor for header in headers.values() for tensor in header.tensors}
+    quantized = {module_name(tensor): bits for tensor in tensors.values() if (bits := affine_bits(tensor))}
+    overrides = {
+        name: {"group_size": GROUP_SIZE, "bits": bits} for name, bits in quantized.items() if bits != _NORMAL_BITS
+    }
+    quantization = {"group_size": GROUP_SIZE, "bits": _NORMAL_BITS, **overrides}
+    config = {
+        "model_type": "llama",
+        "hidden_size": facts.number("llama.embedding_length"),
+        "num_hidden_layers": facts.number("llama.block_count"),
+        "intermediate_size": facts.number("llama.feed_forward_length"),
+        "num_attention_heads": (heads := facts.number("llama.attention.head_count")),
+        "num_key_value_heads": facts.number("llama.attention.head_count_kv", heads),
+        "head_dim": facts.number("llama.attention.key_length", facts.number("llama.embedding_length") // heads),
+        "rms_norm_eps": facts.number("llama.attention.layer_norm_rms_epsilon"),
+        "vocab_size": len(facts.words("tokenizer.ggml.tokens")),
+        "rope_theta": facts.number("llama.rope.freq_base", 10000.0),
+        "rope_traditional": True,
+        "tie_word_embeddings": "output.weight" not in tensors,
+        "attention_bias": "blk.0.attn_q.bias" in tensors,
+        "mlp_bias": "blk.0.ffn_up.bias" in tensors,
+        "max_position_embeddings": facts.number("llama.context_length"),
+        "eos_token_id": _stop_token_ids(facts),
+        "bos_token_id": facts.number("tokenizer.ggml.bos_token_id"),
+    }
+    if scaling := _rope_scaling(headers, config["rope_theta"], config["head_dim"]):
+        config["rope_scaling"] = scaling
+    return {**config, "quantization": quantization} if quantized else config
+
+
+def _stop_token_ids(facts: _Facts) -> list[int]:
+    eos = facts.number("tokenizer.ggml.eos_token_id")
+    named = (facts.number(f"tokenizer.ggml.{name}_token_id", eos) for name in ("eot", "eom"))
+    by_text = (index for index, token in enumerate(facts.words("tokenizer.ggml.tokens")) if token in _STOP_TOKENS)
+    return list(dict.fromkeys((eos, *named, *by_text)))
+
+
+def _rope_scaling(headers: Mapping[Path, Header], theta: float, head_dim: int) -> dict[str, Any] | None:
+    from exo_cli.engine.inference.mlx.gguf_weights import read_floats
+
+    for file, header in headers.items():
+        for tensor in header.tensors:
+            if tensor.name == ROPE_FREQS:
+                if tensor.shape != (head_dim // 2,):
+                    raise _unsupported(f"tensor {ROPE_FREQS} of shape {tensor.shape}")
+                return _llama3_scaling(read_floats(file, header, tensor), theta)
+    factor = linear_rope_factor(next(iter(headers.values())).metadata)
+    return None if factor == 1 else {"rope_type": "linear", "factor": factor}
+
+
+def _llama3_scaling(divisors: Any, theta: float) -> dict[str, Any] | None:
+    """Recover Llama 3's RoPE scaling parameters from the per-frequency divisors that GGUF stores in their place.
+
+    Each divisor is `1 / ((1 - s) / factor + s)`, where s rises linearly from 0 to 1 as the number of rotations within
+    the original context goes from `low` to `high`.
+    """
+    import numpy as np
+
+    if np.all(divisors == 1):
+        return None
+    factor, low, high = float(divisors.max()), 1.0, 4.0
+    rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
+    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
+    if len(np.unique(divisors[ramp])) > 1:
+        width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))
+        high = low + width
+    smooth = np.clip((rotations - low) / (high - low), 0, 1)
+    if not (factor > 1 and 0 < low < high and np.allclose(1 / ((1 - smooth) / factor + smooth), divisors, rtol=1e-4)):
+        raise _unsupported(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
+    return {
+        "rope_type": "llama3",
+        "factor": factor,
+        "low_freq_factor": low,
+        "high_freq_factor": high,
+        "original_max_position_embeddings": _LLAMA3_ORIGINAL_CONTEXT,
+    }
+
+
+def _write_tokenizer(draft: Path, facts: _Facts) -> None:
+    from tokenizers import AddedToken, Tokenizer, decoders, models, processors
+
+    tokens = facts.words("tokenizer.ggml.tokens")
+    vocabulary = {token: number for number, token in enumerate(tokens)}
+    merges: list[tuple[str, str]] = []
+    for line in facts.words("tokenizer.ggml.merges"):
+        left, _, right = line.partition(" ")
+        merges.append((left, right))
+    is_llama3 = facts.text("tokenizer.ggml.pre") == "llama-bpe"
+    tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, ignore_merges=is_llama3))
+    if facts.number("tokenizer.ggml.add_bos_token", is_llama3):
+        bos = facts.number("tokenizer.ggml.bos_token_id")
+        special_tokens = [(tokens[bos], bos)]
+        tokenizer.post_processor = processors.TemplateProcessing([tokens[bos], "$A"], special_tokens=special_tokens)
+    tokenizer.pre_tokenizer = _pre_tokenizer(facts.text("tokenizer.ggml.pre") or "gpt-2")
+    tokenizer.decoder = decoders.ByteLevel()
+    kinds = facts.numbers("tokenizer.ggml.token_type")
+    marked = [(token, kind) for token, kind in zip(tokens, kinds, strict=False) if kind in (CONTROL, USER_DEFINED)]
+    tokenizer.add_special_tokens([AddedToken(t, special=True, normalized=False) for t, k in marked if k == CONTROL])
+    tokenizer.add_tokens([AddedToken(t, special=False, normalized=False) for t, k in marked if k == USER_DEFINED])
+    tokenizer.save(str(draft / "tokenizer.json"))
+    end = tokens[facts.number("tokenizer.ggml.eos_token_id")]
+    settings = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "bos_token": tokens[facts.number("tokenizer.ggml.bos_token_id")],
+        "eos_token": end,
+        "pad_token": end,
+        "chat_template": facts.text("tokenizer.chat_template"),
+        "model_max_length": facts.number("llama.context_length"),
+        "clean_up_tokenization_spaces": False,
+    }
+    settings = {name: value for name, value in settings.items() if value is not None}
+    (draft / "tokenizer_config.json").write_text(json.dumps(settings, indent=1))
+
+
+def _pre_tokenizer(name: str) -> Any:
+    from tokenizers import Regex, pre_tokenizers
+
+    kinds: dict[str, Callable[[], list[Any]]] = {
+        "gpt-2": lambda: [pre_tokenizers.ByteLevel(add_prefix_space=False)],
+        "smollm": lambda: [
+            pre_tokenizers.Digits(individual_digits=True),
+            pre_tokenizers.ByteLevel(add_prefix_space=False),
+        ],
+        "llama-bpe": lambda: [
+            pre_tokenizers.Split(Regex(_LLAMA3), "isolated"),
+            pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
+        ],
+    }
+    return pre_tokenizers.Sequence(kinds[name]())

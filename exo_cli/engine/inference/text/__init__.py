@@ -1,0 +1,1 @@
+"""Engine-independent text processing: tokenizer, chat template and output parsers."""

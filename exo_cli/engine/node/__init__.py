@@ -1,0 +1,1 @@
+"""The node process: wiring, event loop, action executor and discovery."""

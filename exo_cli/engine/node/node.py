@@ -1,0 +1,347 @@
+"""The node: one process that joins the core to disk, network, runners and clients. It decides nothing.
+
+`run` takes the folders, opens the log, folds the state from it, and keeps a nursery of the pump, the transport, the
+control socket and the clock until it is asked to stop: then streams end, runners are seen out, the log is closed.
+"""
+
+import logging
+import os
+import platform
+import signal
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from exo_cli import __version__
+from exo_cli.engine.core.consensus.effects import ChatCancelled, EndTask, FactsChanged, Leave, Submitted, Tick
+from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
+from exo_cli.engine.core.ids import instance_id_in
+from exo_cli.engine.core.placement.engines import AUTO
+from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.messages import Answer, ForeignMessageError, Message
+from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.dataplane.requests import Chats
+from exo_cli.engine.log.disk import DiskLog
+from exo_cli.engine.log.journal import Journal
+from exo_cli.engine.log.memory import MemoryLog
+from exo_cli.engine.net.addresses import split_address
+from exo_cli.engine.node.bootstrap import (
+    checked_address,
+    closing_of,
+    keep_vote,
+    new_replica,
+    open_log,
+    open_transport,
+    runner_command,
+)
+from exo_cli.engine.node.discovery import Discovery
+from exo_cli.engine.node.dispatcher import Answering
+from exo_cli.engine.node.downloads import Downloads
+from exo_cli.engine.node.event_loop import Notes, Pump, Waiter
+from exo_cli.engine.node.executor import Hands
+from exo_cli.engine.node.model_sharing import SharingStore
+from exo_cli.engine.node.recorder import Recorder
+from exo_cli.engine.options import NodeOptions
+from exo_cli.engine.ports import Transport
+from exo_cli.engine.probe import node_facts, threads_for
+from exo_cli.engine.rpc.methods import methods
+from exo_cli.engine.rpc.server import ControlServer, Relay
+from exo_cli.engine.rpc.views import own_item
+from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.runner.supervisor import ProcessHost
+from exo_cli.engine.store.models import ModelStore
+from exo_cli.engine.system.cluster_files import read_secret
+from exo_cli.engine.system.log_files import Output
+from exo_cli.engine.system.paths import HomeLock, Paths, find_paths, node_id, private_folder
+from exo_cli.engine.system.resources import cores
+
+TICK_SECONDS = 0.25
+FACTS_SECONDS = 10.0
+SUBMIT_SECONDS = 10.0
+STOP_SECONDS = 12.0
+SOLO_GRACE_SECONDS = 30.0
+RING_PORTS = range(7110, 7130)
+_LOG = logging.getLogger(__name__)
+
+
+def run(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | None = None) -> None:
+    """Be a node until stopped.
+
+    Raises:
+        ExoError: the folders or ports are taken, the log is damaged; one line and a hint.
+    """
+    for peer in options.peers:
+        checked_address(peer)
+    paths = find_paths()
+    with ExitStack() as stack:
+        stack.enter_context(HomeLock(paths))
+        node = Node(options, paths, on_ready)
+        trio.run(node.main, stack)
+    if node.fault is not None:
+        raise node.fault
+
+
+class Node:
+    """See the module. What the control surface asks of it is public."""
+
+    replica: Replica
+    pump: Pump
+    hands: Hands
+    chats: Chats
+    relay: Relay
+    transport: Transport
+    control: ControlServer
+    discovery: Discovery
+    _nursery: trio.Nursery
+
+    def __init__(
+        self, options: NodeOptions, paths: Paths, on_ready: Callable[[dict[str, object]], None] | None
+    ) -> None:
+        """Read who this is; nothing is opened yet."""
+        self.options, self.paths, self._on_ready = options, paths, on_ready
+        self.node_id = node_id(paths)
+        self.secret = None if options.solo else read_secret(paths.secret)
+        self.name = options.name or platform.node() or self.node_id
+        cluster, trusts_code = (self.node_id, self._ask_data, lambda: self.state), options.trusts_code
+        self.store = (
+            SharingStore(paths.models, *cluster, trusts_code=trusts_code, conversions=paths.converted)
+            if options.share
+            else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
+        )
+        self._stopping = trio.Event()
+        self.fault: ExoError | None = None
+
+    @property
+    def state(self) -> State:
+        """The committed state. Read it, never change it."""
+        return self.replica.state
+
+    # Life --------------------------------------------------------------------------------------------------------
+
+    async def main(self, stack: ExitStack) -> None:
+        """Set everything up, run until asked to stop, and take it down in order."""
+        self.output = stack.enter_context(closing(Output(self.paths.output(solo=self.options.solo))))
+        folder = None if self.options.solo else self.paths.log
+        log, state = open_log(folder, self.node_id, fsync=self.options.fsync)
+        stack.callback(self._close, log)
+        journal = Journal(self.paths.journal)
+        stack.callback(journal.close)
+        self.transport = await open_transport(self.options, self.secret)
+        try:
+            self.replica = new_replica(
+                self.node_id, self.transport.address, await self._facts(), state, self.options.peers, self.paths
+            )
+            recorder = None
+            if (file := self.options.record) is not None:
+                recorder = stack.enter_context(closing(Recorder(file, self.replica, self.options.peers)))
+            await self._live(log, journal, recorder)
+        finally:
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + 2.0):
+                await self.transport.aclose()
+
+    def _close(self, log: DiskLog | MemoryLog) -> None:
+        log.close(closing_of(self.replica.state, log) if hasattr(self, "replica") else None)
+
+    async def _facts(self, *runner_pids: int) -> NodeFacts:
+        log_dir, addresses = None if self.options.solo else str(self.paths.log), (self.transport.address,)
+        facts = partial(node_facts, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
+        more = partial(facts, runner_pids=runner_pids, options=self.options)
+        return await trio.to_thread.run_sync(more)
+
+    async def _live(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
+        environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, cores())
+        environment["EXO_RUNNER_CACHE"] = str(self.paths.converted)
+        command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            self.pump = Pump(
+                self.replica,
+                log,
+                Notes(journal),
+                self.transport,
+                nursery,
+                self._act,
+                self._leave,
+                partial(keep_vote, self.paths),
+                writes_to_disk=isinstance(log, DiskLog),
+                recorder=recorder,
+            )
+            self.chats = Chats(self.node_id, self.pump.feed, self._ask_data, lambda: self.state, nursery)
+            self.hands = Hands(
+                nursery=nursery,
+                feed=self.pump.feed,
+                state=lambda: self.state,
+                local=self._local,
+                host=ProcessHost(self.runner_log_dir, environment=environment, command=command),
+                downloads=Downloads(self.store, self.node_id, self.pump.feed),
+                chats=self.chats,
+                node_id=self.node_id,
+                ring_host=split_address(self.transport.address)[0],
+                ring_ports=RING_PORTS,
+                threads=self._threads,
+            )
+            table = methods(self, nursery)
+            self.relay = Relay(nursery, table)
+            answering = Answering(self.pump, self.relay, self.chats, self.store)
+            private_folder(self.paths.control_socket.parent)
+            self.control = ControlServer(self.paths.control_socket, self._hello, table)
+            await nursery.start(partial(self.transport.serve, answering.rpc, answering.data))
+            await self.pump.start()
+            self.discovery = Discovery(self.options, self.paths, self.pump)
+            clocks = (self._tick, self._refresh_facts, self._heed_signals)
+            for task in (self.pump.run, self.pump.listen, self.discovery.run, *clocks):
+                nursery.start_soon(task)
+            await nursery.start(self.control.serve)
+            if self.options.solo:
+                nursery.start_soon(self._end_when_alone)
+            if self._on_ready is not None:
+                self._on_ready(own_item(self))
+            await self._stopping.wait()
+            await self._wind_down()
+            nursery.cancel_scope.cancel()
+
+    async def _wind_down(self) -> None:
+        """Streams end with a word, runners are seen out and their shutdown is in the log."""
+        for task_id in self.chats.streams.open_ids():
+            await self.chats.end(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
+        with trio.move_on_after(STOP_SECONDS):
+            await self.hands.shut_down_all()
+            with trio.move_on_after(1.0):
+                while any(self._is_here(runner_id) for runner_id in self.state.runners):
+                    await self.pump.wait_changed(0.2)
+
+    def _is_here(self, runner_id: str) -> bool:
+        shard = self.state.shard_of_runner(runner_id)
+        return shard is not None and shard.node_id == self.node_id
+
+    def ask_to_stop(self) -> None:
+        """Begin to stop; `run` returns when everything is down."""
+        self._stopping.set()
+
+    async def _heed_signals(self) -> None:
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+            async for number in signals:
+                if self._stopping.is_set():
+                    os._exit(128 + number)  # asked twice: at once; runners end by the end of their input
+                _LOG.info("stopping on signal %d", number)
+                self.ask_to_stop()
+
+    async def _end_when_alone(self) -> None:
+        """A solo node lives as long as somebody is connected, and waits a little for the first to come."""
+        with trio.move_on_after(SOLO_GRACE_SECONDS):
+            await self.control.first_came.wait()
+        while self.control.connections:
+            self.control.all_gone = trio.Event()
+            await self.control.all_gone.wait()
+        self.ask_to_stop()
+
+    # Clocks ------------------------------------------------------------------------------------------------------
+
+    async def _tick(self) -> None:
+        while True:
+            self.replica.open_streams = self.open_streams
+            await self.pump.feed(Tick())
+            await self.chats.tidy()
+            self.relay.drop_left()
+            self.pump.notes.journal.flush_counts(trio.current_time())
+            self.output.tidy()
+            await trio.sleep(TICK_SECONDS)
+
+    async def _refresh_facts(self) -> None:
+        while True:
+            await trio.sleep(FACTS_SECONDS)
+            with suppress(OSError):  # as with too many open files: then they stay as they were
+                await self.pump.feed(FactsChanged(await self._facts(*self.hands.pids.values())))
+
+    # Doing -------------------------------------------------------------------------------------------------------
+
+    def _act(self, action: Action | CancelDownload | EndTask) -> None:
+        if isinstance(action, EndTask):
+            self._nursery.start_soon(self.chats.end, action)
+        elif not self._stopping.is_set() or action.type == "Shutdown":
+            self.hands.act(action)
+
+    def _leave(self, leave: Leave) -> None:
+        self.fault = self.fault or ConflictError(leave.reason, leave.hint, code="duplicate_id")
+        self.ask_to_stop()
+
+    def _local(self, runner_id: str) -> LocalRunner | None:
+        return self.replica.tending.local.runners.get(runner_id)
+
+    def _threads(self) -> int:
+        return threads_for(cores(), len(self.replica.tending.local.runners))
+
+    async def submit(self, submission: Submission) -> Answer:
+        """Put a command to the cluster and wait for its one answer."""
+        waiter = Waiter()
+        await self.pump.feed(Submitted(submission, waiter, SUBMIT_SECONDS))
+        await waiter.is_answered.wait()
+        assert isinstance(waiter.answer, Answer), "a submission is answered by an Answer"
+        return waiter.answer
+
+    def abandon(self, task_id: str, address: str | None) -> None:
+        """Nobody reads a chat any more: cancel it where it runs."""
+        self.chats.streams.close(task_id)
+        if address is None:
+            self._nursery.start_soon(self.pump.feed, ChatCancelled(task_id))
+        else:
+            self._nursery.start_soon(self._cancel_elsewhere, task_id, address)
+
+    async def _cancel_elsewhere(self, task_id: str, address: str) -> None:
+        with suppress(UnavailableError):  # then it notices by itself that nobody asks for more
+            await self.chats.elsewhere.cancel(task_id, address)
+
+    # Other nodes -------------------------------------------------------------------------------------------------
+
+    async def _ask_data(self, address: str, message: Message, seconds: float) -> Message:
+        try:
+            return (await self.pump.request(address, message, seconds, data=True)).body
+        except ForeignMessageError as error:
+            raise trio.BrokenResourceError(str(error)) from None
+
+    # Being asked -------------------------------------------------------------------------------------------------
+
+    @property
+    def open_streams(self) -> int:
+        """Streams that have not seen their end."""
+        return self.chats.streams.open_count
+
+    @property
+    def dropped(self) -> dict[str, int]:
+        """Messages that were not used and connections that were refused, by reason."""
+        return {**self.pump.notes.dropped, **self.transport.refused}
+
+    @property
+    def runner_log_dir(self) -> Path:
+        """Where runners of this node write."""
+        return self.paths.runner_logs
+
+    def engine_name(self, wanted: str | None) -> str:
+        """The engine of a placement made here, or that it is to be chosen."""
+        return wanted or self.options.engine or AUTO
+
+    async def wait_changed(self, seconds: float) -> None:
+        """Wait until the state has changed, or some time has passed."""
+        await self.pump.wait_changed(seconds)
+
+    def has_process_of(self, instance_id: str) -> bool:
+        """Whether a runner process of an instance still lives on this node."""
+        return any(instance_id_in(runner_id) == instance_id for runner_id in self.hands.pids)
+
+    def _hello(self) -> Item:
+        return {
+            "product": "exo-cli",
+            "version": __version__,
+            "control": 1,
+            "node_id": self.node_id,
+            "name": self.name,
+            "pid": os.getpid(),
+            "solo": self.options.solo,
+        }

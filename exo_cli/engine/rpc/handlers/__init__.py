@@ -1,0 +1,1 @@
+"""RPC handlers, one module per resource."""

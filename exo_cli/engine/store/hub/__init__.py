@@ -1,0 +1,1 @@
+"""The Hugging Face download subprocess and its client."""

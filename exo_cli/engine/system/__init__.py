@@ -1,0 +1,1 @@
+"""Operating system access: paths, atomic files, resource limits and log files."""

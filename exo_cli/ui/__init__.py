@@ -1,0 +1,1 @@
+"""Terminal output: console, tables, output formats and views."""

@@ -1,0 +1,53 @@
+"""Watches: a list of a node that is shown again with each change, for every command that has `--watch`."""
+
+from typing import Annotated, NoReturn
+
+import typer
+
+from exo_cli.api import Host
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.watch import RECONNECT_SECONDS, Changing, Delta, Keeping
+from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.ui import views
+from exo_cli.ui.console import Format
+
+WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Show every change until interrupted.")]
+ReconnectOption = Annotated[
+    float,
+    typer.Option(
+        "--reconnect-timeout",
+        metavar="TIME",
+        help="How long a node that is lost meanwhile is looked for.",
+        show_default="1m",
+    ),
+]
+__all__ = ["RECONNECT_SECONDS", "ReconnectOption", "WatchOption", "watch"]
+
+
+def watch(host: Host, kind: views.Kind, what: str, reconnect_seconds: float) -> NoReturn:
+    """Until interrupted: a table that is drawn again on a terminal, changes in a pipe."""
+    changing = Changing(kind.key)
+    with host.connect() as client:
+        for event in Keeping(client, host.console.say, reconnect_seconds).stream("watch", what=what):
+            if event.get("type") == "changed":
+                deltas = changing.take(event)
+                if host.format is Format.TABLE and host.console.on_terminal:
+                    host.console.clear_screen()
+                    host.show_list(kind, event, f"no {what}")
+                else:
+                    _tell(host, kind, deltas)
+    raise UnavailableError("the node ended the watch", "exo node show")
+
+
+def _tell(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
+    if host.machine:
+        host.lines(delta._replace(object=delta.object and host.picked(delta.object))._asdict() for delta in deltas)
+        return
+    rows = [_gone(delta.object) if delta.type == "DELETED" else delta.object for delta in deltas if delta.object]
+    if rows or any(delta.type == "SYNCED" for delta in deltas):
+        host.show_list(kind, {"items": rows})
+        host.headers = False
+
+
+def _gone(item: Message) -> Message:
+    return {**item, **{key: "gone" for key in ("status", "state", "phase") if key in item}}

@@ -1,0 +1,1 @@
+"""The OpenAI, Anthropic and Ollama HTTP APIs."""

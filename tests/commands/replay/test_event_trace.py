@@ -1,0 +1,89 @@
+"""Stories as text: what comes again and again is one line, what comes back is said to, and floods lead to a story."""
+
+import json
+
+import pytest
+
+from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress, NodeJoined
+from exo_cli.ui.replay import story_lines
+from tests.engine.replay.test_query import a_log, status
+from tests.support.builders import a_download, a_node, an_instance
+
+FAILED = {"error_message": "404", "total_bytes": 9}
+
+
+def a_moment(index, what, by="a"):
+    return {"index": index, "at": None, "by": by, "client": None, "cause": None, "what": what}
+
+
+def lines_of(*whats, resumes_at=None):
+    story = {
+        "id": "x",
+        "moments": [a_moment(index, what) for index, what in enumerate(whats)],
+        "left_out": 0 if resumes_at is None else 7,
+        "left_out_before": resumes_at,
+        "refused": [],
+        "now": "there",
+        "findings": [],
+        "output": [],
+    }
+    return [each.strip() for each in story_lines(story)[:-2]]
+
+
+@pytest.mark.parametrize(
+    ("whats", "lines"),
+    [
+        (["x: 1 of 9", "x: 2 of 9"], ["0  x: 1 of 9  (a)", "1  x: 2 of 9  (a)"]),
+        (["x: 1 of 9", "x: 2 of 9", "x: 3 of 9"], ["0  3 times, up to record 2: x: 3 of 9  (a)"]),
+        (["new", *["x: up", "x: down"] * 3, "x: up"], [
+            "0  new  (a)", "1  3 times, up to record 6: x: up, then down  (a)", "7  x: up  (a)",
+        ]),
+        (["x: up", "y: up"] * 4, ["0  4 times, up to record 7: x: up, then y: up  (a)"]),
+        (["i-1 up", "i-2 up", "i-3 up"], ["0  i-1 up  (a)", "1  i-2 up  (a)", "2  i-3 up  (a)"]),
+        ([], []),
+    ],
+)  # fmt: skip
+def test_what_comes_again_and_again_is_one_line(whats, lines):
+    assert lines_of(*whats) == lines
+
+
+def test_what_is_left_out_is_said_where_it_was():
+    assert lines_of(*["x"] * 3, *["y"] * 3, resumes_at=3) == [
+        "0  3 times, up to record 2: x  (a)",
+        "... 7 events are left out",
+        "3  3 times, up to record 5: y  (a)",
+    ]
+
+
+@pytest.fixture
+def flood(tmp_path):
+    """A download that fails and begins again twice a second."""
+    downloads = [a_download("b", "org/llama", "Failed" if n % 2 else "Ongoing", **FAILED) for n in range(900)]
+    events = [NodeDownloadProgress(download_progress=each) for each in downloads]
+    joined = NodeJoined(node_id="b", facts=a_node("b"), incarnation=1)
+    return a_log(tmp_path / "log", [joined, *events], seconds=0.5)
+
+
+def test_a_flood_leads_to_its_story_and_that_is_short_but_whole_in_json(exo, flood):
+    stats = exo("replay", flood, "--stats").out
+    assert "\nflood download b/org/llama: 900 NodeDownloadProgress, up to 120 in a minute\n" in stats
+    assert f"\n  story:  exo replay {flood} --explain b/org/llama\n" in stats
+    first, _, last = exo("replay", flood, "--explain", "b/org/llama").out.splitlines()
+    assert "450 times, up to record 900: org/llama on b: DownloadOngoing, " in first
+    assert "then DownloadFailed, 0 of 9 bytes: 404" in first
+    assert last == "b/org/llama: it is DownloadFailed: 404"
+    story = json.loads(exo("replay", flood, "--explain", "b/org/llama", "-o", "json").out)["item"]["story"]
+    assert len(story["moments"]) == 900
+
+
+def test_a_runner_that_was_there_before_comes_back(exo, tmp_path):
+    statuses = [status("i-0", name) for name in ("Idle", "Loading", "Shutdown", "Idle")]
+    events = [InstanceCreated(instance=an_instance("i")), *statuses]
+    told = exo("replay", a_log(tmp_path / "log", events), "--events").out.splitlines()
+    assert [each.split("i-0: ")[1].split(" (attempt")[0] for each in told[1:]] == [
+        "nothing -> RunnerIdle",
+        "RunnerIdle -> RunnerLoading",
+        "RunnerLoading -> RunnerShutdown",
+        "RunnerShutdown -> RunnerIdle",
+    ]
+    assert told[-1].endswith("; it comes back  (a)")

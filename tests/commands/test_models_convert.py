@@ -1,0 +1,68 @@
+"""`exo models convert` with a tiny model: another one under another name, and nothing of one that is broken off."""
+
+import json
+import signal
+
+import pytest
+
+from exo_cli.engine.system.installation import backend_install_command
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.tiny_models import write_model
+from tests.support.fake_hub import Hub, running
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def models(home, monkeypatch):
+    monkeypatch.setenv("EXO_OFFLINE", "1")
+    sizes = {"hidden_size": 64, "intermediate_size": 128}
+    write_model(home / "models/org--tiny", "llama", dtype="bfloat16", **sizes)
+    return home / "models"
+
+
+def test_a_model_is_packed_under_a_new_name(models, program):
+    ended = program("models", "convert", "org/tiny", timeout=100)
+    assert (ended.code, ended.out, ended.err) == (
+        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: packing, into 4 bits\n",
+    )  # fmt: skip
+    assert program("models", "convert", "org/tiny").code == 11
+    ended = program("models", "convert", "org/tiny", "--bits", "8", "--to", "eight", "-o", "json", timeout=100)
+    item = json.loads(ended.out)["item"]
+    assert (item["model"], item["status"], item["path"]) == ("eight", "whole", f"{models}/eight")
+    assert (
+        program("models", "convert", "eight").code == program("models", "convert", "org/tiny", "--bits", "5").code == 2
+    )
+    assert json.loads((models / "eight/config.json").read_text())["quantization"]["bits"] == 8
+
+
+def test_one_that_is_broken_off_leaves_nothing(models, start_program):
+    process = start_program("models", "convert", "org/tiny")
+    wait_until(lambda: list(models.glob(".*.draft-*")), "a draft", 20)
+    process.send_signal(signal.SIGINT)
+    _, err = process.communicate(timeout=20)
+    assert (process.returncode, err.decode().splitlines()[-1]) == (
+        -signal.SIGINT, "interrupted; nothing was made of org/tiny",
+    )  # fmt: skip
+    assert sorted(path.name for path in models.iterdir()) == ["org--tiny"]
+
+
+@pytest.mark.parametrize("source", ["hub", "folder"])
+def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tmp_path, source):
+    folder = (models / "org--tiny").rename(tmp_path / "tiny")
+    with running(Hub(files={file.name: file.read_bytes() for file in folder.iterdir()})) as hub:
+        for variable in ("EXO_OFFLINE", "HF_HUB_OFFLINE"):
+            monkeypatch.delenv(variable, raising=False)
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)
+        ended = program("models", "convert", "org/tiny" if source == "hub" else str(folder), "-o", "json", timeout=100)
+    assert ended.code == 0, ended.err
+    item = json.loads(ended.out)["item"]
+    assert (item["model"].removeprefix("org/"), item["status"], item["commit"]) == ("tiny-4bit", "whole", None)
+
+
+@pytest.mark.usefixtures("models")
+def test_convert_without_mlx_gives_the_install_command(program, monkeypatch, tmp_path):
+    (tmp_path / "mlx.py").write_text("raise ImportError('no libmlx')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    ended = program("models", "convert", "org/tiny", timeout=100)
+    assert (ended.code, ended.err.splitlines()[-1]) == (12, f"hint: {backend_install_command()}")

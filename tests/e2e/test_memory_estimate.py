@@ -1,0 +1,56 @@
+"""What a model was placed for, against what its runner took at most: its whole context is used."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.engine.inference.tiny_models import write_model
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(sys.platform != "linux", reason="elsewhere nobody tells the peak of another process"),
+]
+MIB = 1 << 20
+CONTEXT = 512
+LARGE = {
+    "hidden_size": 1024,
+    "intermediate_size": 2048,
+    "num_attention_heads": 16,
+    "num_key_value_heads": 4,
+    "head_dim": 64,
+    "vocab_size": 32_000,
+    "dtype": "bfloat16",
+}
+MODELS = {
+    "llama": {**LARGE, "dtype": "float32", "tie_word_embeddings": False},
+    "gemma3_text": {**LARGE, "num_hidden_layers": 12},
+    "qwen3": {**LARGE, "packed": True, "group_size": 64, "num_hidden_layers": 12},
+    "qwen3_moe": {**LARGE, "packed": True, "group_size": 64, "num_experts": 8, "moe_intermediate_size": 1024},
+    "qwen2": {"hidden_size": 256, "num_attention_heads": 32, "max_position_embeddings": 4 * CONTEXT},
+}
+
+
+@pytest.fixture(scope="module")
+def home(new_home):
+    home = new_home()
+    home.start()
+    return home
+
+
+@pytest.mark.parametrize("family", MODELS)
+def test_a_runner_takes_what_was_said(home, tmp_path, family):
+    model = write_model(tmp_path / family, family, **MODELS[family])
+    planned = home.exo("place", model, "--dry-run", "-o", "json").ok().item
+    home.exo("place", model, seconds=200).ok()
+    prompt = "x" * (planned["context_tokens"] - 40)
+    said = home.exo("chat", "-o", "json", "--max-tokens", 8, "--no-stdin", "--", prompt, seconds=400).ok().item
+    assert said["usage"]["prompt_tokens"] > planned["context_tokens"] - 40
+    [runner] = home.runner_processes()
+    status = Path(f"/proc/{runner.pid}/status").read_text()
+    peak = 1024 * int(status.partition("VmHWM:")[2].split()[0])
+    home.clear()
+    figures = f"planned {planned['needed_bytes'] // MIB} MiB, peak {peak // MIB} MiB"
+    print(figures)
+    assert abs(planned["needed_bytes"] - peak) <= max(0.1 * peak, 40 * MIB), figures

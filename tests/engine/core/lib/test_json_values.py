@@ -1,0 +1,26 @@
+"""What stands at a path in plain values."""
+
+import pytest
+
+from exo_cli.engine.core.lib.json_values import at
+
+THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7}
+
+
+@pytest.mark.parametrize(
+    ("path", "found"),
+    [
+        ("", THING),
+        (".", THING),
+        ("a.b.0.c", 1),
+        (".a.b.1.c", False),
+        ("a.b.c", [1, False]),
+        ("org/m-0.5b.x.y", "z"),
+        ("a.b.2", None),
+        ("a.b.2.c", None),
+        ("a.c", None),
+        ("a.b.0.c.d", None),
+    ],
+)
+def test_it_is_found(path, found):
+    assert at(THING, path) == found

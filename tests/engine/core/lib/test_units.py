@@ -1,0 +1,16 @@
+"""Quantities as people write them."""
+
+import pytest
+
+from exo_cli.engine.core.lib.units import bytes_of
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [
+        ("500MB", 500_000_000), ("2GB", 2_000_000_000), ("1.5GiB", 1_610_612_736), ("12B", 12), ("1TB", 10**12),
+        ("0GB", None), ("2", None), ("GB", None), ("-1GB", None), ("1e9B", None), ("2gb", None), ("2GB ", None),
+    ],
+)  # fmt: skip
+def test_bytes_are_read_as_people_write_them(text, size):
+    assert bytes_of(text) == size

@@ -1,0 +1,83 @@
+"""Cards from config.json: the facts, their defaults, and refusals that name the key."""
+
+from itertools import product
+
+import pytest
+
+from exo_cli.engine.core.cards import card_from_config
+from tests.support.builders import NO_MODEL_NAMES
+
+CONFIG = {
+    "model_type": "llama",
+    "num_hidden_layers": 30,
+    "hidden_size": 576,
+    "num_attention_heads": 9,
+    "num_key_value_heads": 3,
+    "vocab_size": 49152,
+    "max_position_embeddings": 8192,
+    "tie_word_embeddings": True,
+}
+
+
+def test_the_facts_of_a_plain_model():
+    card = card_from_config("a/b", CONFIG, 269_060_552)
+    assert (card.n_layers, card.head_dim, card.family, card.bits) == (30, 64, "llama", None)
+    assert card.embedding_bytes == 49152 * 576 * 2
+    assert card.layer_bytes * 30 >= card.storage_bytes - card.embedding_bytes > (card.layer_bytes - 1) * 30
+    assert card.kv_bytes(1000, 30) == 2 * 1000 * 30 * 3 * 64 * 4
+
+
+def test_quantised_untied_and_with_its_own_head_size():
+    changed = {"quantization": {"bits": 4, "group_size": 64}, "tie_word_embeddings": False, "head_dim": 128}
+    card = card_from_config("a/b@main", CONFIG | changed, 1 << 30)
+    assert (card.bits, card.head_dim, card.group_size) == (4, 128, 64)
+    assert card.embedding_bytes == 2 * 49152 * 576 * 4 // 8
+
+
+def test_the_text_part_of_a_model_that_also_sees():
+    card = card_from_config("a/b", {"model_type": "gemma3", "text_config": CONFIG}, 1 << 30)
+    assert (card.n_layers, card.family) == (30, "gemma3")
+
+
+@pytest.mark.parametrize(
+    ("sizes", "common"),
+    [
+        ({}, None),
+        ({"intermediate_size": 1536}, 1536),
+        ({"intermediate_size": 6144, "moe_intermediate_size": 768}, 768),
+        ({"intermediate_size": [1, 2]}, None),
+        ({"intermediate_size": -3}, None),
+    ],
+)
+def test_what_is_between_the_matrices_has_a_size_where_it_makes_sense(sizes, common):
+    assert card_from_config("a/b", CONFIG | sizes, 1).inner_size == common
+
+
+def test_an_embedding_is_never_more_than_the_model():
+    assert card_from_config("a/b", CONFIG, 1000).embedding_bytes == 1000
+
+
+def test_families_that_call_it_otherwise():
+    gpt2 = {"model_type": "gpt2", "n_embd": 768, "n_head": 12, "n_layer": 6, "n_ctx": 1024, "vocab_size": 50257}
+    card = card_from_config("a/b", gpt2, 1)
+    assert (card.n_layers, card.hidden_size, card.n_heads, card.head_dim) == (6, 768, 12, 64)
+    assert card.context_length == 1024
+    assert card_from_config("a/b", {**CONFIG, "n_layers": 1}, 1).n_layers == CONFIG["num_hidden_layers"]
+
+
+NEEDED = ["num_hidden_layers", "hidden_size", "vocab_size"]
+NO_NUMBERS = [0, -1, 1.5, "30", True, [30]]
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [*product(NEEDED, [None, *NO_NUMBERS]), *product(["num_attention_heads"], NO_NUMBERS)]
+)
+def test_a_needed_key_that_is_no_number_is_named(key, value):
+    with pytest.raises(ValueError, match=f"config.json: {key} is"):
+        card_from_config("a/b", CONFIG | {key: value}, 1)
+
+
+@pytest.mark.parametrize("name", NO_MODEL_NAMES)
+def test_names_that_are_none(name):
+    with pytest.raises(ValueError, match="model name"):
+        card_from_config(name, CONFIG, 1)

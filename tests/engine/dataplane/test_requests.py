@@ -1,0 +1,144 @@
+"""What a node keeps of a chat for whoever reads its answer."""
+
+from contextlib import aclosing
+
+import pytest
+import trio
+
+from exo_cli.engine.core.consensus.effects import ChatCancelled
+from exo_cli.engine.core.errors import FailedError, UnavailableError
+from exo_cli.engine.core.protocol.messages import Fine, Next, Refusal
+from exo_cli.engine.dataplane.requests import Chats
+from exo_cli.engine.dataplane.streams import (
+    CALLED_OFF_SECONDS,
+    CHARACTER_BYTES,
+    KEPT_SECONDS,
+    LEFT_SECONDS,
+    LIMIT_BYTES,
+)
+from tests.support.builders import a_state, a_task, an_instance
+
+
+async def test_who_reads_slowly_gets_the_rest_of_what_was_over_long_ago():
+    """Between two pieces the client holds up its reader for longer than a finished stream is kept."""
+    chats = Chats("a", feed=None, ask=None, state=None, nursery=None)
+    stream = chats.streams.open("t", "i")
+    stream.put_text("so")
+    read = chats.read("t", None)
+    said = [await anext(read)]
+    stream.put_text("much")
+    stream.finish(trio.current_time(), "stop")
+    chats.streams.forget_old(trio.current_time() + 2 * KEPT_SECONDS)
+    said += [frame async for frame in read]
+    assert [frame.type for frame in said] == ["TokenChunk", "TokenChunk", "Finish"]
+
+
+class Two:
+    """Two nodes: `far` answers, and whoever reads is at `near`."""
+
+    def __init__(self, nursery):
+        self.far = Chats("a", feed=self.feed, ask=None, state=None, nursery=nursery)
+        self.near = Chats("b", feed=None, ask=self.ask, state=None, nursery=nursery)
+        self.stream, self.is_there, self.asked = self.far.streams.open("t", "i"), True, 0
+        self.stream.asked_at = trio.current_time()
+
+    async def feed(self, _event):
+        raise AssertionError("nothing is cancelled")
+
+    async def ask(self, _address, message, _seconds):
+        assert isinstance(message, Next)
+        self.asked += 1
+        if not self.is_there:
+            raise trio.BrokenResourceError
+        return await self.far.answer(message)
+
+    def read(self):
+        return self.near.read("t", "far")
+
+
+async def test_who_stops_reading_what_another_node_says_gets_the_rest(autojump_clock, nursery):
+    two = Two(nursery)
+    two.stream.put_text("so")
+    async with aclosing(two.read()) as read:
+        said = [await anext(read)]
+        for word in ("much", " more"):
+            two.stream.put_text(word)
+            await trio.sleep(2 * LEFT_SECONDS)
+            assert two.far.streams.left_ids(trio.current_time()) == []
+        two.stream.finish(trio.current_time(), "stop")
+        await trio.sleep(2 * KEPT_SECONDS)
+        two.far.streams.forget_old(trio.current_time())
+        said += [frame async for frame in read]
+    assert "".join(frame.text for frame in said[:-1]) == "somuch more"
+    assert said[-1].type == "Finish"
+
+
+async def test_nobody_waits_for_a_runner_that_does_not_hear_of_a_cancel(autojump_clock, nursery):
+    fed = []
+
+    async def feed(given):
+        fed.append(given)
+
+    chats = Chats("a", feed=feed, ask=None, state=None, nursery=nursery)
+    stream = chats.streams.open("t", "i")
+    chats._tasks["t"] = a_task("t", "i")
+    stream.count(3, trio.current_time())
+    await chats.cancel("t")
+    await chats.tidy()
+    assert stream.is_open, "its runner may be about to say how far it came"
+    await trio.sleep(CALLED_OFF_SECONDS + 0.1)
+    await chats.tidy()
+    (end,) = stream.ready(-1)
+    assert (end.reason, end.usage.tokens) == ("cancelled", 3)
+    assert [task.task_id for task, _ in chats.open] == ["t"], "it is still at work"
+    assert fed == [ChatCancelled("t")]
+
+
+async def test_a_node_that_is_lost_is_told_after_what_it_said(autojump_clock, nursery):
+    two = Two(nursery)
+    two.stream.put_text("so")
+    async with aclosing(two.read()) as read:
+        assert (await anext(read)).text == "so"
+        two.is_there = False
+        with pytest.raises(UnavailableError, match="cannot be reached"):
+            await anext(read)
+
+
+async def test_nobody_asks_for_what_nobody_reads_any_more(autojump_clock, nursery):
+    two = Two(nursery)
+    two.stream.put_text("so")
+    async with aclosing(two.read()) as read:
+        await anext(read)
+    asked = two.asked
+    await trio.sleep(2 * LEFT_SECONDS)
+    assert two.asked == asked
+    assert two.far.streams.left_ids(trio.current_time()) == ["t"]
+
+
+async def test_what_nobody_reads_of_another_node_is_bounded(autojump_clock, nursery):
+    two = Two(nursery)
+    two.stream.put_text("x" * (LIMIT_BYTES // CHARACTER_BYTES + 1))
+    async with aclosing(two.read()) as read:
+        await anext(read)
+        with pytest.raises(FailedError, match="the rest is lost"):
+            await anext(read)
+
+
+@pytest.mark.parametrize(
+    ("said", "faults"),
+    [
+        (Fine(), []),
+        (trio.TooSlowError(), ["node b cannot be reached, while reading its prompt"]),
+        (Refusal(code="other_cluster", reason="no"), ["node b refused: no, while reading its prompt"]),
+    ],
+)
+async def test_a_task_ends_that_another_rank_takes_no_part_in(said, faults):
+    async def ask(_address, _message, _seconds):
+        if isinstance(said, Exception):
+            raise said
+        return said
+
+    chats = Chats("a", feed=None, ask=ask, state=lambda: a_state(nodes="ab"), nursery=None)
+    stream = chats.streams.open("t", "i")
+    assert await chats.tell_other_ranks(a_task(), an_instance(node_ids="ab")) is (not faults)
+    assert [frame.error for frame in stream.ready(-1)] == faults

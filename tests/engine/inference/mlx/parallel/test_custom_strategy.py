@@ -1,0 +1,48 @@
+"""A strategy is three files, and nothing else has to know of it: placement, its tables, and the runners."""
+
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from exo_cli.engine.core.placement import kinds, plan_for
+from exo_cli.engine.core.strategies import STRATEGIES
+from tests.engine.inference.rank_groups import Group, answer_alone
+from tests.engine.inference.tiny_models import LAYERS, write_model
+from tests.engine.runner.child_harness import Child
+from tests.support.builders import a_card, a_node, a_state, a_wish
+from tests.support.even_split_strategy import ROW
+
+MIB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def evenly(monkeypatch):
+    monkeypatch.setitem(STRATEGIES, "evenly", ROW)
+
+
+def test_it_is_placed_and_listed_like_any_other():
+    state = a_state(nodes={name: a_node(name, memory_bytes=size * MIB) for name, size in (("a", 4000), ("b", 900))})
+    counts = {}
+    for strategy in ("evenly", "pipeline"):
+        wish = a_wish(a_card(n_layers=LAYERS), min_nodes=2, strategy=strategy)
+        instance = plan_for(state, wish).instance("command")
+        counts[instance.strategy] = [len(shard.layers) for shard in instance.shards]
+    assert counts == {"evenly": [3, 3], "pipeline": [5, 1]}
+    assert [each.n_nodes for each in kinds(state, wish) if each.strategy == "evenly" and not each.why_not] == [1, 2]
+
+
+@pytest.mark.long
+def test_runners_work_so(tmp_path):
+    folder = write_model(tmp_path / "m", "llama")
+    child = partial(
+        Child, module="tests.support.even_split_strategy.child", env={"PYTHONPATH": str(Path(__file__).parents[5])}
+    )
+    with ExitStack() as stack:
+        group = Group(stack, folder, 2, child=child, strategy="evenly")
+        assert [len(shard.layers) for shard in group.instance.shards] == [3, 3]
+        group.ask("t", temperature=0, max_tokens=12)
+        group.done("t")
+        assert group.text("t") == answer_alone(folder, "hello", temperature=0, max_tokens=12)
+        group.stop()

@@ -1,0 +1,99 @@
+"""Ranks that hold a tiny model together: as processes that compute, and as real runner children."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+from exo_cli.engine.runner.protocol import Assign, Cancel, Connect, Generate, Load, Memory, Stop, Warmup
+from tests.engine.inference.tiny_models import CONTEXT, LAYERS
+from tests.engine.runner.child_harness import Child, a_chat, an_instance
+
+RING_SECONDS = 90
+
+
+def free_addresses(count):
+    sockets = [socket.socket() for _ in range(count)]
+    try:
+        for each in sockets:
+            each.bind(("127.0.0.1", 0))
+        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+    finally:
+        for each in sockets:
+            each.close()
+
+
+def logits_of(size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker"):
+    """What rank 0 of a ring of that size says of each model."""
+    addresses = free_addresses(size)
+    with ExitStack() as stack:
+        ranks = []
+        for rank in range(size):
+            process = subprocess.Popen(
+                [sys.executable, "-m", module, strategy, str(rank), ",".join(addresses), *map(str, folders)],
+                stdout=subprocess.PIPE,
+                text=True,
+                env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},
+            )
+            stack.callback(process.wait, 10)
+            stack.callback(process.kill)
+            ranks.append(process)
+        outputs = [process.communicate(timeout=RING_SECONDS)[0] for process in ranks]
+        assert [process.returncode for process in ranks] == [0] * size
+    return dict(map(json.loads, outputs[0].splitlines()))
+
+
+class Group:
+    """Children that hold one model together: a tiny one, unless `instance` says otherwise."""
+
+    def __init__(self, stack, model, size, *, child=Child, precisions=(), threads=1, **instance):
+        self.instance = an_instance("mlx", **{"layers": LAYERS, "ranks": size, "context": CONTEXT, **instance})
+        self.children = [stack.enter_context(child()) for _ in range(size)]
+        addresses = tuple(free_addresses(size))
+        for rank, child in enumerate(self.children):
+            precision = precisions[rank] if precisions else "auto"
+            child.send(Assign(instance=self.instance, runner_id=f"i-1-{rank}", threads=threads, precision=precision))
+            child.send(Connect(ring=addresses), Load(model_path=str(model)), Warmup())
+        for child in self.children:
+            child.until_status("RunnerReady", RING_SECONDS)
+
+    def ask(self, task_id, text="hello", **sampling):
+        self.give(task_id, a_chat(text, **sampling))
+
+    def give(self, task_id, params):
+        self.children[0].send(Generate(task_id=task_id, params=params))
+        for child in self.children[1:]:
+            child.send(Generate(task_id=task_id))
+
+    def cancel(self, task_id):
+        for child in self.children:
+            child.send(Cancel(task_id=task_id))
+
+    def done(self, task_id, seconds=RING_SECONDS):
+        """How it ended on each rank."""
+        return [child.until_done(task_id, seconds) for child in self.children]
+
+    def text(self, task_id):
+        return self.children[0].text_of(task_id)
+
+    def held_bytes(self):
+        """The weights on each."""
+        return [next(each.model_bytes for each in child.reports if isinstance(each, Memory)) for child in self.children]
+
+    def stop(self):
+        """All end by themselves."""
+        for child in self.children:
+            child.send(Stop())
+        for child in self.children:
+            child.rest()
+            assert child.wait() == 0
+
+
+def answer_alone(folder, text, **sampling):
+    with Child() as child:
+        child.make_ready(model=folder, layers=LAYERS, context=CONTEXT)
+        child.ask("t-1", text, **sampling)
+        child.until_done("t-1")
+        return child.text_of("t-1")

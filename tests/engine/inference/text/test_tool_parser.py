@@ -1,0 +1,40 @@
+"""Values, and what a schema makes of them."""
+
+import pytest
+
+from exo_cli.engine.inference.text.tool_parser import fitted
+
+PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {"type": "string"}}}
+
+
+@pytest.mark.parametrize(
+    ("value", "schema", "made"),
+    [
+        ("5", {"type": "integer"}, 5),
+        (5.0, {"type": "integer"}, 5),
+        ("5.5", {"type": "integer"}, "5.5"),
+        ("5.5", {"type": "number"}, 5.5),
+        (5, {"type": "string"}, "5"),
+        (True, {"type": "integer"}, True),
+        ("True", {"type": "boolean"}, True),
+        ("[1]", {"type": "array", "items": {"type": "string"}}, ["1"]),
+        ("5", {"type": ["string", "null"]}, "5"),
+        (None, {"type": "string"}, None),
+        ("5", {"anyOf": [{"type": "null"}, {"type": "integer"}]}, 5),
+        ({"age": "5", "name": 7, "more": "1"}, PERSON, {"age": 5, "name": "7", "more": "1"}),
+        ('{"age": "5"}', {"$ref": "#/$defs/P", "$defs": {"P": PERSON}}, {"age": 5}),
+        ("5", {"enum": [5]}, "5"),
+        ("5", {"type": {"no": "schema"}, "anyOf": 3, "$ref": "#/a/b"}, "5"),
+        ("5", None, "5"),
+        ("[" * 5000, {"type": "array"}, "[" * 5000),
+    ],
+)
+def test_values(value, schema, made):
+    result = fitted(value, schema, schema)
+    assert (result, type(result)) == (made, type(made))
+
+
+def test_a_schema_that_leads_back_to_itself_ends():
+    branching = {"$ref": "#/0"}
+    whole = {str(at): {"anyOf": [{"$ref": f"#/{(at + 1) % 50}"}] * 9} for at in range(50)}
+    assert fitted("5", branching, whole) == "5"

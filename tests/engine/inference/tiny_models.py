@@ -1,0 +1,285 @@
+"""Tiny random models of each family, as folders that look like the real thing. Nothing is downloaded."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from exo_cli.engine.inference.mlx_lm_imports import new_model
+
+LAYERS = 6
+CONTEXT = 512
+_COMMON = {
+    "hidden_size": 32,
+    "num_hidden_layers": LAYERS,
+    "intermediate_size": 48,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 8,
+    "rms_norm_eps": 1e-5,
+    "vocab_size": 256,
+    "max_position_embeddings": CONTEXT,
+    "rope_theta": 10000.0,
+    "tie_word_embeddings": True,
+    "eos_token_id": 255,
+}
+_GEMMA3_TEXT = {
+    **_COMMON,
+    "model_type": "gemma3_text",
+    "sliding_window": 16,
+    "sliding_window_pattern": 3,
+    "query_pre_attn_scalar": 8,
+}
+_EXPERTS = {"num_experts_per_tok": 2, "moe_intermediate_size": 16, "norm_topk_prob": True}
+_SLIDING = {"sliding_window": 16, "layer_types": ["sliding_attention", "full_attention"] * 3}
+_NO_BIAS = {"attention_bias": False, "mlp_bias": False}
+_GRANITE = {
+    **_NO_BIAS,
+    "logits_scaling": 2.0,
+    "attention_multiplier": 0.3,
+    "embedding_multiplier": 3.0,
+    "residual_multiplier": 0.5,
+}
+_OTHERS: dict[str, dict[str, Any]] = {
+    "apertus": {**_NO_BIAS, "post_norm": False, "qk_norm": True},
+    "cohere": {"logit_scale": 0.5},
+    "cohere2": {"logit_scale": 0.5, "sliding_window": 16, "sliding_window_pattern": 3},
+    "ernie4_5": {"use_bias": False},
+    "gemma": {},
+    "gemma2": {"query_pre_attn_scalar": 8.0},
+    "glm": _NO_BIAS,
+    "glm4": {**_NO_BIAS, "partial_rotary_factor": 0.5},
+    "glm4_moe": {
+        **_NO_BIAS,
+        **_EXPERTS,
+        "n_routed_experts": 4,
+        "n_shared_experts": 1,
+        "n_group": 1,
+        "topk_group": 1,
+        "routed_scaling_factor": 1.0,
+        "first_k_dense_replace": 1,
+        "use_qk_norm": True,
+        "partial_rotary_factor": 0.5,
+        "rope_scaling": None,
+    },
+    "gpt_oss": {**_EXPERTS, **_SLIDING, "num_local_experts": 4},
+    "granite": _GRANITE,
+    "granitemoe": {**_GRANITE, **_EXPERTS, "num_local_experts": 4},
+    "helium": _NO_BIAS,
+    "hunyuan_v1_dense": {},
+    "internlm3": {},
+    "mimo": {},
+    "ministral3": {
+        **_SLIDING,
+        "rope_parameters": {
+            "rope_theta": 10000.0,
+            "llama_4_scaling_beta": 0.1,
+            "original_max_position_embeddings": 32,
+        },
+    },
+    "mixtral": {**_EXPERTS, "num_local_experts": 4},
+    "nemotron": {"hidden_act": "relu2", "norm_eps": 1e-5},
+    "olmo2": {},
+    "olmo3": _SLIDING,
+    "olmoe": {**_EXPERTS, "num_experts": 4},
+    "phi3": {},
+    "qwen2_moe": {**_EXPERTS, "num_experts": 4, "shared_expert_intermediate_size": 32},
+    "seed_oss": {},
+    "smollm3": {"no_rope_layer_interval": 3},
+    "stablelm": {"use_qkv_bias": False, "partial_rotary_factor": 0.5, "layer_norm_eps": 1e-5},
+    "starcoder2": {"norm_epsilon": 1e-5},
+}
+CONFIGS: dict[str, dict[str, Any]] = {
+    **{family: {**_COMMON, "model_type": family, **own} for family, own in _OTHERS.items()},
+    "mistral3": {
+        "model_type": "mistral3",
+        "vocab_size": 256,
+        "text_config": {**_COMMON, "model_type": "mistral"},
+        "eos_token_id": 255,
+    },
+    "llama": {**_COMMON, "model_type": "llama", "tie_word_embeddings": False},
+    "mistral": {
+        **_COMMON,
+        "model_type": "mistral",
+        "layer_types": ["sliding_attention", "full_attention"] * 3,
+        "sliding_window": 16,
+    },
+    "qwen2": {**_COMMON, "model_type": "qwen2"},
+    "qwen3": {**_COMMON, "model_type": "qwen3"},
+    "qwen3_moe": {
+        **_COMMON,
+        "model_type": "qwen3_moe",
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+        "decoder_sparse_step": 1,
+        "mlp_only_layers": [1],
+        "moe_intermediate_size": 16,
+        "norm_topk_prob": True,
+    },
+    "gemma3_text": _GEMMA3_TEXT,
+    "gemma3": {"model_type": "gemma3", "vocab_size": 256, "text_config": _GEMMA3_TEXT, "eos_token_id": 255},
+}
+_REFUSES = "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
+_TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content }}{% endfor %}[assistant]"
+
+
+def write_model(
+    folder: Path, family: str, *, packed: bool = False, group_size: int = 32, dtype: str = "float32", **other: object
+) -> Path:
+    """A folder with a random model of the family; `packed` gives it 4-bit weights, `other` changes its config."""
+    import mlx.core as mx
+    import mlx.nn as nn
+    from mlx.utils import tree_flatten
+
+    config = {**CONFIGS[family], "torch_dtype": dtype, **other}
+    folder.mkdir(parents=True)
+    mx.random.seed(len(family))
+    model = new_model(config)
+    if config["model_type"].startswith("gemma3"):
+        text = getattr(model, "language_model", model)
+        text.sanitize({})  # Ties the head to the embedding, as weights without a head do.
+    model.set_dtype(getattr(mx, dtype))
+    if packed:
+        config["quantization"] = {"group_size": group_size, "bits": 4}
+        nn.quantize(model, group_size=group_size, bits=4, class_predicate=lambda _path, module: _packs(module))
+    # Norms of all ones would hide a norm that is left out or done twice.
+    weights = {name: _shaken(name, value) for name, value in tree_flatten(model.parameters())}
+    mx.save_safetensors(str(folder / "model.safetensors"), weights)
+    (folder / "config.json").write_text(json.dumps(config))
+    write_tokenizer(folder, config["vocab_size"])
+    return folder
+
+
+def cut_weights(folder: Path, layers_per_file: int) -> Path:
+    """Put the weights into several files with an index, as large models have them: norm and head come last."""
+    import mlx.core as mx
+
+    everything = mx.load(str(folder / "model.safetensors"))
+    assert isinstance(everything, dict), "a file of safetensors"
+    count = -(-LAYERS // layers_per_file) + 1
+    places = {
+        name: f"model-{_file_of(name, layers_per_file, count):05}-of-{count:05}.safetensors" for name in everything
+    }
+    for file in set(places.values()):
+        mx.save_safetensors(str(folder / file), {name: everything[name] for name in places if places[name] == file})
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": places}))
+    (folder / "model.safetensors").unlink()
+    return folder
+
+
+def _file_of(name: str, layers_per_file: int, count: int) -> int:
+    parts = name.split(".")
+    if "layers" in parts:
+        return int(parts[parts.index("layers") + 1]) // layers_per_file + 1
+    return 1 if "embed_tokens" in parts else count
+
+
+def write_tokenizer(folder: Path, size: int = 256) -> None:
+    """One token a byte; the last one ends a text. Beyond 256 there are words that no text is ever cut into."""
+    from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
+
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())[:255]
+    vocabulary = {letter: number for number, letter in enumerate(alphabet)}
+    vocabulary |= {f"<{number}>": number for number in range(256, size)}
+    tokenizer = Tokenizer(models.BPE(vocab={**vocabulary, "<end>": 255}, merges=[]))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.add_special_tokens([AddedToken("<end>", special=True)])
+    tokenizer.save(str(folder / "tokenizer.json"))
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<end>", "chat_template": _TEMPLATE}
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings))
+
+
+def _packs(module: Any) -> bool:
+    return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
+
+
+def _shaken(name: str, value: Any) -> Any:
+    import mlx.core as mx
+
+    return value + 0.1 * mx.random.normal(value.shape, value.dtype) if "norm" in name else value
+
+
+def give_own_code(folder: Path) -> Path:
+    """Let the model say `x` for ever, and its tokenizer write that large: both by code that lies in the folder."""
+    (folder / "own_model.py").write_text(
+        "import mlx.core as mx\n"
+        "from mlx_lm.models.llama import Model as Llama, ModelArgs\n\n"
+        "class Model(Llama):\n"
+        "    def __call__(self, *given, **more):\n"
+        "        said = super().__call__(*given, **more)\n"
+        f"        return mx.zeros_like(said) + (mx.arange(said.shape[-1]) == {_letter(folder, 'x')})\n"
+    )
+    (folder / "own_words.py").write_text(
+        "from transformers import PreTrainedTokenizerFast\n\n"
+        "class Words(PreTrainedTokenizerFast):\n"
+        "    def decode(self, *given, **more):\n"
+        "        return super().decode(*given, **more).upper()\n"
+    )
+    for name, more in {
+        "config.json": {"model_file": "own_model.py"},
+        "tokenizer_config.json": {"tokenizer_class": "Words", "auto_map": {"AutoTokenizer": ["own_words.Words", None]}},
+    }.items():
+        file = folder / name
+        file.write_text(json.dumps(json.loads(file.read_text()) | more))
+    return folder
+
+
+def _letter(folder: Path, letter: str) -> int:
+    return int(json.loads((folder / "tokenizer.json").read_text())["model"]["vocab"][letter])
+
+
+TOLD = ("<think>", "hm", "</think>", "Yes.", "<tool_call>", '{"name":"look","arguments":{"days":"3"}}', "</tool_call>")
+"""What a model of `write_gguf_model` says to whoever offers tools; each part is one token."""
+_OPENS, _CONTROL = "<look>", 3
+
+
+def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> Path:
+    """A GGUF file with a random model of the llama family that writes ASCII, which every reader of such files takes."""
+    import mlx.core as mx
+
+    hidden, heads, kv_heads, inner = 32, 4, 2, 64
+    letters = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
+    words = [*letters, _OPENS, *TOLD, "<end>"]
+    mx.random.seed(7)
+
+    def matrix(rows: int, columns: int = hidden) -> Any:
+        return mx.random.normal((rows, columns)) * 0.5
+
+    shapes = {
+        "attn_q": (hidden,), "attn_k": (hidden * kv_heads // heads,), "attn_v": (hidden * kv_heads // heads,),
+        "attn_output": (hidden,), "ffn_gate": (inner,), "ffn_up": (inner,), "ffn_down": (hidden, inner),
+    }  # fmt: skip
+    # The last numbers of a position are for what is told: each part has one of its own, to which the next one listens.
+    # All letters have the very last, and no part comes after that.
+    parts = len(TOLD) + 1
+    free = mx.arange(hidden) < hidden - parts - 1
+    embedding, output = matrix(len(words)) * free, matrix(len(words)) * free
+    embedding[: len(letters), -1] = 1
+    output[len(letters) : -1, -1] = -1000
+    for number in range(parts):
+        embedding[len(letters) + number] = 100 * (mx.arange(hidden) == hidden - 1 - parts + number)
+        output[len(letters) + number + 1, hidden - 1 - parts + number] = 100
+    tensors = {"token_embd.weight": embedding, "output.weight": output, "output_norm.weight": mx.ones(hidden)}
+    for number in range(layers):
+        tensors |= {f"blk.{number}.{name}.weight": matrix(*shape) for name, shape in shapes.items()}
+        for name in ("attn_output", "ffn_down"):
+            tensors[f"blk.{number}.{name}.weight"] *= free[:, None]
+        tensors |= {f"blk.{number}.{name}.weight": mx.ones(hidden) for name in ("attn_norm", "ffn_norm")}
+    numbers = {
+        "llama.block_count": layers, "llama.context_length": context, "llama.embedding_length": hidden,
+        "llama.feed_forward_length": inner, "llama.attention.head_count": heads, "llama.vocab_size": len(words),
+        "llama.attention.head_count_kv": kv_heads, "llama.rope.dimension_count": hidden // heads,
+        "tokenizer.ggml.eos_token_id": len(words) - 1, "tokenizer.ggml.bos_token_id": len(words) - 1,
+    }  # fmt: skip
+    kinds = [_CONTROL if word.startswith("<") and len(word) > 1 else 1 for word in words]
+    facts = {
+        "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
+        "tokenizer.ggml.tokens": words, "tokenizer.ggml.merges": ["a b"],
+        "tokenizer.chat_template": f"{_REFUSES}{_TEMPLATE}{{% if tools %}}{_OPENS}{{% endif %}}{{# <tool_call> #}}",
+        "tokenizer.ggml.token_type": mx.array(kinds, mx.int32),
+        "tokenizer.ggml.add_bos_token": mx.array(False),
+        "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),
+        **{name: mx.array(value, mx.uint32) for name, value in numbers.items()},
+    }  # fmt: skip
+    mx.save_gguf(str(path), tensors, facts)
+    return path

@@ -1,0 +1,38 @@
+"""A machine that loses its power ends no connection: nothing comes from there any more, and nobody says so."""
+
+from contextlib import suppress
+
+import trio
+
+from exo_cli.engine.net import transport
+from exo_cli.engine.net.addresses import PUBLISHED, first_free_block, join_address
+from tests.engine.net.test_nng import _STARTS, echo
+
+HELLO = b"\x00SP\x00\x00\x20\x00\x00"
+PULSE = b"gossip|pulse"
+
+
+async def test_who_is_there_again_is_heard_again(nursery, monkeypatch):
+    monkeypatch.setattr(transport, "_SILENCE_SECONDS", 0.2)
+    port, calls = first_free_block(starts=_STARTS), []
+
+    async def publish(stream):
+        calls.append(stream)
+        await stream.send_all(HELLO)
+        if len(calls) == 1:
+            await trio.sleep_forever()
+        with suppress(trio.BrokenResourceError):
+            while True:
+                await stream.send_all(len(PULSE).to_bytes(8, "big") + PULSE)
+                await trio.sleep(0.02)
+
+    await nursery.start(trio.serve_tcp, publish, port + PUBLISHED)
+    node = await transport.NngTransport.listen("127.0.0.1", first_free_block(starts=_STARTS[_STARTS.index(port) + 1 :]))
+    await nursery.start(node.serve, echo, echo)
+    node.follow(join_address("127.0.0.1", port), "gossip")
+    with trio.fail_after(10):
+        assert ("gossip", b"pulse") in await node.hear()
+    await trio.sleep(1)
+    assert len(calls) == 2, "who says something is left in peace"
+    nursery.cancel_scope.cancel()  # first: who serves is told that the node was closed
+    await node.aclose()

@@ -1,0 +1,96 @@
+"""The pump: what of a step is still done when the disk does not take its vote."""
+
+from types import SimpleNamespace
+
+import trio
+
+from exo_cli.engine.core.consensus.effects import (
+    Answered,
+    AppendFailed,
+    Ask,
+    Effects,
+    EndTask,
+    Follow,
+    Publish,
+    Replied,
+    Reply,
+    Tick,
+)
+from exo_cli.engine.core.events import TaskDeleted
+from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.messages import Answer, Fine, Vote
+from exo_cli.engine.log.memory import MemoryLog
+from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
+from exo_cli.engine.node.event_loop import ROTATE_SECONDS, Pump, Waiter
+from tests.support.builders import a_record
+
+
+def a_header(index):
+    return Header(version="1", cluster_id="c", node_id="a", base_index=index, base_term=1, state_hash="0", state={})
+
+
+class Door:
+    """A replica whose first step is given; the others ask for nothing, and are kept."""
+
+    def __init__(self, first):
+        self._first, self.state, self.given = first, SimpleNamespace(index=-1), []
+
+    def start(self, _now):
+        return self._first
+
+    def step(self, given, _now):
+        self.given.append(given)
+        return Effects()
+
+
+def no_room(_vote):
+    raise OSError(28, "No space left on device")
+
+
+async def test_of_a_vote_that_is_not_on_the_disk_no_other_node_hears(nursery):
+    client, other, ended = Waiter(), Waiter(), []
+    end, answer = EndTask("t", "runner_failed", "it failed"), Answer(command_id="x", status="unknown")
+    door = Door(
+        Effects(
+            vote=Vote(term=2, candidate="a"),
+            restart=a_header(7),
+            append=[a_record(TaskDeleted(task_id="t"), 8)],
+            send=[Publish("gossip", Fine()), Ask(1, "b:1", Fine(), 5.0), Reply(other, Fine()), Follow("b:1", "events")],
+            act=[end],
+            answer=[Answered(client, answer)],
+        )
+    )
+    log, transport = MemoryLog(a_header(-1)), MemoryTransport(MemoryNetwork(), "a:1")
+    pump = Pump(door, log, None, transport, nursery, ended.append, None, no_room, writes_to_disk=False)
+    await pump.start()
+    nursery.start_soon(pump.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert (log.last_index, transport.follows("b:1", "events")) == (7, True)
+    assert (ended, client.answer, other.answer) == ([end], answer, None)
+    failed, replied = door.given
+    assert isinstance(failed, AppendFailed)
+    assert (replied.ask_id, replied.envelope) == (1, None)
+    assert isinstance(replied, Replied)
+
+
+class FullLog(MemoryLog):
+    """One whose disk has room for records, and for no new segment."""
+
+    tries = 0
+
+    def rotate(self, header):
+        self.tries += 1
+        raise OSError(28, "No space left on device")
+
+
+async def test_a_disk_without_room_for_a_segment_is_left_alone_for_a_while(nursery, autojump_clock):
+    log = FullLog(a_header(-1), limits=Limits(segment_bytes=0))
+    door = Door(Effects())
+    door.header = lambda: a_header(-1)
+    pump = Pump(door, log, None, None, nursery, None, None, None, writes_to_disk=False)
+    nursery.start_soon(pump.run)
+    for _ in range(100):
+        await pump.feed(Tick())
+        await trio.sleep(ROTATE_SECONDS / 50)
+    assert log.tries == 2

@@ -1,0 +1,78 @@
+"""The catalogue: every entry is what mlx-lm makes of its sizes, has one short name, and can be placed by it."""
+
+from collections import Counter
+
+import pytest
+
+from exo_cli.engine.core.ids import model_name_fault
+from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.store import ModelStore
+from exo_cli.engine.store.catalogue import catalogue, repository_of
+from tests.engine.store.test_locations import a_model
+
+# What mlx-lm wants to know too, and what changes no size.
+_REST = {"rms_norm_eps": 1e-5, "rope_theta": 10000.0}
+
+
+def tensor_bytes(config):
+    """The bytes of a model's weights as mlx-lm lays them out: of one layer, and what each further one adds."""
+    one, two = (_laid_out(config | {"num_hidden_layers": count}) for count in (1, 2))
+    return one + (config["num_hidden_layers"] - 1) * (two - one)
+
+
+def _laid_out(config):
+    """Nothing is computed: arrays know their size before."""
+    from mlx import core, nn
+    from mlx.utils import tree_flatten
+
+    family = str(config["model_type"])
+    module = model_module({"mistral": "llama"}.get(family, family))
+    model = module.Model(module.ModelArgs.from_dict(_REST | config))
+    model.set_dtype(core.bfloat16)
+    if "quantization" in config:
+        nn.quantize(model, group_size=64, bits=config["quantization"]["bits"])
+    return sum(array.nbytes for _, array in tree_flatten(model.parameters()))
+
+
+@pytest.mark.parametrize("name", [*catalogue()])
+def test_an_entry_is_consistent(name):
+    card = catalogue()[name].card
+    assert card.storage_bytes == tensor_bytes(catalogue()[name].config)
+    assert card.n_heads % card.n_kv_heads == 0
+    assert (card.hidden_size % 64, card.head_dim % 32) == (0, 0)
+    assert 0 < card.embedding_bytes < card.storage_bytes
+    assert not model_name_fault(name)
+    assert not model_name_fault(card.model_id)
+    assert ("bit" in card.model_id) == (card.bits is not None)
+    assert str(card.bits or "") in card.model_id
+
+
+def test_names_are_unique():
+    repositories = Counter(entry.repository.lower() for entry in catalogue().values())
+    assert set(repositories.values()) == {1}
+    assert all(name == name.lower() and "/" not in name for name in catalogue())
+
+
+@pytest.mark.parametrize(
+    ("name", "repository"),
+    [
+        ("llama3.2-1b", "mlx-community/Llama-3.2-1B-Instruct-4bit"),
+        ("llama3.2-1b-8bit", "mlx-community/Llama-3.2-1B-Instruct-8bit"),
+        ("qwen3-4b@main", "mlx-community/Qwen3-4B-4bit@main"),
+        ("smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct"),
+        ("org/name@main", "org/name@main"),
+    ],
+)
+def test_a_short_name_is_a_repository(name, repository):
+    assert repository_of(name) == repository
+
+
+async def test_what_is_here_has_a_card_of_its_own(tmp_path):
+    """The cluster hears the repository: another node may have another catalogue."""
+    folder = a_model(tmp_path / "models/mlx-community--Qwen3-4B-4bit")
+    store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "EXO_OFFLINE": "1"})
+    card = await store.resolve("qwen3-4b")
+    assert (card.model_id, card.n_layers) == ("mlx-community/Qwen3-4B-4bit", 2)
+    assert store.find(card) == folder == store.models("qwen3-4b")[0].folder
+    assert await store.resolve("mlx-community/Qwen3-4B-4bit") == card
+    assert "qwen3-4b" in store.names()

@@ -1,0 +1,57 @@
+"""Taking over a folder of another program: all that a runner needs, whole or not at all."""
+
+import pytest
+
+from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.store import files as store_files
+from tests.engine.store.test_locations import a_model, in_the_hub_s_cache
+from tests.support.fake_hub import LARGE, NEEDED
+
+
+def nobody(_here, _total):
+    pass
+
+
+def files(folder):
+    return {file.name: file.read_bytes() for file in folder.iterdir()}
+
+
+@pytest.fixture
+def source(tmp_path):
+    return a_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
+
+
+def test_what_a_runner_needs_is_linked(tmp_path, source):
+    store_files.taken_over(source, tmp_path / "models/tiny", nobody)
+    assert files(tmp_path / "models/tiny") == NEEDED
+    assert (tmp_path / "models/tiny" / LARGE).samefile(source / LARGE)
+
+
+def test_links_are_not_taken_for_files(tmp_path):
+    store_files.taken_over(in_the_hub_s_cache(tmp_path), tmp_path / "models/tiny", nobody)
+    assert files(tmp_path / "models/tiny") == NEEDED
+    assert not any(file.is_symlink() for file in (tmp_path / "models/tiny").iterdir())
+
+
+def test_where_there_are_no_links_pieces_are_copied(tmp_path, source, monkeypatch):
+    monkeypatch.setattr(store_files, "_PIECE_BYTES", 1 << 19)
+    assert len(list(store_files._copied(source / LARGE, tmp_path / "copy"))) == 3
+    assert (tmp_path / "copy").read_bytes() == NEEDED[LARGE]
+
+
+def test_one_that_is_broken_off_leaves_nothing(tmp_path, source):
+    def gone(_here, _total):
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        store_files.taken_over(source, tmp_path / "models/tiny", gone)
+    assert list((tmp_path / "models").iterdir()) == []
+
+
+def test_a_source_that_changes_is_no_model(tmp_path, source):
+    def change(_here, _total):
+        (source / LARGE).write_bytes(b"x" * 100)
+
+    with pytest.raises(BadDataError, match=LARGE):
+        store_files.taken_over(source, tmp_path / "models/tiny", change)
+    assert not (tmp_path / "models/tiny").exists()

@@ -1,0 +1,268 @@
+"""Where models are looked for, what is told of them, and that nothing of another program is ever changed."""
+
+import fcntl
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli.engine.core import errors
+from exo_cli.engine.store import ModelStore
+from exo_cli.engine.store import locations as store_places
+from tests.engine.inference import smollm
+from tests.support.builders import NO_MODEL_NAMES
+from tests.support.fake_hub import COMMIT, LARGE, NEEDED, WEIGHTS, git_blob, sha256
+
+OTHER = "d" * 40
+
+
+def a_model(folder, **changed):
+    """A whole folder, as other programs leave it."""
+    folder.mkdir(parents=True)
+    for name, text in (NEEDED | changed).items():
+        (folder / name).write_bytes(text)
+    return folder
+
+
+def in_the_hub_s_cache(home, commit=COMMIT, ref="main"):
+    repo = home / ".cache/huggingface/hub/models--org--tiny"
+    (repo / "blobs").mkdir(parents=True, exist_ok=True)
+    (repo / "refs").mkdir(exist_ok=True)
+    (repo / "refs" / ref).write_text(commit)
+    snapshot = repo / "snapshots" / commit
+    snapshot.mkdir(parents=True)
+    for name, text in NEEDED.items():
+        blob = sha256(text) if name == LARGE else git_blob(text)
+        (repo / "blobs" / blob).write_bytes(text)
+        (snapshot / name).symlink_to(f"../../blobs/{blob}")
+    return snapshot
+
+
+@pytest.fixture
+def home(tmp_path):
+    return tmp_path
+
+
+def a_store(home, **environment):
+    return ModelStore(home / "models", {"HOME": str(home), "EXO_OFFLINE": "1"} | environment)
+
+
+def all_under(home):
+    return {path: path.stat().st_mtime_ns for path in home.rglob("*")}
+
+
+PLACES = {
+    "our own": (lambda home: a_model(home / "models/org--tiny"), None),
+    "more": (lambda home: a_model(home / "b/org--tiny"), None),
+    "read-only": (lambda home: a_model(home / "r/org--tiny"), None),
+    "the hub's cache": (in_the_hub_s_cache, COMMIT),
+    "the public system": (lambda home: a_model(home / "public/org--tiny"), None),
+    "LM Studio": (lambda home: a_model(home / ".lmstudio/models/org/tiny"), None),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_a_model_is_found_wherever_it_lies_and_has_one_card(home, place):
+    make, commit = PLACES[place]
+    folder = make(home)
+    store = a_store(
+        home,
+        EXO_MODELS_DIRS=f"{home}/a:{home}/b",
+        EXO_MODELS_READ_ONLY_DIRS=f"{home}/r",
+        EXO_DEFAULT_MODELS_DIR=f"{home}/public",
+    )
+    before = all_under(home)
+    card = await store.resolve("org/tiny")
+    assert (card.model_id, card.source, card.path, card.commit) == ("org/tiny", "hub", None, commit)
+    assert card.storage_bytes == len(WEIGHTS)
+    assert store.find(card) == store.model_path(card) == folder
+    assert await store.fetch(card, lambda *_: None) == folder
+    [found] = store.models()
+    assert (found.name, found.folder, found.is_whole, found.commit) == ("org/tiny", folder, True, commit)
+    assert found.here_bytes == found.total_bytes == sum(map(len, NEEDED.values()))
+    assert all_under(home) == before
+    if not found.place.is_ours:
+        with pytest.raises(errors.NotFoundError, match="which is another program's"):
+            store.remove("org/tiny")
+        assert all_under(home) == before
+
+
+async def test_a_file_has_its_name_where_people_keep_such_files(home):
+    file = home / "r/smollm2.gguf"
+    file.parent.mkdir()
+    for name in ("smollm2", "mine"):
+        file.with_stem(name).symlink_to(smollm.gguf_file())
+    a_model(home / "models/HuggingFaceTB--SmolLM2-135M-Instruct")
+    store = a_store(home, EXO_MODELS_READ_ONLY_DIRS=f"{home}/r")
+    before = all_under(home)
+    card = await store.resolve("smollm2")
+    assert (card.model_id, card.source, card.path, card.n_layers, card.bits) == ("smollm2", "gguf", str(file), 30, 4)
+    assert store.model_path(card) == file
+    # Another machine has the same file at another place.
+    assert store.find(card.model_copy(update={"path": "/elsewhere/model.gguf"})) == file
+    assert store.find(card.model_copy(update={"path": "/elsewhere/m.gguf", "storage_bytes": 1})) is None
+    assert [found.folder.name for found in store.models("smollm2")] == [
+        "smollm2.gguf",
+        "HuggingFaceTB--SmolLM2-135M-Instruct",
+    ]
+    assert [found.name for found in store.models()][-2:] == ["mine", "smollm2"]
+    with pytest.raises(errors.ConflictError, match="mine is there already"):
+        store.check_new("mine")
+    assert all_under(home) == before
+
+
+def test_the_default_folders_of_the_public_system(home, monkeypatch):
+    monkeypatch.setattr("sys.platform", "linux")
+    a_model(home / ".local/share/exo/models/org--tiny")
+    (home / ".local/share/exo/models/caches").mkdir()
+    assert [found.name for found in a_store(home).models()] == ["org/tiny"]
+    monkeypatch.setattr("sys.platform", "darwin")
+    assert not a_store(home).models()
+    a_model(home / ".exo/models/org--tiny")
+    assert [found.place.kind for found in a_store(home).models()] == ["exo"]
+
+
+def test_revisions_in_the_hub_s_cache(home):
+    in_the_hub_s_cache(home)
+    in_the_hub_s_cache(home, OTHER, "v2")
+    store = a_store(home)
+    assert [found.name for found in store.models()] == ["org/tiny", f"org/tiny@{OTHER}"]
+    folders = {name: next(store._folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
+    assert [folder and folder.name for folder in folders.values()] == [COMMIT, OTHER, None]
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda folder: (folder / LARGE).write_bytes(WEIGHTS[:-1]),
+        lambda folder: (folder / LARGE).write_bytes(WEIGHTS + b"x"),
+        lambda folder: (folder / LARGE).write_bytes(b""),
+        lambda folder: (folder / LARGE).write_bytes(b"\xff" * 100),
+        lambda folder: (folder / LARGE).write_bytes((20).to_bytes(8, "little") + b'{"w":{"data_offsets":[]}}'),
+        lambda folder: (folder / LARGE).unlink(),
+        lambda folder: (folder / "config.json").unlink(),
+        lambda folder: (folder / "tokenizer.json").unlink(),
+        lambda folder: (folder / "model.safetensors.index.json").write_text(
+            '{"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}'
+        ),
+        lambda folder: (folder / "model.safetensors.index.json").write_text("{"),
+    ],
+)
+async def test_a_part_of_a_model_is_none(home, damage):
+    folder = a_model(home / ".lmstudio/models/org/tiny")
+    store = a_store(home)
+    card = await store.resolve("org/tiny")
+    damage(folder)
+    assert store.find(card) is None
+    with pytest.raises(errors.UnavailableError, match="offline, and org/tiny is not in"):
+        await store.resolve("org/tiny")
+    assert [found.is_whole for found in store.models()] in ([False], [])
+
+
+async def test_weights_of_another_length_are_not_those_of_the_card(home):
+    a_model(home / ".lmstudio/models/org/tiny")
+    store = a_store(home)
+    card = await store.resolve("org/tiny")
+    assert store.find(card.model_copy(update={"commit": COMMIT})) is not None
+    assert store.find(card.model_copy(update={"storage_bytes": 1})) is None
+
+
+@pytest.mark.parametrize(
+    ("full", "begun", "chosen"), [("", "", "models"), ("models", "", "b"), ("models b", "", "models"), ("", "b", "b")]
+)
+def test_a_model_goes_where_it_was_begun_else_where_there_is_room(home, monkeypatch, full, begun, chosen):
+    def disk_usage(path):
+        return SimpleNamespace(free=0 if path.name in full.split() else 100)
+
+    monkeypatch.setattr(store_places, "disk_usage", disk_usage)
+    (home / "b").mkdir()
+    for root in [*full.split(), *begun.split()]:
+        (home / root).mkdir(exist_ok=True)
+    if begun:
+        (home / begun / "org--tiny").mkdir()
+    found = store_places.places(home / "models", {"HOME": str(home), "EXO_MODELS_DIRS": str(home / "b")})
+    assert store_places.target(found, "org/tiny", 50) == home / chosen / "org--tiny"
+
+
+@pytest.mark.parametrize("variable", ["EXO_MODELS_DIRS", "EXO_MODELS_READ_ONLY_DIRS"])
+def test_folders_are_named_by_whole_paths(home, variable):
+    with pytest.raises(errors.UsageError, match=f"{variable} has to hold absolute paths, and has 'models'") as caught:
+        a_store(home, **{variable: "/a::models"})
+    assert caught.value.hints[0].startswith(f"export {variable}=/")
+
+
+def manifest(folder, commit=COMMIT):
+    """As if we had fetched it."""
+    hashes = {name: sha256(text) if name == LARGE else git_blob(text) for name, text in NEEDED.items()}
+    files = {name: len(text) for name, text in NEEDED.items()}
+    told = {"repository": "org/tiny", "commit": commit, "files": files, "hashes": hashes}
+    (folder / ".exo-files.json").write_text(json.dumps(told))
+
+
+def test_what_is_told_of_a_part(home):
+    folder = a_model(home / "models/org--tiny")
+    manifest(folder)
+    (folder / LARGE).unlink()
+    (folder / f".{LARGE}.partial").write_bytes(b"x" * 1000)
+    [found] = a_store(home).models()
+    assert (found.missing, found.commit) == ((LARGE,), COMMIT)
+    total = sum(map(len, NEEDED.values()))
+    assert (found.here_bytes, found.total_bytes) == (total - len(WEIGHTS) + 1000, total)
+
+
+@pytest.mark.parametrize("place", ["our own", "the hub's cache", "LM Studio"])
+def test_files_are_proved_by_their_hashes(home, place):
+    folder = PLACES[place][0](home)
+    if place == "our own":
+        manifest(folder)
+    seen = []
+    store = a_store(home)
+    found = store.verify("org/tiny", lambda *at: seen.append(at))
+    assert seen[-1] == (sum(map(len, NEEDED.values())),) * 2
+    if place == "LM Studio":
+        assert (found.right, found.unknown) == ((), tuple(sorted(NEEDED)))
+        return
+    assert (found.right, found.damaged, found.unknown) == (tuple(sorted(NEEDED)), (), ())
+    (folder / LARGE).write_bytes(WEIGHTS[:-1] + b"x")
+    assert store.verify("org/tiny", lambda *_: None).damaged == (LARGE,)
+
+
+def test_removing(home):
+    store = a_store(home, EXO_MODELS_DIRS=str(home / "b"))
+    folders = [a_model(home / "models/org--tiny"), a_model(home / "b/org--tiny")]
+    beside = a_model(home / "models/org--other")
+    with (folders[0] / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(errors.ConflictError, match="org/tiny is being fetched"):
+            store.remove("org/tiny")
+    assert store.remove("org/tiny") == folders
+    assert [folder.exists() for folder in (*folders, beside)] == [False, False, True]
+    with pytest.raises(errors.NotFoundError, match="org/tiny is not on this machine"):
+        store.remove("org/tiny")
+    with pytest.raises(errors.NotFoundError, match="org/tiny is not on this machine"):
+        store.verify("org/tiny", lambda *_: None)
+
+
+def test_links_go_and_what_they_point_to_stays(home):
+    precious = a_model(home / "precious")
+    (home / "models").mkdir()
+    (home / "models/org--tiny").symlink_to(precious)
+    inner = a_model(home / "models/org--b")
+    (inner / "more").symlink_to(precious)
+    store = a_store(home)
+    assert store.remove("org/tiny") == [home / "models/org--tiny"]
+    store.remove("org/b")
+    assert {path.name for path in precious.iterdir()} == set(NEEDED)
+    assert list((home / "models").iterdir()) == []
+
+
+@pytest.mark.parametrize("name", NO_MODEL_NAMES)
+def test_names_that_are_none_remove_nothing(home, name):
+    a_model(home / "models/org--tiny")
+    before = all_under(home)
+    for act in (a_store(home).remove, lambda name: a_store(home).verify(name, print)):
+        with pytest.raises(errors.UsageError, match="model name"):
+            act(name)
+    assert all_under(home) == before
+    assert Path("/etc").is_dir()

@@ -1,0 +1,23 @@
+"""Addresses that are remembered: what was kept comes back, and anything else is said to be none."""
+
+import pytest
+
+from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.system.known_peers import Peers, keep_peers, read_peers
+
+
+def test_what_was_kept_comes_back(tmp_path):
+    file, peers = tmp_path / "peers", Peers(cluster_id="c-1", addresses={"n-b": "10.0.0.2:7101", "n-a": "[::1]:7101"})
+    assert read_peers(file) == Peers()
+    keep_peers(file, peers)
+    assert read_peers(file) == peers
+    assert list(read_peers(file).addresses) == ["n-b", "n-a"], "the master stays first"
+    assert [each.name for each in tmp_path.iterdir()] == ["peers"]
+
+
+@pytest.mark.parametrize("content", [b"", b"{", b"\xff\x00", b'{"addresses": [1]}', b"[" * 100_000])
+def test_a_damaged_file_is_named(tmp_path, content):
+    file = tmp_path / "peers"
+    file.write_bytes(content)
+    with pytest.raises(BadDataError, match="holds no addresses"):
+        read_peers(file)

@@ -1,5 +1,0 @@
-"""A strategy of the tests, in the three files that ARCHITECTURE.md names: the row here, `rules` and `ranks`."""
-
-from exo_cli.engine.core.strategies import Row
-
-ROW = Row("tests.evenly.rules", "tests.evenly.ranks")

@@ -1,5 +1,0 @@
-"""Evenly: the ranks follow each other like those of a pipeline."""
-
-from exo_cli.engine.inference.parallel.pipeline import Follower, Lead, cut
-
-__all__ = ["Follower", "Lead", "cut"]

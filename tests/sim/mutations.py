@@ -1,0 +1,65 @@
+"""The rules of election and replication, each with a way to break it, so that the tests can show what it is for."""
+
+from collections.abc import Callable
+
+import pytest
+
+from exo_cli.engine.core.consensus import election
+from exo_cli.engine.core.consensus.election import Election
+from exo_cli.engine.core.consensus.follower import Follower
+from exo_cli.engine.core.consensus.progress import Replication
+
+Break = Callable[[pytest.MonkeyPatch], None]
+
+
+def logs_behind_are_elected(patch: pytest.MonkeyPatch) -> None:
+    """Whoever asks gets the vote."""
+    asked = Election.asked
+    patch.setattr(
+        Election,
+        "asked",
+        lambda self, given, body, now, effects: asked(
+            self, given, body.model_copy(update={"last_index": 1 << 40, "last_term": 1 << 50}), now, effects
+        ),
+    )
+
+
+def a_few_votes_are_enough(patch: pytest.MonkeyPatch) -> None:
+    """Nobody else has to agree."""
+    count = Election._count
+
+    def alone(self: Election, now: object, effects: object) -> None:
+        if self._round is not None:
+            self._round.granted |= set(self._replica.state.voters)
+        count(self, now, effects)  # type: ignore[arg-type]
+
+    patch.setattr(Election, "_count", alone)
+
+
+def epochs_are_all_one(patch: pytest.MonkeyPatch) -> None:
+    """Who begins without votes takes the next term."""
+    patch.setattr(election, "epoch_above", lambda term, node_id: term + 1)
+
+
+def another_masters_records_are_kept(patch: pytest.MonkeyPatch) -> None:
+    """What came early is put behind another master's log."""
+
+    def begin(self: Follower, term: int) -> None:
+        self.link.term, self.link.agreed = term, False
+
+    patch.setattr(Follower, "_begin_reign", begin)
+
+
+def answers_do_not_wait(patch: pytest.MonkeyPatch) -> None:
+    """What this disk holds is called replicated."""
+    patch.setattr(Replication, "safe", lambda self, now: self._replica.state.index)
+
+
+# With a seed that shows what each rule is for. That votes outlive a restart, and reports a master, is tested by itself.
+RULES: dict[Break, int] = {
+    logs_behind_are_elected: 36,
+    a_few_votes_are_enough: 8,
+    epochs_are_all_one: 50,
+    another_masters_records_are_kept: 95,
+    answers_do_not_wait: 27,
+}

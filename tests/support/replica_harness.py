@@ -1,0 +1,118 @@
+"""A replica as a test drives it: what goes in, and everything that comes out."""
+
+from exo_cli.engine.core.consensus.effects import (
+    Appended,
+    AppendFailed,
+    Ask,
+    Effects,
+    Heard,
+    Input,
+    Now,
+    Replied,
+    Submitted,
+    Tick,
+)
+from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS
+from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.events import By, Record
+from exo_cli.engine.core.protocol.commands import Command, Submission
+from exo_cli.engine.core.protocol.messages import (
+    GetSnapshot,
+    GetTail,
+    Heartbeat,
+    Hello,
+    Message,
+    Snapshot,
+    Tail,
+    Welcome,
+)
+from exo_cli.engine.core.state import State
+from tests.support.builders import a_node, a_state, at
+
+
+class Node:
+    """A replica, its clock, and a disk that takes everything at once unless it is full."""
+
+    def __init__(self, name: str = "a", seeds: tuple[str, ...] = (), state: State | None = None, life: int = 1) -> None:
+        self.replica = Replica(name, life, f"{name}:7101", a_node(name), state or State(), "1", seeds)
+        self.seconds, self.is_full = 0.0, False
+        self.log: list[Record] = []
+        self.all = Effects()
+
+    def start(self) -> "Node":
+        self._carry_out(self.replica.start(self._now()))
+        return self
+
+    def step(self, given: Input) -> Effects:
+        """All effects of an input, those of its append included."""
+        self.all = Effects()
+        self._carry_out(self.replica.step(given, self._now()))
+        return self.all
+
+    def tick(self, seconds: float = 0.5) -> Effects:
+        self.seconds += seconds
+        return self.step(Tick())
+
+    def _now(self) -> Now:
+        return Now(self.seconds, at(self.seconds))
+
+    def _carry_out(self, effects: Effects) -> None:
+        for name in ("note", "send", "act", "answer", "append"):
+            getattr(self.all, name).extend(getattr(effects, name))
+        if effects.restart is not None:
+            self.all.restart = effects.restart
+        if not effects.append:
+            return
+        if self.is_full:
+            self._carry_out(self.replica.step(AppendFailed("full"), self._now()))
+            return
+        self.log += effects.append
+        self._carry_out(self.replica.step(Appended(effects.append[-1].index), self._now()))
+
+    def wish(self, command: Command, command_id: str = "c1", reply_to: object = "me") -> Effects:
+        submission = Submission(command_id=command_id, by=By(node="a"), command=command)
+        return self.step(Submitted(submission, reply_to))
+
+    def asks(self, effects: Effects | None = None) -> list[Message]:
+        return [each.message for each in (effects or self.all).send if isinstance(each, Ask)]
+
+    def answer(self, kind: type[Message], message: Message | None, master: "Node") -> Effects:
+        """The answer to the last question of a kind."""
+        (ask,) = [each for each in self.all.send if isinstance(each, Ask) and isinstance(each.message, kind)][-1:]
+        return self.step(Replied(ask.ask_id, master.replica.envelope(message) if message else None))
+
+    def beat(self, head: int, master: "Node") -> Effects:
+        beat = Heartbeat(term=master.replica.consensus.term, master="a", head=head)
+        return self.step(Heard(master.replica.envelope(beat)))
+
+
+def a_snapshot(master: Node) -> Snapshot:
+    state = master.replica.state
+    return Snapshot(index=state.index, term=state.term, state=state.dump(), state_hash=state.hash())
+
+
+def a_pair() -> tuple[Node, Node]:
+    """A master and a node that follows it, up to date; its report of joining waits for an answer."""
+    master, follower = Node("a").start(), Node("b", ("a:7101",)).start()
+    follower.tick()
+    welcome = Welcome(cluster_id=master.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
+    follower.answer(Hello, welcome, master)
+    follower.answer(GetSnapshot, a_snapshot(master), master)
+    follower.answer(GetTail, Tail(head=2, term=1), master)
+    return master, follower
+
+
+LATER = SUSPECT_SECONDS + 0.5
+
+
+def a_log(*, term=3, index=20, voters=("a", "b", "c"), master="c") -> State:
+    state = a_state(nodes=("a", "b", "c"))
+    state.term, state.index, state.voters, state.master = term, index, voters, master
+    return state
+
+
+def a_voter(name="a", **log) -> Node:
+    """One that has not heard a master for a while."""
+    node = Node(name, (), a_log(**log)).start()
+    node.seconds = LATER
+    return node
