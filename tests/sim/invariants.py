@@ -176,7 +176,7 @@ def nobody_waits(world: World) -> None:
     """No question, report or chat is left over anywhere."""
     for shell in world.shells.values():
         replica = shell.replica
-        if replica.follower.outbox or replica.consensus.tail or replica.tending.admitted:
+        if replica.follower.outbox or replica.context.consensus.tail or replica.tending.admitted:
             world.fail(f"{shell.name} still has {replica.follower.outbox} {replica.tending.admitted}")
         if leftover := waiting(shell):
             world.fail(f"{shell.name} still waits: {leftover}")

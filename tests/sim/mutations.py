@@ -30,7 +30,7 @@ def a_few_votes_are_enough(patch: pytest.MonkeyPatch) -> None:
 
     def alone(self: Election, now: object, effects: object) -> None:
         if self._round is not None:
-            self._round.granted |= set(self._replica.state.voters)
+            self._round.granted |= set(self._context.state.voters)
         count(self, now, effects)  # type: ignore[arg-type]
 
     patch.setattr(Election, "_count", alone)
@@ -52,7 +52,7 @@ def another_masters_records_are_kept(patch: pytest.MonkeyPatch) -> None:
 
 def answers_do_not_wait(patch: pytest.MonkeyPatch) -> None:
     """What this disk holds is called replicated."""
-    patch.setattr(Replication, "safe", lambda self, now: self._replica.state.index)
+    patch.setattr(Replication, "safe", lambda self, now: self._context.state.index)
 
 
 # With a seed that shows what each rule is for. That votes outlive a restart, and reports a master, is tested by itself.

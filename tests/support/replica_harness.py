@@ -82,7 +82,7 @@ class Node:
         return self.step(Replied(ask.ask_id, master.replica.envelope(message) if message else None))
 
     def beat(self, head: int, master: "Node") -> Effects:
-        beat = Heartbeat(term=master.replica.consensus.term, master="a", head=head)
+        beat = Heartbeat(term=master.replica.context.consensus.term, master="a", head=head)
         return self.step(Heard(master.replica.envelope(beat)))
 
 

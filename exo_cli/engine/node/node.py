@@ -246,7 +246,7 @@ class Node:
 
     async def _tick(self) -> None:
         while True:
-            self.replica.open_streams = self.open_streams
+            self.replica.context.open_streams = self.open_streams
             await self.pump.feed(Tick())
             await self.chats.tidy()
             self.relay.drop_left()

@@ -64,9 +64,9 @@ class Recorder:
             folder = shlex.quote(str(path.absolute().parent))
             raise UsageError(f"cannot record into {path}: {error.strerror}", f"ls -ld {folder}") from None
         beginning = Beginning(
-            version=replica.version,
+            version=replica.context.version,
             node_id=replica.node_id,
-            incarnation=replica.incarnation,
+            incarnation=replica.context.incarnation,
             address=replica.address,
             facts=replica.facts,
             seeds=tuple(seeds),
@@ -91,7 +91,7 @@ class Recorder:
                 file.close()
 
     def _recorded(self, given: Given, now: Now, take: Callable[[], Effects]) -> Effects:
-        streams = self._replica.open_streams
+        streams = self._replica.context.open_streams
         try:
             effects = take()
         except Exception as error:

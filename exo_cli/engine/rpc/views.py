@@ -37,7 +37,7 @@ def link_item(node: "Node") -> Item:
 
 def no_majority(node: "Node") -> ExoError | None:
     """What to say while a strict cluster waits for its voters; None when it does not."""
-    silent = node.replica.election.waits_for(trio.current_time()) if node.state.is_strict else None
+    silent = node.replica.waits_for(trio.current_time()) if node.state.is_strict else None
     return error_for(waiting(silent)) if silent else None
 
 

@@ -61,7 +61,7 @@ def live(recorder, ticks=20):
     step()
     step(Submitted(Submission(command_id="c-1", by=By(node="a"), command=a_wish()), Waits()))
     for number in range(ticks):
-        recorder._replica.open_streams = number // 4
+        recorder._replica.context.open_streams = number // 4
         step(Tick())
     step(FactsChanged(a_node("a", cores=64)))
 

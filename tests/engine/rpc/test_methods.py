@@ -72,7 +72,7 @@ async def test_who_does_not_see_what_was_placed_says_why(autojump_clock, index, 
         wait_changed=trio.sleep,
         engine_name=lambda engine: engine,
         options=SimpleNamespace(keep_alive_seconds=None),
-        replica=SimpleNamespace(membership=Membership(), election=SimpleNamespace(waits_for=lambda _now: [])),
+        replica=SimpleNamespace(membership=Membership(), waits_for=lambda _now: []),
         pump=SimpleNamespace(read_only="disk full"),
     )
     node.store = ModelStore(Path("nowhere"))

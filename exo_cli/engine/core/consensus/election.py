@@ -14,15 +14,15 @@ had acknowledged alone.
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Asked, Effects, Note, Now
+from exo_cli.engine.core.consensus.identity import Identity
 from exo_cli.engine.core.consensus.membership import LOST_SECONDS, SUSPECT_SECONDS
+from exo_cli.engine.core.consensus.progress import Replication
 from exo_cli.engine.core.consensus.terms import epoch_above, epoch_of
+from exo_cli.engine.core.consensus.transitions import Reign
 from exo_cli.engine.core.protocol.messages import AskVote, Envelope, Hello, Pulse, Vote, Voted
-
-if TYPE_CHECKING:
-    from exo_cli.engine.core.consensus.replica import Replica
 
 APART_SECONDS = 0.4
 """Voters stand one after another, so that one of them has all votes."""
@@ -31,8 +31,8 @@ ALONE_SECONDS = 1.0
 ROUND_SECONDS = 1.0
 HANDOVER_SECONDS = 4.0
 """So long nobody else stands where a node was named."""
-WAITING_SECONDS, WAITED_SECONDS = 1.0, 5.0
-"""So long a strict master goes on without most voters before it refuses wishes, and before it is none any more."""
+WAITED_SECONDS = 5.0
+"""So long a strict master goes on without most voters before it is none any more."""
 
 
 @dataclass(slots=True)
@@ -46,14 +46,18 @@ class _Round:
 
 
 class Election:
-    """See the module. It works on its replica's machines."""
+    """See the module."""
 
-    def __init__(self, replica: "Replica", voted: Vote) -> None:
-        """`voted` is what the disk holds. `_led`: when a master was last heard, or had most voters. `_taken`: the last
-        term that a voter takes part in; only a later one can be won.
+    def __init__(
+        self, context: ReplicaContext, identity: Identity, reign: Reign, replication: Replication, voted: Vote
+    ) -> None:
+        """`voted` is what the disk holds. `_taken`: the last term that a voter takes part in; only a later one
+        can be won.
         """
-        self._replica, self.voted = replica, voted
-        self._led = float("-inf")
+        self._context, self.voted = context, voted
+        self._identity = identity
+        self._reign = reign
+        self._replication = replication
         self._taken = -1
         self.is_expected = False
         self._round: _Round | None = None
@@ -66,66 +70,54 @@ class Election:
     @property
     def term(self) -> int:
         """The last one that this node takes part in: that of its log, or one in which it voted."""
-        return max(self._replica.consensus.term, self.voted.term)
-
-    def led(self, now: float) -> None:
-        """A master lives."""
-        self._led = max(self._led, now)
+        return max(self._context.consensus.term, self.voted.term)
 
     def has_master(self, now: float) -> bool:
         """Whether one was heard of late."""
-        return self._replica.is_master or now - self._led <= SUSPECT_SECONDS
-
-    def waits_for(self, now: float) -> list[str]:
-        """The silent voters without whom a strict cluster does nothing; none while it goes on."""
-        replica, voters = self._replica, self._replica.state.voters
-        if not replica.state.is_strict or now - self._led <= WAITING_SECONDS:
-            return []
-        silent = [each for each in voters if each != replica.node_id and not replica.membership.lives(each, now)]
-        return silent if 2 * len(silent) >= len(voters) else []
+        return self._context.is_master or now - self._context.led_at <= SUSPECT_SECONDS
 
     def tick(self, now: Now, slept_seconds: float, effects: Effects) -> None:
         """Stand for election, or begin an epoch, when it is time."""
-        replica = self._replica
-        self._led += slept_seconds
-        if replica.is_master:
+        context = self._context
+        context.led_at += slept_seconds
+        if context.is_master:
             self._watch_quorum(now, effects, slept_seconds)
             return
-        state, silent = replica.state, now.seconds - self._led
-        if replica.node_id not in state.nodes or (state.is_all(replica.node_id) and not self.is_expected):
+        state, silent = context.state, now.seconds - context.led_at
+        if context.node_id not in state.nodes or (state.is_all(context.node_id) and not self.is_expected):
             return  # a newcomer, or a cluster of its own that it was told to leave
-        if replica.identity.is_doubted:
+        if self._identity.is_doubted:
             return
         may_stand = self._round is None or now.seconds > self._round.until
-        if state.successor == replica.node_id and replica.follower.link.phase == "following":
+        if state.successor == context.node_id and context.follower.link.phase == "following":
             if may_stand:
                 self._stand(now, effects, trial=True)
         elif silent > LOST_SECONDS and not state.is_strict and self._is_left(now.seconds):
             self._begin_epoch(now, effects, "most voters are silent")
-        elif replica.node_id in state.voters and silent > self._patience_seconds() and may_stand:
+        elif context.node_id in state.voters and silent > self._patience_seconds() and may_stand:
             self._stand(now, effects, trial=True)
 
     def _patience_seconds(self) -> float:
-        state = self._replica.state
+        state = self._context.state
         if len(state.voters) == 1 and not state.successor:
             return ALONE_SECONDS
         # Who was master last stands last: it has just been away.
         order = sorted(state.voters, key=lambda each: (each == state.master, each))
         first = HANDOVER_SECONDS if state.successor else SUSPECT_SECONDS
-        return first + APART_SECONDS * order.index(self._replica.node_id)
+        return first + APART_SECONDS * order.index(self._context.node_id)
 
     # Votes -------------------------------------------------------------------------------------------------------
 
     def _stand(self, now: Now, effects: Effects, *, trial: bool) -> None:
-        replica, state = self._replica, self._replica.state
+        context, state = self._context, self._context.state
         term = max(self.term, self._taken if epoch_of(self._taken) == epoch_of(self.term) else -1) + 1
-        self._round = _Round(term, trial, now.seconds + ROUND_SECONDS, {replica.node_id})
+        self._round = _Round(term, trial, now.seconds + ROUND_SECONDS, {context.node_id})
         if not trial:
-            self._vote(term, replica.node_id, effects)
-        for node_id, address in replica.membership.addresses(state, replica.node_id).items():
+            self._vote(term, context.node_id, effects)
+        for node_id, address in context.membership.addresses(state, context.node_id).items():
             if node_id in state.voters:
                 ask = AskVote(term=term, last_term=state.term, last_index=state.index, trial=trial)
-                replica.follower.ask(address, ask, effects)
+                context.follower.ask(address, ask, effects)
         self._count(now, effects)
 
     def _vote(self, term: int, candidate: str, effects: Effects) -> None:
@@ -133,7 +125,7 @@ class Election:
 
     def asked(self, given: Asked, body: AskVote, now: Now, effects: Effects) -> Voted:
         """Another node stands."""
-        candidate, state = given.envelope.source, self._replica.state
+        candidate, state = given.envelope.source, self._context.state
         granted = (
             (candidate == state.successor or not self.has_master(now.seconds))
             and (body.last_term, body.last_index) >= (state.term, state.index)
@@ -143,8 +135,8 @@ class Election:
         if granted and not body.trial:
             self._vote(body.term, candidate, effects)
             self._round = None
-            if self._replica.is_master:
-                self._replica.reign.step_down("", now, effects)
+            if self._context.is_master:
+                self._reign.step_down("", now, effects)
         return Voted(term=body.term, trial=body.trial, granted=granted, taken=self.term)
 
     def counted(self, source: str, body: Voted, now: Now, effects: Effects) -> None:
@@ -159,19 +151,19 @@ class Election:
             self._count(now, effects)
 
     def _count(self, now: Now, effects: Effects) -> None:
-        round_, voters = self._round, self._replica.state.voters
-        if round_ is None or self._replica.is_master or 2 * len(round_.granted & set(voters)) <= len(voters):
+        round_, voters = self._round, self._context.state.voters
+        if round_ is None or self._context.is_master or 2 * len(round_.granted & set(voters)) <= len(voters):
             return
         self._round = None
-        if round_.term <= self._replica.consensus.term:
+        if round_.term <= self._context.consensus.term:
             return  # somebody else began that term, or a later one
         if round_.trial:
             self._stand(now, effects, trial=False)
         else:
             effects.note.append(Note("elected", {"term": round_.term, "voters": len(round_.granted)}))
-            self._replica.reign.begin(round_.term, now, effects)
-            if self._replica.state.successor:
-                self._replica.replication.next_pulse = now.seconds  # the one before is none any more, and looks for it
+            self._reign.begin(round_.term, now, effects)
+            if self._context.state.successor:
+                self._replication.next_pulse = now.seconds  # the one before is none any more, and looks for it
 
     # Epochs ------------------------------------------------------------------------------------------------------
 
@@ -180,15 +172,15 @@ class Election:
 
         One that slept for long itself looks around like one that was started again: another may lead by now.
         """
-        replica = self._replica
-        if slept_seconds > LOST_SECONDS and len(replica.state.nodes) > 1:
-            replica.reign.step_down("", now, effects)
-        elif replica.replication.has_quorum(now.seconds) or not replica.has_begun:
-            self.led(now.seconds)
-        elif replica.state.is_strict:
-            if now.seconds - self._led > WAITED_SECONDS:
-                replica.reign.step_down("", now, effects)
-        elif now.seconds - self._led > LOST_SECONDS:
+        context = self._context
+        if slept_seconds > LOST_SECONDS and len(context.state.nodes) > 1:
+            self._reign.step_down("", now, effects)
+        elif self._replication.has_quorum(now.seconds) or not context.has_begun:
+            context.led(now.seconds)
+        elif context.state.is_strict:
+            if now.seconds - context.led_at > WAITED_SECONDS:
+                self._reign.step_down("", now, effects)
+        elif now.seconds - context.led_at > LOST_SECONDS:
             self._begin_epoch(now, effects, "most voters have left")
 
     def _is_left(self, now: float) -> bool:
@@ -196,51 +188,51 @@ class Election:
 
         Of equal ones it is rather one that stays. Who is in another epoch has no vote in this one.
         """
-        replica, members = self._replica, self._replica.membership
-        stays = {each: node.facts.votes is not False for each, node in replica.state.nodes.items()}
-        mine = (replica.state.term, replica.state.index, stays[replica.node_id], replica.node_id)
-        others = [each for each in replica.state.nodes if each != replica.node_id and members.lives(each, now)]
-        epoch = epoch_of(replica.state.term)
-        near = {replica.node_id, *(each for each in others if epoch_of(members.heard[each].term) == epoch)}
-        living = near & set(replica.state.voters)
+        context, members = self._context, self._context.membership
+        stays = {each: node.facts.votes is not False for each, node in context.state.nodes.items()}
+        mine = (context.state.term, context.state.index, stays[context.node_id], context.node_id)
+        others = [each for each in context.state.nodes if each != context.node_id and members.lives(each, now)]
+        epoch = epoch_of(context.state.term)
+        near = {context.node_id, *(each for each in others if epoch_of(members.heard[each].term) == epoch)}
+        living = near & set(context.state.voters)
         signs = ((members.heard[each].term, members.heard[each].head, stays[each], each) for each in others)
-        return 2 * len(living) <= len(replica.state.voters) and all(mine > each for each in signs)
+        return 2 * len(living) <= len(context.state.voters) and all(mine > each for each in signs)
 
     def _begin_epoch(self, now: Now, effects: Effects, why: str) -> None:
-        replica = self._replica
-        seen = max([self.term, *(each.term for each in replica.membership.heard.values())])
+        context = self._context
+        seen = max([self.term, *(each.term for each in context.membership.heard.values())])
         effects.note.append(Note("took over", {"why": why}))
-        self.led(now.seconds)
-        replica.reign.begin(epoch_above(seen, replica.node_id), now, effects, alone=True)
+        context.led(now.seconds)
+        self._reign.begin(epoch_above(seen, context.node_id), now, effects, alone=True)
 
     # Two masters -------------------------------------------------------------------------------------------------
 
     def heard(self, envelope: Envelope, pulse: Pulse, now: Now, effects: Effects) -> None:
         """A node of this cluster tells of its log, and whether it is master."""
-        replica = self._replica
-        if replica.is_master:
+        context = self._context
+        if context.is_master:
             self.meet(envelope.source, pulse, now, effects)
             return
-        replica.follower.know(pulse.address)
+        context.follower.know(pulse.address)
         if pulse.leads:
             is_next = pulse.term > self.term and epoch_of(pulse.term) == epoch_of(self.term)
             if is_next or (pulse.term >= self.term and not self.has_master(now.seconds)):
-                self.led(now.seconds)
-                replica.follower.turn_to(pulse.address, effects)
+                context.led(now.seconds)
+                context.follower.turn_to(pulse.address, effects)
 
     def meet(self, source: str, other: Hello | Pulse, now: Now, effects: Effects) -> None:
         """For a master: another node tells of its log, and how many nodes follow it."""
-        replica, mine, term, leads = self._replica, self._replica.consensus.term, other.term, other.leads
-        if not replica.has_begun or (mine >= term and not leads):
+        context, mine, term, leads = self._context, self._context.consensus.term, other.term, other.leads
+        if not context.has_begun or (mine >= term and not leads):
             return
         if epoch_of(mine) == epoch_of(term):
             goes_on = mine >= term
         else:
             # Of equal sides the one that went on as it was, and not the one that went away. Its term may be above the
             # other's by now, since it has met it: so it counts when each of them became master.
-            goes_on = (len(replica.replication.heads(now.seconds)), -replica.reign.since) > (leads, -other.since)
+            goes_on = (len(self._replication.heads(now.seconds)), -context.master_since) > (leads, -other.since)
         if not goes_on:
-            replica.reign.step_down(other.address, now, effects)
+            self._reign.step_down(other.address, now, effects)
         elif term > mine:
             effects.note.append(Note("goes on", {"why": f"node {source} yields"}))
-            replica.reign.begin(epoch_above(term, replica.node_id), now, effects)
+            self._reign.begin(epoch_above(term, context.node_id), now, effects)

@@ -8,9 +8,14 @@ The follower knows where it stands and asks; this brings its answers together wi
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Asked, Effects, Follow, Note, Now, Replied
+from exo_cli.engine.core.consensus.election import Election
+from exo_cli.engine.core.consensus.identity import Identity, Merging
+from exo_cli.engine.core.consensus.master import Mastery
+from exo_cli.engine.core.consensus.proposals import Askers
+from exo_cli.engine.core.consensus.transitions import Reign
 from exo_cli.engine.core.events import NodeJoined, Record
 from exo_cli.engine.core.protocol.commands import ReportNode
 from exo_cli.engine.core.protocol.messages import (
@@ -32,105 +37,117 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.state import OUTCOMES_KEPT, State, load
 
-if TYPE_CHECKING:
-    from exo_cli.engine.core.consensus.replica import Replica
-
 
 class Learning:
-    """See the module. It works on its replica's machines."""
+    """See the module."""
 
-    def __init__(self, replica: "Replica") -> None:
-        """`_compared`: the index at which this state was last found to be the master's. `_reign`: the term of the last
-        master that this log was found to agree with.
+    def __init__(
+        self,
+        context: ReplicaContext,
+        election: Election,
+        identity: Identity,
+        merging: Merging,
+        reign: Reign,
+        mastery: Mastery,
+        askers: Askers,
+    ) -> None:
+        """`_compared`: the index at which this state was last found to be the master's. `_agreed_term`: the term of
+        the last master that this log was found to agree with.
         """
-        self._replica = replica
-        self._compared = self._reign = -1
+        self._context = context
+        self._election = election
+        self._identity = identity
+        self._merging = merging
+        self._reign = reign
+        self._mastery = mastery
+        self._askers = askers
+        self._compared = self._agreed_term = -1
 
     def heard(self, envelope: Envelope, now: Now, effects: Effects) -> None:
         """A published message: a sign of life, the master's head, or its records."""
         body = envelope.body
-        if envelope.cluster != self._replica.cluster_id or envelope.source == self._replica.node_id:
+        if envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id:
             effects.note.append(Note("dropped", {"why": "other cluster" if envelope.cluster else "no cluster"}))
             return
         if isinstance(body, Pulse):
-            sign = self._replica.membership.hear(envelope.source, envelope.incarnation, body.address, now.seconds)
+            sign = self._context.membership.hear(envelope.source, envelope.incarnation, body.address, now.seconds)
             if sign is not None:
                 sign.memory_available_bytes, sign.open_streams = body.memory_available_bytes, body.open_streams
                 sign.busy, sign.misses = frozenset(body.busy or ()), frozenset(body.misses)
                 sign.term, sign.head, sign.leads = body.term, body.head, body.leads
-                self._replica.election.heard(envelope, body, now, effects)
-                if self._replica.is_master:
-                    self._replica.mastery.confirm(now, effects)
-        elif not self._replica.is_master and isinstance(body, Heartbeat) and body.term >= self._replica.election.term:
-            self._replica.election.led(now.seconds)
-            self._replica.follower.heartbeat(body, self._replica.state.term, now, effects)
-            if self._replica.follower.link.agreed:
-                self._replica.hold(body.held)
+                self._election.heard(envelope, body, now, effects)
+                if self._context.is_master:
+                    self._mastery.confirm(now, effects)
+        elif not self._context.is_master and isinstance(body, Heartbeat) and body.term >= self._election.term:
+            self._context.led(now.seconds)
+            self._context.follower.heartbeat(body, self._context.state.term, now, effects)
+            if self._context.follower.link.agreed:
+                self._context.hold(body.held)
             self._compare(body, effects)
             self._join_if_due(now, effects)
-        elif not self._replica.is_master and isinstance(body, Batch) and body.term >= self._replica.election.term:
-            self._replica.follower.link.master_heard = now.seconds
-            self._replica.election.led(now.seconds)
-            if self._replica.follower.agrees(body.term, self._replica.state.term, effects):
-                self._take(self._replica.follower.lines(body, effects), effects)
+        elif not self._context.is_master and isinstance(body, Batch) and body.term >= self._election.term:
+            self._context.follower.link.master_heard = now.seconds
+            self._context.led(now.seconds)
+            if self._context.follower.agrees(body.term, self._context.state.term, effects):
+                self._take(self._context.follower.lines(body, effects), effects)
 
     def _compare(self, beat: Heartbeat, effects: Effects) -> None:
         """The same records must give the same state everywhere; if they do not, take the master's."""
-        state = self._replica.state
-        if self._replica.follower.link.phase != "following" or beat.hash_index != state.index:
+        state = self._context.state
+        if self._context.follower.link.phase != "following" or beat.hash_index != state.index:
             return
         if self._compared != beat.hash_index and state.hash() != beat.state_hash:
             effects.note.append(Note("diverged", {"index": state.index, "why": "the master's state has another hash"}))
-            self._replica.follower.want_snapshot(effects)
+            self._context.follower.want_snapshot(effects)
         self._compared = state.index
 
     def _take(self, records: list[Record], effects: Effects) -> None:
         if records:
-            self._replica.consensus.accept(records)
+            self._context.consensus.accept(records)
             effects.append += records
 
     def replied(self, given: Replied, now: Now, effects: Effects) -> None:
         """An answer to one of this node's questions, or that none came."""
-        address = self._replica.follower.asked_of(given.ask_id)
-        body = self._replica.follower.replied(given.ask_id, given.envelope, given.why, now, effects)
+        address = self._context.follower.asked_of(given.ask_id)
+        body = self._context.follower.replied(given.ask_id, given.envelope, given.why, now, effects)
         match body:
             case Welcome():
                 self._greeted(body, address, now, effects)
             case Refusal() if body.code == "duplicate_id":
-                self._replica.identity.refused(given, body, address, now, effects)
+                self._identity.refused(given, body, address, now, effects)
             case Refusal() if body.code == "no_master":
                 self._settle_who_begins(given, body, now, effects)
-            case Snapshot() | Tail() | Answers() if self._replica.is_master:
+            case Snapshot() | Tail() | Answers() if self._context.is_master:
                 pass  # asked while it followed another one; what it had handed in it has decided itself
             case Snapshot():
                 self._install(body, now, effects)
-            case Tail() if self._replica.follower.link.term >= self._replica.election.term:
-                self._enter(self._replica.state.index, now, effects)
-                self._take(self._replica.follower.lines(body, effects), effects)
+            case Tail() if self._context.follower.link.term >= self._election.term:
+                self._enter(self._context.state.index, now, effects)
+                self._take(self._context.follower.lines(body, effects), effects)
                 self._join_if_due(now, effects)
             case Voted() if given.envelope is not None:
-                self._replica.election.counted(given.envelope.source, body, now, effects)
+                self._election.counted(given.envelope.source, body, now, effects)
             case Answers():
-                self._replica.askers.answered(body, now, effects)
-                self._replica.follower.submit(now, effects)
+                self._askers.answered(body, now, effects)
+                self._context.follower.submit(now, effects)
             case _:
                 pass
 
     def _greeted(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
         """Somebody knows a master: this node follows it, or stays what it is."""
-        replica = self._replica
-        replica.merging.greeted(welcome, address)
-        if replica.is_master and replica.merging.goes_to(welcome, address):
-            replica.merging.give_up(now, effects)
-        if replica.is_master or self._has_others(welcome) or not replica.merging.may_join(welcome, address):
-            replica.identity.welcomed(welcome, address, effects)
+        context = self._context
+        self._merging.greeted(welcome, address)
+        if context.is_master and self._merging.goes_to(welcome, address):
+            self._merging.give_up(now, effects)
+        if context.is_master or self._has_others(welcome) or not self._merging.may_join(welcome, address):
+            self._identity.welcomed(welcome, address, effects)
         else:
             self._welcomed(welcome, address, now, effects)
 
     def _has_others(self, welcome: Welcome) -> bool:
         """Whether others wait for this master, and whoever welcomes it is of another cluster."""
-        state = self._replica.state
-        waited_for = state.master == self._replica.node_id and len(state.nodes) > 1
+        state = self._context.state
+        waited_for = state.master == self._context.node_id and len(state.nodes) > 1
         return waited_for and welcome.cluster_id != state.cluster_id
 
     def _settle_who_begins(self, given: Replied, refusal: Refusal, now: Now, effects: Effects) -> None:
@@ -138,43 +155,43 @@ class Learning:
 
         And a master that somebody waits for stands again, whatever it was told to join.
         """
-        self._replica.identity.accepted()
-        if given.envelope is not None and given.envelope.cluster == self._replica.state.cluster_id:
-            self._replica.election.is_expected |= refusal.details.get("expects") == self._replica.node_id
+        self._identity.accepted()
+        if given.envelope is not None and given.envelope.cluster == self._context.state.cluster_id:
+            self._election.is_expected |= refusal.details.get("expects") == self._context.node_id
         seeks_too = refusal.details.get("seeks") is True
-        if self._replica.is_master or given.envelope is None or not self._replica.may_begin or not seeks_too:
+        if self._context.is_master or given.envelope is None or not self._context.may_begin or not seeks_too:
             return
-        mine = (self._replica.state.index < 0, self._replica.node_id)
+        mine = (self._context.state.index < 0, self._context.node_id)
         if mine < (refusal.details.get("fresh") is True, given.envelope.source):
-            self._replica.reign.begin(self._replica.consensus.term + 1, now, effects, alone=True)
+            self._reign.begin(self._context.consensus.term + 1, now, effects, alone=True)
 
     def _enter(self, after: int, now: Now, effects: Effects) -> None:
         """This log goes on under another master: up to `after` they are the same."""
-        link = self._replica.follower.link
-        if link.agreed and link.term != self._reign:
-            self._reign = link.term
-            self._replica.reign.hand_in_again(after, now, effects)
+        link = self._context.follower.link
+        if link.agreed and link.term != self._agreed_term:
+            self._agreed_term = link.term
+            self._reign.hand_in_again(after, now, effects)
 
     def _welcomed(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
-        self._replica.identity.accepted()
-        if welcome.master == self._replica.node_id:
+        self._identity.accepted()
+        if welcome.master == self._context.node_id:
             return  # it is expected back, and stands for election like anybody else
-        if welcome.cluster_id == self._replica.state.cluster_id and welcome.term < self._replica.election.term:
+        if welcome.cluster_id == self._context.state.cluster_id and welcome.term < self._election.term:
             # Who took part in a later term follows nobody of an earlier one. When that master hears of it, it yields or
             # goes on in a term above both.
             if address != welcome.master_address:
-                self._replica.follower.turn_to(welcome.master_address, effects)
+                self._context.follower.turn_to(welcome.master_address, effects)
             return
-        self._replica.follower.welcomed(welcome, now, effects)
-        if welcome.cluster_id == self._replica.state.cluster_id:
+        self._context.follower.welcomed(welcome, now, effects)
+        if welcome.cluster_id == self._context.state.cluster_id:
             # Whether this log can be continued is judged by who answers: the welcome may be older than what came since.
-            self._replica.follower.link.phase = "catching"
-            self._replica.follower.want_tail(self._replica.state.term, effects)
+            self._context.follower.link.phase = "catching"
+            self._context.follower.want_tail(self._context.state.term, effects)
         else:
-            self._replica.follower.want_snapshot(effects)
+            self._context.follower.want_snapshot(effects)
 
     def _install(self, snapshot: Snapshot, now: Now, effects: Effects) -> None:
-        if self._replica.follower.link.phase != "joining":
+        if self._context.follower.link.phase != "joining":
             return  # it was long on its way, and this log went on meanwhile
         try:
             state = load(snapshot.state)
@@ -183,11 +200,11 @@ class Learning:
             fault = f"it is no state: {str(error).splitlines()[0]}"
         if fault:
             effects.note.append(Note("snapshot refused", {"why": fault}))
-            self._replica.follower.link.phase = "seeking"
+            self._context.follower.link.phase = "seeking"
             return
-        mine = self._replica.state
-        if mine.cluster_id == state.cluster_id and snapshot.term < self._replica.election.term:
-            self._replica.follower.link.phase = "seeking"  # that master goes on in a higher term, or will follow
+        mine = self._context.state
+        if mine.cluster_id == state.cluster_id and snapshot.term < self._election.term:
+            self._context.follower.link.phase = "seeking"  # that master goes on in a higher term, or will follow
             return
         if mine.cluster_id not in {"", state.cluster_id}:
             ends = f", which ends {', '.join(mine.instances)[:500]}" if mine.instances else ""
@@ -195,33 +212,43 @@ class Learning:
             effects.note.append(Note("joined another cluster", {"why": why}))
         if mine.cluster_id == state.cluster_id and (undone := _undone(mine, state)):
             effects.note.append(Note("undone", {"why": f"acknowledged alone ({', '.join(undone)[:1000]})"}))
-        self._replica.adopt(state, snapshot.term, effects)
-        self._replica.follower.link.agreed = True
-        self._enter(self._replica.held, now, effects)
-        self._replica.follower.want_tail(snapshot.term, effects)
+        self._adopt(state, snapshot.term, effects)
+        self._context.follower.link.agreed = True
+        self._enter(self._context.held, now, effects)
+        self._context.follower.want_tail(snapshot.term, effects)
+
+    def _adopt(self, state: State, term: int, effects: Effects) -> None:
+        """Go on from another history's state: the log begins anew with it."""
+        if self._context.state.cluster_id != state.cluster_id:
+            self._election.join_another(effects)
+        left = {"index": self._context.state.index, "term": self._context.state.term}
+        self._context.state, self._context.tentative = state, state.copy()
+        self._context.consensus.adopt(term, state.index)
+        self._context.follower.sequencer.reset(state.index + 1)
+        effects.restart = self._context.header(left)
 
     def expect(self, records: Iterable[Record], effects: Effects) -> None:
         """Hear the pulse of whoever joined."""
         for record in records:
             event = record.event
-            if isinstance(event, NodeJoined) and event.node_id != self._replica.node_id and event.facts.addresses:
+            if isinstance(event, NodeJoined) and event.node_id != self._context.node_id and event.facts.addresses:
                 effects.send.append(Follow(event.facts.addresses[0], "gossip"))
 
     def followed(self, now: Now, effects: Effects) -> None:
         """Records of the master are in this node's log: go on, or join when the head is reached."""
-        link, last = self._replica.follower.link, self._replica.state
+        link, last = self._context.follower.link, self._context.state
         if link.phase == "catching":
             if last.index < link.head:
-                self._replica.follower.want_tail(last.term, effects)
+                self._context.follower.want_tail(last.term, effects)
             else:
                 link.phase = "following"
         self._join_if_due(now, effects)
 
     def _join_if_due(self, now: Now, effects: Effects) -> None:
-        self._replica.identity.give_way(effects)
-        waiting = any(isinstance(each.command, ReportNode) for each in self._replica.follower.outbox)
-        if self._replica.follower.link.phase == "following" and not self._replica.is_member and not waiting:
-            self._replica.report_myself(now, effects)
+        self._identity.give_way(effects)
+        waiting = any(isinstance(each.command, ReportNode) for each in self._context.follower.outbox)
+        if self._context.follower.link.phase == "following" and not self._context.is_member and not waiting:
+            self._mastery.report_myself(now, effects)
 
 
 def _undone(mine: State, theirs: State) -> list[str]:
@@ -237,88 +264,94 @@ def _undone(mine: State, theirs: State) -> list[str]:
 
 
 class Reception:
-    """See the module. It works on its replica's machines."""
+    """See the module."""
 
-    def __init__(self, replica: "Replica") -> None:
+    def __init__(
+        self, context: ReplicaContext, election: Election, identity: Identity, merging: Merging, mastery: Mastery
+    ) -> None:
         """Nothing is kept here."""
-        self._replica = replica
+        self._context = context
+        self._election = election
+        self._identity = identity
+        self._merging = merging
+        self._mastery = mastery
 
     def asked(self, given: Asked, now: Now, effects: Effects) -> None:
         """A request of another node."""
-        replica, body = self._replica, given.envelope.body
+        context, body = self._context, given.envelope.body
         if isinstance(body, Hello):
-            replica.reply(given.reply_to, self._greet(given, body, now, effects), effects)
-        elif isinstance(body, AskVote) and given.envelope.cluster == replica.state.cluster_id:
-            replica.reply(given.reply_to, replica.election.asked(given, body, now, effects), effects)
+            context.reply(given.reply_to, self._greet(given, body, now, effects), effects)
+        elif isinstance(body, AskVote) and given.envelope.cluster == context.state.cluster_id:
+            context.reply(given.reply_to, self._election.asked(given, body, now, effects), effects)
         elif (refusal := self._not_for_us(given)) is not None:
             effects.note.append(Note("refused", {"code": refusal.code, "reason": refusal.reason}))
-            replica.reply(given.reply_to, refusal, effects)
+            context.reply(given.reply_to, refusal, effects)
         else:
             self._serve(given, now, effects)
 
     def _not_for_us(self, given: Asked) -> Refusal | None:
-        replica = self._replica
-        if given.envelope.cluster != replica.state.cluster_id:
-            return Refusal(code="other_cluster", reason=f"this node belongs to cluster {replica.state.cluster_id}")
-        if not replica.is_master:
-            master = replica.follower.link.master or "nobody"
+        context = self._context
+        if given.envelope.cluster != context.state.cluster_id:
+            return Refusal(code="other_cluster", reason=f"this node belongs to cluster {context.state.cluster_id}")
+        if not context.is_master:
+            master = context.follower.link.master or "nobody"
             return Refusal(code="not_master", reason=f"this node is not the master ({master} is)")
-        if isinstance(given.envelope.body, Submit) and given.envelope.body.term != replica.consensus.term:
+        if isinstance(given.envelope.body, Submit) and given.envelope.body.term != context.consensus.term:
             # What the master before had answered may have to come first: no report may come after a later one.
-            return Refusal(code="other_term", reason=f"this node is master of term {replica.consensus.term}")
+            return Refusal(code="other_term", reason=f"this node is master of term {context.consensus.term}")
         return None
 
     def _serve(self, given: Asked, now: Now, effects: Effects) -> None:
-        replica, body = self._replica, given.envelope.body
+        context, body = self._context, given.envelope.body
         match body:
             case Submit():
-                replica.askers.submitted_by_node(body, given.reply_to, now, effects)
+                self._mastery.submitted_by_node(body, given.reply_to, now, effects)
             case GetSnapshot():
-                replica.reply(given.reply_to, self._snapshot(), effects)
+                context.reply(given.reply_to, self._snapshot(), effects)
             case GetTail():
                 # The shell fills the lines in from the log: this names how far they may go.
-                replica.reply(given.reply_to, Tail(head=replica.state.index, term=replica.consensus.term), effects)
+                context.reply(given.reply_to, Tail(head=context.state.index, term=context.consensus.term), effects)
             case _:
                 refusal = Refusal(code="unexpected", reason=f"{body.type} is not a request")
-                replica.reply(given.reply_to, refusal, effects)
+                context.reply(given.reply_to, refusal, effects)
 
     def _snapshot(self) -> Snapshot:
-        state = self._replica.state
+        state = self._context.state
         return Snapshot(index=state.index, term=state.term, state=state.dump(), state_hash=state.hash())
 
     def _greet(self, given: Asked, hello: Hello, now: Now, effects: Effects) -> Welcome | Refusal:
-        replica, source = self._replica, given.envelope.source
-        link = replica.follower.link
-        if fault := replica.identity.imposter(given, hello, now):
+        context, source = self._context, given.envelope.source
+        link = context.follower.link
+        if fault := self._identity.imposter(given, hello, now):
             effects.note.append(Note("hello refused", {"address": hello.address, "why": fault.reason}))
             return fault
-        if replica.is_master and given.envelope.cluster == replica.cluster_id:
-            replica.election.meet(source, hello, now, effects)
-        is_led = replica.election.has_master(now.seconds)
-        is_new = not link.master_address or not replica.state.cluster_id
-        knows_none = not replica.is_master and (is_new or link.phase == "seeking" or not is_led)
-        if knows_none or (replica.is_master and replica.state.term != replica.consensus.term):
-            seeks: dict[str, object] = {"seeks": knows_none and replica.may_begin, "fresh": replica.state.index < 0}
-            seeks["expects"] = replica.state.master
+        if context.is_master and given.envelope.cluster == context.cluster_id:
+            self._election.meet(source, hello, now, effects)
+        is_led = self._election.has_master(now.seconds)
+        is_new = not link.master_address or not context.state.cluster_id
+        knows_none = not context.is_master and (is_new or link.phase == "seeking" or not is_led)
+        if knows_none or (context.is_master and context.state.term != context.consensus.term):
+            seeks: dict[str, object] = {"seeks": knows_none and context.may_begin, "fresh": context.state.index < 0}
+            seeks["expects"] = context.state.master
             return Refusal(code="no_master", reason="this node knows no master yet", details=seeks)
-        is_foreign = given.envelope.cluster != replica.cluster_id and hello.leads > 0
+        is_foreign = given.envelope.cluster != context.cluster_id and hello.leads > 0
         if is_foreign:
-            replica.merging.met(hello.address)
+            self._merging.met(hello.address)
         else:
             effects.send.append(Follow(hello.address, "gossip"))
         peers = {
             node_id: node.facts.addresses[0]
-            for node_id, node in replica.state.nodes.items()
+            for node_id, node in context.state.nodes.items()
             if node.facts.addresses and node_id != source
         }
-        if replica.is_master and not is_foreign:
-            replica.membership.hear(source, given.envelope.incarnation, hello.address, now.seconds)
+        if context.is_master and not is_foreign:
+            context.membership.hear(source, given.envelope.incarnation, hello.address, now.seconds)
         return Welcome(
-            cluster_id=replica.cluster_id,
-            master=replica.node_id if replica.is_master else link.master,
-            master_address=replica.address if replica.is_master else link.master_address,
-            term=replica.consensus.term,
-            head=replica.state.index,
+            cluster_id=context.cluster_id,
+            master=context.node_id if context.is_master else link.master,
+            master_address=context.address if context.is_master else link.master_address,
+            term=context.consensus.term,
+            head=context.state.index,
             peers=peers,
-            stays=(not replica.merging.is_open_for(hello.address) or None) if is_foreign else None,
+            stays=(not self._merging.is_open_for(hello.address) or None) if is_foreign else None,
         )

@@ -5,19 +5,14 @@ what its clients want, and gives them the master's answers.
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.consensus.effects import Answered, Effects, Note, Now, Submitted
+from exo_cli.engine.core.consensus.context import ReplicaContext
+from exo_cli.engine.core.consensus.effects import Answered, Effects, Note, Now
 from exo_cli.engine.core.errors import Refused
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import HINT_CHARACTERS, Answer, Answers, Refusal, Submit
-
-if TYPE_CHECKING:
-    from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.protocol.messages import HINT_CHARACTERS, Answer, Answers, Refusal
 
 RECENT_KEPT = 4096
-# Less than the follower waits for its answer.
-SUBMIT_SECONDS = 4.0
 # Refusals that say nothing of the wish: asked again it may be granted.
 _PASSING = frozenset({"read_only", "unavailable"})
 
@@ -38,11 +33,11 @@ class Waiting:
 
 
 class Askers:
-    """See the module. It works on its replica's machines."""
+    """See the module."""
 
-    def __init__(self, replica: "Replica") -> None:
+    def __init__(self, context: ReplicaContext) -> None:
         """Nobody waits yet. `_recent`: the last answers, for who asks again."""
-        self._replica = replica
+        self._context = context
         self._waiting: list[Waiting] = []
         self._recent: dict[str, Answer] = {}
 
@@ -50,26 +45,13 @@ class Askers:
         """What a command was answered of late."""
         return self._recent.get(command_id)
 
-    def submitted(self, given: Submitted, now: Now, effects: Effects) -> None:
-        """A client of this node asks."""
-        submission = given.submission
-        deadline = now.seconds + given.timeout_seconds
-        self._waiting.append(Waiting(given.reply_to, (submission,), deadline, is_peer=False))
-        if self._replica.is_master:
-            self._replica.mastery.decide(submission, now, effects)
-        else:
-            self._replica.follower.hand_in(submission, now, effects)
-
-    def submitted_by_node(self, submit: Submit, reply_to: object, now: Now, effects: Effects) -> None:
-        """Another node hands in; it is answered once all of it is."""
-        asked = tuple({each.command_id: each for each in submit.submissions}.values())
-        self._waiting.append(Waiting(reply_to, asked, now.seconds + SUBMIT_SECONDS, is_peer=True))
-        for submission in submit.submissions:
-            self._replica.mastery.decide(submission, now, effects)
+    def register(self, waiting: Waiting) -> None:
+        """Track a request until all of its commands are answered or its deadline passes."""
+        self._waiting.append(waiting)
 
     def answer(self, answer: Answer, effects: Effects) -> None:
         """Give it to everybody who waits for it, and keep it for who asks again."""
-        self._replica.settled(answer.command_id, answer.index)
+        self._context.settled(answer.command_id, answer.index)
         if answer.refusal is None or answer.refusal.code not in _PASSING:
             self._recent[answer.command_id] = answer
         if len(self._recent) > RECENT_KEPT:
@@ -85,18 +67,18 @@ class Askers:
     def _give(self, waiting: Waiting, effects: Effects) -> None:
         answers = tuple(waiting.answers[command_id] for command_id in waiting.command_ids)
         if waiting.is_peer:
-            self._replica.reply(waiting.reply_to, Answers(answers=answers), effects)
+            self._context.reply(waiting.reply_to, Answers(answers=answers), effects)
         else:
             effects.answer.append(Answered(waiting.reply_to, answers[0]))
 
     def answered(self, answers: Answers, now: Now, effects: Effects) -> None:
         """The master's answers to what this follower handed in. A report that its disk did not take is kept."""
-        follower, done = self._replica.follower, set[str]()
+        follower, done = self._context.follower, set[str]()
         for answer in answers.answers:
             refusal = answer.refusal if answer.status == "refused" else None
             if refusal is not None:
                 effects.note.append(Note("refused", {"code": refusal.code, "reason": refusal.reason}))
-            if refusal is not None and refusal.code == "read_only" and self._replica.is_own(answer.command_id):
+            if refusal is not None and refusal.code == "read_only" and self._context.is_own(answer.command_id):
                 follower.pause(now)
             elif answer.status != "unknown":
                 done.add(answer.command_id)
@@ -111,7 +93,7 @@ class Askers:
             self._waiting.remove(waiting)
             for command_id in waiting.command_ids:
                 waiting.answers.setdefault(command_id, Answer(command_id=command_id, status="unknown"))
-                self._replica.follower.forget(command_id)
+                self._context.follower.forget(command_id)
             self._give(waiting, effects)
 
     def lead(self, index: int) -> None:
@@ -128,7 +110,7 @@ class Askers:
         self._waiting = [each for each in self._waiting if not each.is_peer]
         refusal = Refusal(code="not_master", reason="this node is not the master any more")
         for waiting in peers:
-            self._replica.reply(waiting.reply_to, refusal, effects)
+            self._context.reply(waiting.reply_to, refusal, effects)
         self._recent.clear()  # another master may have decided otherwise
         return [each for waiting in self._waiting for each in waiting.submissions]
 

@@ -239,7 +239,7 @@ class Rerun:
         """The next step. After a difference another one says nothing."""
         self.steps += 1
         if step.open_streams is not None:
-            self.replica.open_streams = step.open_streams
+            self.replica.context.open_streams = step.open_streams
         changes = tuple(changes_between(step.effects, self._answer(step, given)))
         return Difference(self.steps, step, changes) if changes else None
 

@@ -67,7 +67,7 @@ def test_a_follower_whose_master_is_silent_does_not_go_over_to_others():
 @pytest.mark.parametrize("wanted", ["nothing", "strict", "cordon"])
 def test_a_cluster_of_which_somebody_wanted_something_is_not_given_up(wanted):
     other, node = Node("a").start(), Node("b")
-    node.replica.facts = a_node("b", founds_strict=wanted == "strict" or None)
+    node.replica.context.facts = a_node("b", founds_strict=wanted == "strict" or None)
     node.start()
     if wanted == "cordon":
         node.wish(CordonNode(node_id="b"))

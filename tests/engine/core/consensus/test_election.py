@@ -61,7 +61,7 @@ def test_there_is_one_vote_a_term_also_after_a_restart():
 
 def test_who_hears_a_master_gives_no_vote():
     node = a_voter()
-    node.replica.election.led(node.seconds)
+    node.replica.context.led(node.seconds)
     assert not ask(node, trial=True)
     assert not ask(node)
 
@@ -151,7 +151,7 @@ def test_of_two_masters_one_goes_on_and_its_term_is_above_both(followers, term, 
     node.step(pulse(term, leads=leads, source="c" if "c" not in followers else "b"))
     assert node.replica.is_master == stays
     if stays:
-        assert node.replica.consensus.term >= max(4, term)
+        assert node.replica.context.consensus.term >= max(4, term)
 
 
 def test_who_went_on_already_is_not_outdone_for_its_higher_term():
@@ -194,7 +194,7 @@ def a_named(name="b", **log) -> State:
 def test_who_is_named_stands_at_once_and_gets_the_vote_though_there_is_a_master():
     node = Node("b", (), a_named(voters=("a",), master="a")).start()
     node.replica.follower.link.phase = "following"
-    node.replica.election.led(node.seconds)
+    node.replica.context.led(node.seconds)
     assert [each.trial for each in votes(node.tick())] == [True]
     assert [each.trial for each in votes(grant(node, "a"))] == [False]
     grant(node, "a")
@@ -261,14 +261,14 @@ def test_who_is_left_of_a_strict_cluster_waits():
     while node.seconds < 4 * LOST_SECONDS:
         node.tick()
     assert not node.replica.is_master
-    assert node.replica.election.waits_for(node.seconds) == ["b", "c"]
+    assert node.replica.waits_for(node.seconds) == ["b", "c"]
     node.step(pulse(3))
-    assert node.replica.election.waits_for(node.seconds) == [], "two of three are there"
+    assert node.replica.waits_for(node.seconds) == [], "two of three are there"
 
 
 def test_a_strict_master_without_most_voters_grants_nothing_and_is_none_any_more():
     node = a_master(followers=("b", "c"))
-    for state in (node.replica.state, node.replica.tentative):
+    for state in (node.replica.state, node.replica.context.tentative):
         state.is_strict = True
     node.step(pulse(4, head=node.replica.state.index))
     node.tick()
@@ -284,13 +284,13 @@ def test_a_strict_master_without_most_voters_grants_nothing_and_is_none_any_more
 
 def test_a_cluster_is_strict_from_its_beginning():
     node = Node("a")
-    node.replica.facts = a_node("a", founds_strict=True)
+    node.replica.context.facts = a_node("a", founds_strict=True)
     node.start()
     assert node.replica.state.is_strict
     again = Node("a", (), node.replica.state.copy(), life=2).start()
     assert again.replica.state.is_strict, "also without being told again"
     others = Node("a", (), a_log(voters=("a",), master="a"))
-    others.replica.facts = a_node("a", founds_strict=True)
+    others.replica.context.facts = a_node("a", founds_strict=True)
     others.start()
     notes = [note.kind for _ in range(6) for note in others.tick().note]
     assert others.replica.is_master

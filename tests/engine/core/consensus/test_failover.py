@@ -132,7 +132,7 @@ def test_who_learned_of_a_later_term_is_not_elected_in_an_earlier_one():
     node = a_voter()
     node.tick()
     late = asked(node, AskVote)[0]
-    node.replica.consensus.term = 4  # its records came, and the disk did not take them
+    node.replica.context.consensus.term = 4  # its records came, and the disk did not take them
     for trial in (True, False):
         answer = Voted(term=4, trial=trial, granted=True)
         node.step(Replied(late.ask_id, Node("b", (), a_log()).replica.envelope(answer)))

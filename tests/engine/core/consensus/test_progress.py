@@ -121,7 +121,7 @@ def test_a_report_is_kept_until_every_node_has_what_came_of_it():
 def without_a_vote(node: Node, *names: str) -> None:
     for name in names:
         known = node.replica.state.nodes[name]
-        for state in (node.replica.state, node.replica.tentative):
+        for state in (node.replica.state, node.replica.context.tentative):
             state.nodes[name] = known.model_copy(update={"facts": a_node(name, votes=False)})
 
 
@@ -145,7 +145,7 @@ def test_who_comes_and_goes_never_votes():
 def test_a_master_that_comes_and_goes_names_one_that_stays():
     node = a_master("b", "c")
     without_a_vote(node, "a", "b")
-    node.replica.facts = node.replica._told = a_node("a", votes=False)
+    node.replica.context.facts = node.replica.mastery.reported_facts = a_node("a", votes=False)
     live(node, "b", seconds=2 * STEADY_SECONDS)
     assert node.replica.state.successor == ""
     live(node, "b", "c", seconds=2 * STEADY_SECONDS)

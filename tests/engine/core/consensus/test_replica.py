@@ -53,7 +53,7 @@ def events(records: list[Record]) -> list[str]:
 
 def a_tail(master: Node, first: int) -> Tail:
     lines = tuple(encode_record(each).decode().rstrip("\n") for each in master.log if each.index >= first)
-    return Tail(lines=lines, head=master.replica.state.index, term=master.replica.consensus.term)
+    return Tail(lines=lines, head=master.replica.state.index, term=master.replica.context.consensus.term)
 
 
 # Joining and following -----------------------------------------------------------------------------------------------

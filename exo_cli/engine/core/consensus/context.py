@@ -1,0 +1,148 @@
+"""State shared by the components of a replica. The context never calls back into them."""
+
+from collections.abc import Iterable, Sequence
+
+from exo_cli.engine.core.consensus.effects import (
+    Effects,
+    Now,
+    Reply,
+)
+from exo_cli.engine.core.consensus.follower import Follower
+from exo_cli.engine.core.consensus.log import Consensus
+from exo_cli.engine.core.consensus.membership import Membership
+from exo_cli.engine.core.consensus.reconciler import Reports, Tending
+from exo_cli.engine.core.events import By, Event, Record
+from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner
+from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.messages import Message
+from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+
+WAITING_SECONDS = 1.0
+"""How long a strict master accepts commands without a quorum."""
+
+
+class ReplicaContext:
+    """A node's identity, committed and tentative states, log position and trackers.
+
+    `held` is the highest index that every live node has. `led_at` is when a master was last heard from, or this one
+    last had a quorum. `master_since` is the term in which this node became master; it may have started others since.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        incarnation: int,
+        address: str,
+        facts: NodeFacts,
+        state: State,
+        version: str,
+        seeds: Sequence[str],
+    ) -> None:
+        """Start from the state recovered from the log. See `Replica` for the arguments."""
+        self.node_id, self.incarnation, self.version = node_id, incarnation, version
+        self.address, self.facts = address, facts
+        self.state = state
+        self.tentative = state.copy()
+        self.consensus = Consensus(node_id, state.term, state.index)
+        self.membership = Membership()
+        known = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
+        mine = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
+        former = next((each for each in mine[:1] if each not in seeds), "")
+        self.follower = Follower(address, facts, [*seeds, *known], state.index + 1, former)
+        self.tending = Tending(node_id)
+        self.reports = Reports(f"r-{node_id}-{incarnation}")
+        self.open_streams = 0
+        self.held = -1
+        self.led_at = float("-inf")
+        self.master_since = -1
+
+    @property
+    def is_master(self) -> bool:
+        """Whether this node orders events."""
+        return self.consensus.is_master
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster that this node belongs to, or is joining."""
+        joining = "" if self.is_master else self.follower.link.cluster_id
+        return joining or self.state.cluster_id
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the term of this master is in its log (or on its way there)."""
+        return self.is_master and self.tentative.term == self.consensus.term
+
+    @property
+    def may_begin(self) -> bool:
+        """Whether this node may begin a term without a vote: it knows no cluster, or is all of the one it knows."""
+        is_alone = self.state.master in {"", self.node_id} and self.state.is_all(self.node_id)
+        return is_alone and self.follower.link.cluster_id in {"", self.state.cluster_id}
+
+    @property
+    def is_member(self) -> bool:
+        """Whether the log knows this incarnation of the node; before that it plans nothing."""
+        known = self.state.nodes.get(self.node_id)
+        return known is not None and known.incarnation == self.incarnation
+
+    def led(self, now: float) -> None:
+        """A master lives."""
+        self.led_at = max(self.led_at, now)
+
+    def waits_for(self, now: float) -> list[str]:
+        """The silent voters without whom a strict cluster does nothing; none while it goes on."""
+        voters = self.state.voters
+        if not self.state.is_strict or now - self.led_at <= WAITING_SECONDS:
+            return []
+        silent = [each for each in voters if each != self.node_id and not self.membership.lives(each, now)]
+        return silent if 2 * len(silent) >= len(voters) else []
+
+    def hold(self, index: int) -> None:
+        """Every node that lives has the log up to there."""
+        self.held = index
+        self.reports.held(index)
+
+    def settled(self, command_id: str, index: int | None) -> None:
+        """A report of this node was answered. It counts once this node's own state holds what came of it."""
+        self.reports.answered(command_id, -1 if index is None else index)
+        self.settle_reports()
+
+    def settle_reports(self) -> None:
+        """Pass the reconciler each acknowledged report that the committed state now reflects."""
+        for command in self.reports.take_settled(self.state.index):
+            if isinstance(command, ReportRunner | ReportDownload):
+                self.tending.settled(command, self.state)
+
+    def is_own(self, command_id: str) -> bool:
+        """Whether it is a report of this node that was not answered yet."""
+        return self.reports.knows(command_id)
+
+    def postpone(self, command_id: str) -> bool:
+        """Keep a report of this node, which the log could not take, for another try; False when it is none."""
+        return self.reports.postpone(command_id)
+
+    def propose(self, events: Iterable[Event], by: By, now: Now, effects: Effects) -> list[Record]:
+        """Give events their places in the log; they count once they are durable."""
+        records = self.consensus.propose(events, by, now.at)
+        for record in records:
+            apply(self.tentative, record)
+        effects.append += records
+        return records
+
+    def header(self, adopted_from: dict[str, int] | None = None) -> Header:
+        """The head of a log that begins at the committed state, which may have been adopted in place of another."""
+        return Header(
+            version=self.version,
+            cluster_id=self.state.cluster_id or "c-none",
+            node_id=self.node_id,
+            base_index=self.state.index,
+            base_term=self.state.term,
+            state_hash=self.state.hash(),
+            state=self.state.dump(),
+            adopted_from=adopted_from,
+        )
+
+    def reply(self, reply_to: object, message: Message, effects: Effects) -> None:
+        """Answer another node."""
+        effects.send.append(Reply(reply_to, message))
