@@ -12,15 +12,42 @@ wrong door is left out.
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, is_dataclass
 from datetime import datetime
 from functools import cache
-from typing import Any, Literal, cast, get_args
+from typing import Any, Literal, NamedTuple, cast, get_args
 from weakref import WeakKeyDictionary
 
-from pydantic import BaseModel, Field, TypeAdapter, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
-from exo_cli.engine.core.consensus.effects import Effects, Input, Now
+from exo_cli.engine.core.consensus.effects import (
+    Answered,
+    Appended,
+    AppendFailed,
+    Ask,
+    Asked,
+    ChatAdmitted,
+    ChatCancelled,
+    ChatEnded,
+    DownloadChanged,
+    Effects,
+    EndTask,
+    FactsChanged,
+    Follow,
+    Found,
+    Heard,
+    Input,
+    Leave,
+    Note,
+    Now,
+    Publish,
+    Remembered,
+    Replied,
+    Reply,
+    RunnerChanged,
+    Submitted,
+    Tick,
+)
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import first_problem
 from exo_cli.engine.core.ids import AnId
@@ -43,6 +70,56 @@ class Start:
 
 
 Given = Start | Input
+
+
+class Encoding(NamedTuple):
+    """The serialized form of a dataclass: its `type` tag, and the JSON key of each attribute."""
+
+    tag: str
+    keys: dict[str, str]
+
+
+# Tags and JSON keys are the stored format and must not change. Class and attribute names (left of a colon) may.
+ENCODINGS: dict[type, Encoding] = {
+    Start: Encoding("Start", {}),
+    Tick: Encoding("Tick", {}),
+    Appended: Encoding("Appended", {"upto": "upto"}),
+    AppendFailed: Encoding("AppendFailed", {"error": "error"}),
+    Submitted: Encoding(
+        "Submitted", {"submission": "submission", "reply_to": "reply_to", "timeout_seconds": "timeout_seconds"}
+    ),
+    Heard: Encoding("Heard", {"envelope": "envelope"}),
+    Asked: Encoding("Asked", {"envelope": "envelope", "reply_to": "reply_to"}),
+    Replied: Encoding("Replied", {"ask_id": "ask_id", "envelope": "envelope", "why": "why"}),
+    RunnerChanged: Encoding("RunnerChanged", {"runner_id": "runner_id", "attempt": "attempt", "status": "status"}),
+    DownloadChanged: Encoding("DownloadChanged", {"progress": "progress"}),
+    FactsChanged: Encoding("FactsChanged", {"facts": "facts"}),
+    ChatAdmitted: Encoding("ChatAdmitted", {"task": "task", "is_mine": "is_mine"}),
+    ChatCancelled: Encoding("ChatCancelled", {"task_id": "task_id"}),
+    ChatEnded: Encoding("ChatEnded", {"task": "task"}),
+    Found: Encoding("Found", {"addresses": "addresses"}),
+    Remembered: Encoding("Remembered", {"addresses": "addresses"}),
+    Publish: Encoding("Publish", {"topic": "topic", "message": "message"}),
+    Ask: Encoding(
+        "Ask", {"ask_id": "ask_id", "address": "address", "message": "message", "timeout_seconds": "timeout_seconds"}
+    ),
+    Reply: Encoding("Reply", {"reply_to": "reply_to", "message": "message"}),
+    Follow: Encoding("Follow", {"address": "address", "topic": "topic", "on": "on"}),
+    EndTask: Encoding("EndTask", {"task_id": "task_id", "code": "code", "error": "error"}),
+    Answered: Encoding("Answered", {"reply_to": "reply_to", "answer": "answer"}),
+    Note: Encoding("Note", {"kind": "kind", "fields": "fields"}),
+    Leave: Encoding("Leave", {"reason": "reason", "hint": "hint"}),
+}
+EFFECT_KEYS = {
+    "note": "note",
+    "vote": "vote",
+    "restart": "restart",
+    "append": "append",
+    "send": "send",
+    "act": "act",
+    "answer": "answer",
+    "leave": "leave",
+}
 
 
 class Beginning(Value):
@@ -121,16 +198,15 @@ def plain(value: object, tokens: Tokens) -> object:
         case list() | tuple():
             return [plain(each, tokens) for each in cast("Iterable[object]", value)]
         case _ if is_dataclass(value):
-            return {"type": type(value).__name__} | {
-                each.name: plain(getattr(value, each.name), tokens) for each in fields(value)
-            }
+            tag, keys = ENCODINGS[type(value)]
+            return {"type": tag} | {key: plain(getattr(value, name), tokens) for name, key in keys.items()}
         case _:
             return tokens.number(value)
 
 
 def answered(effects: Effects, tokens: Tokens) -> Plain:
     """The effects that there are."""
-    return {each.name: plain(part, tokens) for each in fields(effects) if (part := getattr(effects, each.name))}
+    return {key: plain(part, tokens) for name, key in EFFECT_KEYS.items() if (part := getattr(effects, name))}
 
 
 def raised(error: Exception) -> Plain:
@@ -194,18 +270,21 @@ def _given(written: Plain) -> Given:
         raise BadLineError("its input has no type")
     if name not in INPUTS:
         raise NewerFormatError(f"unknown input {name!a:.60}, perhaps of a newer version")
-    if unknown := content.keys() - {each.name for each in fields(INPUTS[name])}:
+    if unknown := content.keys() - ENCODINGS[INPUTS[name]].keys.values():
         raise BadLineError(f"unknown field {min(unknown)!a:.60} of {name}")
     return _adapter(name).validate_python(content)
 
 
 _KIND: TypeAdapter[Plain] = TypeAdapter(dict[str, Any])
-INPUTS: dict[str, type[Given]] = {each.__name__: each for each in get_args(Given)}
+INPUTS: dict[str, type[Given]] = {ENCODINGS[each].tag: each for each in get_args(Given)}
 
 
 @cache
 def _adapter(name: str) -> TypeAdapter[Given]:
-    return TypeAdapter(INPUTS[name])
+    """Build a validator that reads an input's serialized keys, and names those keys in its errors."""
+    config = ConfigDict(alias_generator=ENCODINGS[INPUTS[name]].keys.__getitem__)
+    # TypeAdapter rejects a config for a bare dataclass, but passes it down through an optional one.
+    return TypeAdapter(INPUTS[name] | None, config=config)
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,8 @@ from exo_cli.engine.core.protocol.messages import (
     Snapshot,
 )
 from exo_cli.engine.core.replay.recording import (
+    EFFECT_KEYS,
+    ENCODINGS,
     INPUTS,
     RECORD_FORMAT,
     Beginning,
@@ -129,8 +131,7 @@ def test_an_effect_is_plain_and_another_one_is_another(kind):
         tokens = Tokens()
         texts = [plain(each, tokens) for each in (one, other)]
         assert json.loads(json.dumps(texts)) == texts
-        known_as = [getattr(one, "type", getattr(one, "kind", kind.__name__)), kind.__name__]
-        assert not is_dataclass(kind) or texts[0]["type"] in known_as
+        assert not is_dataclass(kind) or texts[0]["type"] == ENCODINGS[kind].tag
         is_same = list(changes_between(*texts)) == []
         assert is_same == (without_none(_shown(one)) == without_none(_shown(other)))
 
@@ -253,7 +254,53 @@ def test_junk_gives_one_error(line):
 
 def test_every_input_has_its_name():
     assert list(INPUTS.values()) == [Start, *get_args(Input)]
-    assert all(name == kind.__name__ for name, kind in INPUTS.items())
+    assert all(name == ENCODINGS[kind].tag for name, kind in INPUTS.items())
+
+
+def reachable_dataclasses(hint):
+    if is_dataclass(hint):
+        yield hint
+    for inner in get_type_hints(hint).values() if is_dataclass(hint) else get_args(hint):
+        yield from reachable_dataclasses(inner)
+
+
+def test_encodings_cover_every_dataclass_and_field():
+    keys_by_class = {kind: encoding.keys for kind, encoding in ENCODINGS.items()} | {Effects: EFFECT_KEYS}
+    assert keys_by_class.keys() == set(reachable_dataclasses(Start | Input | Effects))
+    for kind, keys in keys_by_class.items():
+        assert keys.keys() == {field.name for field in fields(kind)}
+        assert len(set(keys.values()) - {"type"}) == len(keys)
+    assert len({encoding.tag for encoding in ENCODINGS.values()}) == len(ENCODINGS)
+
+
+def test_released_tags_and_keys_are_unchanged():
+    assert {tag: " ".join(keys.values()) for tag, keys in ENCODINGS.values()} == {
+        "Start": "",
+        "Tick": "",
+        "Appended": "upto",
+        "AppendFailed": "error",
+        "Submitted": "submission reply_to timeout_seconds",
+        "Heard": "envelope",
+        "Asked": "envelope reply_to",
+        "Replied": "ask_id envelope why",
+        "RunnerChanged": "runner_id attempt status",
+        "DownloadChanged": "progress",
+        "FactsChanged": "facts",
+        "ChatAdmitted": "task is_mine",
+        "ChatCancelled": "task_id",
+        "ChatEnded": "task",
+        "Found": "addresses",
+        "Remembered": "addresses",
+        "Publish": "topic message",
+        "Ask": "ask_id address message timeout_seconds",
+        "Reply": "reply_to message",
+        "Follow": "address topic on",
+        "EndTask": "task_id code error",
+        "Answered": "reply_to answer",
+        "Note": "kind fields",
+        "Leave": "reason hint",
+    }
+    assert list(EFFECT_KEYS.values()) == ["note", "vote", "restart", "append", "send", "act", "answer", "leave"]
 
 
 def test_changes_have_their_paths():
