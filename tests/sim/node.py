@@ -8,21 +8,21 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import (
-    Ask,
-    Asked,
-    ChatAdmitted,
-    ChatCancelled,
-    ChatEnded,
+    CommandSubmitted,
     Effects,
     EndTask,
-    Follow,
-    Heard,
     Input,
+    MessageReceived,
     Now,
     Publish,
-    Replied,
-    Reply,
-    Submitted,
+    RequestReceived,
+    ResponseReceived,
+    SendRequest,
+    SendResponse,
+    Subscribe,
+    TaskAdmitted,
+    TaskCancelled,
+    TaskEnded,
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
@@ -140,7 +140,7 @@ class Shell:
         effects = self.door.step(given, self.now())
         index = self.replica.state.index
         if index != before:
-            if index > self.disk.last_index and effects.restart is None:
+            if index > self.disk.last_index and effects.reset_log is None:
                 self.world.fail(f"{self.name} applied {index}, its disk holds {self.disk.last_index}")
             if index % HASH_EVERY == 0:
                 found, place = self.replica.state.hash(), (index, self.replica.state.term)
@@ -150,22 +150,22 @@ class Shell:
 
     def _begin(self, effects: Effects) -> None:
         """Note, restart, append; then the rest."""
-        for note in effects.note:
+        for note in effects.journal:
             self.world.note(self.name, "note", note.kind, note.fields)
             self.world.epochs += note.kind == "took over"
             if note.kind == "undone":
                 self.world.undone |= set(re.findall(r"i-\w+", str(note.fields["why"])))
         if effects.vote is not None:
             self.disk.vote = effects.vote
-        if effects.restart is not None:
-            self.world.note(self.name, f"begins anew at {effects.restart.base_index}")
-        for record in effects.append:
+        if effects.reset_log is not None:
+            self.world.note(self.name, f"begins anew at {effects.reset_log.base_index}")
+        for record in effects.records:
             self.world.note(self.name, "append", record.index, record.event)
             if isinstance(record.event, InstanceDeleted):
                 self.world.ended.add(record.event.instance_id)
         self._is_busy = True
-        if effects.restart is not None or effects.append:
-            self.disk.write(effects.restart, effects.append, lambda result: self._written(effects, result))
+        if effects.reset_log is not None or effects.records:
+            self.disk.write(effects.reset_log, effects.records, lambda result: self._written(effects, result))
         else:
             self._finish(effects)
 
@@ -177,33 +177,33 @@ class Shell:
 
     def _finish(self, effects: Effects) -> None:
         """Send, act, answer."""
-        for send in effects.send:
+        for send in effects.messages:
             self._send(send)
-        for action in effects.act:
+        for action in effects.actions:
             if isinstance(action, EndTask):
                 self.world.note(self.name, f"end {action.task_id}: {action.error}")
                 self.end_chat(action.task_id, TaskStatus.CANCELLED if action.code == "cancelled" else TaskStatus.FAILED)
             else:
                 self.world.note(self.name, "act", action)
                 self.hands.do(action)
-        for answered in effects.answer:
+        for answered in effects.responses:
             assert isinstance(answered.reply_to, Client)
-            self.world.later(0.0, partial(answered.reply_to.told, answered.answer))
-        if effects.leave is not None:
-            self.world.fail(f"{self.name} leaves: {effects.leave.reason}")
+            self.world.later(0.0, partial(answered.reply_to.told, answered.result))
+        if effects.stop is not None:
+            self.world.fail(f"{self.name} leaves: {effects.stop.reason}")
         self._is_busy = False
 
     def _send(self, send: "Publish | Ask | Reply | Follow") -> None:
         match send:
             case Publish():
                 self.world.publish(self, send)
-            case Ask():
-                self._pending.add(send.ask_id)
+            case SendRequest():
+                self._pending.add(send.request_id)
                 self.world.ask(self, send)
-            case Follow():
+            case Subscribe():
                 followers = self.world.follows.setdefault((send.address, send.topic), set())
-                (followers.add if send.on else followers.discard)(self.name)
-            case Reply():
+                (followers.add if send.enabled else followers.discard)(self.name)
+            case SendResponse():
                 question, message = send.reply_to, send.message
                 assert isinstance(question, Question)
                 if isinstance(message, Tail):
@@ -214,19 +214,19 @@ class Shell:
     # What comes in -----------------------------------------------------------------------------------------------
 
     def hear(self, payload: bytes) -> None:
-        self.deliver(Heard(unpack(payload)))
+        self.deliver(MessageReceived(unpack(payload)))
 
     def asked(self, payload: bytes, answer: Callable[[Message], None]) -> None:
         envelope = unpack(payload)
-        self.deliver(Asked(envelope, Question(answer, envelope.body)))
+        self.deliver(RequestReceived(envelope, Question(answer, envelope.body)))
 
-    def replied(self, life: int, ask_id: int, payload: bytes | None, why: str) -> None:
-        if self.is_alive and life == self.life and ask_id in self._pending:
-            self._pending.discard(ask_id)
-            self.deliver(Replied(ask_id, unpack(payload) if payload else None, why))
+    def replied(self, life: int, request_id: int, payload: bytes | None, why: str) -> None:
+        if self.is_alive and life == self.life and request_id in self._pending:
+            self._pending.discard(request_id)
+            self.deliver(ResponseReceived(request_id, unpack(payload) if payload else None, why))
 
     def submit(self, submission: Submission, told: Callable[[Answer], None], timeout_seconds: float = 10.0) -> None:
-        self.deliver(Submitted(submission, Client(told), timeout_seconds))
+        self.deliver(CommandSubmitted(submission, Client(told), timeout_seconds))
 
     # Chats -------------------------------------------------------------------------------------------------------
 
@@ -237,15 +237,15 @@ class Shell:
             return
         # Before its own part, which may be over at once: the others hear of its end after its beginning.
         for shard in instance.shards[1:]:
-            self.tell(shard.node_id, ChatAdmitted(task, is_mine=False))
-        self.deliver(ChatAdmitted(task, is_mine=True))
+            self.tell(shard.node_id, TaskAdmitted(task, is_owner=False))
+        self.deliver(TaskAdmitted(task, is_owner=True))
 
     def cancel_chat(self) -> None:
         """A client goes away: its chat, if this node has one, is wanted no longer."""
         for task_id, each in self.replica.tending.admitted.items():
-            if each.is_mine:
+            if each.is_owner:
                 self.world.note(self.name, "chat", task_id, "is cancelled")
-                self.deliver(ChatCancelled(task_id))
+                self.deliver(TaskCancelled(task_id))
                 return
 
     def end_chat(self, task_id: str, status: TaskStatus) -> None:
@@ -255,11 +255,11 @@ class Shell:
         if each is None:
             return
         ended = each.task.model_copy(update={"task_status": status, "tokens": 3})
-        self.deliver(ChatEnded(ended))
-        if each.is_mine and status != TaskStatus.COMPLETE:
+        self.deliver(TaskEnded(ended))
+        if each.is_owner and status != TaskStatus.COMPLETE:
             for name in self.world.shells:
                 if name != self.name:
-                    self.tell(name, ChatCancelled(task_id))
+                    self.tell(name, TaskCancelled(task_id))
 
     def tell(self, name: str, given: Input) -> None:
         """Over the data socket: in order, again and again until it arrives or the other process is another one."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 
-from exo_cli.engine.core.consensus.effects import Ask, Publish
+from exo_cli.engine.core.consensus.effects import Publish, SendRequest
 from exo_cli.engine.core.protocol.messages import Message, pack
 from exo_cli.engine.node.recorder import Recorder
 
@@ -117,13 +117,13 @@ class World:
         if not self.is_cut(source.name, target.name):
             target.hear(payload)
 
-    def ask(self, source: "Shell", ask: Ask) -> None:
+    def ask(self, source: "Shell", ask: SendRequest) -> None:
         """Carry a question there; its answer, or none, comes back exactly once."""
         life, payload = source.life, pack(source.replica.envelope(ask.message))
         target = self.at(ask.address)
-        self.later(ask.timeout_seconds, lambda: source.replied(life, ask.ask_id, None, "timeout"))
+        self.later(ask.timeout_seconds, lambda: source.replied(life, ask.request_id, None, "timeout"))
         if target is None or not target.is_alive or self.chance(self.drop / 2):
-            self.later(0.01, lambda: source.replied(life, ask.ask_id, None, "nobody there"))
+            self.later(0.01, lambda: source.replied(life, ask.request_id, None, "nobody there"))
             return
 
         def answer(message: Message) -> None:
@@ -133,7 +133,7 @@ class World:
 
         def back(answered: bytes) -> None:
             if not self.is_cut(target.name, source.name):
-                source.replied(life, ask.ask_id, answered, "")
+                source.replied(life, ask.request_id, answered, "")
 
         def arrive() -> None:
             if not self.is_cut(source.name, target.name):

@@ -3,13 +3,13 @@
 from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
-    Ask,
+    CommandSubmitted,
     Effects,
-    Heard,
     Input,
+    MessageReceived,
     Now,
-    Replied,
-    Submitted,
+    ResponseReceived,
+    SendRequest,
     Tick,
 )
 from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS
@@ -57,33 +57,35 @@ class Node:
         return Now(self.seconds, at(self.seconds))
 
     def _carry_out(self, effects: Effects) -> None:
-        for name in ("note", "send", "act", "answer", "append"):
+        for name in ("journal", "messages", "actions", "responses", "records"):
             getattr(self.all, name).extend(getattr(effects, name))
-        if effects.restart is not None:
-            self.all.restart = effects.restart
-        if not effects.append:
+        if effects.reset_log is not None:
+            self.all.reset_log = effects.reset_log
+        if not effects.records:
             return
         if self.is_full:
             self._carry_out(self.replica.step(AppendFailed("full"), self._now()))
             return
-        self.log += effects.append
-        self._carry_out(self.replica.step(Appended(effects.append[-1].index), self._now()))
+        self.log += effects.records
+        self._carry_out(self.replica.step(Appended(effects.records[-1].index), self._now()))
 
     def wish(self, command: Command, command_id: str = "c1", reply_to: object = "me") -> Effects:
         submission = Submission(command_id=command_id, by=By(node="a"), command=command)
-        return self.step(Submitted(submission, reply_to))
+        return self.step(CommandSubmitted(submission, reply_to))
 
     def asks(self, effects: Effects | None = None) -> list[Message]:
-        return [each.message for each in (effects or self.all).send if isinstance(each, Ask)]
+        return [each.message for each in (effects or self.all).messages if isinstance(each, SendRequest)]
 
     def answer(self, kind: type[Message], message: Message | None, master: "Node") -> Effects:
         """The answer to the last question of a kind."""
-        (ask,) = [each for each in self.all.send if isinstance(each, Ask) and isinstance(each.message, kind)][-1:]
-        return self.step(Replied(ask.ask_id, master.replica.envelope(message) if message else None))
+        (ask,) = [
+            each for each in self.all.messages if isinstance(each, SendRequest) and isinstance(each.message, kind)
+        ][-1:]
+        return self.step(ResponseReceived(ask.request_id, master.replica.envelope(message) if message else None))
 
     def beat(self, head: int, master: "Node") -> Effects:
         beat = Heartbeat(term=master.replica.context.consensus.term, master="a", head=head)
-        return self.step(Heard(master.replica.envelope(beat)))
+        return self.step(MessageReceived(master.replica.envelope(beat)))
 
 
 def a_snapshot(master: Node) -> Snapshot:

@@ -19,7 +19,7 @@ from contextlib import contextmanager, nullcontext
 import trio
 
 from exo_cli.engine.core.chunks import STREAMS_AT_ONCE, Finish, FinishReason, Frame
-from exo_cli.engine.core.consensus.effects import ChatAdmitted, ChatCancelled, ChatEnded, EndTask, Input
+from exo_cli.engine.core.consensus.effects import EndTask, Input, TaskAdmitted, TaskCancelled, TaskEnded
 from exo_cli.engine.core.errors import BadStateError, FailedError, UnavailableError
 from exo_cli.engine.core.protocol.messages import Admit, CancelChat, Fine, Frames, Message, Next, OpenChat, Refusal
 from exo_cli.engine.core.runners import SERVING
@@ -234,7 +234,7 @@ class Chats:
         task = kind(task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling)
         self.params[task_id], self._tasks[task_id] = params, task
         try:
-            await self._feed(ChatAdmitted(task, is_mine=True))
+            await self._feed(TaskAdmitted(task, is_owner=True))
         except trio.Cancelled:
             # Nobody heard of it: nothing may be left of it either.
             del self.params[task_id], self._tasks[task_id]
@@ -246,7 +246,7 @@ class Chats:
         """A task begins in which this node holds another rank."""
         task = KINDS[admit.kind](task_id=admit.task_id, instance_id=admit.instance_id)
         self._tasks[admit.task_id] = task
-        await self._feed(ChatAdmitted(task, is_mine=False))
+        await self._feed(TaskAdmitted(task, is_owner=False))
 
     async def tell_other_ranks(self, task: GenerationTask, instance: Instance) -> bool:
         """Rank 0 has begun: have the other ranks enter. False when one cannot be reached: the group is of no use."""
@@ -293,7 +293,7 @@ class Chats:
             # What an engine says of a failure may quote the words of the request: the client gets it, the log the code.
             await self._finish(done, done.code)
         elif (task := self._tasks.pop(done.task_id, None)) is not None:
-            await self._feed(ChatEnded(task))
+            await self._feed(TaskEnded(task))
 
     async def end(self, end: EndTask) -> None:
         """A task cannot go on."""
@@ -329,7 +329,7 @@ class Chats:
                 "digest": done.digest,
             }
         )
-        await self._feed(ChatEnded(ended))
+        await self._feed(TaskEnded(ended))
 
     @property
     def open(self) -> list[tuple[GenerationTask, Stream]]:
@@ -342,7 +342,7 @@ class Chats:
         if task_id in self._tasks:
             if (stream := self.streams.find(task_id)) is not None and stream.called_off_at is None:
                 stream.called_off_at = trio.current_time()
-            await self._feed(ChatCancelled(task_id))
+            await self._feed(TaskCancelled(task_id))
 
     async def tidy(self) -> None:
         """Cancel what nobody reads any more, and forget what is over."""

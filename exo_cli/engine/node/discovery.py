@@ -20,7 +20,7 @@ from random import uniform
 import trio
 
 from exo_cli.engine.client.remote import why_not
-from exo_cli.engine.core.consensus.effects import Found, Remembered
+from exo_cli.engine.core.consensus.effects import PeersDiscovered, PeersRestored
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, ExoError, NotFoundError
 from exo_cli.engine.core.events import NodeTimedOut
@@ -137,7 +137,7 @@ class Calling:
         told: tuple[str, ...] | None = None
         while True:
             if (heard := self.heard) != told:
-                await self._pump.feed(Found(heard))
+                await self._pump.feed(PeersDiscovered(heard))
                 told = heard
             with trio.move_on_after(RARELY_SECONDS):
                 await self._news.wait()
@@ -163,7 +163,7 @@ class Remembering:
             _LOG.warning("%s; it is written anew", error)
             on_disk = Peers()
         if on_disk.addresses and on_disk.cluster_id == self._pump.replica.state.cluster_id:
-            await self._pump.feed(Remembered(tuple(on_disk.addresses.values())))
+            await self._pump.feed(PeersRestored(tuple(on_disk.addresses.values())))
         fault = ""
         while True:
             await self._look()

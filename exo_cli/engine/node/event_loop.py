@@ -19,19 +19,19 @@ import trio
 from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
-    Ask,
-    Asked,
     Effects,
     EndTask,
-    Follow,
-    Heard,
     Input,
-    Leave,
-    Note,
+    JournalEntry,
+    MessageReceived,
     Now,
     Publish,
-    Replied,
-    Reply,
+    RequestReceived,
+    ResponseReceived,
+    SendRequest,
+    SendResponse,
+    StopNode,
+    Subscribe,
 )
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError
@@ -80,7 +80,7 @@ class Notes:
         self.dropped: Counter[str] = Counter()
         self._warned: dict[str, str] = {}
 
-    def take(self, note: Note) -> None:
+    def take(self, note: JournalEntry) -> None:
         """Put a note where it belongs."""
         if note.kind == "dropped":
             self.drop(str(note.fields.get("why")))
@@ -138,7 +138,7 @@ class Pump:
         transport: Transport,
         nursery: trio.Nursery,
         act: Callable[[Action | CancelDownload | EndTask], None],
-        leave: Callable[[Leave], None],
+        leave: Callable[[StopNode], None],
         keep_vote: Callable[[Vote], None],
         *,
         writes_to_disk: bool,
@@ -196,27 +196,27 @@ class Pump:
         todo = deque([first])
         while todo:
             effects = todo.popleft()
-            for note in effects.note:
+            for note in effects.journal:
                 self.notes.take(note)
             is_kept = effects.vote is None or await self._written(partial(self._keep_vote, effects.vote))
-            if effects.restart is not None:
-                self._restart = effects.restart
+            if effects.reset_log is not None:
+                self._restart = effects.reset_log
                 await self._written(self._begin_anew)
-            if effects.append:
+            if effects.records:
                 done = await self._append(effects) if is_kept else AppendFailed(self.read_only)
                 todo.append(self._door.step(done, self.now()))
-            for message in effects.send:
-                if is_kept or isinstance(message, Follow):
+            for message in effects.messages:
+                if is_kept or isinstance(message, Subscribe):
                     self._send(message)
-                elif isinstance(message, Ask):
-                    self._nursery.start_soon(self.feed, Replied(message.ask_id, None, "it was not asked"))
-            for action in effects.act:
+                elif isinstance(message, SendRequest):
+                    self._nursery.start_soon(self.feed, ResponseReceived(message.request_id, None, "it was not asked"))
+            for action in effects.actions:
                 self._act(action)
-            for answered in effects.answer:
+            for answered in effects.responses:
                 assert isinstance(answered.reply_to, Waiter), "answers go to who asked"
-                answered.reply_to.give(answered.answer)
-            if effects.leave is not None:
-                self._leave(effects.leave)
+                answered.reply_to.give(answered.result)
+            if effects.stop is not None:
+                self._leave(effects.stop)
         is_due = self.log.is_full and trio.current_time() >= self._next_rotation
         if is_due and self.replica.state.index == self.log.last_index:
             await self._rotate()
@@ -224,10 +224,10 @@ class Pump:
     async def _append(self, effects: Effects) -> Appended | AppendFailed:
         def write() -> None:
             self._begin_anew()
-            self.log.append(effects.append)
+            self.log.append(effects.records)
 
         if await self._written(write):
-            return Appended(effects.append[-1].index)
+            return Appended(effects.records[-1].index)
         return AppendFailed(self.read_only)
 
     async def _rotate(self) -> None:
@@ -274,26 +274,26 @@ class Pump:
 
     # Network -----------------------------------------------------------------------------------------------------
 
-    def _send(self, message: Publish | Ask | Reply | Follow) -> None:
+    def _send(self, message: Publish | SendRequest | SendResponse | Subscribe) -> None:
         match message:
             case Publish():
                 self.transport.publish(message.topic, pack(self.replica.envelope(message.message)))
-            case Ask():
+            case SendRequest():
                 self._nursery.start_soon(self._ask, message)
-            case Reply():
+            case SendResponse():
                 assert isinstance(message.reply_to, Waiter), "replies go to who asked"
                 message.reply_to.give(self._filled(message))
-            case Follow():
-                turn = self.transport.follow if message.on else self.transport.unfollow
+            case Subscribe():
+                turn = self.transport.follow if message.enabled else self.transport.unfollow
                 turn(message.address, message.topic)
 
-    async def _ask(self, ask: Ask) -> None:
+    async def _ask(self, ask: SendRequest) -> None:
         try:
             envelope = await self.request(ask.address, ask.message, ask.timeout_seconds)
         except (trio.BrokenResourceError, trio.TooSlowError, ForeignMessageError) as error:
-            await self.feed(Replied(ask.ask_id, None, str(error) or "it does not answer"))
+            await self.feed(ResponseReceived(ask.request_id, None, str(error) or "it does not answer"))
         else:
-            await self.feed(Replied(ask.ask_id, envelope))
+            await self.feed(ResponseReceived(ask.request_id, envelope))
 
     async def request(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
         """Ask another node.
@@ -305,7 +305,7 @@ class Pump:
         payload = pack(self.replica.envelope(message))
         return unpack(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
 
-    def _filled(self, reply: Reply) -> Message:
+    def _filled(self, reply: SendResponse) -> Message:
         """A tail gets its lines here, from the log."""
         assert isinstance(reply.reply_to, Waiter), "replies go to who asked"
         asked = reply.reply_to.envelope.body if reply.reply_to.envelope else None
@@ -336,12 +336,12 @@ class Pump:
                 except ForeignMessageError as error:
                     self.notes.drop(error.reason)
                 else:
-                    await self.feed(Heard(envelope))
+                    await self.feed(MessageReceived(envelope))
 
     async def answer_node(self, envelope: Envelope) -> Message:
         """Put another node's request to the replica, and wait for its one reply."""
         waiter = Waiter(envelope)
-        await self.feed(Asked(envelope, waiter))
+        await self.feed(RequestReceived(envelope, waiter))
         with trio.move_on_after(ANSWER_SECONDS):
             await waiter.is_answered.wait()
         if isinstance(waiter.answer, Answer) or waiter.answer is None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.core.consensus.effects import ChatCancelled, EndTask, FactsChanged, Leave, Submitted, Tick
+from exo_cli.engine.core.consensus.effects import CommandSubmitted, EndTask, FactsChanged, StopNode, TaskCancelled, Tick
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.ids import instance_id_in
@@ -268,7 +268,7 @@ class Node:
         elif not self._stopping.is_set() or action.type == "Shutdown":
             self.hands.act(action)
 
-    def _leave(self, leave: Leave) -> None:
+    def _leave(self, leave: StopNode) -> None:
         self.fault = self.fault or ConflictError(leave.reason, leave.hint, code="duplicate_id")
         self.ask_to_stop()
 
@@ -281,7 +281,7 @@ class Node:
     async def submit(self, submission: Submission) -> Answer:
         """Put a command to the cluster and wait for its one answer."""
         waiter = Waiter()
-        await self.pump.feed(Submitted(submission, waiter, SUBMIT_SECONDS))
+        await self.pump.feed(CommandSubmitted(submission, waiter, SUBMIT_SECONDS))
         await waiter.is_answered.wait()
         assert isinstance(waiter.answer, Answer), "a submission is answered by an Answer"
         return waiter.answer
@@ -290,7 +290,7 @@ class Node:
         """Nobody reads a chat any more: cancel it where it runs."""
         self.chats.streams.close(task_id)
         if address is None:
-            self._nursery.start_soon(self.pump.feed, ChatCancelled(task_id))
+            self._nursery.start_soon(self.pump.feed, TaskCancelled(task_id))
         else:
             self._nursery.start_soon(self._cancel_elsewhere, task_id, address)
 

@@ -5,7 +5,7 @@ from contextlib import aclosing
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.effects import ChatCancelled
+from exo_cli.engine.core.consensus.effects import TaskCancelled
 from exo_cli.engine.core.errors import FailedError, UnavailableError
 from exo_cli.engine.core.protocol.messages import Fine, Next, Refusal
 from exo_cli.engine.dataplane.requests import Chats
@@ -91,7 +91,7 @@ async def test_nobody_waits_for_a_runner_that_does_not_hear_of_a_cancel(autojump
     (end,) = stream.ready(-1)
     assert (end.reason, end.usage.tokens) == ("cancelled", 3)
     assert [task.task_id for task, _ in chats.open] == ["t"], "it is still at work"
-    assert fed == [ChatCancelled("t")]
+    assert fed == [TaskCancelled("t")]
 
 
 async def test_a_node_that_is_lost_is_told_after_what_it_said(autojump_clock, nursery):

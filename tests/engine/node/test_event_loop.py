@@ -5,15 +5,15 @@ from types import SimpleNamespace
 import trio
 
 from exo_cli.engine.core.consensus.effects import (
-    Answered,
     AppendFailed,
-    Ask,
+    ClientResponse,
     Effects,
     EndTask,
-    Follow,
     Publish,
-    Replied,
-    Reply,
+    ResponseReceived,
+    SendRequest,
+    SendResponse,
+    Subscribe,
     Tick,
 )
 from exo_cli.engine.core.events import TaskDeleted
@@ -54,11 +54,16 @@ async def test_of_a_vote_that_is_not_on_the_disk_no_other_node_hears(nursery):
     door = Door(
         Effects(
             vote=Vote(term=2, candidate="a"),
-            restart=a_header(7),
-            append=[a_record(TaskDeleted(task_id="t"), 8)],
-            send=[Publish("gossip", Fine()), Ask(1, "b:1", Fine(), 5.0), Reply(other, Fine()), Follow("b:1", "events")],
-            act=[end],
-            answer=[Answered(client, answer)],
+            reset_log=a_header(7),
+            records=[a_record(TaskDeleted(task_id="t"), 8)],
+            messages=[
+                Publish("gossip", Fine()),
+                SendRequest(1, "b:1", Fine(), 5.0),
+                SendResponse(other, Fine()),
+                Subscribe("b:1", "events"),
+            ],
+            actions=[end],
+            responses=[ClientResponse(client, answer)],
         )
     )
     log, transport = MemoryLog(a_header(-1)), MemoryTransport(MemoryNetwork(), "a:1")
@@ -70,8 +75,8 @@ async def test_of_a_vote_that_is_not_on_the_disk_no_other_node_hears(nursery):
     assert (ended, client.answer, other.answer) == ([end], answer, None)
     failed, replied = door.given
     assert isinstance(failed, AppendFailed)
-    assert (replied.ask_id, replied.envelope) == (1, None)
-    assert isinstance(replied, Replied)
+    assert (replied.request_id, replied.envelope) == (1, None)
+    assert isinstance(replied, ResponseReceived)
 
 
 class FullLog(MemoryLog):

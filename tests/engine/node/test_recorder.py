@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import Appended, FactsChanged, Now, Submitted, Tick
+from exo_cli.engine.core.consensus.effects import Appended, CommandSubmitted, FactsChanged, Now, Tick
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ExitCode, UsageError
 from exo_cli.engine.core.events import By
@@ -55,11 +55,11 @@ def live(recorder, ticks=20):
         seconds += 0.25
         now = Now(seconds, at(seconds))
         effects = recorder.start(now) if given is None else recorder.step(given, now)
-        if effects.append:
-            step(Appended(effects.append[-1].index))
+        if effects.records:
+            step(Appended(effects.records[-1].index))
 
     step()
-    step(Submitted(Submission(command_id="c-1", by=By(node="a"), command=a_wish()), Waits()))
+    step(CommandSubmitted(Submission(command_id="c-1", by=By(node="a"), command=a_wish()), Waits()))
     for number in range(ticks):
         recorder._replica.context.open_streams = number // 4
         step(Tick())

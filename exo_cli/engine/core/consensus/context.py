@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from exo_cli.engine.core.consensus.effects import (
     Effects,
     Now,
-    Reply,
+    SendResponse,
 )
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.log import Consensus
@@ -127,7 +127,7 @@ class ReplicaContext:
         records = self.consensus.propose(events, by, now.at)
         for record in records:
             apply(self.tentative, record)
-        effects.append += records
+        effects.records += records
         return records
 
     def header(self, adopted_from: dict[str, int] | None = None) -> Header:
@@ -145,4 +145,4 @@ class ReplicaContext:
 
     def reply(self, reply_to: object, message: Message, effects: Effects) -> None:
         """Answer another node."""
-        effects.send.append(Reply(reply_to, message))
+        effects.messages.append(SendResponse(reply_to, message))

@@ -1,8 +1,8 @@
 """What goes into a replica, and what comes out.
 
 Inputs are everything that a node hears: time, disk, peers, clients, its own runners. Effects are carried out in the
-order `note`, `vote`, `restart`, `append`, `send`, `act`, `answer`; nothing of an append is applied, sent or answered
-before `Appended` (or `AppendFailed`) comes back.
+order `journal`, `vote`, `reset_log`, `records`, `messages`, `actions`, `responses`; nothing of an append is applied,
+sent or answered before `Appended` (or `AppendFailed`) comes back.
 """
 
 from dataclasses import dataclass, field
@@ -36,7 +36,7 @@ class Tick:
 class Appended:
     """Records up to this index are durable."""
 
-    upto: int
+    last_index: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class AppendFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class Submitted:
+class CommandSubmitted:
     """A client of this node asks for something; `reply_to` is answered exactly once."""
 
     submission: Submission
@@ -56,27 +56,27 @@ class Submitted:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class MessageReceived:
     """A published message."""
 
     envelope: Envelope
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """A request of another node; `reply_to` gets exactly one Reply."""
+class RequestReceived:
+    """A request of another node; `reply_to` gets exactly one SendResponse."""
 
     envelope: Envelope
     reply_to: object
 
 
 @dataclass(frozen=True, slots=True)
-class Replied:
-    """The answer to an Ask (None: none came)."""
+class ResponseReceived:
+    """The answer to a SendRequest (None: none came)."""
 
-    ask_id: int
+    request_id: int
     envelope: Envelope | None
-    why: str = ""
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,29 +103,29 @@ class FactsChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class ChatAdmitted:
-    """A task for a runner of this node. `is_mine`: this node is rank 0's, it owns the history."""
+class TaskAdmitted:
+    """A task for a runner of this node. `is_owner`: this node is rank 0's, it owns the history."""
 
     task: GenerationTask
-    is_mine: bool
+    is_owner: bool
 
 
 @dataclass(frozen=True, slots=True)
-class ChatCancelled:
+class TaskCancelled:
     """Somebody no longer wants it."""
 
     task_id: str
 
 
 @dataclass(frozen=True, slots=True)
-class ChatEnded:
+class TaskEnded:
     """The task reached its terminal status, with its counts."""
 
     task: GenerationTask
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class PeersDiscovered:
     """Where nodes with this one's secret say that they are, all that were heard of late. The first one may be empty:
     then it says no more than that they are listened for.
     """
@@ -134,7 +134,7 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
-class Remembered:
+class PeersRestored:
     """Where other nodes of this cluster were before this start."""
 
     addresses: tuple[str, ...]
@@ -144,18 +144,18 @@ Input = (
     Tick
     | Appended
     | AppendFailed
-    | Submitted
-    | Heard
-    | Asked
-    | Replied
+    | CommandSubmitted
+    | MessageReceived
+    | RequestReceived
+    | ResponseReceived
     | RunnerChanged
     | DownloadChanged
     | FactsChanged
-    | ChatAdmitted
-    | ChatCancelled
-    | ChatEnded
-    | Found
-    | Remembered
+    | TaskAdmitted
+    | TaskCancelled
+    | TaskEnded
+    | PeersDiscovered
+    | PeersRestored
 )
 
 
@@ -168,17 +168,17 @@ class Publish:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
-    """To one node; its answer comes back as Replied."""
+class SendRequest:
+    """To one node; its answer comes back as ResponseReceived."""
 
-    ask_id: int
+    request_id: int
     address: str
     message: Message
     timeout_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class SendResponse:
     """To the node that asked."""
 
     reply_to: object
@@ -186,12 +186,12 @@ class Reply:
 
 
 @dataclass(frozen=True, slots=True)
-class Follow:
+class Subscribe:
     """Begin (or stop) to hear a topic of a node."""
 
     address: str
     topic: Literal["events", "gossip"]
-    on: bool = True
+    enabled: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,15 +204,15 @@ class EndTask:
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class ClientResponse:
     """To a client of this node."""
 
     reply_to: object
-    answer: Answer
+    result: Answer
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class JournalEntry:
     """For the journal: what never reaches the log (refusals, changes of master), and counts."""
 
     kind: str
@@ -220,7 +220,7 @@ class Note:
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
+class StopNode:
     """This node must not go on: what is wrong, and what to run instead."""
 
     reason: str
@@ -231,14 +231,16 @@ class Leave:
 class Effects:
     """What a step asks for. When the disk does not take the vote, nothing that rests on it is done.
 
-    `leave` comes last: the node ends its streams and runners, and goes.
+    `stop` comes last: the node ends its streams and runners, and goes.
     """
 
-    note: list[Note] = field(default_factory=list[Note])
+    journal: list[JournalEntry] = field(default_factory=list[JournalEntry])
     vote: Vote | None = None
-    restart: Header | None = None
-    append: list[Record] = field(default_factory=list[Record])
-    send: list[Publish | Ask | Reply | Follow] = field(default_factory=list[Publish | Ask | Reply | Follow])
-    act: list[Action | CancelDownload | EndTask] = field(default_factory=list[Action | CancelDownload | EndTask])
-    answer: list[Answered] = field(default_factory=list[Answered])
-    leave: Leave | None = None
+    reset_log: Header | None = None
+    records: list[Record] = field(default_factory=list[Record])
+    messages: list[Publish | SendRequest | SendResponse | Subscribe] = field(
+        default_factory=list[Publish | SendRequest | SendResponse | Subscribe]
+    )
+    actions: list[Action | CancelDownload | EndTask] = field(default_factory=list[Action | CancelDownload | EndTask])
+    responses: list[ClientResponse] = field(default_factory=list[ClientResponse])
+    stop: StopNode | None = None

@@ -16,7 +16,7 @@ had acknowledged alone.
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
-from exo_cli.engine.core.consensus.effects import Asked, Effects, Note, Now
+from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, RequestReceived
 from exo_cli.engine.core.consensus.identity import Identity
 from exo_cli.engine.core.consensus.membership import LOST_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.progress import Replication
@@ -123,7 +123,7 @@ class Election:
     def _vote(self, term: int, candidate: str, effects: Effects) -> None:
         self.voted = effects.vote = Vote(term=term, candidate=candidate)
 
-    def asked(self, given: Asked, body: AskVote, now: Now, effects: Effects) -> Voted:
+    def asked(self, given: RequestReceived, body: AskVote, now: Now, effects: Effects) -> Voted:
         """Another node stands."""
         candidate, state = given.envelope.source, self._context.state
         granted = (
@@ -160,7 +160,7 @@ class Election:
         if round_.trial:
             self._stand(now, effects, trial=False)
         else:
-            effects.note.append(Note("elected", {"term": round_.term, "voters": len(round_.granted)}))
+            effects.journal.append(JournalEntry("elected", {"term": round_.term, "voters": len(round_.granted)}))
             self._reign.begin(round_.term, now, effects)
             if self._context.state.successor:
                 self._replication.next_pulse = now.seconds  # the one before is none any more, and looks for it
@@ -201,7 +201,7 @@ class Election:
     def _begin_epoch(self, now: Now, effects: Effects, why: str) -> None:
         context = self._context
         seen = max([self.term, *(each.term for each in context.membership.heard.values())])
-        effects.note.append(Note("took over", {"why": why}))
+        effects.journal.append(JournalEntry("took over", {"why": why}))
         context.led(now.seconds)
         self._reign.begin(epoch_above(seen, context.node_id), now, effects, alone=True)
 
@@ -234,5 +234,5 @@ class Election:
         if not goes_on:
             self._reign.step_down(other.address, now, effects)
         elif term > mine:
-            effects.note.append(Note("goes on", {"why": f"node {source} yields"}))
+            effects.journal.append(JournalEntry("goes on", {"why": f"node {source} yields"}))
             self._reign.begin(epoch_above(term, context.node_id), now, effects)

@@ -7,7 +7,7 @@ Requests come back as `replied`; nothing here waits.
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.consensus.effects import Ask, Effects, Follow, Note, Now
+from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, SendRequest, Subscribe
 from exo_cli.engine.core.consensus.log import Sequencer
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.commands import Submission
@@ -78,7 +78,7 @@ class Follower:
         self.lost: dict[str, None] = {}
         self.found: tuple[str, ...] = ()
         self.outbox: list[Submission] = []
-        self._asked: dict[int, Ask] = {}
+        self._asked: dict[int, SendRequest] = {}
         self._last_ask = 0
         self._next_hello = self._next_submit = float("-inf")
         self._hellos = 0
@@ -139,18 +139,20 @@ class Follower:
         self._next_hello = float("-inf")
 
     def ask(self, address: str, message: Message, effects: Effects) -> None:
-        """Put a question; its answer, or none, comes back as `Replied`."""
+        """Put a question; its answer, or none, comes back as `ResponseReceived`."""
         self._last_ask += 1
-        ask = self._asked[self._last_ask] = Ask(self._last_ask, address, message, ASK_SECONDS)
-        effects.send.append(ask)
+        ask = self._asked[self._last_ask] = SendRequest(self._last_ask, address, message, ASK_SECONDS)
+        effects.messages.append(ask)
 
-    def asked_of(self, ask_id: int) -> str:
+    def asked_of(self, request_id: int) -> str:
         """The address that a question which is still open was put to."""
-        return ask.address if (ask := self._asked.get(ask_id)) is not None else ""
+        return ask.address if (ask := self._asked.get(request_id)) is not None else ""
 
-    def replied(self, ask_id: int, envelope: Envelope | None, why: str, now: Now, effects: Effects) -> Message | None:
+    def replied(
+        self, request_id: int, envelope: Envelope | None, why: str, now: Now, effects: Effects
+    ) -> Message | None:
         """An answer came (or none). Gives out what the replica itself must act on: a Welcome, Snapshot or Answers."""
-        ask = self._asked.pop(ask_id, None)
+        ask = self._asked.pop(request_id, None)
         asked = ask.message if ask else None
         self._submitting = self._submitting and not isinstance(asked, Submit)
         body = envelope.body if envelope else None
@@ -195,16 +197,16 @@ class Follower:
             self.link.met.add(address)
         elif self.link.tried.get(address) != why:
             self.link.tried[address] = why
-            effects.note.append(Note("peer failed", {"address": address, "why": why}))
+            effects.journal.append(JournalEntry("peer failed", {"address": address, "why": why}))
 
     def welcomed(self, welcome: Welcome, now: Now, effects: Effects) -> None:
         """A master is known: hear its events and everybody's gossip."""
         link = self.link
         if link.master_address and link.master_address != welcome.master_address:
-            effects.send.append(Follow(link.master_address, "events", on=False))
-        effects.send.append(Follow(welcome.master_address, "events"))
+            effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
+        effects.messages.append(Subscribe(welcome.master_address, "events"))
         known = dict.fromkeys((welcome.master_address, *welcome.peers.values()))
-        effects.send += [Follow(address, "gossip") for address in known if address != self.address]
+        effects.messages += [Subscribe(address, "gossip") for address in known if address != self.address]
         if link.cluster_id != welcome.cluster_id or link.term < welcome.term:
             link.cluster_id = welcome.cluster_id
             self._begin_reign(welcome.term)
@@ -270,7 +272,7 @@ class Follower:
             try:
                 record = decode_line(line.encode())
             except BadLineError as error:
-                effects.note.append(Note("bad line from the master", {"why": str(error)}))
+                effects.journal.append(JournalEntry("bad line from the master", {"why": str(error)}))
                 break
             if isinstance(record, Record):
                 records.append(record)

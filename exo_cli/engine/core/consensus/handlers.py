@@ -10,7 +10,14 @@ The follower knows where it stands and asks; this brings its answers together wi
 from collections.abc import Iterable
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
-from exo_cli.engine.core.consensus.effects import Asked, Effects, Follow, Note, Now, Replied
+from exo_cli.engine.core.consensus.effects import (
+    Effects,
+    JournalEntry,
+    Now,
+    RequestReceived,
+    ResponseReceived,
+    Subscribe,
+)
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.identity import Identity, Merging
 from exo_cli.engine.core.consensus.master import Mastery
@@ -67,7 +74,9 @@ class Learning:
         """A published message: a sign of life, the master's head, or its records."""
         body = envelope.body
         if envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id:
-            effects.note.append(Note("dropped", {"why": "other cluster" if envelope.cluster else "no cluster"}))
+            effects.journal.append(
+                JournalEntry("dropped", {"why": "other cluster" if envelope.cluster else "no cluster"})
+            )
             return
         if isinstance(body, Pulse):
             sign = self._context.membership.hear(envelope.source, envelope.incarnation, body.address, now.seconds)
@@ -97,19 +106,21 @@ class Learning:
         if self._context.follower.link.phase != "following" or beat.hash_index != state.index:
             return
         if self._compared != beat.hash_index and state.hash() != beat.state_hash:
-            effects.note.append(Note("diverged", {"index": state.index, "why": "the master's state has another hash"}))
+            effects.journal.append(
+                JournalEntry("diverged", {"index": state.index, "why": "the master's state has another hash"})
+            )
             self._context.follower.want_snapshot(effects)
         self._compared = state.index
 
     def _take(self, records: list[Record], effects: Effects) -> None:
         if records:
             self._context.consensus.accept(records)
-            effects.append += records
+            effects.records += records
 
-    def replied(self, given: Replied, now: Now, effects: Effects) -> None:
+    def replied(self, given: ResponseReceived, now: Now, effects: Effects) -> None:
         """An answer to one of this node's questions, or that none came."""
-        address = self._context.follower.asked_of(given.ask_id)
-        body = self._context.follower.replied(given.ask_id, given.envelope, given.why, now, effects)
+        address = self._context.follower.asked_of(given.request_id)
+        body = self._context.follower.replied(given.request_id, given.envelope, given.error, now, effects)
         match body:
             case Welcome():
                 self._greeted(body, address, now, effects)
@@ -150,7 +161,7 @@ class Learning:
         waited_for = state.master == self._context.node_id and len(state.nodes) > 1
         return waited_for and welcome.cluster_id != state.cluster_id
 
-    def _settle_who_begins(self, given: Replied, refusal: Refusal, now: Now, effects: Effects) -> None:
+    def _settle_who_begins(self, given: ResponseReceived, refusal: Refusal, now: Now, effects: Effects) -> None:
         """Two nodes that only know each other and never had another master: one begins, rather one with a history.
 
         And a master that somebody waits for stands again, whatever it was told to join.
@@ -199,7 +210,7 @@ class Learning:
         except ValueError as error:
             fault = f"it is no state: {str(error).splitlines()[0]}"
         if fault:
-            effects.note.append(Note("snapshot refused", {"why": fault}))
+            effects.journal.append(JournalEntry("snapshot refused", {"why": fault}))
             self._context.follower.link.phase = "seeking"
             return
         mine = self._context.state
@@ -209,9 +220,9 @@ class Learning:
         if mine.cluster_id not in {"", state.cluster_id}:
             ends = f", which ends {', '.join(mine.instances)[:500]}" if mine.instances else ""
             why = f"leaves its cluster {mine.cluster_id} for {state.cluster_id}{ends}"
-            effects.note.append(Note("joined another cluster", {"why": why}))
+            effects.journal.append(JournalEntry("joined another cluster", {"why": why}))
         if mine.cluster_id == state.cluster_id and (undone := _undone(mine, state)):
-            effects.note.append(Note("undone", {"why": f"acknowledged alone ({', '.join(undone)[:1000]})"}))
+            effects.journal.append(JournalEntry("undone", {"why": f"acknowledged alone ({', '.join(undone)[:1000]})"}))
         self._adopt(state, snapshot.term, effects)
         self._context.follower.link.agreed = True
         self._enter(self._context.held, now, effects)
@@ -225,14 +236,14 @@ class Learning:
         self._context.state, self._context.tentative = state, state.copy()
         self._context.consensus.adopt(term, state.index)
         self._context.follower.sequencer.reset(state.index + 1)
-        effects.restart = self._context.header(left)
+        effects.reset_log = self._context.header(left)
 
     def expect(self, records: Iterable[Record], effects: Effects) -> None:
         """Hear the pulse of whoever joined."""
         for record in records:
             event = record.event
             if isinstance(event, NodeJoined) and event.node_id != self._context.node_id and event.facts.addresses:
-                effects.send.append(Follow(event.facts.addresses[0], "gossip"))
+                effects.messages.append(Subscribe(event.facts.addresses[0], "gossip"))
 
     def followed(self, now: Now, effects: Effects) -> None:
         """Records of the master are in this node's log: go on, or join when the head is reached."""
@@ -276,7 +287,7 @@ class Reception:
         self._merging = merging
         self._mastery = mastery
 
-    def asked(self, given: Asked, now: Now, effects: Effects) -> None:
+    def asked(self, given: RequestReceived, now: Now, effects: Effects) -> None:
         """A request of another node."""
         context, body = self._context, given.envelope.body
         if isinstance(body, Hello):
@@ -284,12 +295,12 @@ class Reception:
         elif isinstance(body, AskVote) and given.envelope.cluster == context.state.cluster_id:
             context.reply(given.reply_to, self._election.asked(given, body, now, effects), effects)
         elif (refusal := self._not_for_us(given)) is not None:
-            effects.note.append(Note("refused", {"code": refusal.code, "reason": refusal.reason}))
+            effects.journal.append(JournalEntry("refused", {"code": refusal.code, "reason": refusal.reason}))
             context.reply(given.reply_to, refusal, effects)
         else:
             self._serve(given, now, effects)
 
-    def _not_for_us(self, given: Asked) -> Refusal | None:
+    def _not_for_us(self, given: RequestReceived) -> Refusal | None:
         context = self._context
         if given.envelope.cluster != context.state.cluster_id:
             return Refusal(code="other_cluster", reason=f"this node belongs to cluster {context.state.cluster_id}")
@@ -301,7 +312,7 @@ class Reception:
             return Refusal(code="other_term", reason=f"this node is master of term {context.consensus.term}")
         return None
 
-    def _serve(self, given: Asked, now: Now, effects: Effects) -> None:
+    def _serve(self, given: RequestReceived, now: Now, effects: Effects) -> None:
         context, body = self._context, given.envelope.body
         match body:
             case Submit():
@@ -319,11 +330,11 @@ class Reception:
         state = self._context.state
         return Snapshot(index=state.index, term=state.term, state=state.dump(), state_hash=state.hash())
 
-    def _greet(self, given: Asked, hello: Hello, now: Now, effects: Effects) -> Welcome | Refusal:
+    def _greet(self, given: RequestReceived, hello: Hello, now: Now, effects: Effects) -> Welcome | Refusal:
         context, source = self._context, given.envelope.source
         link = context.follower.link
         if fault := self._identity.imposter(given, hello, now):
-            effects.note.append(Note("hello refused", {"address": hello.address, "why": fault.reason}))
+            effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": fault.reason}))
             return fault
         if context.is_master and given.envelope.cluster == context.cluster_id:
             self._election.meet(source, hello, now, effects)
@@ -338,7 +349,7 @@ class Reception:
         if is_foreign:
             self._merging.met(hello.address)
         else:
-            effects.send.append(Follow(hello.address, "gossip"))
+            effects.messages.append(Subscribe(hello.address, "gossip"))
         peers = {
             node_id: node.facts.addresses[0]
             for node_id, node in context.state.nodes.items()

@@ -2,8 +2,8 @@
 
 By itself a node gives up no more than what it is master of when it was started alone: a cluster that never had another
 node, and of which nobody wanted anything: no model, no cordon, and not that it is strict. And only for who was named to
-it (`--peer`), or has its secret (`Found`). Of two such the one whose master has the lower id goes on. All else is for
-people to decide.
+it (`--peer`), or has its secret (`PeersDiscovered`). Of two such the one whose master has the lower id goes on.
+All else is for people to decide.
 
 Identity: two nodes with one id, a node that greets itself, and peers that belong elsewhere.
 
@@ -15,7 +15,17 @@ could join, since the other one was asleep, that one leaves when it wakes.
 from collections.abc import Sequence
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
-from exo_cli.engine.core.consensus.effects import Asked, Effects, Follow, Found, Leave, Note, Now, Remembered, Replied
+from exo_cli.engine.core.consensus.effects import (
+    Effects,
+    JournalEntry,
+    Now,
+    PeersDiscovered,
+    PeersRestored,
+    RequestReceived,
+    ResponseReceived,
+    StopNode,
+    Subscribe,
+)
 from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.transitions import Reign
 from exo_cli.engine.core.protocol.messages import Hello, Refusal, Welcome
@@ -41,7 +51,7 @@ class Identity:
         self._context = context
         self._refused: float | None = None
 
-    def imposter(self, given: Asked, hello: Hello, now: Now) -> Refusal | None:
+    def imposter(self, given: RequestReceived, hello: Hello, now: Now) -> Refusal | None:
         """What to say to a node whose id another one has."""
         context, source = self._context, given.envelope.source
         hint = "give the copy a fresh EXO_HOME, or delete its node-id file"
@@ -57,7 +67,7 @@ class Identity:
             return Refusal(code="duplicate_id", reason=reason, hint=hint, details={"address": known.address})
         return None
 
-    def refused(self, given: Replied, refusal: Refusal, address: str, now: Now, effects: Effects) -> None:
+    def refused(self, given: ResponseReceived, refusal: Refusal, address: str, now: Now, effects: Effects) -> None:
         """A peer says that this node's id is taken: by itself, or by a third. Who runs for long only says so."""
         context, taken_at = self._context, str(refusal.details.get("address"))
         if taken_at == context.address:
@@ -70,7 +80,7 @@ class Identity:
         uptime = now.seconds - self.started
         is_late = self._is_later(refusal, uptime) if is_direct else now.seconds - self._refused > DOUBLED_SECONDS
         if is_late and uptime < STARTING_SECONDS:
-            effects.leave = Leave(f"{refusal.reason}: these folders are a copy of that node's", _HINT)
+            effects.stop = StopNode(f"{refusal.reason}: these folders are a copy of that node's", _HINT)
 
     def _is_later(self, refusal: Refusal, uptime: float) -> bool:
         """Whether this one of the two began later. Of two that began together the one that asks is; when both ask, the
@@ -90,7 +100,9 @@ class Identity:
         if known is None or known.incarnation <= context.incarnation or context.address in known.facts.addresses:
             return
         where = ", ".join(known.facts.addresses)
-        effects.leave = Leave(f"node id {context.node_id} is in use at {where}, where it began later than here", _HINT)
+        effects.stop = StopNode(
+            f"node id {context.node_id} is in use at {where}, where it began later than here", _HINT
+        )
 
     @property
     def is_doubted(self) -> bool:
@@ -106,7 +118,7 @@ class Identity:
         self.accepted()
         context, link = self._context, self._context.follower.link
         if welcome.cluster_id == context.cluster_id and welcome.master != context.node_id:
-            effects.send.append(Follow(welcome.master_address, "gossip"))  # two masters: see `election`
+            effects.messages.append(Subscribe(welcome.master_address, "gossip"))  # two masters: see `election`
             return
         link.met.add(address)
         if welcome.cluster_id == context.cluster_id and welcome.master == context.node_id:
@@ -139,10 +151,10 @@ class Merging:
         self._hears_others = False
         self._gave_up_at: float | None = None
 
-    def told(self, given: Found | Remembered) -> None:
+    def told(self, given: PeersDiscovered | PeersRestored) -> None:
         """Where others may be."""
         follower = self._context.follower
-        if isinstance(given, Found):
+        if isinstance(given, PeersDiscovered):
             self._hears_others = True
             follower.find(given.addresses)
         elif given.addresses:
@@ -205,7 +217,7 @@ class Merging:
         self._gave_up_at = None
         if context.is_master or link.cluster_id in {"", context.state.cluster_id}:
             return
-        effects.note.append(Note("goes on", {"why": f"cluster {link.cluster_id} cannot be joined"}))
-        effects.send.append(Follow(link.master_address, "events", on=False))
+        effects.journal.append(JournalEntry("goes on", {"why": f"cluster {link.cluster_id} cannot be joined"}))
+        effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
         context.follower.step_down({}, context.state.index + 1)
         self._reign.begin(context.consensus.term + 1, now, effects, alone=True)

@@ -7,7 +7,7 @@ one. Each asker gets exactly one answer: committed, refused, or unknown when its
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
-from exo_cli.engine.core.consensus.effects import Effects, Follow, Note, Now, Publish, Submitted
+from exo_cli.engine.core.consensus.effects import CommandSubmitted, Effects, JournalEntry, Now, Publish, Subscribe
 from exo_cli.engine.core.consensus.progress import Replication
 from exo_cli.engine.core.consensus.proposals import Askers, Waiting, refusal_of
 from exo_cli.engine.core.consensus.reconciler import failures_in
@@ -57,7 +57,7 @@ class Mastery:
         self.reported_facts = context.facts
         self._moves = Moves()
 
-    def submitted(self, given: Submitted, now: Now, effects: Effects) -> None:
+    def submitted(self, given: CommandSubmitted, now: Now, effects: Effects) -> None:
         """A client of this node asks."""
         submission = given.submission
         deadline = now.seconds + given.timeout_seconds
@@ -89,7 +89,7 @@ class Mastery:
             self._report(command, now, effects)
 
     def _report(self, command: Command, now: Now, effects: Effects) -> None:
-        effects.note += failures_in(command, self._context.state)
+        effects.journal += failures_in(command, self._context.state)
         submission = self._context.reports.add(command, By(node=self._context.node_id))
         if self._context.reports.postponed:
             self._context.reports.postpone(submission.command_id)
@@ -117,7 +117,7 @@ class Mastery:
             return
         decision = self._decision(submission.command, command_id, now)
         if isinstance(decision, Refused):
-            effects.note.append(Note("refused", {"code": decision.code, "reason": decision.reason}))
+            effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._askers.answer(refusal_of(command_id, decision), effects)
         elif not decision:
             # It may rest on what is not durable yet: then so does the answer.
@@ -173,10 +173,10 @@ class Mastery:
             lines.append(encode_record(record).decode().rstrip("\n"))
             size += len(lines[-1])
             if size > BATCH_BYTES:
-                effects.send.append(Publish("events", Batch(term=record.term, lines=tuple(lines))))
+                effects.messages.append(Publish("events", Batch(term=record.term, lines=tuple(lines))))
                 lines, size = [], 0
         if lines:
-            effects.send.append(Publish("events", Batch(term=records[-1].term, lines=tuple(lines))))
+            effects.messages.append(Publish("events", Batch(term=records[-1].term, lines=tuple(lines))))
         self.confirm(now, effects)
 
     def confirm(self, now: Now, effects: Effects) -> None:
@@ -237,7 +237,7 @@ class Mastery:
             if members.is_vouched_for(node_id, context.state, now.seconds):
                 continue  # the way from there to here is cut, and no other
             if address := members.heard[node_id].address:
-                effects.send.append(Follow(address, "gossip", on=False))
+                effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.lose(address)
             members.forget(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:

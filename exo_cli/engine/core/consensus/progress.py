@@ -37,7 +37,7 @@ class Replication:
         leads = self.leads(now.seconds)
         if leads:
             context.hold(self._held())
-            effects.send.append(Publish("events", self._heartbeat()))
+            effects.messages.append(Publish("events", self._heartbeat()))
         pulse = Pulse(
             address=context.address,
             term=context.state.term,
@@ -49,7 +49,7 @@ class Replication:
             busy=self.told_busy[:BUSY_TOLD] or None,
             misses=tuple(context.membership.misses(context.state, context.node_id, now.seconds)[:MISSES_TOLD]),
         )
-        effects.send.append(Publish("gossip", pulse))
+        effects.messages.append(Publish("gossip", pulse))
 
     def _heartbeat(self) -> Heartbeat:
         """The head; and the hash of the state there, once the state has stayed what it is for a pulse."""

@@ -7,7 +7,7 @@ what its clients want, and gives them the master's answers.
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
-from exo_cli.engine.core.consensus.effects import Answered, Effects, Note, Now
+from exo_cli.engine.core.consensus.effects import ClientResponse, Effects, JournalEntry, Now
 from exo_cli.engine.core.errors import Refused
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import HINT_CHARACTERS, Answer, Answers, Refusal
@@ -69,7 +69,7 @@ class Askers:
         if waiting.is_peer:
             self._context.reply(waiting.reply_to, Answers(answers=answers), effects)
         else:
-            effects.answer.append(Answered(waiting.reply_to, answers[0]))
+            effects.responses.append(ClientResponse(waiting.reply_to, answers[0]))
 
     def answered(self, answers: Answers, now: Now, effects: Effects) -> None:
         """The master's answers to what this follower handed in. A report that its disk did not take is kept."""
@@ -77,7 +77,7 @@ class Askers:
         for answer in answers.answers:
             refusal = answer.refusal if answer.status == "refused" else None
             if refusal is not None:
-                effects.note.append(Note("refused", {"code": refusal.code, "reason": refusal.reason}))
+                effects.journal.append(JournalEntry("refused", {"code": refusal.code, "reason": refusal.reason}))
             if refusal is not None and refusal.code == "read_only" and self._context.is_own(answer.command_id):
                 follower.pause(now)
             elif answer.status != "unknown":

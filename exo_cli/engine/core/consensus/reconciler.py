@@ -17,7 +17,7 @@ alone for a while, and one that nobody needs any more is cancelled and keeps wha
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.consensus.effects import EndTask, Note
+from exo_cli.engine.core.consensus.effects import EndTask, JournalEntry
 from exo_cli.engine.core.events import By, DeleteReason, DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask, Submission
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
@@ -181,11 +181,11 @@ STABLE_SECONDS = 60.0
 
 @dataclass(slots=True)
 class Admitted:
-    """A chat that this node works on. `is_mine`: this node is rank 0's and owns its history."""
+    """A chat that this node works on. `is_owner`: this node is rank 0's and owns its history."""
 
     task: GenerationTask
     since: float
-    is_mine: bool
+    is_owner: bool
     begun: bool = False
     ending: bool = False
     attempts: dict[str, int] = field(default_factory=dict[str, int])
@@ -199,12 +199,12 @@ class _Held:
     since: float
 
 
-def failures_in(command: Command, state: State) -> Iterator[Note]:
+def failures_in(command: Command, state: State) -> Iterator[JournalEntry]:
     """What a report says that failed, for the journal: the report itself may never come to the log."""
     match command:
         case ReportRunner(status=RunnerFailed() as status):
             instance = state.instance_of_runner(command.runner_id)
-            yield Note(
+            yield JournalEntry(
                 "failed",
                 {
                     "index": state.index,
@@ -215,7 +215,9 @@ def failures_in(command: Command, state: State) -> Iterator[Note]:
                 },
             )
         case ReportDownload(progress=progress) if progress.kind == DownloadKind.FAILED:
-            yield Note("failed", {"index": state.index, "id": progress.name, "error": progress.error_message or ""})
+            yield JournalEntry(
+                "failed", {"index": state.index, "id": progress.name, "error": progress.error_message or ""}
+            )
         case _:
             pass
 
@@ -312,7 +314,7 @@ class Tending:
             if now - since >= STABLE_SECONDS and (runner := self.local.runners.get(runner_id)):
                 self.local.starts.reset(runner.instance.instance_id)
         for each in self.admitted.values():
-            if each.is_mine and not each.begun and not each.ending and now - each.since >= LASTING_SECONDS:
+            if each.is_owner and not each.begun and not each.ending and now - each.since >= LASTING_SECONDS:
                 each.begun = True
                 running = each.task.model_copy(update={"task_status": TaskStatus.RUNNING})
                 reports.append(ReportTask(task=running, ends=False))
@@ -320,14 +322,14 @@ class Tending:
 
     # Chats -------------------------------------------------------------------------------------------------------
 
-    def admit(self, task: GenerationTask, is_mine: bool, now: float) -> None:
+    def admit(self, task: GenerationTask, is_owner: bool, now: float) -> None:
         """A chat for a runner of this node."""
-        self.admitted.setdefault(task.task_id, Admitted(task, now, is_mine))
+        self.admitted.setdefault(task.task_id, Admitted(task, now, is_owner))
 
     @property
     def busy(self) -> tuple[str, ...]:
         """The instances that this node answers chats of as rank 0."""
-        return tuple(sorted({each.task.instance_id for each in self.admitted.values() if each.is_mine}))
+        return tuple(sorted({each.task.instance_id for each in self.admitted.values() if each.is_owner}))
 
     def cancel(self, task_id: str) -> list[EndTask]:
         """Somebody no longer wants it; what was never forwarded ends at once."""
@@ -345,7 +347,7 @@ class Tending:
         for runner in self.local.runners.values():
             runner.forwarded.discard(task.task_id)
             runner.cancelled.discard(task.task_id)
-        if each is None or not each.is_mine:
+        if each is None or not each.is_owner:
             return []
         return [ReportTask(task=task, begins=not each.begun)]
 

@@ -1,8 +1,8 @@
 """The replica: the one door into the core. `step(input, now)` takes everything that a node hears and gives Effects.
 
 It holds the machines of a node together: consensus (the order), follower and sequencer (catching up), membership (who
-lives), tending (this machine's runners and chats), and the state. Effects are carried out in the order note, restart,
-append, send, act, answer, leave: nobody hears of an event that is not in the log. Nothing of an append is applied, sent
+lives), tending (this machine's runners and chats), and the state. Effects are carried out in the order of the fields
+of `Effects`: nobody hears of an event that is not in the log. Nothing of an append is applied, sent
 or answered before `Appended` comes back; the master decides on its tentative state and answers from the committed one.
 """
 
@@ -13,23 +13,23 @@ from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
-    Asked,
-    ChatAdmitted,
-    ChatCancelled,
-    ChatEnded,
+    CommandSubmitted,
     DownloadChanged,
     Effects,
     FactsChanged,
-    Follow,
-    Found,
-    Heard,
     Input,
-    Note,
+    JournalEntry,
+    MessageReceived,
     Now,
-    Remembered,
-    Replied,
+    PeersDiscovered,
+    PeersRestored,
+    RequestReceived,
+    ResponseReceived,
     RunnerChanged,
-    Submitted,
+    Subscribe,
+    TaskAdmitted,
+    TaskCancelled,
+    TaskEnded,
     Tick,
 )
 from exo_cli.engine.core.consensus.election import Election
@@ -146,8 +146,8 @@ class Replica:
         if not self.merging.sent_to and self.context.may_begin:
             self.reign.begin(self.context.consensus.term + 1, now, effects, alone=True)
         else:
-            effects.send += [
-                Follow(address, "gossip") for address in self.membership.addresses(self.state, self.node_id).values()
+            effects.messages += [
+                Subscribe(address, "gossip") for address in self.membership.addresses(self.state, self.node_id).values()
             ]
         return effects
 
@@ -158,16 +158,16 @@ class Replica:
             case Tick():
                 self._tick(now, effects)
             case Appended():
-                self._committed(self.context.consensus.appended(given.upto), now, effects)
+                self._committed(self.context.consensus.appended(given.last_index), now, effects)
             case AppendFailed():
                 self._append_failed(given.error, now, effects)
-            case Submitted():
+            case CommandSubmitted():
                 self.mastery.submitted(given, now, effects)
-            case Heard():
+            case MessageReceived():
                 self.learning.heard(given.envelope, now, effects)
-            case Asked():
+            case RequestReceived():
                 self.reception.asked(given, now, effects)
-            case Replied():
+            case ResponseReceived():
                 self.learning.replied(given, now, effects)
             case RunnerChanged():
                 reports = self.tending.runner_changed(given.runner_id, given.attempt, given.status, now.seconds)
@@ -178,13 +178,13 @@ class Replica:
                 self.context.facts = self.follower.facts = given.facts
                 if self.is_member and changed_enough(self.mastery.reported_facts, given.facts):
                     self.mastery.report_myself(now, effects)
-            case ChatAdmitted():
-                self.tending.admit(given.task, given.is_mine, now.seconds)
-            case ChatCancelled():
-                effects.act += self.tending.cancel(given.task_id)
-            case ChatEnded():
+            case TaskAdmitted():
+                self.tending.admit(given.task, given.is_owner, now.seconds)
+            case TaskCancelled():
+                effects.actions += self.tending.cancel(given.task_id)
+            case TaskEnded():
                 self.mastery.report_all(self.tending.end(given.task), now, effects)
-            case Found() | Remembered():
+            case PeersDiscovered() | PeersRestored():
                 self.merging.told(given)
             case _:
                 assert_never(given)
@@ -194,9 +194,9 @@ class Replica:
     def _act(self, now: Now, effects: Effects) -> None:
         if not self.is_master and self.tending.busy != self.replication.told_busy:
             self.replication.tell(now, effects)  # the master unloads what nobody uses
-        effects.act += [*self.tending.stranded(self.state), *self.tending.downloads.unwanted(self.state)]
+        effects.actions += [*self.tending.stranded(self.state), *self.tending.downloads.unwanted(self.state)]
         if self.is_member:
-            effects.act += self.tending.actions(self.state, now.seconds)
+            effects.actions += self.tending.actions(self.state, now.seconds)
 
     # Time --------------------------------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class Replica:
             self.follower.sequencer.reset(self.context.consensus.last_index + 1)
             if self.follower.link.phase != "seeking":
                 self.follower.link.phase = "catching"
-        effects.note.append(Note("append failed", {"error": error, "records": len(lost)}))
+        effects.journal.append(JournalEntry("append failed", {"error": error, "records": len(lost)}))
 
     # Messages ----------------------------------------------------------------------------------------------------
 

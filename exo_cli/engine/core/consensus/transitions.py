@@ -1,7 +1,7 @@
 """Reigns: this node begins a term as master, steps down, or goes on under another master."""
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
-from exo_cli.engine.core.consensus.effects import Effects, Follow, Note, Now
+from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
 from exo_cli.engine.core.consensus.master import Mastery
 from exo_cli.engine.core.consensus.progress import Replication
 from exo_cli.engine.core.consensus.proposals import Askers
@@ -29,7 +29,7 @@ class Reign:
         context.tentative, self._is_alone = context.state.copy(), alone
         others = context.membership.addresses(context.state, context.node_id)
         context.membership.expect(others, now.seconds)
-        effects.send += [Follow(address, "gossip") for address in others.values()]
+        effects.messages += [Subscribe(address, "gossip") for address in others.values()]
         self.write_beginning(now, effects)
         self._askers.lead(context.state.index)
         waiting = [*self._said_again(context.state.index), *context.follower.outbox]
@@ -50,13 +50,15 @@ class Reign:
             if len(context.tentative.nodes) < 2:
                 context.propose([MajorityRequired()], by, now, effects)
             else:
-                effects.note.append(Note("not strict", {"why": "--strict is for the node that founds a cluster"}))
+                effects.journal.append(
+                    JournalEntry("not strict", {"why": "--strict is for the node that founds a cluster"})
+                )
         self._mastery.report_myself(now, effects)
 
     def step_down(self, address: str, now: Now, effects: Effects) -> None:
         """Follow the master that is there, or whom the node at this address knows."""
         context = self._context
-        effects.note.append(Note("stepped down", {"address": address, "term": context.consensus.term}))
+        effects.journal.append(JournalEntry("stepped down", {"address": address, "term": context.consensus.term}))
         context.consensus.step_down()
         context.led(now.seconds)
         peers = context.membership.addresses(context.state, context.node_id)

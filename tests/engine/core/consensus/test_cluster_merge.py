@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import Found
+from exo_cli.engine.core.consensus.effects import PeersDiscovered
 from exo_cli.engine.core.consensus.identity import BACK_SECONDS
 from exo_cli.engine.core.protocol.commands import CordonNode
 from exo_cli.engine.core.protocol.messages import GetSnapshot, Hello, Welcome
@@ -71,7 +71,7 @@ def test_a_cluster_of_which_somebody_wanted_something_is_not_given_up(wanted):
     node.start()
     if wanted == "cordon":
         node.wish(CordonNode(node_id="b"))
-    node.step(Found(("a:7101",)))
+    node.step(PeersDiscovered(("a:7101",)))
     node.tick()
     welcome = Welcome(cluster_id=other.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
     node.answer(Hello, welcome, other)
@@ -81,7 +81,7 @@ def test_a_cluster_of_which_somebody_wanted_something_is_not_given_up(wanted):
 def test_who_gave_its_cluster_up_for_one_that_is_gone_goes_on_with_it():
     other, node = Node("a").start(), Node("b").start()
     cluster = node.replica.state.cluster_id
-    node.step(Found(("a:7101",)))
+    node.step(PeersDiscovered(("a:7101",)))
     node.tick()
     welcome = Welcome(cluster_id=other.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
     node.answer(Hello, welcome, other)

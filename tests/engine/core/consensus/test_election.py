@@ -2,7 +2,14 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import Ask, Asked, Effects, Heard, Replied, Reply
+from exo_cli.engine.core.consensus.effects import (
+    Effects,
+    MessageReceived,
+    RequestReceived,
+    ResponseReceived,
+    SendRequest,
+    SendResponse,
+)
 from exo_cli.engine.core.consensus.election import APART_SECONDS, HANDOVER_SECONDS
 from exo_cli.engine.core.consensus.membership import LOST_SECONDS
 from exo_cli.engine.core.consensus.terms import epoch_above, epoch_of, term_said
@@ -21,8 +28,8 @@ from tests.support.replica_harness import LATER, Node, a_log, a_voter
 def ask(node: Node, *, term=4, last_term=3, last_index=20, trial=False, source="b") -> bool:
     """Whether a node gets the vote. It is on the disk before anybody hears of it."""
     question = AskVote(term=term, last_term=last_term, last_index=last_index, trial=trial)
-    effects = node.replica.step(Asked(Node(source, (), a_log()).replica.envelope(question), "q"), node._now())
-    (answer,) = [each.message for each in effects.send if isinstance(each, Reply)]
+    effects = node.replica.step(RequestReceived(Node(source, (), a_log()).replica.envelope(question), "q"), node._now())
+    (answer,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
     assert isinstance(answer, Voted)
     assert (effects.vote is not None) == (answer.granted and not trial)
     return answer.granted
@@ -67,15 +74,19 @@ def test_who_hears_a_master_gives_no_vote():
 
 
 def votes(effects: Effects) -> list[AskVote]:
-    return [each.message for each in effects.send if isinstance(each, Ask) and isinstance(each.message, AskVote)]
+    return [
+        each.message for each in effects.messages if isinstance(each, SendRequest) and isinstance(each.message, AskVote)
+    ]
 
 
 def grant(node: Node, source: str) -> Effects:
     """The answer of a voter to the last question."""
-    (last,) = [each for each in node.all.send if isinstance(each, Ask) and isinstance(each.message, AskVote)][-1:]
+    (last,) = [
+        each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, AskVote)
+    ][-1:]
     assert isinstance(last.message, AskVote)
     answer = Voted(term=last.message.term, trial=last.message.trial, granted=True)
-    return node.step(Replied(last.ask_id, Node(source, (), a_log()).replica.envelope(answer)))
+    return node.step(ResponseReceived(last.request_id, Node(source, (), a_log()).replica.envelope(answer)))
 
 
 def test_a_silent_master_is_replaced_after_a_trial_and_a_vote():
@@ -94,10 +105,12 @@ def test_a_silent_master_is_replaced_after_a_trial_and_a_vote():
 def test_an_answer_to_an_earlier_question_counts_for_nothing():
     node = a_voter()
     node.tick()
-    (late,) = [each for each in node.all.send if isinstance(each, Ask) and isinstance(each.message, AskVote)][-1:]
+    (late,) = [
+        each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, AskVote)
+    ][-1:]
     grant(node, "b")
     answer = Voted(term=4, trial=True, granted=True)
-    node.step(Replied(late.ask_id, Node("c", (), a_log()).replica.envelope(answer)))
+    node.step(ResponseReceived(late.request_id, Node("c", (), a_log()).replica.envelope(answer)))
     assert not node.replica.is_master
 
 
@@ -110,9 +123,9 @@ def test_who_is_left_alone_goes_on_in_an_epoch_of_its_own():
     assert node.replica.state.voters == ("a",)
 
 
-def pulse(term: int, *, leads: int = 0, source: str = "b", head: int = 20, since: int | None = None) -> Heard:
+def pulse(term: int, *, leads: int = 0, source: str = "b", head: int = 20, since: int | None = None) -> MessageReceived:
     body = Pulse(address=f"{source}:7101", term=term, head=head, leads=leads, since=term if since is None else since)
-    return Heard(Node(source, (), a_log()).replica.envelope(body))
+    return MessageReceived(Node(source, (), a_log()).replica.envelope(body))
 
 
 def test_of_two_nodes_that_are_left_the_one_with_the_longer_log_goes_on():
@@ -272,14 +285,14 @@ def test_a_strict_master_without_most_voters_grants_nothing_and_is_none_any_more
         state.is_strict = True
     node.step(pulse(4, head=node.replica.state.index))
     node.tick()
-    answers = node.wish(a_wish(), "c2").answer
+    answers = node.wish(a_wish(), "c2").responses
     while node.seconds < 12 and node.replica.is_master:
-        answers += node.tick().answer
-        answers += node.wish(a_wish(), f"c{node.seconds}").answer if node.replica.is_master else []
+        answers += node.tick().responses
+        answers += node.wish(a_wish(), f"c{node.seconds}").responses if node.replica.is_master else []
     assert not node.replica.is_master
     assert answers
-    assert {each.answer.refusal.code for each in answers} == {"unavailable"}
-    assert "b, c" in answers[0].answer.refusal.reason
+    assert {each.result.refusal.code for each in answers} == {"unavailable"}
+    assert "b, c" in answers[0].result.refusal.reason
 
 
 def test_a_cluster_is_strict_from_its_beginning():
@@ -292,7 +305,7 @@ def test_a_cluster_is_strict_from_its_beginning():
     others = Node("a", (), a_log(voters=("a",), master="a"))
     others.replica.context.facts = a_node("a", founds_strict=True)
     others.start()
-    notes = [note.kind for _ in range(6) for note in others.tick().note]
+    notes = [note.kind for _ in range(6) for note in others.tick().journal]
     assert others.replica.is_master
     assert not others.replica.state.is_strict
     assert "not strict" in notes

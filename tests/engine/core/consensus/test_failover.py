@@ -1,6 +1,14 @@
 """Going on after a loss: in which term, whose votes count, and what is said again. Each once went wrong in a story."""
 
-from exo_cli.engine.core.consensus.effects import Ask, Asked, DownloadChanged, Effects, Heard, Replied, Reply
+from exo_cli.engine.core.consensus.effects import (
+    DownloadChanged,
+    Effects,
+    MessageReceived,
+    RequestReceived,
+    ResponseReceived,
+    SendRequest,
+    SendResponse,
+)
 from exo_cli.engine.core.consensus.election import ROUND_SECONDS
 from exo_cli.engine.core.consensus.membership import LOST_SECONDS
 from exo_cli.engine.core.consensus.terms import epoch_above, epoch_of
@@ -22,8 +30,8 @@ from tests.support.builders import a_download, a_node, a_state, an_instance
 from tests.support.replica_harness import Node, a_log, a_pair, a_snapshot, a_voter
 
 
-def asked(node: Node, kind: type) -> list[Ask]:
-    return [each for each in node.all.send if isinstance(each, Ask) and isinstance(each.message, kind)]
+def asked(node: Node, kind: type) -> list[SendRequest]:
+    return [each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, kind)]
 
 
 def test_who_lost_all_others_begins_no_term_that_they_may_have_given_away():
@@ -43,7 +51,7 @@ def test_who_gets_no_vote_learns_above_which_term_there_is_one():
     node.tick()
     ask = asked(node, AskVote)[0]
     answer = Voted(term=4, trial=True, granted=False, taken=7)
-    node.step(Replied(ask.ask_id, Node("b", (), a_log()).replica.envelope(answer)))
+    node.step(ResponseReceived(ask.request_id, Node("b", (), a_log()).replica.envelope(answer)))
     node.tick(ROUND_SECONDS + 0.5)
     assert {each.message.term for each in asked(node, AskVote)} == {8}
 
@@ -66,7 +74,7 @@ def test_voters_of_another_epoch_cannot_be_waited_for():
     while not node.replica.is_master and node.seconds < 60:
         for name in ("b", "c"):
             body = Pulse(address=f"{name}:7101", term=3, head=99)
-            node.step(Heard(Node(name, (), a_log()).replica.envelope(body)))
+            node.step(MessageReceived(Node(name, (), a_log()).replica.envelope(body)))
         node.tick()
     assert LOST_SECONDS < node.seconds < LOST_SECONDS + 2
 
@@ -76,25 +84,25 @@ def test_what_a_lost_master_had_answered_is_said_again_by_who_takes_over():
     for given in (None, DownloadChanged(a_download("b"))):
         if given is not None:
             follower.step(given)
-        answers = master.step(Asked(follower.replica.envelope(asked(follower, Submit)[0].message), "q"))
-        (reply,) = [each.message for each in answers.send if isinstance(each, Reply)]
+        answers = master.step(RequestReceived(follower.replica.envelope(asked(follower, Submit)[0].message), "q"))
+        (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
         follower.answer(Submit, reply, master)
     assert "b" in master.replica.state.downloads
     assert not follower.replica.state.downloads, "its record was on the way when the master was lost"
     effects = Effects()
     follower.replica.reign.begin(9, follower._now(), effects)
-    assert [each for each in effects.append if isinstance(each.event, NodeDownloadProgress)]
+    assert [each for each in effects.records if isinstance(each.event, NodeDownloadProgress)]
 
 
 def test_an_answer_of_the_master_before_counts_for_nothing_once_another_leads():
     """It came late: all had been handed in again, and was then believed to be in the log."""
     master, follower = a_pair()
     (report,) = asked(follower, Submit)
-    answers = master.step(Asked(follower.replica.envelope(report.message), "q"))
-    (reply,) = [each.message for each in answers.send if isinstance(each, Reply)]
+    answers = master.step(RequestReceived(follower.replica.envelope(report.message), "q"))
+    (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
     waiting = list(follower.replica.follower.outbox)
-    follower.step(Heard(master.replica.envelope(Heartbeat(term=2, master="c", head=21))))
-    follower.step(Replied(report.ask_id, master.replica.envelope(reply)))
+    follower.step(MessageReceived(master.replica.envelope(Heartbeat(term=2, master="c", head=21))))
+    follower.step(ResponseReceived(report.request_id, master.replica.envelope(reply)))
     assert waiting
     assert follower.replica.follower.outbox == waiting
 
@@ -105,9 +113,9 @@ def test_an_answer_is_no_sign_that_events_are_heard():
     (report,) = asked(follower, Submit)
     heard = follower.replica.follower.link.master_heard
     follower.tick(1.0)
-    answers = master.step(Asked(follower.replica.envelope(report.message), "q"))
-    (reply,) = [each.message for each in answers.send if isinstance(each, Reply)]
-    follower.step(Replied(report.ask_id, master.replica.envelope(reply)))
+    answers = master.step(RequestReceived(follower.replica.envelope(report.message), "q"))
+    (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
+    follower.step(ResponseReceived(report.request_id, master.replica.envelope(reply)))
     assert not follower.replica.follower.outbox
     assert follower.replica.follower.link.master_heard == heard
 
@@ -120,10 +128,10 @@ def test_the_end_of_another_masters_log_proves_nothing():
     before = Node("a", (), a_log(master="a"))
     node.answer(Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=3, head=20), before)
     (ask,) = asked(node, GetTail)
-    node.step(Heard(before.replica.envelope(Heartbeat(term=4, master="c", head=21))))
-    node.step(Replied(ask.ask_id, before.replica.envelope(Tail(head=20, term=3))))
+    node.step(MessageReceived(before.replica.envelope(Heartbeat(term=4, master="c", head=21))))
+    node.step(ResponseReceived(ask.request_id, before.replica.envelope(Tail(head=20, term=3))))
     assert not node.replica.follower.link.agreed
-    node.step(Heard(before.replica.envelope(Heartbeat(term=4, master="c", head=21))))
+    node.step(MessageReceived(before.replica.envelope(Heartbeat(term=4, master="c", head=21))))
     node.answer(GetTail, Tail(head=20, term=4), before)
     assert node.replica.follower.link.agreed
 
@@ -135,7 +143,7 @@ def test_who_learned_of_a_later_term_is_not_elected_in_an_earlier_one():
     node.replica.context.consensus.term = 4  # its records came, and the disk did not take them
     for trial in (True, False):
         answer = Voted(term=4, trial=trial, granted=True)
-        node.step(Replied(late.ask_id, Node("b", (), a_log()).replica.envelope(answer)))
+        node.step(ResponseReceived(late.request_id, Node("b", (), a_log()).replica.envelope(answer)))
     assert not node.replica.is_master
 
 
@@ -151,7 +159,7 @@ def test_an_instance_that_is_lost_is_named_though_nobody_wished_for_it():
     node.answer(Hello, welcome, master)
     node.answer(GetTail, Tail(head=100, term=2, snapshot_needed=True), master)
     effects = node.answer(GetSnapshot, a_snapshot(master), master)
-    (note,) = [each for each in effects.note if each.kind == "undone"]
+    (note,) = [each for each in effects.journal if each.kind == "undone"]
     assert note.fields["why"] == "acknowledged alone (created i-lost)"
 
 
@@ -161,8 +169,8 @@ def test_a_master_takes_what_is_handed_in_to_its_own_term_alone():
     (report,) = [each.message for each in asked(follower, Submit)]
     for term, answered in ((0, "Refusal"), (1, "Answers")):
         given = report.model_copy(update={"term": term})
-        effects = master.step(Asked(follower.replica.envelope(given), "q"))
-        assert [each.message.type for each in effects.send if isinstance(each, Reply)] == [answered]
+        effects = master.step(RequestReceived(follower.replica.envelope(given), "q"))
+        assert [each.message.type for each in effects.messages if isinstance(each, SendResponse)] == [answered]
 
 
 def greeted_later(node: Node) -> set[str]:
@@ -172,7 +180,7 @@ def greeted_later(node: Node) -> set[str]:
         node.tick()
         for ask in asked(node, Hello):
             greeted.add(ask.address)
-            node.step(Replied(ask.ask_id, None, "timeout"))
+            node.step(ResponseReceived(ask.request_id, None, "timeout"))
     return greeted
 
 
@@ -182,9 +190,9 @@ def test_who_yields_to_a_master_asks_again_when_its_question_is_lost():
     others = a_log()
     others.cluster_id = node.replica.state.cluster_id
     hello = Hello(address="b:7101", facts=a_node("b"), term=9, leads=2, since=9)
-    node.step(Asked(Node("b", (), others).replica.envelope(hello), "q"))
+    node.step(RequestReceived(Node("b", (), others).replica.envelope(hello), "q"))
     assert not node.replica.is_master
-    node.step(Replied(asked(node, Hello)[0].ask_id, None, "timeout"))
+    node.step(ResponseReceived(asked(node, Hello)[0].request_id, None, "timeout"))
     assert greeted_later(node) == {"b:7101"}
-    node.step(Heard(Node("c", (), others).replica.envelope(Pulse(address="c:7101", term=9, head=30))))
+    node.step(MessageReceived(Node("c", (), others).replica.envelope(Pulse(address="c:7101", term=9, head=30))))
     assert greeted_later(node) == {"b:7101", "c:7101"}

@@ -2,7 +2,15 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import Ask, Asked, Effects, Now, Replied, Reply, Tick
+from exo_cli.engine.core.consensus.effects import (
+    Effects,
+    Now,
+    RequestReceived,
+    ResponseReceived,
+    SendRequest,
+    SendResponse,
+    Tick,
+)
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.protocol.messages import Envelope, Hello, Refusal, Welcome
 from exo_cli.engine.core.state import Node, State
@@ -22,8 +30,8 @@ def a_replica(address="a:1", *, peers=("b:1",), state=None, started=0.0):
 def question(replica, seconds):
     """The next greeting of a node, whenever it comes after a time."""
     for tick in range(100):
-        for each in replica.step(Tick(), now(seconds + tick * 0.5)).send:
-            if isinstance(each, Ask) and isinstance(each.message, Hello):
+        for each in replica.step(Tick(), now(seconds + tick * 0.5)).messages:
+            if isinstance(each, SendRequest) and isinstance(each.message, Hello):
                 return each, seconds + tick * 0.5
     raise AssertionError("it greets nobody")
 
@@ -31,7 +39,7 @@ def question(replica, seconds):
 def said(replica, ask, body, seconds, source="b"):
     """What comes of an answer."""
     envelope = Envelope(cluster="c", source=source, incarnation=1, version="1", body=body)
-    return replica.step(Replied(ask.ask_id, envelope), now(seconds))
+    return replica.step(ResponseReceived(ask.request_id, envelope), now(seconds))
 
 
 def taken(address="b:1", **details):
@@ -45,8 +53,8 @@ def test_of_two_the_later_one_leaves_if_it_is_young(mine, theirs, leaves):
     replica = a_replica()
     ask, seconds = question(replica, mine)
     effects = said(replica, ask, taken(uptime_seconds=theirs), seconds, source="a")
-    assert (effects.leave is not None) == leaves
-    assert [note.fields["why"] for note in effects.note] == ["node id a is in use"]
+    assert (effects.stop is not None) == leaves
+    assert [note.fields["why"] for note in effects.journal] == ["node id a is in use"]
 
 
 @pytest.mark.parametrize(("address", "leaves"), [("a:1", False), ("c:1", True)])
@@ -55,10 +63,10 @@ def test_of_two_that_began_together_and_ask_each_other_one_leaves(address, leave
     ask, seconds = question(replica, 0.2)
     hello = Hello(address="b:1", facts=a_node("a"))
     greeting = Envelope(cluster="", source="a", incarnation=2, version="1", body=hello)
-    answered = replica.step(Asked(greeting, "b"), now(seconds))
-    assert any(isinstance(each, Reply) and isinstance(each.message, Refusal) for each in answered.send)
+    answered = replica.step(RequestReceived(greeting, "b"), now(seconds))
+    assert any(isinstance(each, SendResponse) and isinstance(each.message, Refusal) for each in answered.messages)
     effects = said(replica, ask, taken(uptime_seconds=0.2), seconds, source="a")
-    assert (effects.leave is not None) == leaves
+    assert (effects.stop is not None) == leaves
 
 
 def test_a_master_that_comes_back_elsewhere_is_not_driven_out_by_who_hears_late():
@@ -68,7 +76,7 @@ def test_a_master_that_comes_back_elsewhere_is_not_driven_out_by_who_hears_late(
     seconds = 0.0
     for at, answer in ((0.0, taken("a:7101")), (3.0, welcome), (25.0, taken("a:7101")), (27.0, welcome)):
         ask, seconds = question(replica, max(at, seconds))
-        assert said(replica, ask, answer, seconds, source=ask.address[0]).leave is None
+        assert said(replica, ask, answer, seconds, source=ask.address[0]).stop is None
 
 
 def test_who_is_refused_by_a_third_for_seconds_leaves():
@@ -77,7 +85,7 @@ def test_who_is_refused_by_a_third_for_seconds_leaves():
     seconds = 0.0
     for _ in range(6):
         ask, seconds = question(replica, seconds + 0.5)
-        left.append(said(replica, ask, taken("z:1"), seconds).leave is not None)
+        left.append(said(replica, ask, taken("z:1"), seconds).stop is not None)
     assert not left[0]
     assert left[-1]
 
@@ -86,8 +94,8 @@ def test_itself_is_named_as_that_once_and_asked_no_more():
     replica = a_replica(state=a_state(nodes=("a", "x")), peers=("localhost:1",))
     ask, seconds = question(replica, 0.5)
     effects = said(replica, ask, taken("a:1", uptime_seconds=1.0), seconds, source="a")
-    assert effects.leave is None
-    assert [note.fields["why"] for note in effects.note] == ["it is the address of this node itself"]
+    assert effects.stop is None
+    assert [note.fields["why"] for note in effects.journal] == ["it is the address of this node itself"]
     assert "localhost:1" in replica.follower.link.met
 
 
@@ -96,8 +104,8 @@ def test_where_it_was_before_it_asks_once_and_says_nothing():
     assert replica.is_master
     ask, seconds = question(replica, 0.5)
     assert ask.address == "a:7101"
-    effects = replica.step(Replied(ask.ask_id, None, "nobody there"), now(seconds))
-    assert (effects.note, replica.follower.link.tried) == ([], {})
+    effects = replica.step(ResponseReceived(ask.request_id, None, "nobody there"), now(seconds))
+    assert (effects.journal, replica.follower.link.tried) == ([], {})
     with pytest.raises(AssertionError, match="it greets nobody"):
         question(replica, seconds + 1.0)
 
@@ -109,4 +117,4 @@ def test_who_wakes_and_finds_a_copy_in_its_place_leaves(address, incarnation, le
     state.nodes["a"] = Node(facts=a_node("a", addresses=(address,)), incarnation=incarnation)
     effects = Effects()
     a_replica(state=state).identity.give_way(effects)
-    assert (effects.leave is not None) == leaves
+    assert (effects.stop is not None) == leaves

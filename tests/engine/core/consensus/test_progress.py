@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import Effects, Heard
+from exo_cli.engine.core.consensus.effects import Effects, MessageReceived
 from exo_cli.engine.core.consensus.progress import STEADY_SECONDS
 from exo_cli.engine.core.consensus.reconciler import Reports
 from exo_cli.engine.core.events import By
@@ -36,13 +36,13 @@ def hear(
             head=state.index if head is None else head,
             misses=tuple(state.nodes.keys() - {"a", *names}) if misses is None else misses,
         )
-        heard = node.step(Heard(Node(name, (), state).replica.envelope(body)))
-        effects.answer += heard.answer
+        heard = node.step(MessageReceived(Node(name, (), state).replica.envelope(body)))
+        effects.responses += heard.responses
     return effects
 
 
 def replicated(effects: Effects) -> list[bool]:
-    return [each.answer.replicated for each in effects.answer]
+    return [each.result.replicated for each in effects.responses]
 
 
 def test_a_wish_is_answered_once_a_second_node_has_it():

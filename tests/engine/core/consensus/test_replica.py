@@ -1,16 +1,16 @@
 """The replica's promises, one door: what goes in, and what must come out. Each was once broken (see the simulation)."""
 
 from exo_cli.engine.core.consensus.effects import (
-    Ask,
-    Asked,
+    CommandSubmitted,
     DownloadChanged,
     Effects,
-    Heard,
+    MessageReceived,
     Publish,
-    Replied,
-    Reply,
+    RequestReceived,
+    ResponseReceived,
     RunnerChanged,
-    Submitted,
+    SendRequest,
+    SendResponse,
 )
 from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.protocol.commands import (
@@ -44,7 +44,7 @@ from tests.support.replica_harness import Node, a_pair, a_snapshot
 
 def said(effects: Effects) -> list[str]:
     """The answers to clients."""
-    return [f"{each.reply_to} {each.answer.status} {each.answer.changed}" for each in effects.answer]
+    return [f"{each.reply_to} {each.result.status} {each.result.changed}" for each in effects.responses]
 
 
 def events(records: list[Record]) -> list[str]:
@@ -65,8 +65,8 @@ def test_a_newcomer_asks_for_a_snapshot_in_the_name_of_the_cluster_that_welcomed
     cluster = master.replica.state.cluster_id
     follower.answer(Hello, Welcome(cluster_id=cluster, master="a", master_address="a:7101", term=1, head=2), master)
     assert follower.replica.envelope(GetSnapshot()).cluster == cluster
-    reply = master.step(Asked(follower.replica.envelope(GetSnapshot()), "q"))
-    assert [type(each.message) for each in reply.send if isinstance(each, Reply)] == [Snapshot]
+    reply = master.step(RequestReceived(follower.replica.envelope(GetSnapshot()), "q"))
+    assert [type(each.message) for each in reply.messages if isinstance(each, SendResponse)] == [Snapshot]
 
 
 def test_a_follower_joins_by_its_own_report():
@@ -92,10 +92,10 @@ def test_a_snapshot_that_comes_while_a_tail_is_asked_for_does_not_leave_it_joini
     follower.beat(3, master)
     tail_asked = follower.all
     follower.replica.follower.want_snapshot(effects := Effects())
-    (ask,) = [each for each in effects.send if isinstance(each, Ask)]
-    follower.step(Replied(ask.ask_id, master.replica.envelope(a_snapshot(master))))
-    (tail_ask,) = [each for each in tail_asked.send if isinstance(each, Ask)]
-    follower.step(Replied(tail_ask.ask_id, master.replica.envelope(a_tail(master, 3))))
+    (ask,) = [each for each in effects.messages if isinstance(each, SendRequest)]
+    follower.step(ResponseReceived(ask.request_id, master.replica.envelope(a_snapshot(master))))
+    (tail_ask,) = [each for each in tail_asked.messages if isinstance(each, SendRequest)]
+    follower.step(ResponseReceived(tail_ask.request_id, master.replica.envelope(a_tail(master, 3))))
     follower.beat(3, master)
     assert follower.replica.follower.link.phase == "following"
     assert follower.replica.state.index == 3
@@ -108,9 +108,9 @@ def test_a_snapshot_older_than_the_log_is_left_alone():
     follower.beat(3, master)
     follower.answer(GetTail, a_tail(master, 3), master)
     follower.replica.follower.want_snapshot(effects := Effects())
-    (ask,) = [each for each in effects.send if isinstance(each, Ask)]
+    (ask,) = [each for each in effects.messages if isinstance(each, SendRequest)]
     follower.replica.follower.link.phase = "following"  # a welcome let it go on by a tail meanwhile
-    assert follower.step(Replied(ask.ask_id, master.replica.envelope(old))).restart is None
+    assert follower.step(ResponseReceived(ask.request_id, master.replica.envelope(old))).reset_log is None
     assert follower.replica.state.index == 3
 
 
@@ -118,10 +118,10 @@ def test_what_a_master_that_lost_the_end_of_its_log_publishes_is_not_put_behind_
     """Its indexes fit, its events do not: the follower asks before it takes anything, and takes the state."""
     master, follower = a_pair()
     master.wish(a_wish(), "c1")
-    follower.step(Heard(master.replica.envelope(Batch(term=1, lines=a_tail(master, 3).lines))))
+    follower.step(MessageReceived(master.replica.envelope(Batch(term=1, lines=a_tail(master, 3).lines))))
     assert follower.replica.state.index == 3
-    effects = follower.step(Heard(master.replica.envelope(Batch(term=2, lines=("not looked at",)))))
-    assert effects.append == []
+    effects = follower.step(MessageReceived(master.replica.envelope(Batch(term=2, lines=("not looked at",)))))
+    assert effects.records == []
     assert follower.asks(effects) == [GetTail(first_index=4, previous_term=1)]
     assert follower.replica.follower.link.phase == "catching"
 
@@ -133,7 +133,7 @@ def test_a_snapshot_with_another_hash_is_refused():
     follower.answer(Hello, Welcome(cluster_id=cluster, master="a", master_address="a:7101", term=1, head=2), master)
     forged = a_snapshot(master).model_copy(update={"state_hash": "0" * 64})
     effects = follower.answer(GetSnapshot, forged, master)
-    assert effects.restart is None
+    assert effects.reset_log is None
     assert follower.replica.state.index == -1
     assert follower.replica.follower.link.phase == "seeking"
 
@@ -145,7 +145,7 @@ def test_published_records_come_once_and_in_order():
     lines = [encode_record(each).decode().rstrip("\n") for each in master.log[3:]]
     for order in ([1], [1, 0], [0]):
         batch = Batch(term=1, lines=tuple(lines[each] for each in order))
-        follower.step(Heard(master.replica.envelope(batch)))
+        follower.step(MessageReceived(master.replica.envelope(batch)))
     assert [each.index for each in follower.log] == [3, 4]
     assert follower.replica.state.hash() == master.replica.state.hash()
 
@@ -153,18 +153,21 @@ def test_published_records_come_once_and_in_order():
 def test_a_foreign_message_is_dropped():
     master, follower = a_pair()
     other = Node("x").start()
-    effects = follower.step(Heard(other.replica.envelope(Heartbeat(term=9, master="x", head=99))))
-    assert effects.send == []
-    assert effects.note[0].kind == "dropped"
-    assert master.step(Asked(other.replica.envelope(GetSnapshot()), "q")).send[0].message.code == "other_cluster"  # type: ignore[union-attr]
+    effects = follower.step(MessageReceived(other.replica.envelope(Heartbeat(term=9, master="x", head=99))))
+    assert effects.messages == []
+    assert effects.journal[0].kind == "dropped"
+    assert (
+        master.step(RequestReceived(other.replica.envelope(GetSnapshot()), "q")).messages[0].message.code
+        == "other_cluster"
+    )  # type: ignore[union-attr]
 
 
 def test_a_copied_folder_is_refused():
     master, _ = a_pair()
     for address, source in (("z:1", Node("b")), ("z:2", Node("b"))):
         hello = Hello(address=address, facts=a_node("b"))
-        effects = master.step(Asked(source.replica.envelope(hello), "q"))
-        last = next(each.message for each in effects.send if isinstance(each, Reply))
+        effects = master.step(RequestReceived(source.replica.envelope(hello), "q"))
+        last = next(each.message for each in effects.messages if isinstance(each, SendResponse))
     assert isinstance(last, Refusal)
     assert last.code == "duplicate_id"
     assert last.hint
@@ -212,9 +215,9 @@ def test_a_term_that_could_not_be_written_begins_later():
     node.start()
     assert said(node.wish(a_wish())) == ["me refused unchanged"]
     hello = Hello(address="b:7101", facts=a_node("b"))
-    greeted = node.step(Asked(Node("b").replica.envelope(hello), "q"))
-    assert [each.message.code for each in greeted.send if isinstance(each, Reply)] == ["no_master"]  # type: ignore[union-attr]
-    assert [each for each in node.tick(2.0).send if isinstance(each, Publish) and each.topic == "events"] == []
+    greeted = node.step(RequestReceived(Node("b").replica.envelope(hello), "q"))
+    assert [each.message.code for each in greeted.messages if isinstance(each, SendResponse)] == ["no_master"]  # type: ignore[union-attr]
+    assert [each for each in node.tick(2.0).messages if isinstance(each, Publish) and each.topic == "events"] == []
     node.is_full = False
     node.tick(2.0)
     assert events(node.log) == ["TermStarted", "VotersChanged", "NodeJoined"]
@@ -243,8 +246,8 @@ def test_of_two_wishes_at_once_that_fit_alone_the_second_is_refused_with_the_fig
     submissions = tuple(
         Submission(command_id=wish.model_card.model_id, by=By(node="b"), command=wish) for wish in wishes
     )
-    effects = master.step(Asked(follower.replica.envelope(Submit(term=1, submissions=submissions)), "q"))
-    (answers,) = [each.message for each in effects.send if isinstance(each, Reply)]
+    effects = master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=submissions)), "q"))
+    (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
     assert isinstance(answers, Answers)
     first, second = answers.answers
     assert (first.changed, second.status) == ("created", "refused")
@@ -258,9 +261,9 @@ def test_a_hint_too_long_to_be_sent_is_left_out_whole():
     """It names the model by its path; a refusal that could not be put into a message would end the master."""
     for length, has_hint in ((3000, True), (9000, False)):
         card = a_card("m", source="folder", path="/" * length + "m")
-        (answered,) = Node("a").start().wish(a_wish(card, min_nodes=2)).answer
-        assert answered.answer.refusal is not None
-        assert (answered.answer.refusal.hint is not None) == has_hint
+        (answered,) = Node("a").start().wish(a_wish(card, min_nodes=2)).responses
+        assert answered.result.refusal is not None
+        assert (answered.result.refusal.hint is not None) == has_hint
 
 
 def test_unchanged_is_answered_once_what_it_rests_on_is_durable():
@@ -268,13 +271,13 @@ def test_unchanged_is_answered_once_what_it_rests_on_is_durable():
     master, follower = a_pair()
     wishes = [Submission(command_id=f"c{each}", by=By(node="b"), command=a_wish()) for each in (1, 2)]
     master.is_full = True
-    effects = master.step(Asked(follower.replica.envelope(Submit(term=1, submissions=tuple(wishes))), "q"))
-    (answers,) = [each.message for each in effects.send if isinstance(each, Reply)]
+    effects = master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=tuple(wishes))), "q"))
+    (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
     assert isinstance(answers, Answers)
     assert [each.status for each in answers.answers] == ["refused", "refused"]
     master.is_full = False
-    effects = master.step(Asked(follower.replica.envelope(Submit(term=1, submissions=tuple(wishes))), "q"))
-    (answers,) = [each.message for each in effects.send if isinstance(each, Reply)]
+    effects = master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=tuple(wishes))), "q"))
+    (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
     assert isinstance(answers, Answers)
     assert [each.changed for each in answers.answers] == ["created", "unchanged"]
     assert answers.answers[0].subject == answers.answers[1].subject
@@ -286,7 +289,7 @@ def test_a_batch_that_is_torn_is_not_taken_for_done():
     node.wish(a_wish())
     instance_id = next(iter(node.replica.state.instances))
     before = len(node.log)
-    node.step(Submitted(Submission(command_id="t1", by=By(node="a"), command=_begun(instance_id)), "me"))
+    node.step(CommandSubmitted(Submission(command_id="t1", by=By(node="a"), command=_begun(instance_id)), "me"))
     node.wish(DeleteInstance(instance_id=instance_id), "delete")
     torn = State()
     for record in node.log[: before + 2]:
@@ -309,8 +312,8 @@ def test_the_same_command_again_has_the_same_answer():
     first, again = node.wish(a_wish()), node.wish(a_wish(), reply_to="again")
     assert said(first) == ["me committed created"]
     assert said(again) == ["again committed created"]
-    assert first.answer[0].answer == again.answer[0].answer
-    assert again.append == []
+    assert first.responses[0].result == again.responses[0].result
+    assert again.records == []
 
 
 def test_a_follower_hands_a_command_in_once_however_often_it_is_asked():
@@ -343,7 +346,7 @@ def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
             )
             for each in statuses
         ]
-        master.step(Asked(follower.replica.envelope(Submit(term=1, submissions=tuple(reports))), "q"))
+        master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=tuple(reports))), "q"))
 
     submit("Running", "Ready")
     submit("Running")
@@ -353,13 +356,13 @@ def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
 def test_an_answer_counts_once_the_own_state_holds_it():
     """Sim seed 82: a follower shut its runner down before it knew that the failure was the last one."""
     master, follower = a_pair()
-    answers = master.step(Asked(follower.replica.envelope(follower.asks()[0]), "q"))
-    (reply,) = [each.message for each in answers.send if isinstance(each, Reply)]
+    answers = master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
+    (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
     follower.answer(Submit, reply, master)
     follower.replica.tending.local.downloading.add("tiny")
     follower.step(DownloadChanged(a_download("b")))
-    answers = master.step(Asked(follower.replica.envelope(follower.asks()[0]), "q"))
-    (reply,) = [each.message for each in answers.send if isinstance(each, Reply)]
+    answers = master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
+    (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
     follower.answer(Submit, reply, master)
     assert follower.replica.tending.local.downloading == {"tiny"}
     follower.beat(4, master)
@@ -372,7 +375,7 @@ def test_an_answer_counts_once_the_own_state_holds_it():
 
 def test_a_member_that_was_never_heard_is_found_silent():
     master, follower = a_pair()
-    master.step(Asked(follower.replica.envelope(follower.asks()[0]), "q"))
+    master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
     assert "b" in master.replica.state.nodes
     for _ in range(30):
         master.tick()
@@ -381,7 +384,7 @@ def test_a_member_that_was_never_heard_is_found_silent():
 
 def test_a_master_that_slept_loses_nobody():
     master, follower = a_pair()
-    master.step(Asked(follower.replica.envelope(follower.asks()[0]), "q"))
+    master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
     master.tick()
     master.tick(120.0)
     assert "b" in master.replica.state.nodes

@@ -11,7 +11,16 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from exo_cli.engine.core.chunks import CallChunk, Finish, ImageChunk, TokenChunk
-from exo_cli.engine.core.consensus.effects import Asked, Effects, Heard, Input, Now, Replied, Reply, Tick
+from exo_cli.engine.core.consensus.effects import (
+    Effects,
+    Input,
+    MessageReceived,
+    Now,
+    RequestReceived,
+    ResponseReceived,
+    SendResponse,
+    Tick,
+)
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.lib.json_values import changes_between
@@ -167,16 +176,16 @@ def test_who_waits_is_the_same_number_in_input_and_effects():
     tokens, first, second = Tokens(), Waits(), Waits()
     envelope = Envelope(source="n", body=GetSnapshot())
     for who, number in ((first, 0), (second, 1), (first, 0)):
-        effects = answered(Effects(send=[Reply(who, Refusal(code="c", reason="r"))]), tokens)
-        step, told = decode_step(encode_step(Asked(envelope, who), NOW, None, effects, tokens))
-        assert told == Asked(envelope, number)
+        effects = answered(Effects(messages=[SendResponse(who, Refusal(code="c", reason="r"))]), tokens)
+        step, told = decode_step(encode_step(RequestReceived(envelope, who), NOW, None, effects, tokens))
+        assert told == RequestReceived(envelope, number)
         assert step.effects["send"][0]["reply_to"] == number
 
 
 def test_maps_of_an_input_keep_their_order():
     state = {"nodes": {"b": 1, "a": 2}}
     snapshot = Envelope(source="n", body=Snapshot(index=1, term=1, state=state, state_hash=""))
-    _, told = decode_step(encode_step(Replied(1, snapshot), NOW, None, {}, Tokens()))
+    _, told = decode_step(encode_step(ResponseReceived(1, snapshot), NOW, None, {}, Tokens()))
     assert list(told.envelope.body.state["nodes"]) == ["b", "a"]
 
 
@@ -202,7 +211,7 @@ def test_what_chats_say_is_left_out_even_where_it_does_not_belong():
     )
     for stray in strays:
         envelope = Envelope(source="n", body=stray)
-        for told in (Heard(envelope), Asked(envelope, Waits()), Replied(1, envelope)):
+        for told in (MessageReceived(envelope), RequestReceived(envelope, Waits()), ResponseReceived(1, envelope)):
             line = encode_step(told, NOW, None, {}, Tokens())
             assert CANARY.encode() not in line
             _, back = decode_step(line)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import ChatAdmitted, ChatEnded, Heard, Publish, RunnerChanged
+from exo_cli.engine.core.consensus.effects import MessageReceived, Publish, RunnerChanged, TaskAdmitted, TaskEnded
 from exo_cli.engine.core.errors import ExitCode, Refused
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.lib.units import duration_said, seconds_of
@@ -118,9 +118,9 @@ def test_a_chat_keeps_it_while_it_lasts_and_for_its_time_after():
     node, instance_id = a_master()
     pass_time(node, 59)
     task = a_task("t", instance_id)
-    node.step(ChatAdmitted(task, is_mine=True))
+    node.step(TaskAdmitted(task, is_owner=True))
     pass_time(node, 300)
-    node.step(ChatEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
+    node.step(TaskEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
     pass_time(node, 59)
     assert reasons(node) == []
     pass_time(node, 2)
@@ -131,8 +131,8 @@ def test_a_new_master_judges_as_the_last_one_did():
     node, instance_id = a_master()
     pass_time(node, 30)
     task = a_task("t", instance_id)
-    node.step(ChatAdmitted(task, is_mine=True))
-    node.step(ChatEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
+    node.step(TaskAdmitted(task, is_owner=True))
+    node.step(TaskEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
     folded = State()
     for record in node.log:
         apply(folded, record)
@@ -150,7 +150,7 @@ def test_a_node_that_has_not_told_of_its_chats_may_have_some():
 
     def hear(*busy):
         pulse = Pulse(address="b:7101", term=1, head=1, busy=busy or None)
-        node.step(Heard(node.replica.envelope(pulse).model_copy(update={"source": "b", "incarnation": 1})))
+        node.step(MessageReceived(node.replica.envelope(pulse).model_copy(update={"source": "b", "incarnation": 1})))
         node.tick()
 
     node.tick()
@@ -166,11 +166,11 @@ def test_a_node_tells_at_once_when_its_chats_begin_and_end():
 
     def told(given):
         effects = node.step(given)
-        return [each.message.busy for each in effects.send if isinstance(each, Publish)]
+        return [each.message.busy for each in effects.messages if isinstance(each, Publish)]
 
     task = a_task("t", "i")
-    assert told(ChatAdmitted(task, is_mine=True)) == [("i",)]
-    assert told(ChatEnded(task)) == [None]
+    assert told(TaskAdmitted(task, is_owner=True)) == [("i",)]
+    assert told(TaskEnded(task)) == [None]
 
 
 # Memory --------------------------------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 import re
 
-from exo_cli.engine.core.consensus.effects import Ask, Effects, EndTask, Publish
+from exo_cli.engine.core.consensus.effects import Effects, EndTask, Publish, SendRequest
 from exo_cli.engine.core.events import Event, InstanceCreated, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.protocol.messages import Batch
@@ -36,25 +36,25 @@ class Words:
 
     def effects(self, who: str, effects: Effects) -> list[str]:
         """One line an effect, in the order in which they are carried out."""
-        lines = [f"note {each.kind}{self._fields(each.fields)}" for each in effects.note if each.kind != "dropped"]
-        if effects.restart is not None:
-            lines.append(f"restart at {effects.restart.base_index}")
-        lines += [f"append {each.index}.{each.term} {event(each.event)}" for each in effects.append]
-        lines += [told for each in effects.send if (told := _send(each))]
-        for action in effects.act:
+        lines = [f"note {each.kind}{self._fields(each.fields)}" for each in effects.journal if each.kind != "dropped"]
+        if effects.reset_log is not None:
+            lines.append(f"restart at {effects.reset_log.base_index}")
+        lines += [f"append {each.index}.{each.term} {event(each.event)}" for each in effects.records]
+        lines += [told for each in effects.messages if (told := _send(each))]
+        for action in effects.actions:
             if isinstance(action, EndTask):
                 lines.append(f"act end {action.task_id} {action.code}: {action.error}")
             else:
                 what = getattr(action, "runner_id", None) or getattr(action, "model_id", None) or action.task_id
                 lines.append(f"act {action.type} {what}")
-        for answered in effects.answer:
-            answer = answered.answer
+        for answered in effects.responses:
+            answer = answered.result
             refusal = f" {answer.refusal.code}: {answer.refusal.reason}" if answer.refusal else ""
             subject = f" {answer.subject}" if answer.subject else ""
             told = f"{answer.changed}{subject} at {answer.index}" if answer.status == "committed" else answer.status
             lines.append(f"answer {answered.reply_to} {told}{refusal}")
-        if effects.leave is not None:
-            lines.append(f"leave {effects.leave.reason}")
+        if effects.stop is not None:
+            lines.append(f"leave {effects.stop.reason}")
         return [self.short(f"{who} {each}") for each in lines]
 
     def _fields(self, fields: dict[str, object]) -> str:
@@ -99,7 +99,7 @@ def _send(send: object) -> str | None:
             return f"publish {indexes[0]} to {indexes[-1]}"
         case Publish() if send.message.type not in _QUIET:
             return f"publish {send.message.type}"
-        case Ask():
+        case SendRequest():
             return f"ask {send.address.partition(':')[0]} {send.message.type}"
         case _:
             return None

@@ -10,24 +10,24 @@ from dataclasses import dataclass, field
 from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
-    Ask,
-    Asked,
-    ChatAdmitted,
-    ChatEnded,
+    CommandSubmitted,
     DownloadChanged,
     Effects,
     EndTask,
-    Follow,
-    Found,
-    Heard,
     Input,
+    MessageReceived,
     Now,
+    PeersDiscovered,
+    PeersRestored,
     Publish,
-    Remembered,
-    Replied,
-    Reply,
+    RequestReceived,
+    ResponseReceived,
     RunnerChanged,
-    Submitted,
+    SendRequest,
+    SendResponse,
+    Subscribe,
+    TaskAdmitted,
+    TaskEnded,
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
@@ -119,11 +119,11 @@ class Stage:
 
     def do_hear(self, name: str, *others: str) -> None:
         """hear NODE [OTHER...]: it hears the beacons of others with its secret."""
-        self._step(self.actors[name], Found(tuple(f"{each}:7101" for each in others)))
+        self._step(self.actors[name], PeersDiscovered(tuple(f"{each}:7101" for each in others)))
 
     def do_recall(self, name: str, *others: str) -> None:
         """recall NODE OTHER...: its disk says where others of its cluster were."""
-        self._step(self.actors[name], Remembered(tuple(f"{each}:7101" for each in others)))
+        self._step(self.actors[name], PeersRestored(tuple(f"{each}:7101" for each in others)))
 
     def do_kill(self, name: str) -> None:
         """kill NODE: kill -9."""
@@ -185,13 +185,13 @@ class Stage:
 
     def do_again(self, name: str) -> None:
         """again NODE: the last wish once more, with the same id."""
-        self._step(self.actors[name], Submitted(self._last, f"c{self._commands}"))
+        self._step(self.actors[name], CommandSubmitted(self._last, f"c{self._commands}"))
 
     def _wish(self, name: str, command: Command) -> None:
         self._commands += 1
         command_id = f"c{self._commands}"
         self._last = Submission(command_id=command_id, by=By(node=name, client="script"), command=command)
-        self._step(self.actors[name], Submitted(self._last, command_id))
+        self._step(self.actors[name], CommandSubmitted(self._last, command_id))
 
     # Machines ----------------------------------------------------------------------------------------------------
 
@@ -214,14 +214,14 @@ class Stage:
     def do_chat(self, name: str, task: str, instance: str) -> None:
         """chat NODE TASK INSTANCE: the node of rank 0 admits it."""
         admitted = a_task(task, self.words.meant(instance))
-        self._step(self.actors[name], ChatAdmitted(admitted, is_mine=True))
+        self._step(self.actors[name], TaskAdmitted(admitted, is_owner=True))
 
     def do_done(self, name: str, task: str, status: str) -> None:
         """done NODE TASK STATUS: its stream has ended."""
         replica = self.actors[name].replica
         assert replica is not None
         ended = replica.tending.admitted[task].task.model_copy(update={"task_status": TaskStatus(status), "tokens": 3})
-        self._step(self.actors[name], ChatEnded(ended))
+        self._step(self.actors[name], TaskEnded(ended))
 
     def do_state(self, name: str) -> None:
         """state NODE: what it holds true."""
@@ -243,13 +243,13 @@ class Stage:
         while todo:
             effects = todo.popleft()
             self.lines += self.words.effects(actor.name, effects)
-            if effects.restart is not None:
-                actor.header, actor.records = effects.restart, []
-            if effects.append and actor.replica is not None:
-                todo.append(actor.replica.step(self._append(actor, effects.append), self._time()))
-            for send in effects.send:
+            if effects.reset_log is not None:
+                actor.header, actor.records = effects.reset_log, []
+            if effects.records and actor.replica is not None:
+                todo.append(actor.replica.step(self._append(actor, effects.records), self._time()))
+            for send in effects.messages:
                 self._send(actor, send)
-            for action in effects.act:
+            for action in effects.actions:
                 if isinstance(action, EndTask):
                     self.do_done(actor.name, action.task_id, "Failed")
 
@@ -259,30 +259,32 @@ class Stage:
         actor.records += records
         return Appended(records[-1].index)
 
-    def _send(self, actor: Actor, send: Publish | Ask | Reply | Follow) -> None:
+    def _send(self, actor: Actor, send: Publish | SendRequest | SendResponse | Subscribe) -> None:
         assert actor.replica is not None
         match send:
-            case Follow():
+            case Subscribe():
                 followers = self._follows.setdefault((send.address.partition(":")[0], send.topic), [])
-                if send.on and actor.name not in followers:
+                if send.enabled and actor.name not in followers:
                     followers.append(actor.name)
-                if not send.on and actor.name in followers:
+                if not send.enabled and actor.name in followers:
                     followers.remove(actor.name)
             case Publish():
                 envelope = actor.replica.envelope(send.message)
                 for name in self._follows.get((actor.name, send.topic), []):
-                    self._post(actor.name, name, Heard(envelope))
-            case Ask():
+                    self._post(actor.name, name, MessageReceived(envelope))
+            case SendRequest():
                 name = send.address.partition(":")[0]
-                asked = Asked(actor.replica.envelope(send.message), (actor.name, send.ask_id, send.message))
+                asked = RequestReceived(
+                    actor.replica.envelope(send.message), (actor.name, send.request_id, send.message)
+                )
                 if not self._post(actor.name, name, asked):
-                    self._mail.append((actor.name, actor.name, Replied(send.ask_id, None, "nobody there")))
-            case Reply():
-                name, ask_id, asked_for = send.reply_to  # type: ignore[misc]
+                    self._mail.append((actor.name, actor.name, ResponseReceived(send.request_id, None, "nobody there")))
+            case SendResponse():
+                name, request_id, asked_for = send.reply_to  # type: ignore[misc]
                 message = send.message
                 if isinstance(message, Tail) and isinstance(asked_for, GetTail):
                     message = self._tail(actor, asked_for, message)
-                self._post(actor.name, name, Replied(ask_id, actor.replica.envelope(message)))
+                self._post(actor.name, name, ResponseReceived(request_id, actor.replica.envelope(message)))
 
     def _tail(self, actor: Actor, asked: GetTail, tail: Tail) -> Tail:
         terms = {each.index: each.term for each in actor.records}
@@ -295,7 +297,7 @@ class Stage:
     def _post(self, source: str, target: str, given: Input) -> bool:
         there = target in self.actors and self.actors[target].replica is not None
         if not there or source in self._cut or target in self._cut:
-            if isinstance(given, Heard) and isinstance(given.envelope.body, Batch):
+            if isinstance(given, MessageReceived) and isinstance(given.envelope.body, Batch):
                 self.lines.append(f"{target} does not hear {source}")
             return False
         self._mail.append((source, target, given))
