@@ -51,9 +51,10 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import first_problem
 from exo_cli.engine.core.ids import AnId
-from exo_cli.engine.core.lib.json_values import Change, changes_between
+from exo_cli.engine.core.lib.json_values import Change
 from exo_cli.engine.core.protocol.log_format import LINE_LIMIT_BYTES, BadLineError, NewerFormatError
 from exo_cli.engine.core.protocol.messages import Control, ControlReply, Envelope, Frames, Message, OpenChat, Vote
+from exo_cli.engine.core.replay.effect_diff import diff_decisions
 from exo_cli.engine.core.runners import Value
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -320,7 +321,7 @@ class Rerun:
         self.steps += 1
         if step.open_streams is not None:
             self.replica.context.open_streams = step.open_streams
-        changes = tuple(changes_between(step.effects, self._answer(step, given)))
+        changes = diff_decisions(step.effects, self._answer(step, given))
         return Difference(self.steps, step, changes) if changes else None
 
     def _answer(self, step: Step, given: Given) -> Plain:
