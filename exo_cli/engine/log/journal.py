@@ -11,10 +11,10 @@ import json
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import BinaryIO
+
+from exo_cli.engine.system.log_files import RotatingFile
 
 FIELD_CHARACTERS = 500
 _FLUSH_SECONDS = 1.0
@@ -38,10 +38,8 @@ class Journal:
         self.current = folder / "journal.jsonl"
         self.older = folder / "journal.older.jsonl"
         self.lost = 0
-        self._half_bytes = limit_bytes // 2
         self._clock = clock
-        self._file: BinaryIO | None = None
-        self._size = 0
+        self._file = RotatingFile(self.current, limit_bytes // 2, backup=self.older, whole_lines=True)
         self._lines: list[bytes] = []
         self._waiting_bytes = 0
         self._flushed = time.monotonic()
@@ -85,56 +83,20 @@ class Journal:
         lines, self._lines, self._waiting_bytes = self._lines, [], 0
         self._flushed = time.monotonic()
         for number, line in enumerate(lines):
-            try:
-                self._write(line)
-            except OSError:
+            if not self._file.write(line):
                 self.lost += len(lines) - number
-                self._let_go()
                 return
-        try:
-            if self._file is not None:
-                self._file.flush()
-        except OSError:
-            self.lost += len(lines)
-            self._let_go()
 
     def close(self) -> None:
         """Write what waits, the counts included, and let go of the file."""
         if self._counts:
             self._note_counts(None)
         self.flush()
-        self._let_go()
+        self._file.close()
 
     def _note_counts(self, seconds: float | None) -> None:
         counts, self._counts = self._counts, Counter()
         self.note("counts", seconds=seconds, **{f"n_{key[:100]}": number for key, number in counts.items()})
-
-    def _write(self, line: bytes) -> None:
-        if self._file is None:
-            self._open()
-        if self._size and self._size + len(line) > self._half_bytes:
-            self._let_go()
-            self.current.replace(self.older)
-            self._open()
-        assert self._file is not None, "just opened"
-        self._file.write(line)
-        self._size += len(line)
-
-    def _open(self) -> None:
-        self.current.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._file = self.current.open("a+b")
-        self._size = self._file.tell()
-        if self._size:
-            self._file.seek(-1, 2)
-            if self._file.read(1) != b"\n":  # a crash cut the last line
-                self._file.write(b"\n")
-                self._size += 1
-
-    def _let_go(self) -> None:
-        file, self._file = self._file, None
-        if file is not None:
-            with suppress(OSError):
-                file.close()
 
 
 def _short(value: object) -> object:

@@ -13,7 +13,6 @@ What a runner writes, taken in by its node: bytes of a pipe up to the death of t
 Knows nothing of reports or statuses. Nothing here trusts the child: lines, tails and files are bounded.
 """
 
-import contextlib
 import fcntl
 import os
 import signal
@@ -35,6 +34,7 @@ from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStat
 from exo_cli.engine.runner.protocol import LIMIT_BYTES, REPORTS, Assign, Order, Report, StatusReport, Stop, encode_order
 from exo_cli.engine.runner.watchdog import Patience, Watch
 from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.log_files import RotatingFile
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -146,46 +146,6 @@ def _shown(line: bytes) -> str:
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
-class RotatedFile:
-    """A log of at most two files: `NAME`, and `NAME.1` with what came before.
-
-    A disk that is full or gone loses lines, it does not end a runner: errors are swallowed and the file tried again.
-    """
-
-    def __init__(self, path: "Path", limit_bytes: int = LOG_FILE_BYTES) -> None:
-        """Nothing is opened before the first write."""
-        self._path = path
-        self._limit_bytes = limit_bytes
-        self._fd: int | None = None
-        self._size_bytes = 0
-
-    def write(self, chunk: bytes) -> None:
-        """Append; begin a new file when this one would grow past the limit."""
-        try:
-            if self._fd is not None and self._size_bytes + len(chunk) > self._limit_bytes:
-                self.close()
-                self._path.replace(self._path.with_name(self._path.name + ".1"))
-            if self._fd is None:
-                self._open()
-            assert self._fd is not None, "opened above"
-            self._size_bytes += os.write(self._fd, chunk)
-        except OSError:
-            self.close()
-
-    def close(self) -> None:
-        """Let go of the file."""
-        if self._fd is not None:
-            fd, self._fd = self._fd, None
-            with contextlib.suppress(OSError):
-                os.close(fd)
-
-    def _open(self) -> None:
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        # A runner's words may hold parts of a prompt: for the owner's eyes only.
-        self._fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._size_bytes = os.fstat(self._fd).st_size
-
-
 # -P: a folder that the node happens to stand in must not lend its files to the child's imports.
 CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
@@ -232,7 +192,7 @@ class ProcessHost:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
             await on_report(StatusReport(status=RunnerFailed(error_message=reason)))
             return
-        log = RotatedFile(log_path(self._log_dir, assign.runner_id))
+        log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = Runner(process, log, self._ladder, Watch(self._patience))
         await runner.live(assign, on_start, on_report)
         await on_report(StatusReport(status=runner.ending()))
@@ -259,7 +219,7 @@ def log_path(log_dir: Path, runner_id: str) -> Path:
 class Runner:
     """One process, from its first order to its end. A `ports.RunnerHandle`."""
 
-    def __init__(self, process: trio.Process, log: RotatedFile, ladder: Ladder, watch: Watch) -> None:
+    def __init__(self, process: trio.Process, log: RotatingFile, ladder: Ladder, watch: Watch) -> None:
         """Take over a started process; `live` does the rest."""
         self.pid = process.pid
         self._process = process

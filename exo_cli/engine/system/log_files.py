@@ -104,8 +104,7 @@ class Output:
         """Begin a new file if this one is full."""
         with suppress(OSError):
             if self._descriptors and os.fstat(self._descriptors[0]).st_size > self._limit_bytes:
-                self.path.replace(older(self.path))
-                fresh = _opened(self.path)
+                fresh = _rotate(self.path, older(self.path))
                 for each in self._descriptors:
                     os.dup2(fresh, each, inheritable=each in _PRINTED)
                 os.close(fresh)
@@ -119,8 +118,57 @@ class Output:
             self._handler, self._descriptors = None, ()
 
 
+class RotatingFile:
+    """An append-only log that is renamed to `backup` (default: `NAME.1`) before it would exceed its size limit."""
+
+    def __init__(self, path: Path, limit_bytes: int, *, backup: Path | None = None, whole_lines: bool = False) -> None:
+        """The first write opens the file. With `whole_lines`, it first terminates a line that a crash truncated."""
+        self._path, self._backup = path, backup or older(path)
+        self._limit_bytes, self._whole_lines = limit_bytes, whole_lines
+        self._fd: int | None = None
+        self._size_bytes = 0
+
+    def write(self, data: bytes) -> bool:
+        """Append `data` and return whether it was written. After an I/O error, the next write reopens the file."""
+        try:
+            fd = self._open() if self._fd is None else self._fd
+            if self._size_bytes and self._size_bytes + len(data) > self._limit_bytes:
+                self.close()
+                fd = self._fd = _rotate(self._path, self._backup)
+                self._size_bytes = 0
+            self._size_bytes += len(data)
+            while data:
+                data = data[os.write(fd, data) :]
+        except OSError:
+            self.close()
+            return False
+        return True
+
+    def close(self) -> None:
+        """Close the file, ignoring I/O errors."""
+        if self._fd is not None:
+            fd, self._fd = self._fd, None
+            with suppress(OSError):
+                os.close(fd)
+
+    def _open(self) -> int:
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fd = self._fd = _opened(self._path)
+        self._size_bytes = os.fstat(fd).st_size
+        if self._whole_lines and self._size_bytes and os.pread(fd, 1, self._size_bytes - 1) != b"\n":
+            self._size_bytes += os.write(fd, b"\n")
+        return fd
+
+
+def _rotate(path: Path, backup: Path) -> int:
+    """Rename a log to `backup` and return the descriptor of its empty replacement."""
+    path.replace(backup)
+    return _opened(path)
+
+
 def _opened(path: Path) -> int:
-    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    # Owner-only: runner output may contain parts of a prompt.
+    return os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def _is_open_on(descriptor: int, path: Path) -> bool:
