@@ -21,7 +21,9 @@ from exo_cli.engine.client.endpoint import (
     SILENCE_SECONDS,
     Answering,
     Endpoint,
+    FrameDecoder,
     Message,
+    encode_frame,
     error_of,
     read_hello,
     read_line,
@@ -37,7 +39,7 @@ class LocalLink:
     def __init__(self, endpoint: Endpoint, path: str) -> None:
         """Connect and hear the greeting."""
         self._endpoint, self._path = endpoint, path
-        self._buffer = bytearray()
+        self._decoder = FrameDecoder(endpoint)
         self._last_id = 0
         self.hello: Message = {}
         self._socket = self._connect()
@@ -92,7 +94,7 @@ class LocalLink:
     def _send(self, message: Message) -> None:
         try:
             self._socket.settimeout(ANSWER_SECONDS)
-            self._socket.sendall(json.dumps(message).encode() + b"\n")
+            self._socket.sendall(encode_frame(message))
         except TimeoutError:
             raise unavailable(self._endpoint, "the node does not take what is sent", "hung") from None
         except OSError:
@@ -100,15 +102,9 @@ class LocalLink:
 
     def _receive(self, end: float | None) -> Message:
         """The next line. `end` (monotonic) is when an answer is overdue; on the way to it, silence is probed."""
-        searched = 0
-        while (cut := self._buffer.find(b"\n", searched)) < 0:
-            searched = len(self._buffer)
-            if searched > LINE_BYTES:
-                raise unavailable(self._endpoint, "something that is not an exo node answers", "foreign")
-            self._buffer += self._read(end)
-        line = bytes(self._buffer[:cut])
-        del self._buffer[: cut + 1]
-        return read_line(self._endpoint, line)
+        while (message := self._decoder.next_frame()) is None:
+            self._decoder.feed(self._read(end))
+        return message
 
     def _read(self, end: float | None) -> bytes:
         while True:
@@ -117,15 +113,12 @@ class LocalLink:
                 raise unavailable(self._endpoint, "the node does not answer", "hung")
             try:
                 self._socket.settimeout(min(left, SILENCE_SECONDS))
-                if piece := self._socket.recv(1 << 16):
-                    return piece
+                return self._socket.recv(1 << 16)
             except TimeoutError:
                 if self.hello and left > SILENCE_SECONDS:
                     LocalLink(self._endpoint, self._path).close()
-                continue
             except OSError:
-                pass
-            raise unavailable(self._endpoint, "the node ended the connection", "lost")
+                return b""
 
 
 class Link(Protocol):

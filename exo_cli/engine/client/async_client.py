@@ -4,9 +4,7 @@ Each question has a connection of its own, so that whoever reads its answer slow
 is the cancel. A node at HOST:PORT is asked through the blocking client, in a thread for each question.
 """
 
-import json
 import threading
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from typing import Any, cast
@@ -17,12 +15,12 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import (
     ANSWER_SECONDS,
     CONNECT_SECONDS,
-    LINE_BYTES,
     Endpoint,
+    FrameDecoder,
     Message,
+    encode_frame,
     error_of,
     read_hello,
-    read_line,
     unavailable,
     unreachable,
 )
@@ -92,7 +90,7 @@ class AsyncClient:
                     with trio.fail_after(ANSWER_SECONDS):  # it may have a crowd to see to
                         read_hello(self.endpoint, await lines.receive())
                         asked = {"id": 1, "method": method, "params": params}
-                        await stream.send_all(json.dumps(asked).encode() + b"\n")
+                        await stream.send_all(encode_frame(asked))
             except trio.TooSlowError:
                 raise unavailable(self.endpoint, "the node does not answer", "hung") from None
             except trio.BrokenResourceError:
@@ -144,21 +142,14 @@ class _Lines:
     """What a node writes, line by line."""
 
     def __init__(self, endpoint: Endpoint, stream: trio.SocketStream) -> None:
-        self._endpoint, self._stream = endpoint, stream
-        self._whole: deque[bytes] = deque()
-        self._held = b""
+        self._decoder, self._stream = FrameDecoder(endpoint), stream
 
     async def receive(self) -> Message:
         """The next line. Raises UnavailableError: there is none."""
-        while not self._whole:
+        while (message := self._decoder.next_frame()) is None:
             try:
                 chunk = await self._stream.receive_some(1 << 16)
             except trio.BrokenResourceError:
                 chunk = b""
-            if not chunk:
-                raise unavailable(self._endpoint, "the node ended the connection", "lost")
-            *lines, self._held = (self._held + chunk).split(b"\n") if b"\n" in chunk else (self._held + chunk,)
-            self._whole.extend(lines)
-            if len(self._held) > LINE_BYTES:
-                raise unavailable(self._endpoint, "something that is not an exo node answers", "foreign")
-        return read_line(self._endpoint, self._whole.popleft())
+            self._decoder.feed(chunk)
+        return message

@@ -94,6 +94,39 @@ def unreachable(endpoint: Endpoint, path: str, error: OSError) -> ExoError:
     return unavailable(endpoint, f"no node can be reached ({error})", "absent")
 
 
+def encode_frame(message: Message) -> bytes:
+    """Encode a control message as one line of JSON."""
+    return json.dumps(message).encode() + b"\n"
+
+
+class FrameDecoder:
+    """A sans-IO decoder of the newline-delimited JSON that a node writes to its control socket."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        """`endpoint` identifies the node in errors."""
+        self._endpoint = endpoint
+        self._buffer = bytearray()
+        self._scanned = 0
+
+    def feed(self, data: bytes) -> None:
+        """Buffer received bytes. Raises UnavailableError if `data` is empty (end of stream)."""
+        if not data:
+            raise unavailable(self._endpoint, "the node ended the connection", "lost")
+        self._buffer += data
+
+    def next_frame(self) -> Message | None:
+        """Return the next message, or None if it is incomplete. Raises UnavailableError if it is malformed."""
+        if (end := self._buffer.find(b"\n", self._scanned)) < 0:
+            self._scanned = len(self._buffer)
+            if self._scanned > LINE_BYTES:
+                raise unavailable(self._endpoint, "something that is not an exo node answers", "foreign")
+            return None
+        line = bytes(self._buffer[:end])
+        del self._buffer[: end + 1]
+        self._scanned = 0
+        return read_line(self._endpoint, line)
+
+
 def read_line(endpoint: Endpoint, line: bytes) -> Message:
     """A line that a node wrote. Raises UnavailableError: it is no node."""
     try:
