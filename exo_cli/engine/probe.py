@@ -25,6 +25,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.plugins import plugged_engines
+from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.resources import cores, memory_bytes
 
 CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
@@ -192,8 +193,7 @@ def _backends(cache: Path | None, installed: str) -> Backends:
         with suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             fresh = file.with_name(f"{file.name}.{os.getpid()}")
-            fresh.write_text(json.dumps({"installed": installed, "found": asdict(found)}))
-            fresh.replace(file)
+            atomic_write(file, json.dumps({"installed": installed, "found": asdict(found)}).encode(), temporary=fresh)
     return found
 
 

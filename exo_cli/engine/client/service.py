@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from exo_cli.engine.core.errors import ExitCode, FailedError
+from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths, made_folder, unusable
 
 CALL_SECONDS = 60.0
@@ -94,9 +95,7 @@ def install(service: Service) -> bool:
         if changed:
             made_folder(service.wanted.output.parent)
             file.parent.mkdir(parents=True, exist_ok=True)
-            draft = file.with_name(f".{file.name}.{os.getpid()}")
-            draft.write_bytes(service.text)
-            draft.replace(file)
+            atomic_write(file, service.text, temporary=file.with_name(f".{file.name}.{os.getpid()}"))
     except OSError as error:
         raise unusable(file, error, "cannot write") from None
     try:

@@ -1,7 +1,6 @@
 """Opening: what a node needs before it can be one: its log with the state in it, its transport, its incarnation."""
 
 import logging
-import os
 import resource
 import shlex
 import shutil
@@ -29,6 +28,7 @@ from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.ports import EventLog, Transport
 from exo_cli.engine.runner.supervisor import CHILD
+from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths
 
 SOLO_ADDRESS = "127.0.0.1:1"
@@ -153,9 +153,7 @@ def next_incarnation(file: Path, joined_with: int) -> int:
     """
     before = file.read_text(errors="replace").strip() if file.exists() else ""
     number = max(int(before) if before.isdecimal() else 0, joined_with) + 1
-    draft = file.with_suffix(".tmp")
-    draft.write_text(f"{number}\n")
-    draft.replace(file)
+    atomic_write(file, f"{number}\n".encode())
     return number
 
 
@@ -184,13 +182,7 @@ def _last_vote(file: Path) -> Vote:
 
 def keep_vote(paths: Paths, vote: Vote) -> None:
     """Bring a vote to the disk. Raises OSError."""
-    file = paths.data / _VOTE
-    draft = file.with_suffix(".tmp")
-    with draft.open("wb") as written:
-        written.write(vote.model_dump_json().encode() + b"\n")
-        written.flush()
-        os.fsync(written.fileno())
-    draft.replace(file)
+    atomic_write(paths.data / _VOTE, vote.model_dump_json().encode() + b"\n", fsync=True)
 
 
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:

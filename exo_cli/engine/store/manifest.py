@@ -8,7 +8,6 @@ What a fetched folder is made of: the files of one commit with their sizes and h
 It is written before the first byte comes, so that every later fetch brings the same commit, and says when all is here.
 """
 
-import fcntl
 import hashlib
 import json
 import os
@@ -22,7 +21,7 @@ from typing import Protocol
 
 from exo_cli.engine.core.models.weight_files import Need, Runs, is_code, runs
 from exo_cli.engine.store.files import INDEX, MANIFEST, missing_files, weight_files
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.files import atomic_write, exclusive_lock, read_json
 
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 _ETAG = re.compile(r'(?:W/)?"?(.*?)(?:[-;:+]{1,2}(?:gzip|br|zstd|deflate))?"?')
@@ -78,11 +77,7 @@ class Manifest:
 
     def write(self, folder: Path) -> None:
         """Put it into its folder, whole or not at all."""
-        fresh = folder / f"{MANIFEST}.new"
-        fresh.unlink(missing_ok=True)
-        with fresh.open("x") as file:
-            json.dump(asdict(self), file)
-        fresh.replace(folder / MANIFEST)
+        atomic_write(folder / MANIFEST, json.dumps(asdict(self)).encode(), temporary=folder / f"{MANIFEST}.new")
 
 
 def read_manifest(folder: Path) -> Manifest | None:
@@ -203,24 +198,11 @@ def contradicts(known_hash: str, told: str) -> bool:
     return len(known_hash) == 64 == len(told) and told.lower() != known_hash
 
 
-def open_lock(folder: Path) -> int:
-    """The file that whoever changes a folder holds locked, opened; not through a link."""
-    return os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
-
-
 @contextmanager
 def held(folder: Path) -> Iterator[None]:
-    """Hold that lock.
-
-    Raises:
-        BlockingIOError: somebody else does.
-    """
-    lock = open_lock(folder)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    """Hold the lock that guards changes to a model directory. Raises BlockingIOError if it is already held."""
+    with exclusive_lock(folder / ".lock"):
         yield
-    finally:
-        os.close(lock)
 
 
 def partial_of(folder: Path, file: str) -> Path:

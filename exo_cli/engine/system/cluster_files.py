@@ -67,13 +67,10 @@ def read_secret(file: Path) -> Secret | None:
 
 def keep_secret(file: Path, secret: Secret) -> None:
     """Put it there, in place of another one. Raises ExoError."""
-    draft = made_folder(file.parent) / f"{file.name}.tmp"
+    from exo_cli.engine.system.files import atomic_write
+
+    made_folder(file.parent)
     try:
-        draft.unlink(missing_ok=True)
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as written:
-            written.write(f"{secret.text}\n")
-            written.flush()
-            os.fsync(written.fileno())
-        draft.replace(file)
+        atomic_write(file, f"{secret.text}\n".encode(), mode=0o600, fsync=True)
     except OSError as error:
         raise unusable(file, error, "cannot write") from None

@@ -22,6 +22,58 @@ from typing import BinaryIO
 from exo_cli.engine.core.errors import FailedError, UsageError
 
 
+@contextmanager
+def atomic_path(path: Path, temporary: Path, *, overwrite: bool = True) -> Iterator[Path]:
+    """Yield `temporary` for the caller to create, then move it to `path`. It is deleted on failure.
+
+    Concurrent writers need distinct temporary names. Without `overwrite`, the first writer wins.
+    """
+    temporary.unlink(missing_ok=True)
+    try:
+        yield temporary
+        if overwrite:
+            temporary.replace(path)
+        else:
+            with suppress(FileExistsError):
+                path.hardlink_to(temporary)  # unlike a rename, a link never replaces its target
+    finally:
+        with suppress(OSError):
+            temporary.unlink(missing_ok=True)
+
+
+def atomic_write(
+    path: Path,
+    data: bytes,
+    *,
+    temporary: Path | None = None,
+    mode: int = 0o666,
+    fsync: bool = False,
+    overwrite: bool = True,
+) -> None:
+    """Write a file through `atomic_path`, by default via `NAME.tmp`. Raises OSError."""
+    temporary = temporary or path.with_name(f"{path.name}.tmp")
+    with atomic_path(path, temporary, overwrite=overwrite), _create(temporary, mode) as file:
+        file.write(data)
+        if fsync:
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def _create(path: Path, mode: int) -> BinaryIO:
+    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
+
+
+@contextmanager
+def exclusive_lock(path: Path) -> Iterator[None]:
+    """Hold a persistent lock file, without following symlinks. Raises BlockingIOError if it is already held."""
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(fd)
+
+
 def made_once(target: Path, make: Callable[[Path], None]) -> Path:
     """`target`, made by `make(draft)` if it is not there yet; the draft is renamed to the target when it is whole."""
     if target.exists():
@@ -139,15 +191,12 @@ def whole_file(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
     path = Path(os.path.realpath(path)) if replace else path
     draft = path.parent / f".{secrets.token_hex(8)}.draft"
     try:
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            yield file
-        if not replace:
-            refuse_existing(path, f"ls -l {shown(path)}")
-        elif path.exists() and not path.is_file():
-            raise unwritable(path, "there is something that is no file")
-        draft.replace(path)
+        with atomic_path(path, draft):
+            with _create(draft, 0o600) as file:
+                yield file
+            if not replace:
+                refuse_existing(path, f"ls -l {shown(path)}")
+            elif path.exists() and not path.is_file():
+                raise unwritable(path, "there is something that is no file")
     except OSError as error:
         raise unwritable(path, error.strerror or str(error)) from None
-    finally:
-        with suppress(OSError):
-            draft.unlink(missing_ok=True)

@@ -1,12 +1,12 @@
 """The file that holds where the other nodes of this node's cluster were: for a start that is told of nobody."""
 
-import os
 from pathlib import Path
 
 from pydantic import Field, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.runners import Value
+from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths
 
 KEPT = 32
@@ -45,9 +45,4 @@ def read_peers(file: Path) -> Peers:
 
 def keep_peers(file: Path, peers: Peers) -> None:
     """Put them there, in place of others. Raises OSError."""
-    draft = file.with_name(f"{file.name}.tmp")
-    with draft.open("wb") as written:
-        written.write(peers.model_dump_json().encode() + b"\n")
-        written.flush()
-        os.fsync(written.fileno())
-    draft.replace(file)
+    atomic_write(file, peers.model_dump_json().encode() + b"\n", fsync=True)

@@ -19,7 +19,6 @@ import stat
 import sys
 import warnings
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 TYPE_CHECKING = False  # typing itself is kept out of every command's way
@@ -111,21 +110,13 @@ def node_id(paths: "Paths") -> str:
 
 
 def _keep_new_id(path: Path) -> None:
+    from exo_cli.engine.system.files import atomic_write
     from exo_cli.engine.system.random_ids import fresh_id
 
     drawn = fresh_id("n")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f"{path.name}.{os.getpid()}")
-    try:
-        with draft.open("wb") as file:
-            file.write(f"{drawn}\n".encode())
-            file.flush()
-            os.fsync(file.fileno())
-        # A link, unlike a rename, never replaces: of two processes at once, both keep the first one's id.
-        with suppress(FileExistsError):
-            path.hardlink_to(draft)
-    finally:
-        draft.unlink(missing_ok=True)
+    atomic_write(path, f"{drawn}\n".encode(), temporary=draft, fsync=True, overwrite=False)
 
 
 NAME = "exo-cli"

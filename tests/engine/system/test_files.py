@@ -3,7 +3,9 @@
 import fcntl
 from concurrent.futures import ThreadPoolExecutor
 
-from exo_cli.engine.system.files import _locked, cleared, made_once
+import pytest
+
+from exo_cli.engine.system.files import _locked, atomic_write, cleared, exclusive_lock, made_once
 
 
 def test_it_is_made_once_and_no_lock_stays(tmp_path):
@@ -45,3 +47,26 @@ def test_what_somebody_left_goes_unless_somebody_works_on_it(tmp_path):
     (tmp_path / ".m.lock").touch()
     cleared(tmp_path / "m")
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("overwrite", "expected"), [(True, b"second"), (False, b"first")])
+def test_atomic_write_replaces_only_with_overwrite(tmp_path, overwrite, expected):
+    path = tmp_path / "file"
+    (tmp_path / "file.tmp").write_text("left by a crash")
+    for data in (b"first", b"second"):
+        atomic_write(path, data, mode=0o600, overwrite=overwrite)
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (expected, 0o600)
+    assert list(tmp_path.glob("file*")) == [path]
+
+
+def test_failed_atomic_write_removes_the_temporary_file(tmp_path):
+    (path := tmp_path / "file").mkdir()
+    with pytest.raises(IsADirectoryError):
+        atomic_write(path, b"data")
+    assert list(tmp_path.glob("file*")) == [path]
+
+
+def test_exclusive_lock_rejects_a_second_holder_until_released(tmp_path):
+    for _ in range(2):
+        with exclusive_lock(tmp_path / "lock"), pytest.raises(BlockingIOError), exclusive_lock(tmp_path / "lock"):
+            pass

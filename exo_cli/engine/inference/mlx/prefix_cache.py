@@ -31,6 +31,7 @@ from exo_cli.engine.inference.mlx.kv_cache import Cache
 from exo_cli.engine.inference.mlx.model_runner import Forward
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.system.files import atomic_path
 
 LEAST_TOKENS = 8
 """Less in common is read again sooner than it is copied."""
@@ -160,11 +161,8 @@ class Saved:
         target = self._own / (hashlib.sha256(words.encode()).hexdigest()[:32] + _SUFFIX)
         if not target.exists():
             draft = target.with_name(f"{os.getpid()}{_DRAFT}{_SUFFIX}")
-            try:
+            with atomic_path(target, draft):
                 model_module("cache").save_prompt_cache(str(draft), list(map(_filled, cache)), {"tokens": words})
-                draft.rename(target)
-            finally:
-                draft.unlink(missing_ok=True)
         return target
 
     def _shrink(self) -> None:

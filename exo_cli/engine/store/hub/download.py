@@ -12,15 +12,13 @@ Of weights that are there more than once, in layouts of several programs, those 
 listed with the rest; who fetches says whether it is needed.
 """
 
-import fcntl
-import os
 import re
 import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
@@ -50,8 +48,8 @@ from exo_cli.engine.store.manifest import (
     begin,
     bytes_here,
     contradicts,
+    held,
     is_plain,
-    open_lock,
     partial_of,
     read_manifest,
     size_of,
@@ -361,12 +359,11 @@ def no_space(name: str, folder: Path | None, why: str) -> FailedError:
 @contextmanager
 def _alone(folder: Path, need: Need, say: Say) -> Iterator[None]:
     """Hold the folder's lock; whoever waits for it can be killed."""
-    lock = open_lock(folder)
-    try:
+    with ExitStack() as stack:
         told = -1
         while True:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                stack.enter_context(held(folder))
                 break
             except BlockingIOError:
                 listed = read_manifest(folder)
@@ -375,8 +372,6 @@ def _alone(folder: Path, need: Need, say: Say) -> Iterator[None]:
                     told = here
                 time.sleep(_LOOK_SECONDS)
         yield
-    finally:
-        os.close(lock)
 
 
 def _recorded(folder: Path, name: str) -> Manifest | None:
