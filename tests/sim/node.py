@@ -193,7 +193,7 @@ class Shell:
             self.world.fail(f"{self.name} leaves: {effects.stop.reason}")
         self._is_busy = False
 
-    def _send(self, send: "Publish | Ask | Reply | Follow") -> None:
+    def _send(self, send: "Publish | SendRequest | SendResponse | Subscribe") -> None:
         match send:
             case Publish():
                 self.world.publish(self, send)

@@ -7,7 +7,6 @@ answer has a deadline, and a stream that falls silent is checked by greeting the
 The way to a node on this machine: lines of JSON over its unix socket.
 """
 
-import json
 import math
 import socket
 import time
@@ -17,7 +16,6 @@ from typing import Any, Protocol, cast
 from exo_cli.engine.client.endpoint import (
     ANSWER_SECONDS,
     CONNECT_SECONDS,
-    LINE_BYTES,
     SILENCE_SECONDS,
     Answering,
     Endpoint,
@@ -26,7 +24,6 @@ from exo_cli.engine.client.endpoint import (
     encode_frame,
     error_of,
     read_hello,
-    read_line,
     unavailable,
     unreachable,
 )

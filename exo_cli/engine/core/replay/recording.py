@@ -12,7 +12,7 @@ wrong door is left out.
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
 from typing import Any, Literal, NamedTuple, cast, get_args
@@ -199,7 +199,7 @@ def plain(value: object, tokens: Tokens) -> object:
             return {str(key): plain(each, tokens) for key, each in cast("dict[object, object]", value).items()}
         case list() | tuple():
             return [plain(each, tokens) for each in cast("Iterable[object]", value)]
-        case _ if is_dataclass(value):
+        case _ if type(value) in ENCODINGS:
             tag, keys = ENCODINGS[type(value)]
             return {"type": tag} | {key: plain(getattr(value, name), tokens) for name, key in keys.items()}
         case _:
