@@ -232,7 +232,7 @@ class Pump:
 
     async def _rotate(self) -> None:
         """A new segment begins with the state; when the disk does not take it, the old one goes on."""
-        header = self.replica.context.header()
+        header = self.replica.header()
         try:
             await self._on_disk(partial(self.log.rotate, header))
         except OSError as error:

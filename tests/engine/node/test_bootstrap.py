@@ -18,4 +18,4 @@ def test_each_start_is_newer_than_the_last_one(kept, joined_with, expected):
     state = a_state(nodes={})
     state.nodes["a"] = Node(facts=a_node("a"), incarnation=joined_with)
     for number in (expected, expected + 1):
-        assert new_replica("a", "at_a", a_node("a"), state, (), paths).incarnation == number
+        assert new_replica("a", "at_a", a_node("a"), state, (), paths).context.incarnation == number

@@ -43,6 +43,7 @@ from exo_cli.engine.core.consensus.proposals import Askers
 from exo_cli.engine.core.consensus.reconciler import Tending
 from exo_cli.engine.core.consensus.transitions import Reign
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.protocol.log_format import Header
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
@@ -252,6 +253,10 @@ class Replica:
         effects.journal.append(JournalEntry("append failed", {"error": error, "records": len(lost)}))
 
     # Messages ----------------------------------------------------------------------------------------------------
+
+    def header(self) -> Header:
+        """Build the header of a log segment that starts at the committed state."""
+        return self.context.header()
 
     def envelope(self, body: Message) -> Envelope:
         """A message of this node."""
