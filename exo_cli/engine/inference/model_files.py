@@ -10,8 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from exo_cli.engine.core.gguf import Header
 from exo_cli.engine.core.models.weight_files import own_code_refused
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.store.gguf_reader import read_headers
 from exo_cli.engine.system.files import read_json
 
 
@@ -32,6 +34,14 @@ def json_of(folder: Path, name: str) -> dict[str, Any]:
 def json_if_any(folder: Path, name: str) -> dict[str, Any]:
     """The same of a file that need not be there."""
     return json_of(folder, name) if (folder / name).is_file() else {}
+
+
+def model_headers(source: Path) -> dict[Path, Header]:
+    """Return the header of each part of a model. Raises EngineError if a part is missing or damaged."""
+    try:
+        return read_headers(source)
+    except (OSError, ValueError) as error:
+        raise EngineError(f"{source} cannot be read as GGUF: {error}", "bad_model") from error
 
 
 def check(folder: Path, *named: object, trusts_code: bool) -> None:

@@ -18,7 +18,7 @@ from exo_cli.engine.inference import EngineError
 
 def probe() -> int:
     """Print one JSON line about what could run here, or one line on why nothing can (then the code is 1)."""
-    from exo_cli.engine.inference.mlx.device import facts
+    from exo_cli.engine.inference.capabilities import facts
 
     try:
         found = facts()

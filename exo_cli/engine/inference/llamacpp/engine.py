@@ -19,7 +19,7 @@ from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, ImageParams, Sampling
 from exo_cli.engine.inference import CalledOffError, Cancelled, EngineError, Loaded, Made, Progress, Result, Setting
 from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, Steps, Wording
-from exo_cli.engine.inference.mlx.gguf import model_headers
+from exo_cli.engine.inference.model_files import model_headers
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.resources import memory_bytes
 

@@ -24,8 +24,9 @@ from exo_cli.engine.core.models.gguf_mlx import (
     unsupported_feature,
 )
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.model_files import model_headers
 from exo_cli.engine.store.gguf_cache import cache_name
-from exo_cli.engine.store.gguf_reader import read_header, read_headers
+from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.system.files import made_once
 
 _NORMAL_BITS = 4
@@ -55,14 +56,6 @@ def converted(source: Path, target: Path) -> Path:
     if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         malloc_trim(ctypes.c_size_t(0))
     return target
-
-
-def model_headers(source: Path) -> dict[Path, Header]:
-    """Return the header of each part of a model. Raises EngineError if a part is missing or damaged."""
-    try:
-        return read_headers(source)
-    except (OSError, ValueError) as error:
-        raise EngineError(f"{source} cannot be read as GGUF: {error}", "bad_model") from error
 
 
 def _convert(source: Path, draft: Path) -> None:

@@ -1,0 +1,34 @@
+"""Probe the backends, engines and memory available on this machine."""
+
+from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
+from exo_cli.engine.inference import EngineError, engines_here
+from exo_cli.engine.inference.mlx.device import backends, bytes_per_second, working_set_bytes
+from exo_cli.engine.system.resources import memory_bytes
+
+
+def facts() -> dict[str, object]:
+    """What `--probe` prints.
+
+    Raises:
+        EngineError: no backend works; one line says why and what to install.
+    """
+    engines = engines_here()
+    try:
+        names = backends()
+    except EngineError:
+        if "llamacpp" not in engines:
+            raise
+        names = []
+        engines.remove("mlx")
+    total, available = memory_bytes()
+    memory: dict[str, int] = {"total_bytes": total, "available_bytes": available}
+    if "mlx_metal" in names:
+        memory["working_set_bytes"] = working_set_bytes()
+    if names:
+        memory["bytes_per_second"] = bytes_per_second()
+    if "llamacpp" in engines:
+        from exo_cli.engine.inference.llamacpp.engine import has_gpu_device
+
+        # Listing a Metal device may compile its shaders, which can outlast the probe's timeout.
+        names.append(LLAMACPP_GPU if "mlx_metal" in names or has_gpu_device() else LLAMACPP_CPU)
+    return {"backends": names, "engines": engines, "memory": memory}
