@@ -16,13 +16,23 @@ from pathlib import Path
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.core.consensus.effects import CommandSubmitted, EndTask, FactsChanged, StopNode, TaskCancelled, Tick
+from exo_cli.engine.core.consensus.effects import (
+    CommandSubmitted,
+    EndTask,
+    FactsChanged,
+    Now,
+    StopNode,
+    TaskCancelled,
+    Tick,
+)
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
+from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.ids import instance_id_in
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import Answer, ForeignMessageError, Message
+from exo_cli.engine.core.protocol.messages import Answer, Envelope, ForeignMessageError, Message
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State
@@ -49,12 +59,13 @@ from exo_cli.engine.node.executor import Hands
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.ports import Transport
+from exo_cli.engine.ports import EventLog, Transport
 from exo_cli.engine.probe import node_facts, threads_for
 from exo_cli.engine.rpc.methods import methods
 from exo_cli.engine.rpc.server import ControlServer, Relay
 from exo_cli.engine.rpc.views import own_item
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.cluster_files import read_secret
@@ -84,8 +95,8 @@ def run(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | No
         stack.enter_context(HomeLock(paths))
         node = Node(options, paths, on_ready)
         trio.run(node.main, stack)
-    if node.fault is not None:
-        raise node.fault
+    if node.fatal_error is not None:
+        raise node.fatal_error
 
 
 class Node:
@@ -94,7 +105,7 @@ class Node:
     replica: Replica
     pump: Pump
     hands: Hands
-    chats: Chats
+    requests: Chats
     relay: Relay
     transport: Transport
     control: ControlServer
@@ -116,7 +127,7 @@ class Node:
             else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         )
         self._stopping = trio.Event()
-        self.fault: ExoError | None = None
+        self.fatal_error: ExoError | None = None
 
     @property
     def state(self) -> State:
@@ -173,7 +184,7 @@ class Node:
                 writes_to_disk=isinstance(log, DiskLog),
                 recorder=recorder,
             )
-            self.chats = Chats(self.node_id, self.pump.feed, self._ask_data, lambda: self.state, nursery)
+            self.requests = Chats(self.node_id, self.pump.feed, self._ask_data, lambda: self.state, nursery)
             self.hands = Hands(
                 nursery=nursery,
                 feed=self.pump.feed,
@@ -181,7 +192,7 @@ class Node:
                 local=self._local,
                 host=ProcessHost(self.runner_log_dir, environment=environment, command=command),
                 downloads=Downloads(self.store, self.node_id, self.pump.feed),
-                chats=self.chats,
+                chats=self.requests,
                 node_id=self.node_id,
                 ring_host=split_address(self.transport.address)[0],
                 ring_ports=RING_PORTS,
@@ -189,7 +200,7 @@ class Node:
             )
             table = methods(self, nursery)
             self.relay = Relay(nursery, table)
-            answering = Answering(self.pump, self.relay, self.chats, self.store)
+            answering = Answering(self.pump, self.relay, self.requests, self.store)
             private_folder(self.paths.control_socket.parent)
             self.control = ControlServer(self.paths.control_socket, self._hello, table)
             await nursery.start(partial(self.transport.serve, answering.rpc, answering.data))
@@ -209,8 +220,8 @@ class Node:
 
     async def _wind_down(self) -> None:
         """Streams end with a word, runners are seen out and their shutdown is in the log."""
-        for task_id in self.chats.streams.open_ids():
-            await self.chats.end(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
+        for task_id in self.requests.streams.open_ids():
+            await self.requests.end(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
         with trio.move_on_after(STOP_SECONDS):
             await self.hands.shut_down_all()
             with trio.move_on_after(1.0):
@@ -221,7 +232,7 @@ class Node:
         shard = self.state.shard_of_runner(runner_id)
         return shard is not None and shard.node_id == self.node_id
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Begin to stop; `run` returns when everything is down."""
         self._stopping.set()
 
@@ -231,7 +242,7 @@ class Node:
                 if self._stopping.is_set():
                     os._exit(128 + number)  # asked twice: at once; runners end by the end of their input
                 _LOG.info("stopping on signal %d", number)
-                self.ask_to_stop()
+                self.request_stop()
 
     async def _end_when_alone(self) -> None:
         """A solo node lives as long as somebody is connected, and waits a little for the first to come."""
@@ -240,7 +251,7 @@ class Node:
         while self.control.connections:
             self.control.all_gone = trio.Event()
             await self.control.all_gone.wait()
-        self.ask_to_stop()
+        self.request_stop()
 
     # Clocks ------------------------------------------------------------------------------------------------------
 
@@ -248,7 +259,7 @@ class Node:
         while True:
             self.replica.context.open_streams = self.open_streams
             await self.pump.feed(Tick())
-            await self.chats.tidy()
+            await self.requests.tidy()
             self.relay.drop_left()
             self.pump.notes.journal.flush_counts(trio.current_time())
             self.output.tidy()
@@ -264,13 +275,13 @@ class Node:
 
     def _act(self, action: Action | CancelDownload | EndTask) -> None:
         if isinstance(action, EndTask):
-            self._nursery.start_soon(self.chats.end, action)
+            self._nursery.start_soon(self.requests.end, action)
         elif not self._stopping.is_set() or action.type == "Shutdown":
             self.hands.act(action)
 
     def _leave(self, leave: StopNode) -> None:
-        self.fault = self.fault or ConflictError(leave.reason, leave.hint, code="duplicate_id")
-        self.ask_to_stop()
+        self.fatal_error = self.fatal_error or ConflictError(leave.reason, leave.hint, code="duplicate_id")
+        self.request_stop()
 
     def _local(self, runner_id: str) -> LocalRunner | None:
         return self.replica.tending.local.runners.get(runner_id)
@@ -286,9 +297,9 @@ class Node:
         assert isinstance(waiter.answer, Answer), "a submission is answered by an Answer"
         return waiter.answer
 
-    def abandon(self, task_id: str, address: str | None) -> None:
+    def abandon_request(self, task_id: str, address: str | None) -> None:
         """Nobody reads a chat any more: cancel it where it runs."""
-        self.chats.streams.close(task_id)
+        self.requests.streams.close(task_id)
         if address is None:
             self._nursery.start_soon(self.pump.feed, TaskCancelled(task_id))
         else:
@@ -296,7 +307,7 @@ class Node:
 
     async def _cancel_elsewhere(self, task_id: str, address: str) -> None:
         with suppress(UnavailableError):  # then it notices by itself that nobody asks for more
-            await self.chats.elsewhere.cancel(task_id, address)
+            await self.requests.elsewhere.cancel(task_id, address)
 
     # Other nodes -------------------------------------------------------------------------------------------------
 
@@ -311,7 +322,7 @@ class Node:
     @property
     def open_streams(self) -> int:
         """Streams that have not seen their end."""
-        return self.chats.streams.open_count
+        return self.requests.streams.open_count
 
     @property
     def dropped(self) -> dict[str, int]:
@@ -323,15 +334,74 @@ class Node:
         """Where runners of this node write."""
         return self.paths.runner_logs
 
-    def engine_name(self, wanted: str | None) -> str:
+    @property
+    def address(self) -> str:
+        """The address that peers connect to."""
+        return self.transport.address
+
+    @property
+    def node_log_path(self) -> Path:
+        """The file that receives the node's log output."""
+        return self.output.path
+
+    @property
+    def log_write_error(self) -> str:
+        """Why the event log cannot be written; empty while it is writable."""
+        return self.pump.read_only
+
+    @property
+    def event_log(self) -> EventLog:
+        """The log, for its header and bounds. Use `read_records` to read records."""
+        return self.pump.log
+
+    @property
+    def runner_memory(self) -> dict[str, Memory]:
+        """The latest memory report of each live runner, by runner ID."""
+        return self.hands.memories
+
+    def now(self) -> Now:
+        """Return the monotonic and wall-clock time."""
+        return self.pump.now()
+
+    async def read_records(self, first_index: int) -> list[Record]:
+        """Read a batch of committed records. Raises NotFoundError if `first_index` is no longer retained."""
+        return await self.pump.records(first_index)
+
+    async def request_peer(self, address: str, message: Message, seconds: float) -> Envelope:
+        """Send a request to a peer's control socket and wait up to `seconds` for the response."""
+        return await self.pump.request(address, message, seconds)
+
+    def count_dropped(self, reason: str) -> None:
+        """Count a dropped message or rejected connection."""
+        self.pump.notes.drop(reason)
+
+    def discovery_status(self) -> Item:
+        """Return the peer discovery fields of `exo node show`."""
+        return self.discovery.item()
+
+    async def lost_peers(self) -> dict[str, str]:
+        """Return the names of lost peers that may rejoin, by node ID."""
+        return await self.discovery.remembering.lost()
+
+    def forget_lost_peers(self) -> None:
+        """Remove lost peers from the known peers."""
+        self.discovery.remembering.forget_lost()
+
+    def rekey(self, secret: Secret) -> None:
+        """Switch discovery and the transport to a new secret."""
+        self.secret = secret
+        self.discovery.rekey(secret)
+        self.transport.rekey(secret)
+
+    def engine_name(self, requested: str | None) -> str:
         """The engine of a placement made here, or that it is to be chosen."""
-        return wanted or self.options.engine or AUTO
+        return requested or self.options.engine or AUTO
 
     async def wait_changed(self, seconds: float) -> None:
         """Wait until the state has changed, or some time has passed."""
         await self.pump.wait_changed(seconds)
 
-    def has_process_of(self, instance_id: str) -> bool:
+    def has_runner_process(self, instance_id: str) -> bool:
         """Whether a runner process of an instance still lives on this node."""
         return any(instance_id_in(runner_id) == instance_id for runner_id in self.hands.pids)
 

@@ -1,9 +1,8 @@
 """The table of what a node answers."""
 
-from typing import TYPE_CHECKING
-
 import trio
 
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.cluster import Draining, Joining, Ruling
 from exo_cli.engine.rpc.handlers.cluster_models import Everywhere
 from exo_cli.engine.rpc.handlers.generate import Talks
@@ -16,11 +15,8 @@ from exo_cli.engine.rpc.handlers.tasks import Tasks
 from exo_cli.engine.rpc.handlers.watch import Watching
 from exo_cli.engine.rpc.server import Method
 
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
 
-
-def methods(node: "Node", nursery: trio.Nursery) -> dict[str, Method]:
+def methods(node: RpcContext, nursery: trio.Nursery) -> dict[str, Method]:
     """The table: every method by the name that clients ask for it. What outlives its client runs in the nursery."""
     reads, wishes, talks, tasks = Reads(node), Wishes(node), Talks(node), Tasks(node)
     return {
@@ -44,7 +40,6 @@ def methods(node: "Node", nursery: trio.Nursery) -> dict[str, Method]:
         "forget": wishes.forget,
         "keep": wishes.keep,
         "restart": wishes.restart,
-        "stop": wishes.stop,
         "chat": talks.chat,
         "image": talks.image,
         **Joining(node, nursery, wishes).methods(),

@@ -5,22 +5,20 @@ None is waited for long. What they tell is judged here: of an answer nothing is 
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, error_for
 from exo_cli.engine.core.protocol.messages import Control, ControlReply, ForeignMessageError, Refusal
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.rpc.context import PeerClient, StateReader
 from exo_cli.engine.rpc.server import Method, Params, tell_nobody
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
 
 ASK_SECONDS = 5.0
 
 
-def address_of(node: "Node", node_id: str) -> str:
+def address_of(node: StateReader, node_id: str) -> str:
     """Where another node can be asked. Raises UnavailableError: nobody knows, as when the cluster has lost it."""
     known = node.state.nodes.get(node_id)
     if known is None or not known.facts.addresses:
@@ -28,7 +26,7 @@ def address_of(node: "Node", node_id: str) -> str:
     return known.facts.addresses[0]
 
 
-async def answer_of(node: "Node", address: str, method: str, params: Params) -> Item:
+async def answer_of(node: PeerClient, address: str, method: str, params: Params) -> Item:
     """What the node at an address answers to a method of its own.
 
     Raises:
@@ -36,7 +34,7 @@ async def answer_of(node: "Node", address: str, method: str, params: Params) -> 
         ExoError: what it refuses with.
     """
     try:
-        reply = await node.pump.request(address, Control(method=method, params=params), ASK_SECONDS)
+        reply = await node.request_peer(address, Control(method=method, params=params), ASK_SECONDS)
     except (trio.BrokenResourceError, trio.TooSlowError, ForeignMessageError) as error:
         raise UnavailableError(str(error) or "it does not answer", "exo node list") from None
     match reply.body:
@@ -49,7 +47,7 @@ async def answer_of(node: "Node", address: str, method: str, params: Params) -> 
 
 
 async def told_by_all(
-    node: "Node", nodes: list[Item], method: str, params: Params, own: Method, kinds: Mapping[str, type]
+    node: PeerClient, nodes: list[Item], method: str, params: Params, own: Method, kinds: Mapping[str, type]
 ) -> dict[str, list[Item]]:
     """The items that each node answers a method with, by node; those that do not answer in time are left out.
 

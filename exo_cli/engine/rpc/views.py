@@ -6,7 +6,6 @@ Items of nodes: who is in the cluster and how this node stands, in the shapes th
 import os
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -18,30 +17,28 @@ from exo_cli.engine.core.scheduler.drainer import on_node
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import size_bytes
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
+from exo_cli.engine.rpc.context import ClusterView, NodeInfo
 
 
-def link_item(node: "Node") -> Item:
+def link_item(node: ClusterView) -> Item:
     """Where a node stands towards the master."""
     link = node.replica.follower.link
     is_master = node.replica.is_master
     return {
-        "phase": "leaving" if node.fault else "master" if is_master else link.phase,
+        "phase": "leaving" if node.fatal_error else "master" if is_master else link.phase,
         "master_address": node.replica.address if is_master else link.master_address or None,
         "tried": dict(link.tried),
         "unmet": [each for each in link.seeds if each not in {node.replica.address, *link.met, *link.tried}],
     }
 
 
-def no_majority(node: "Node") -> ExoError | None:
+def no_majority(node: ClusterView) -> ExoError | None:
     """What to say while a strict cluster waits for its voters; None when it does not."""
     silent = node.replica.waits_for(trio.current_time()) if node.state.is_strict else None
     return error_for(waiting(silent)) if silent else None
 
 
-def no_master(node: "Node") -> ExoError | None:
+def no_master(node: ClusterView) -> ExoError | None:
     """What to say when something needs a master and this node has not found one; None when it has."""
     if (fault := no_majority(node)) is not None:
         return fault
@@ -53,7 +50,7 @@ def no_master(node: "Node") -> ExoError | None:
     return UnavailableError(what, "exo node show", code="no_master", details={"tried": dict(link.tried)})
 
 
-def node_items(node: "Node", state: State | None = None) -> list[Item]:
+def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
     """`exo node list`: the nodes of the cluster, or this one alone while it belongs to none; as they are, or as a state
     has them.
     """
@@ -96,13 +93,13 @@ def _cordon(state: State, node_id: str) -> str | None:
     return "draining" if on_node(state, node_id) else "drained"
 
 
-def own_item(node: "Node") -> Item:
+def own_item(node: NodeInfo) -> Item:
     """`exo node show` of the node that is asked."""
     link = link_item(node)
     mine = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
     return {
         **(mine or _item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
-        "listen": None if node.options.solo else node.transport.address,
+        "listen": None if node.options.solo else node.address,
         "endpoint": f"unix:{node.paths.control_socket}",
         "socket": str(node.paths.control_socket),
         "term": node.state.term,
@@ -110,17 +107,17 @@ def own_item(node: "Node") -> Item:
         "state_hash": node.state.hash(),
         "log_dir": None if node.options.solo else str(node.paths.log),
         "pid": os.getpid(),
-        "read_only": node.pump.read_only or None,
+        "read_only": node.log_write_error or None,
         "chaos": node.options.chaos,
         **link,
-        **node.discovery.item(),
+        **node.discovery_status(),
     }
 
 
 _UNDER_WAY = {DownloadKind.PENDING, DownloadKind.ONGOING}
 
 
-def cluster_item(node: "Node") -> Item:
+def cluster_item(node: NodeInfo) -> Item:
     """`exo status`. `health` is that of the worst fault: `failed` mends itself no more, `pending` may; else `ok`."""
     state, link = node.state, link_item(node)
     nodes, instances = node_items(node), instance_items(state)
@@ -148,7 +145,7 @@ def cluster_item(node: "Node") -> Item:
     }
 
 
-def _downloads(node: "Node") -> list[Item]:
+def _downloads(node: ClusterView) -> list[Item]:
     return [
         {
             "model": each.model_id,
@@ -162,9 +159,9 @@ def _downloads(node: "Node") -> list[Item]:
     ]
 
 
-def _node_faults(node: "Node", link: Item, nodes: list[Item]) -> Iterator[Item]:
-    if node.pump.read_only:
-        yield _fault(node.node_id, f"cannot write its log: {node.pump.read_only}", fatal=True)
+def _node_faults(node: ClusterView, link: Item, nodes: list[Item]) -> Iterator[Item]:
+    if node.log_write_error:
+        yield _fault(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
     if (waits := no_majority(node)) is not None:
         yield _fault(node.node_id, f"can change nothing: {waits.message}")
     elif link["phase"] not in {"master", "following"}:

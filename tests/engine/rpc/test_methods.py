@@ -73,7 +73,7 @@ async def test_who_does_not_see_what_was_placed_says_why(autojump_clock, index, 
         engine_name=lambda engine: engine,
         options=SimpleNamespace(keep_alive_seconds=None),
         replica=SimpleNamespace(membership=Membership(), waits_for=lambda _now: []),
-        pump=SimpleNamespace(read_only="disk full"),
+        log_write_error="disk full",
     )
     node.store = ModelStore(Path("nowhere"))
     with pytest.raises(error, match=says):

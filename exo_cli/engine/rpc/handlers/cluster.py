@@ -7,6 +7,7 @@ Draining: nodes that are to be left, and how far that is. The master does it; wh
 Breaking off ends nothing: the node stays cordoned, and what is there goes on moving.
 """
 
+import os
 from typing import TYPE_CHECKING
 
 import trio
@@ -19,6 +20,7 @@ from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.drainer import Hindrance, hindrances
 from exo_cli.engine.net.addresses import join_address, split_address
 from exo_cli.engine.net.pairing import Door
+from exo_cli.engine.rpc.context import ClusterView, NodeAdmin
 from exo_cli.engine.rpc.handlers.instances import Wishes
 from exo_cli.engine.rpc.params import chosen, chosen_node, seconds, text
 from exo_cli.engine.rpc.server import Method, Params, Tell
@@ -26,7 +28,6 @@ from exo_cli.engine.rpc.views import link_item, no_master, node_items
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.messages import Answer
-    from exo_cli.engine.node.node import Node
 
 
 ENDING_SECONDS = 30.0
@@ -36,7 +37,7 @@ ENDING_SECONDS = 30.0
 class Draining:
     """Methods about cordons."""
 
-    def __init__(self, node: "Node", wishes: Wishes) -> None:
+    def __init__(self, node: ClusterView, wishes: Wishes) -> None:
         """The wishes go the way of all others."""
         self._node, self._wishes = node, wishes
 
@@ -139,14 +140,14 @@ _BEGIN_SECONDS = 5.0
 class Joining:
     """Methods about the cluster and who belongs to it."""
 
-    def __init__(self, node: "Node", nursery: trio.Nursery, wishes: Wishes) -> None:
+    def __init__(self, node: NodeAdmin, nursery: trio.Nursery, wishes: Wishes) -> None:
         """The door stands in the nursery, from the first invitation on."""
         self._node, self._nursery, self._wishes = node, nursery, wishes
         self._door: Door | None = None
 
     def methods(self) -> dict[str, Method]:
         """By the names that clients ask for."""
-        return {"cluster": self.cluster, "invite": self.invite, "dismiss": self.dismiss}
+        return {"cluster": self.cluster, "invite": self.invite, "dismiss": self.dismiss, "stop": self.stop}
 
     async def cluster(self, _params: Params, _tell: Tell) -> Item:
         """Nothing asked for; the result's item is the cluster: its nodes, its secret's fingerprint, who may join."""
@@ -175,7 +176,7 @@ class Joining:
         if fault := no_master(self._node):
             raise fault
         if self._door is None:
-            self._door = Door(self._nursery, self._handover, self._node.pump.notes.drop)
+            self._door = Door(self._nursery, self._handover, self._node.count_dropped)
         invitation = await self._door.invite(self._bound)
         return {
             "revision": self._node.state.index,
@@ -189,10 +190,15 @@ class Joining:
         await self._wishes.submit(ReportSilence(node_id=str(item["node_id"]), reason="left"), params)
         return {"revision": self._node.state.index, "item": item}
 
+    async def stop(self, _params: Params, _tell: Tell) -> Item:
+        """Nothing asked for; the node begins to stop, the result has its `pid`."""
+        self._node.request_stop()
+        return {"pid": os.getpid()}
+
     @property
     def _host(self) -> str:
         """Where others reach this machine."""
-        return split_address(self._node.transport.address)[0]
+        return split_address(self._node.address)[0]
 
     @property
     def _bound(self) -> str:
@@ -218,7 +224,7 @@ class Joining:
         return Handover(
             secret=secret.text,
             cluster_id=state.cluster_id,
-            port=split_address(self._node.transport.address)[1],
+            port=split_address(self._node.address)[1],
             addresses=tuple(address for each in others for address in each)[:_ADDRESSES],
         )
 
@@ -226,7 +232,7 @@ class Joining:
 class Ruling:
     """Methods about the master."""
 
-    def __init__(self, node: "Node", wishes: Wishes) -> None:
+    def __init__(self, node: ClusterView, wishes: Wishes) -> None:
         """The wishes go the way of all others."""
         self._node, self._wishes = node, wishes
 

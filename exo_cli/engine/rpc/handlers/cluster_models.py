@@ -1,17 +1,15 @@
 """Everywhere: the models on all nodes, as each of them tells, and the downloads there, as the cluster knows them."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.rpc.context import ClusterModelContext
 from exo_cli.engine.rpc.handlers.models import Shelves
 from exo_cli.engine.rpc.peers import told_by_all
 from exo_cli.engine.rpc.server import Method, Params, Tell
 from exo_cli.engine.rpc.views import node_items
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
 
 _FILES: Params = {"presets": False}
 _TOLD: Mapping[str, type] = {
@@ -28,7 +26,7 @@ _STATUS = {
 class Everywhere:
     """Methods about the machines of all nodes."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: ClusterModelContext) -> None:
         """The others are asked by this node."""
         self._node = node
 

@@ -1,7 +1,6 @@
 """Talks: asking an instance for text or images. All follow the state and have deadlines."""
 
 from contextlib import aclosing
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -12,20 +11,18 @@ from exo_cli.engine.core.protocol.messages import OpenChat
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.requests import CATCH_UP_SECONDS
+from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.handlers.presets import preset_of
 from exo_cli.engine.rpc.handlers.router import Finding, Rank0
 from exo_cli.engine.rpc.params import base64_text, seconds, text
 from exo_cli.engine.rpc.server import Params, Tell
 from exo_cli.engine.system.random_ids import fresh_id
 
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
-
 
 class Talks:
     """Methods that last."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: RequestHost) -> None:
         """Everything is asked of the node and its state."""
         self._node, self._finding = node, Finding(node)
 
@@ -93,7 +90,7 @@ class Talks:
         return self._node.state.ended_unasked(instance_id)
 
     async def _converse(self, task_id: str, rank_0: Rank0, wanted: GenerationParams, client: str, tell: Tell) -> Item:
-        chats, instance = self._node.chats, rank_0.instance
+        chats, instance = self._node.requests, rank_0.instance
         about: Item = {"task_id": task_id, "instance_id": instance.instance_id, "model": instance.model_card.model_id}
         is_over = False
         try:
@@ -112,7 +109,7 @@ class Talks:
                     await tell(_told(frame))
         finally:
             if not is_over:
-                self._node.abandon(task_id, rank_0.address)
+                self._node.abandon_request(task_id, rank_0.address)
         raise AssertionError("a stream ends with its terminal frame")
 
 

@@ -3,10 +3,9 @@
 Placing: a request to place a model as a wish, and what a dry run answers. Whatever is wrong names its option.
 """
 
-import os
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import trio
 from pydantic import ValidationError
@@ -46,6 +45,7 @@ from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import rules_of
 from exo_cli.engine.probe import runs_family
+from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.handlers.presets import meant, preset_of
 from exo_cli.engine.rpc.params import chosen, chosen_instance, chosen_node, text
 from exo_cli.engine.rpc.server import Params, Tell
@@ -53,10 +53,6 @@ from exo_cli.engine.rpc.views import link_item, no_majority, no_master, node_ite
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.random_ids import fresh_id
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
-
 
 _OPTIONS = {
     "layers": "--layers",
@@ -216,7 +212,7 @@ def missing_bytes(state: State, wish: PlaceInstance) -> int:
 class Wishes:
     """Methods that ask the cluster for something."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: CommandSubmitter) -> None:
         """Everything is asked of the node and its state."""
         self._node = node
 
@@ -302,7 +298,7 @@ class Wishes:
         if (instance := state.instances.get(instance_id)) is not None:
             return instance
         if state.index < (answer.index or 0):
-            why = self._node.pump.read_only
+            why = self._node.log_write_error
             behind = f"this node has not heard of it yet{why and f': it cannot write its log ({why})'}"
             raise UnavailableError(f"instance {instance_id} was placed, but {behind}", "exo status", code="behind")
         raise BadStateError(f"instance {instance_id} was placed, and is gone again", "exo runners")
@@ -350,11 +346,6 @@ class Wishes:
             item = chosen_instance(wanted, instance_items(self._node.state))
         answer = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
         return self._single({**item, "changed": answer.changed, "replicated": answer.replicated})
-
-    async def stop(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the node begins to stop, the result has its `pid`."""
-        self._node.ask_to_stop()
-        return {"pid": os.getpid()}
 
 
 def scripted_card(name: str) -> ModelCard:

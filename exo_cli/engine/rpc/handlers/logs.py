@@ -5,12 +5,13 @@ so it may be away for a while, and nothing has to be kept there for who follows.
 """
 
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import trio
 
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.rpc.context import LogFileContext
 from exo_cli.engine.rpc.handlers.status import runner_list
 from exo_cli.engine.rpc.params import chosen, chosen_node, text
 from exo_cli.engine.rpc.peers import address_of, answer_of
@@ -18,9 +19,6 @@ from exo_cli.engine.rpc.server import Method, Params, Tell
 from exo_cli.engine.rpc.views import node_items
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.system.log_files import Place, lines_behind
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
 
 LOST_SECONDS = 60.0
 _HERE_SECONDS, _ELSEWHERE_SECONDS = 0.25, 1.0
@@ -30,7 +28,7 @@ _NODE = "node"
 class Logs:
     """Methods about what was printed."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: LogFileContext) -> None:
         """The others are asked by this node."""
         self._node = node
 
@@ -71,7 +69,7 @@ class Logs:
 
     def _path(self, subject: str) -> Path:
         if subject == _NODE:
-            return self._node.output.path
+            return self._node.node_log_path
         # A name, and no way out of the folder.
         return log_path(self._node.runner_log_dir, Path(subject).name)
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -25,6 +25,7 @@ from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.probe import node_facts
+from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.presets import Presets, preset_items, preset_of, stored_item
 from exo_cli.engine.rpc.params import text
 from exo_cli.engine.rpc.server import Method, Params, Tell
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 class Candidates:
     """Methods about models that could be had."""
 
-    def __init__(self, node: "Owner") -> None:
+    def __init__(self, node: ModelHost) -> None:
         """What is here already is seen in the node's store."""
         self._node = node
 
@@ -146,29 +147,10 @@ def _of_hub(found: Mapping[str, object]) -> Item:
 TELL_SECONDS = 1.0
 
 
-class Owner(Protocol):
-    """Whose machine it is: a node, or nobody while none runs."""
-
-    @property
-    def store(self) -> "ModelStore":
-        """The files."""
-        ...
-
-    @property
-    def state(self) -> "State":
-        """What is placed."""
-        ...
-
-    @property
-    def node_id(self) -> str:
-        """The machine's name in that state."""
-        ...
-
-
 class Shelves:
     """Methods about files; the cluster hears of none of them."""
 
-    def __init__(self, node: Owner) -> None:
+    def __init__(self, node: ModelHost) -> None:
         """The files are those of the node's store."""
         self._node = node
 
@@ -327,7 +309,7 @@ def _time_said(seconds: float) -> str:
 class Makings:
     """Methods that add to the shelves."""
 
-    def __init__(self, node: "Owner") -> None:
+    def __init__(self, node: ModelHost) -> None:
         """What is made goes into the folders of the node's store."""
         self._node, self._shelves = node, Shelves(node)
 
@@ -389,7 +371,7 @@ async def _made(target: Path, *arguments: str | Path) -> None:
             await trio.to_thread.run_sync(cleared, target)
 
 
-def of_models(node: "Owner") -> dict[str, Method]:
+def of_models(node: ModelHost) -> dict[str, Method]:
     """The methods by the name that clients ask for them."""
     rooms = (Shelves(node), Candidates(node), Makings(node), Presets(node))
     return {name: method for room in rooms for name, method in room.methods().items()}

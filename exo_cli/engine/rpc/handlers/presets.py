@@ -11,25 +11,25 @@ from pydantic import ValidationError
 from exo_cli.engine.core.errors import ConflictError, UsageError, first_problem
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.params import text
 from exo_cli.engine.rpc.server import Method, Params, Tell
 from exo_cli.engine.store.catalogue import repository_of
 from exo_cli.engine.store.presets import Preset, plain_name_fault
 
 if TYPE_CHECKING:
-    from exo_cli.engine.rpc.handlers.models import Owner
     from exo_cli.engine.store.inventory import StoredModel
 
 _HELP = "exo models add --help"
 _SETTINGS = ("context_tokens", "sampling", "logit_bias", "system")
 
 
-async def preset_of(node: "Owner", name: str | None) -> Preset | None:
+async def preset_of(node: ModelHost, name: str | None) -> Preset | None:
     """The preset that somebody means by a name; None where it is that of a model."""
     return await trio.to_thread.run_sync(node.store.presets.get, name) if name else None
 
 
-async def meant(node: "Owner", name: str) -> str:
+async def meant(node: ModelHost, name: str) -> str:
     """The model that a preset is of; every other name as it is."""
     preset = await preset_of(node, name)
     return preset.model if preset else name
@@ -45,7 +45,7 @@ def answers_for(instance: Instance, model: str | None, context_tokens: int | Non
 class Presets:
     """Methods about presets."""
 
-    def __init__(self, node: "Owner") -> None:
+    def __init__(self, node: ModelHost) -> None:
         """They are kept in the node's store."""
         self._node = node
 
@@ -93,7 +93,7 @@ def _inherited(preset: Preset, parent: Preset) -> Preset:
     return Preset.model_validate(said | {"sampling": preset.sampling.or_else(parent.sampling)})
 
 
-async def preset_items(node: "Owner", name: str | None) -> list[Item]:
+async def preset_items(node: ModelHost, name: str | None) -> list[Item]:
     """The preset of a name, or all: the copy of the model that would be run, and the settings."""
 
     def found() -> "list[tuple[Preset, list[StoredModel]]]":
@@ -103,7 +103,7 @@ async def preset_items(node: "Owner", name: str | None) -> list[Item]:
     return [_item(node, preset, copies) for preset, copies in await trio.to_thread.run_sync(found)]
 
 
-def _item(node: "Owner", preset: Preset, copies: "list[StoredModel]") -> Item:
+def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
     users = [
         each.instance_id
         for each in node.state.instances.values()

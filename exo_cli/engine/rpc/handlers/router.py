@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from exo_cli.engine.core.errors import BadStateError, ExoError, InfeasibleError, NotFoundError, UsageError
 from exo_cli.engine.core.placement.eligibility import staying
@@ -23,16 +23,13 @@ from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import GENERATIONS, OPEN, ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.requests import is_ready
+from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.handlers.instances import Wishes
 from exo_cli.engine.rpc.handlers.presets import answers_for
 from exo_cli.engine.rpc.peers import address_of
 from exo_cli.engine.rpc.server import Tell, tell_nobody
 from exo_cli.engine.rpc.views import no_master
 from exo_cli.engine.store.presets import Preset
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
-
 
 KEPT_CONVERSATIONS = 4096
 CLEARLY_BUSIER = 2
@@ -108,7 +105,7 @@ class Rank0:
 class Finding:
     """See the module."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: CommandSubmitter) -> None:
         """Everything is asked of the node and its state."""
         self._node, self._wishes = node, Wishes(node)
         self.replicas = Replicas()

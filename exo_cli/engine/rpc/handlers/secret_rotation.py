@@ -7,7 +7,7 @@ with the new one. Only who has taken it does that, so then this node takes it, t
 
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import trio
 
@@ -16,15 +16,13 @@ from exo_cli.engine.client.remote import WELL, reached
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.rpc.context import NodeAdmin
 from exo_cli.engine.rpc.params import text
 from exo_cli.engine.rpc.peers import answer_of
 from exo_cli.engine.rpc.server import Method, Params, Tell
 from exo_cli.engine.rpc.views import node_items
 from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret, read_secret
 from exo_cli.engine.system.known_peers import peers_file, read_peers
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
 
 TAKE_SECONDS, BACK_SECONDS = 1.0, 10.0
 LOOK_SECONDS, LATE_SECONDS = 3.0, 3.0
@@ -36,7 +34,7 @@ _LOG = logging.getLogger(__name__)
 class Rotating:
     """Methods about the secret of the cluster."""
 
-    def __init__(self, node: "Node", nursery: trio.Nursery) -> None:
+    def __init__(self, node: NodeAdmin, nursery: trio.Nursery) -> None:
         """A node with a secret looks from now on, in the nursery, whether the others have taken another one."""
         self._node, self._nursery = node, nursery
         self._offered_by: tuple[str, int | None] = ("", None)
@@ -63,7 +61,7 @@ class Rotating:
         with trio.move_on_after(TAKE_SECONDS, shield=True):
             await self._faults(alive, "take_secret", wanted)
         self._take(secret)
-        node.discovery.remembering.forget_lost()
+        node.forget_lost_peers()
         late = await self._late(alive, wanted)
         item = {
             "cluster_id": node.state.cluster_id or None,
@@ -83,7 +81,7 @@ class Rotating:
             if len(alive) == len(others) or now >= end:
                 break
             await trio.sleep(_ANSWERED_SECONDS)
-        lost = await node.discovery.remembering.lost()  # after ten seconds the list of nodes has them no more
+        lost = await node.lost_peers()  # after ten seconds the list of nodes has them no more
         away = [each for each in others if each not in alive]
         return alive, away + [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
 
@@ -192,7 +190,7 @@ class Rotating:
     async def _take_soon(self, secret: Secret) -> None:
         await trio.sleep(_ANSWERED_SECONDS)
         self._take(secret)
-        self._node.discovery.remembering.forget_lost()
+        self._node.forget_lost_peers()
 
     def _take(self, secret: Secret) -> None:
         """Have the secret that was kept, from now on."""
@@ -204,9 +202,8 @@ class Rotating:
         except OSError as error:
             _LOG.error("the new secret of the cluster cannot be written: %s", error)
             return
-        node.secret, self._offered_at = secret, float("-inf")
-        node.discovery.rekey(secret)
-        node.transport.rekey(secret)
+        self._offered_at = float("-inf")
+        node.rekey(secret)
         _LOG.info("the cluster has a new secret, with the fingerprint %s", secret.fingerprint)
 
     async def _look(self) -> None:

@@ -16,6 +16,7 @@ from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.views import Item, instance_items, instance_status, runner_items
 from exo_cli.engine.core.scheduler.explain import reason_items
 from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.context import EventLogReader, RunnerView, StatusContext
 from exo_cli.engine.rpc.handlers.presets import answers_for, meant
 from exo_cli.engine.rpc.params import chosen_node, text
 from exo_cli.engine.rpc.server import Method, Params, Tell
@@ -26,13 +27,11 @@ from exo_cli.engine.store.catalogue import repository_of, short_names
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from exo_cli.engine.node.node import Node
-
 
 class OfLog:
     """Methods that show what is committed."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: EventLogReader) -> None:
         """Everything is asked of the node's own log and state."""
         self._node = node
 
@@ -48,7 +47,7 @@ class OfLog:
         """`after` (an index, -1 for all; else the newest) and `follow`: tells `begun` with that index, then each
         `record` behind it; following, also those to come. `whole`: all that this log still has.
         """
-        newest, oldest = self._node.state.index, self._node.pump.log.first_index - 1
+        newest, oldest = self._node.state.index, self._node.event_log.first_index - 1
         after = params.get("after", oldest if params.get("whole") else newest)
         if not isinstance(after, int) or after < -1:
             raise UsageError("after has to be the index of a record, or -1")
@@ -65,9 +64,9 @@ class OfLog:
 
     async def _records(self, first_index: int) -> list[Record]:
         try:
-            return await self._node.pump.records(first_index)
+            return await self._node.read_records(first_index)
         except NotFoundError:
-            begins = self._node.pump.log.first_index
+            begins = self._node.event_log.first_index
             raise NotFoundError(
                 f"record {first_index} is not here any more: the log of this node begins at {begins}"
             ) from None
@@ -80,7 +79,7 @@ def _item(record: Record) -> Item:
     return item
 
 
-def runner_list(node: "Node", state: State | None = None) -> list[Item]:
+def runner_list(node: RunnerView, state: State | None = None) -> list[Item]:
     """The runners (as they are, or were in a state), those of this node with the places of their logs."""
     folder = node.runner_log_dir
     return [
@@ -92,7 +91,7 @@ def runner_list(node: "Node", state: State | None = None) -> list[Item]:
 class Reads:
     """Methods that change nothing."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: StatusContext) -> None:
         """Everything is asked of the node and its state."""
         self._node = node
 
@@ -123,7 +122,7 @@ class Reads:
         """Nothing asked for; the result's items are the runners, placed or left over; `memory` is known of own ones."""
         # A runner is gone from the state when its process is: what never started is part of its instance.
         held = {
-            runner_id: memory.model_dump(exclude={"type"}) for runner_id, memory in self._node.hands.memories.items()
+            runner_id: memory.model_dump(exclude={"type"}) for runner_id, memory in self._node.runner_memory.items()
         }
         return self._listed([{**item, "memory": held.get(str(item["runner_id"]))} for item in runner_list(self._node)])
 
@@ -145,7 +144,7 @@ class Reads:
     async def why(self, params: Params, _tell: Tell) -> Item:
         """`id` of a runner, an instance or a node (else all): items with the verdict of each of the planner's rules."""
         wanted = await meant(self._node, text(params, "id") or "")
-        at = self._node.pump.now().at
+        at = self._node.now().at
         items = reason_items(self._node.state, wanted, at) or reason_items(self._node.state, repository_of(wanted), at)
         if wanted and not items:
             raise NotFoundError(f"nothing that is placed is called {wanted!a}", "exo runners")

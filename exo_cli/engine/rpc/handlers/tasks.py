@@ -5,20 +5,18 @@ are asked; what they tell is judged as in `others`.
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import trio
 
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.dataplane.streams import Stream
+from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.params import chosen, text
 from exo_cli.engine.rpc.peers import address_of, told_by_all
 from exo_cli.engine.rpc.server import Method, Params, Tell
 from exo_cli.engine.rpc.views import node_items
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
 
 _TOLD: Mapping[str, type] = {
     "task_id": str, "kind": str, "phase": str, "model": str, "instance_id": str, "tokens": int,
@@ -29,7 +27,7 @@ _TOLD: Mapping[str, type] = {
 class Tasks:
     """Methods about tasks at work."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: RequestHost) -> None:
         """The others are asked by this node."""
         self._node = node
 
@@ -40,7 +38,7 @@ class Tasks:
     async def own(self, _params: Params, _tell: Tell) -> Item:
         """Nothing asked for; the result's items are the tasks that this node admitted."""
         now = trio.current_time()
-        return {"items": [self._item(task, stream, now) for task, stream in self._node.chats.open]}
+        return {"items": [self._item(task, stream, now) for task, stream in self._node.requests.open]}
 
     async def everywhere(self, _params: Params, _tell: Tell) -> Item:
         """Nothing asked for; the result's items are the tasks of all nodes; `silent` are those that told nothing."""
@@ -66,9 +64,9 @@ class Tasks:
         item = cast("Item", (await self.one(params, _tell))["item"])
         task_id = str(item["task_id"])
         if item["node_id"] == self._node.node_id:
-            await self._node.chats.cancel(task_id)
+            await self._node.requests.cancel(task_id)
         else:
-            await self._node.chats.elsewhere.cancel(task_id, address_of(self._node, str(item["node_id"])))
+            await self._node.requests.elsewhere.cancel(task_id, address_of(self._node, str(item["node_id"])))
         return {"item": item}
 
     def _item(self, task: GenerationTask, stream: Stream, now: float) -> Item:

@@ -20,7 +20,7 @@ import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import trio
 
@@ -41,16 +41,13 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import GENERATIONS, OPEN, GenerationTask, TaskStatus
+from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
 from exo_cli.engine.rpc.handlers.presets import answers_for, meant
 from exo_cli.engine.rpc.handlers.router import was_deleted
 from exo_cli.engine.rpc.handlers.status import runner_list
 from exo_cli.engine.rpc.params import chosen, chosen_instance, seconds, text
 from exo_cli.engine.rpc.server import Method, Params, Tell
 from exo_cli.engine.rpc.views import node_items
-
-if TYPE_CHECKING:
-    from exo_cli.engine.node.node import Node
-
 
 _ENDING = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
 _AT_WORK = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
@@ -63,7 +60,7 @@ class Kind(NamedTuple):
 
     keys: tuple[str, ...]
     hint: str
-    items: Callable[["Node", State], list[Item]]
+    items: Callable[[ClusterView, State], list[Item]]
     is_ready: Callable[[Item, State], bool]
     is_running: Callable[[Item, State], bool]
     fault: Callable[[str, Item | None, State], ExoError | None]
@@ -98,7 +95,7 @@ def _fault_of_instance(instance_id: str, _item: Item | None, state: State) -> Ex
     )
 
 
-def _task_items(_node: "Node", state: State) -> list[Item]:
+def _task_items(_node: ClusterView, state: State) -> list[Item]:
     """As the log has them: with their outcome, and without what moves meanwhile."""
     generations = (cast("GenerationTask", each) for each in state.tasks.values() if type(each) in GENERATIONS)
     return [
@@ -125,7 +122,7 @@ def _fault_of_task(task_id: str, item: Item | None, _state: State) -> ExoError |
     return BadStateError(f"task {task_id} is {item['status']}{why}", "exo tasks", code="task_failed")
 
 
-def _node_items(node: "Node", state: State) -> list[Item]:
+def _node_items(node: ClusterView, state: State) -> list[Item]:
     return [{**each, "status": each["cordon"] or each["state"]} for each in node_items(node, state)]
 
 
@@ -169,7 +166,7 @@ KINDS: Mapping[str, Kind] = {
 class Passing:
     """The state after one record after another; `has_gap` once some were left out, until somebody clears it."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: EventLogReader) -> None:
         """Begin with the state as it is."""
         self._node = node
         self._ahead = deque[Record]()
@@ -189,7 +186,7 @@ class Passing:
         """Fold the next record; False when there is none yet."""
         if not self._ahead:
             try:
-                self._ahead.extend(await self._node.pump.records(self.state.index + 1))
+                self._ahead.extend(await self._node.read_records(self.state.index + 1))
             except NotFoundError:  # far behind: the log has let go of them
                 self._skip()
                 return True
@@ -203,7 +200,7 @@ class Passing:
 
     async def return_to(self, index: int, term: int) -> None:
         """Begin anew behind a record that somebody saw last; with a gap where the log cannot do that any more."""
-        whole, header = self._node.state, self._node.pump.log.header
+        whole, header = self._node.state, self._node.event_log.header
         if header.base_index <= index <= whole.index:
             self._begin(whole, load(header.state))
             while self.state.index < index and not self.has_gap:
@@ -226,7 +223,7 @@ class Awaited:
     fault: ExoError | None = None
     is_done = False
 
-    def __init__(self, node: "Node", target: str, goal: str, *, was_there: bool = False) -> None:
+    def __init__(self, node: RunnerView, target: str, goal: str, *, was_there: bool = False) -> None:
         """`was_there`: its whole id is given, and it is gone if it is not there.
 
         Raises:
@@ -262,7 +259,7 @@ class Awaited:
             self.item = found
         elif self._id is not None:
             key = KINDS[self._kinds[0]].keys[0]
-            status = "deleting" if self._node.has_process_of(self._id) else "deleted"
+            status = "deleting" if self._node.has_runner_process(self._id) else "deleted"
             self.item = {key: self._id, **self.item, "status": status, "progress": None}
         elif must_exist:
             raise NotFoundError(f"there is no {self._target!a}", KINDS[self._kinds[0]].hint)
@@ -296,7 +293,7 @@ class Awaited:
             case "created":
                 return self._id is not None
             case "deleted":
-                return found is None and not self._node.has_process_of(self._id or self._name)
+                return found is None and not self._node.has_runner_process(self._id or self._name)
             case "ready":
                 return found is not None and KINDS[self._kinds[0]].is_ready(found, state)
             case "running":
@@ -331,7 +328,7 @@ _LOOK_SECONDS = 1.0
 class Watching:
     """Methods that follow the state."""
 
-    def __init__(self, node: "Node", tasks: Callable[[Params, Tell], Awaitable[Item]]) -> None:
+    def __init__(self, node: WatchContext, tasks: Callable[[Params, Tell], Awaitable[Item]]) -> None:
         """`tasks` asks all nodes for what they work on: no log has that."""
         self._node, self._tasks = node, tasks
 

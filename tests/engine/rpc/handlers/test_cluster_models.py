@@ -68,7 +68,9 @@ async def test_a_node_that_tells_nothing_is_named(tmp_path, silence):
     state.downloads = {"c": {"org/part": a_download("org/part", downloaded_bytes=1, total_bytes=4)}}
     others = Others(at_b=ControlReply(result={"items": [WHOLE, "x", {}]}), at_c=silence)
     replica = SimpleNamespace(membership=Membership())
-    node = SimpleNamespace(node_id="a", state=state, store=a_store(tmp_path), pump=others, replica=replica)
+    node = SimpleNamespace(
+        node_id="a", state=state, store=a_store(tmp_path), request_peer=others.request, replica=replica
+    )
     answer = await Everywhere(node).cluster_models({}, None)
     told = [(item["node"], item["model"], item["status"]) for item in answer["items"] if item["model"] != "smollm2"]
     assert told == [("a", "org/tiny", "whole"), ("b", "org/whole", "whole"), ("c", "org/part", "downloading")]

@@ -27,6 +27,7 @@ class Node:
             SimpleNamespace(state=self.state), log, None, None, None, None, None, None,
             writes_to_disk=isinstance(log, DiskLog),
         )  # fmt: skip
+        self.event_log, self.read_records = log, self.pump.records
         self.write(3)
 
     def write(self, count):

@@ -27,7 +27,7 @@ class Node:
     def __init__(self, status, *events, streams=()):
         self.state = a_state(nodes="a", instances=[an_instance("i", ("a",))], runners={"i-0": status})
         self.replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
-        self.chats, self.abandoned = self, []
+        self.requests, self.abandoned = self, []
         self._events, self._streams, self.admitted = list(events), list(streams), []
 
     async def wait_changed(self, _seconds):

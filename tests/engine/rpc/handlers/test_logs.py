@@ -84,7 +84,11 @@ class Other:
 
 def logs_of(other):
     state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "ab"})
-    return Logs(SimpleNamespace(node_id="a", state=state, pump=other, replica=SimpleNamespace(membership=Membership())))
+    return Logs(
+        SimpleNamespace(
+            node_id="a", state=state, request_peer=other.request, replica=SimpleNamespace(membership=Membership())
+        )
+    )
 
 
 def told(place, *lines):

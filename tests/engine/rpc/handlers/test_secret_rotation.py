@@ -56,16 +56,20 @@ def rotating(nursery):
         for name in answers:
             heard.hear(name, 1, f"at_{name}", trio.current_time())
         nodes = {name: a_node(name, addresses=(f"at_{name}",), version=version) for name in ("a", *answers)}
+        peers, lost = Others({f"at_{name}": answer for name, answer in answers.items()}, since), Lost()
         node = SimpleNamespace(
             node_id="a",
             name="a",
             secret=fresh_secret(),
             paths=find_paths(),
             state=a_state(nodes=nodes),
-            pump=Others({f"at_{name}": answer for name, answer in answers.items()}, since),
+            peers=peers,
+            request_peer=peers.request,
             replica=SimpleNamespace(membership=heard),
-            discovery=SimpleNamespace(rekey=lambda _secret: None, remembering=Lost()),
-            transport=SimpleNamespace(rekey=lambda _secret: None),
+            lost=lost,
+            lost_peers=lost.lost,
+            forget_lost_peers=lost.forget_lost,
+            rekey=lambda secret: setattr(node, "secret", secret),
         )
         return Rotating(node, nursery), node
 
@@ -85,8 +89,8 @@ async def test_nothing_changes_unless_all_keep_the_new_one(rotating, silence):
     with pytest.raises(UnavailableError, match=r"the one before.*\n  c \(c\): "):
         await rotation.rotate({}, tell)
     assert (node.secret, read_secret(node.paths.next_secret)) == (before, None)
-    assert "take_secret" not in {method for _, method, _ in node.pump.asked}
-    assert node.pump.asked[-1][2] is False, "who has it is told to forget it"
+    assert "take_secret" not in {method for _, method, _ in node.peers.asked}
+    assert node.peers.asked[-1][2] is False, "who has it is told to forget it"
 
 
 async def test_what_was_kept_stays_while_somebody_may_have_taken_it(rotating):
@@ -96,7 +100,7 @@ async def test_what_was_kept_stays_while_somebody_may_have_taken_it(rotating):
     with pytest.raises(UnavailableError, match=r"b \(b\): it has another"):
         await rotation.rotate({}, tell)
     assert read_secret(node.paths.next_secret) == kept
-    assert {method for _, method, _ in node.pump.asked} == {"node"}
+    assert {method for _, method, _ in node.peers.asked} == {"node"}
 
 
 async def test_nobody_keeps_what_was_cut_short(rotating, autojump_clock):
@@ -105,7 +109,7 @@ async def test_nobody_keeps_what_was_cut_short(rotating, autojump_clock):
     with trio.move_on_after(0.1):
         await rotation.rotate({}, tell)
     assert (node.secret, read_secret(node.paths.next_secret)) == (before, None)
-    assert ("at_c", "keep_secret", False) in node.pump.asked
+    assert ("at_c", "keep_secret", False) in node.peers.asked
     await rotation.keep({"secret": before.text, "by": "c"}, tell)
 
 
@@ -154,7 +158,7 @@ async def test_who_is_only_late_is_not_away(rotating, nursery, autojump_clock):
 
 async def test_who_was_lost_long_ago_is_away_too_and_asked_about_once(rotating):
     rotation, node = rotating(b=FINE)
-    node.discovery.remembering.names = {"n-z": "laptop"}
+    node.lost.names = {"n-z": "laptop"}
     with pytest.raises(ConflictError, match=r"left outside.*: laptop \(n-z\)"):
         await rotation.rotate({}, tell)
     assert (await rotation.rotate({"yes": True}, tell))["item"]["outside"] == ["laptop (n-z)"]
@@ -182,7 +186,7 @@ async def test_nodes_of_another_version_are_left_in_peace(rotating):
     rotation, node = rotating(version="0.0.9", b=FINE)
     with pytest.raises(ConflictError, match=r"b \(b\) has 0.0.9"):
         await rotation.rotate({}, tell)
-    assert node.pump.asked == []
+    assert node.peers.asked == []
 
 
 async def test_one_node_at_a_time_gives_a_new_one(rotating, autojump_clock):

@@ -35,7 +35,7 @@ def tasks_beside(said):
     other = Other(state, said)
     chats = SimpleNamespace(open=[], elsewhere=Elsewhere(other.ask, nursery=None))
     replica = SimpleNamespace(membership=Membership())
-    return Tasks(SimpleNamespace(node_id="a", state=state, pump=other, chats=chats, replica=replica))
+    return Tasks(SimpleNamespace(node_id="a", state=state, request_peer=other.request, requests=chats, replica=replica))
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ class Node:
             state=a_state(**parts), membership=SimpleNamespace(heard={}, is_suspect=lambda *_: False)
         )
         self.pump = Pump(self.replica, self._log(), *[None] * 6, writes_to_disk=False)
+        self.event_log, self.read_records = self.pump.log, self.pump.records
         self.batches, self.processes = list(batches), set()
 
     def _log(self):
@@ -72,7 +73,7 @@ class Node:
         self.replica.state = state
         self.pump.log.restart(self.header())
 
-    def has_process_of(self, instance_id):
+    def has_runner_process(self, instance_id):
         return instance_id in self.processes
 
     async def wait_changed(self, seconds):
