@@ -1,1 +1,1 @@
-"""Transports between nodes: `nng` is the real one, `memory` the one in this process. Both keep to `ports.Transport`."""
+"""Networking: the nng and in-memory transports, multicast discovery, pairing and fault injection."""

@@ -1,4 +1,4 @@
-"""Asking a node from a program without an event loop, such as a command: who is there, who is not, and why."""
+"""Blocking requests to a node, with diagnosis of connection failures, for programs without an event loop."""
 
 import socket
 import time
@@ -8,88 +8,89 @@ from exo_cli.engine.net.addresses import CONTROL, DATA, split_address, wants_sec
 from exo_cli.engine.net.contract import FAILED, NOBODY_SECONDS
 from exo_cli.engine.net.nng import Limits, Line
 
-_SEND_SECONDS = 0.1  # then look whether there is still a connection
-_SOON_SECONDS = 0.1  # a node that is there is connected by then
+_SEND_SECONDS = 0.1  # interval between connection checks while sending
+_SOON_SECONDS = 0.1  # a healthy node accepts within this time
 
 
 class WrongSecretError(ConnectionError):
-    """Somebody is there who is of another cluster, or of none. Says what is wrong with whose secret."""
+    """The peer has a different cluster secret, or only one side has a secret."""
 
 
 class BlockingRequester:
-    """Asks one node. One thread at a time."""
+    """Sends blocking requests to one node. Not thread-safe."""
 
     def __init__(self, address: str, secret: Secret | None = None, limits: Limits | None = None) -> None:
-        """Connect at the first request. Raises ValueError for what is no address."""
+        """Parse the address; the first request connects. Raises ValueError if the address is invalid."""
         self.address = address
         self._host, self._port = split_address(address)
         self._secret, self._limits = secret, limits or Limits()
         self._lines: dict[int, Line] = {}
 
     def request(self, payload: bytes, timeout_seconds: float, data: bool = False) -> bytes:
-        """Ask once and wait for the answer.
+        """Send a request, without retries, and return the response.
 
         Raises:
-            WrongSecretError: somebody is there who has another secret, or only one of both has any.
-            ConnectionError: nobody there, or it did not answer.
-            TimeoutError: no answer in time.
-            OSError: the name is unknown, or the network is down.
+            WrongSecretError: the secrets differ, or only one side has a secret.
+            ConnectionError: the node is unreachable or failed to handle the request.
+            TimeoutError: no response arrived in time.
+            OSError: name resolution failed, or the network is down.
         """
         deadline = time.monotonic() + timeout_seconds
         try:
-            said = self._sent(payload, DATA if data else CONTROL, deadline).receive(deadline - time.monotonic())
+            response = self._sent(payload, DATA if data else CONTROL, deadline).receive(deadline - time.monotonic())
         except TimeoutError as error:
-            raise TimeoutError(f"no answer from {self.address} within {timeout_seconds:g} s") from error
-        if said == FAILED:
-            raise ConnectionError(f"{self.address} could not answer")
-        return said
+            raise TimeoutError(f"no response from {self.address} within {timeout_seconds:g} s") from error
+        if response == FAILED:
+            raise ConnectionError(f"{self.address} failed to handle the request")
+        return response
 
     def _sent(self, payload: bytes, which: int, deadline: float) -> Line:
         while True:
-            line = self._connected(which, deadline)
-            if line.send(payload, min(_SEND_SECONDS, deadline - time.monotonic())):
-                return line
+            sock = self._connected(which, deadline)
+            if sock.send(payload, min(_SEND_SECONDS, deadline - time.monotonic())):
+                return sock
             if time.monotonic() >= deadline:
                 raise TimeoutError
 
     def _connected(self, which: int, deadline: float) -> Line:
-        line = self._lines.pop(which, None)
-        if line is None or not line.is_connected:
-            if line is not None:
-                line.close()
-            line = self._dialled(which, deadline)
-        self._lines[which] = line
-        return line
+        sock = self._lines.pop(which, None)
+        if sock is None or not sock.is_connected:
+            if sock is not None:
+                sock.close()
+            sock = self._dialled(which, deadline)
+        self._lines[which] = sock
+        return sock
 
     def _dialled(self, which: int, deadline: float) -> Line:
-        patience = max(0.001, min(NOBODY_SECONDS, deadline - time.monotonic()))
-        line = Line(self.address, which, self._limits, self._secret)
+        timeout_seconds = max(0.001, min(NOBODY_SECONDS, deadline - time.monotonic()))
+        sock = Line(self.address, which, self._limits, self._secret)
         try:
-            if not line.arrives(min(_SOON_SECONDS, patience)):
-                self._find_out(line, which, patience)
+            if not sock.arrives(min(_SOON_SECONDS, timeout_seconds)):
+                self._find_out(sock, which, timeout_seconds)
         except BaseException:
-            line.close()
+            sock.close()
             raise
-        return line
+        return sock
 
     def _find_out(self, line: Line, which: int, patience: float) -> None:
-        """Why nobody answers; return if somebody does after all. nng tries on in silence.
+        """Wait for a slow connection, or raise the cause of its failure, which nng hides by retrying.
 
-        Not earlier: nng's listener makes everybody wait for 100 ms after a caller that hangs up without a word.
+        Do not probe sooner: an nng listener stalls for 100 ms after a client disconnects without a handshake.
         """
-        end, there = time.monotonic() + patience, (self._host, self._port + which)
-        # The system says in its own words why nobody can be reached.
-        socket.create_connection(there, timeout=patience).close()
-        if self._secret is None and wants_secret(*there, patience):
-            raise WrongSecretError("the node asks for one, and there is none here")
+        deadline, target = time.monotonic() + patience, (self._host, self._port + which)
+        # A plain TCP connection surfaces the operating system's error.
+        socket.create_connection(target, timeout=patience).close()
+        if self._secret is None and wants_secret(*target, patience):
+            raise WrongSecretError("the node requires a secret, but this machine has none")
         while not line.arrives(_SOON_SECONDS):
             if line.is_refused:
-                raise WrongSecretError(f"the node has {'another one' if wants_secret(*there, patience) else 'none'}")
-            if time.monotonic() > end:
-                raise ConnectionError(f"what listens at {self.address} is not a node")
+                peer_secret = "a different secret" if wants_secret(*target, patience) else "no secret"
+                raise WrongSecretError(f"the node has {peer_secret}")
+            if time.monotonic() > deadline:
+                raise ConnectionError(f"the service at {self.address} is not an exo node")
 
     def close(self) -> None:
-        """Hang up."""
-        for line in self._lines.values():
-            line.close()
+        """Close all connections."""
+        for sock in self._lines.values():
+            sock.close()
         self._lines.clear()

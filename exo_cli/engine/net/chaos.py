@@ -1,7 +1,7 @@
-"""Faults on a real transport, for people who try what their own programs do on a bad network: `--chaos`.
+"""Fault injection on a real transport (`--chaos`), for testing applications against an unreliable network.
 
-They lie on what this node hears and on what it asks. What others hear of it and ask it is left alone, so that a message
-between two such nodes has each fault once, as in a `MemoryNetwork` with the same ones.
+Faults apply only to received publications and outgoing requests. A message between two such nodes is therefore exposed
+to each fault once, as in a `MemoryNetwork`.
 """
 
 import trio
@@ -12,17 +12,17 @@ from exo_cli.engine.ports import Handler, Heard, Transport
 
 
 class FaultyTransport:
-    """`ports.Transport` over another one. Without faults it does what that one does."""
+    """A `Transport` wrapper that injects message loss and latency."""
 
     def __init__(self, transport: Transport, faults: Faults, seed: int = 0) -> None:
-        """It owns the other transport from now on. `faults` may be replaced at any time."""
+        """Take ownership of `transport`. `faults` may be replaced at any time."""
         self.address = transport.address
         self.faults = faults
         self._transport, self._dice, self._inbox = transport, Dice(seed), Inbox()
 
     @property
     def refused(self) -> dict[str, int]:
-        """What was turned away; see the port. What is lost on purpose does not count."""
+        """The wrapped transport's rejection counts, which exclude injected losses."""
         return self._transport.refused
 
     async def serve(
@@ -32,55 +32,55 @@ class FaultyTransport:
         *,
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Answer requests until cancelled; see the port."""
+        """Serve requests until canceled, without injecting faults."""
         await self._transport.serve(handler, data_handler, task_status=task_status)
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
-        """Ask once; see the port. The delays, there and back, are part of the time that it may take."""
+        """Send a request with injected loss and latency. Delays in both directions count toward the timeout."""
         deadline = trio.current_time() + timeout_seconds
         await self._cross(deadline)
         if self._dice.rolls(self.faults.lose_request):
-            raise trio.BrokenResourceError(f"--chaos lost a request to {address}")
-        left = max(0.0, deadline - trio.current_time())
-        said = await self._transport.request(address, payload, timeout_seconds=left, data=data)
+            raise trio.BrokenResourceError(f"--chaos dropped a request to {address}")
+        remaining = max(0.0, deadline - trio.current_time())
+        response = await self._transport.request(address, payload, timeout_seconds=remaining, data=data)
         await self._cross(deadline)
         if self._dice.rolls(self.faults.lose_answer):
-            raise trio.BrokenResourceError(f"--chaos lost an answer of {address}")
-        return said
+            raise trio.BrokenResourceError(f"--chaos dropped a response from {address}")
+        return response
 
     async def _cross(self, deadline: float) -> None:
-        """Take as long as a message takes one way. Raises TooSlowError."""
+        """Sleep for a sampled one-way delay. Raises TooSlowError at `deadline`."""
         if delay := self._dice.delay(self.faults):
             with trio.fail_at(deadline):
                 await trio.sleep(delay)
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send to the followers; see the port."""
+        """Publish a message without injecting faults."""
         self._transport.publish(topic, payload)
 
     def follow(self, address: str, topic: str) -> None:
-        """Begin to hear; see the port."""
+        """Subscribe to a topic of the node at `address`."""
         self._transport.follow(address, topic)
 
     def unfollow(self, address: str, topic: str) -> None:
-        """Stop hearing; see the port."""
+        """Unsubscribe from a topic of the node at `address`."""
         self._transport.unfollow(address, topic)
 
     async def hear(self) -> list[Heard]:
-        """All that is due, once something is; see the port. Who published it is not known here: a topic is one way."""
+        """Receive messages with injected loss and latency. Order is preserved per topic, as the sender is unknown."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        while not (due := self._inbox.take(trio.current_time())):
+        while not (ready := self._inbox.take(trio.current_time())):
             with trio.move_on_at(self._inbox.due):
-                for heard in await self._transport.hear():
+                for message in await self._transport.hear():
                     if not self._dice.rolls(self.faults.drop):
-                        self._inbox.put(heard[0], heard, trio.current_time() + self._dice.delay(self.faults))
-        await trio.lowlevel.cancel_shielded_checkpoint()  # a plain one could lose what was taken
-        return due
+                        self._inbox.put(message[0], message, trio.current_time() + self._dice.delay(self.faults))
+        await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here would lose the messages
+        return ready
 
     def rekey(self, secret: Secret) -> None:
-        """Have another secret; see the port."""
+        """Switch the wrapped transport to a new cluster secret."""
         self._transport.rekey(secret)
 
     async def aclose(self) -> None:
-        """Let go of the other transport; see the port."""
+        """Close the wrapped transport."""
         await self._transport.aclose()

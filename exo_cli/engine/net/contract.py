@@ -1,6 +1,6 @@
-"""What every transport keeps to, said once: topics, how many answer at a time, when nobody is there, what failed.
+"""Constants and request handling shared by all transports.
 
-An empty answer is no answer: it tells the asker that the handler failed. Real answers are JSON, which is never empty.
+An empty response signals that the handler failed. Real responses are JSON, which is never empty.
 """
 
 import logging
@@ -11,20 +11,20 @@ _log = logging.getLogger(__name__)
 
 TOPICS = ("events", "gossip")
 CONTROL_WORKERS = 32
-DATA_WORKERS = 64  # long polls and chats hold one each for as long as they last
+DATA_WORKERS = 64  # each long poll or chat occupies a worker until it ends
 
-NOBODY_SECONDS = 2.0  # a node that is not connected by then is not there
-OTHER_SECRET = "it does not have the secret of this node"
+NOBODY_SECONDS = 2.0  # after this, a peer counts as unreachable
+OTHER_SECRET = "cluster secret mismatch"
 FAILED = b""
 
 
 async def answer(handler: Handler, question: bytes) -> bytes:
-    """What the handler says, or FAILED when it raises: one bad request must not stop the others."""
+    """Return the handler's response, or FAILED_RESPONSE if it raises, so one bad request cannot stop the server."""
     try:
-        said = await handler(question)
+        response = await handler(question)
     except Exception:
-        _log.exception("a request of %d bytes was not answered: its handler raised", len(question))
+        _log.exception("handler failed on a request of %d bytes", len(question))
         return FAILED
-    if not said:
-        _log.error("a request of %d bytes was not answered: its handler returned nothing", len(question))
-    return said
+    if not response:
+        _log.error("handler returned an empty response to a request of %d bytes", len(question))
+    return response

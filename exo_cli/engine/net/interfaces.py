@@ -1,4 +1,4 @@
-"""Interfaces: the networks that this machine is in, as far as a beacon can be heard there."""
+"""Enumeration of the network interfaces available for multicast discovery."""
 
 import ipaddress
 import socket
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Interface:
-    """A network interface that is up: its name, number and addresses."""
+    """A network interface that is up: its name, index and addresses."""
 
     name: str
     index: int
@@ -17,12 +17,12 @@ class Interface:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether it leads to this machine alone."""
-        return all(ipaddress.ip_address(each).is_loopback for each in (*self.ipv4, *self.ipv6))
+        """Whether all of the interface's addresses are loopback addresses."""
+        return all(ipaddress.ip_address(address).is_loopback for address in (*self.ipv4, *self.ipv6))
 
 
 def is_local(address: str) -> bool:
-    """Whether a node at `host:port` can be reached from its own machine alone."""
+    """Return whether `host:port` names a loopback IP or `localhost`."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -31,23 +31,23 @@ def is_local(address: str) -> bool:
 
 
 def interfaces(wanted: Collection[str] = ()) -> list[Interface]:
-    """Those that are up and have an address, in the system's order; of `wanted` names and addresses, if any.
+    """List the interfaces that are up and have an address, in system order, optionally selected by name or address.
 
-    None where this process may not know them, as in some containers.
+    The list is empty if enumeration is not permitted, as in some containers.
     """
-    import psutil  # 20 ms that no command pays which does without
+    import psutil  # deferred to save 20 ms at startup
 
     try:
-        states, known, found = psutil.net_if_stats(), psutil.net_if_addrs(), list[Interface]()
+        stats, addresses_by_name, result = psutil.net_if_stats(), psutil.net_if_addrs(), list[Interface]()
     except OSError:
         return []
-    for name, given in known.items():
-        ipv4 = tuple(each.address for each in given if each.family == socket.AF_INET)
-        ipv6 = tuple(each.address.partition("%")[0] for each in given if each.family == socket.AF_INET6)
-        is_wanted = not wanted or not {name, *ipv4, *ipv6}.isdisjoint(wanted)
-        if is_wanted and (ipv4 or ipv6) and name in states and states[name].isup:
+    for name, entries in addresses_by_name.items():
+        ipv4 = tuple(entry.address for entry in entries if entry.family == socket.AF_INET)
+        ipv6 = tuple(entry.address.partition("%")[0] for entry in entries if entry.family == socket.AF_INET6)
+        is_selected = not wanted or not {name, *ipv4, *ipv6}.isdisjoint(wanted)
+        if is_selected and (ipv4 or ipv6) and name in stats and stats[name].isup:
             try:
-                found.append(Interface(name, socket.if_nametoindex(name), ipv4, ipv6))
+                result.append(Interface(name, socket.if_nametoindex(name), ipv4, ipv6))
             except OSError:
-                continue  # it has just gone
-    return found
+                continue  # the interface was just removed
+    return result

@@ -1,7 +1,7 @@
-"""A network inside one process: for tests, simulation, and a node that is alone. It keeps time by trio's clock only.
+"""An in-process network for tests, simulation and solo nodes, driven only by trio's clock.
 
-Faults are asked for, never by chance: every die is rolled from one seed. As over TCP, what one node publishes arrives
-in order or not at all. A cut connection is silence: a request over it runs into its deadline.
+Faults are opt-in and deterministic for a seed. As with TCP, a node's published messages arrive in order or not at all.
+A cut link drops traffic silently, so requests over it time out.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from exo_cli.engine.ports import Handler, Heard
 
 
 class MemoryNetwork:
-    """Who is there, and what lies between them."""
+    """A simulated network that connects `MemoryTransport` instances, with configurable faults and partitions."""
 
     def __init__(self, *, seed: int = 0, faults: Faults | None = None) -> None:
         """`faults` may be replaced at any time."""
@@ -39,40 +39,40 @@ class MemoryNetwork:
         self._arrivals = trio.lowlevel.ParkingLot()
 
     def cut(self, source: str, target: str) -> None:
-        """Let nothing through from one node to another (this way only)."""
+        """Drop all traffic from `source` to `target`, in that direction only."""
         self._cuts.add((source, target))
 
     def partition(self, *groups: set[str]) -> None:
-        """Cut both ways between nodes of different groups."""
+        """Cut the links between nodes of different groups, in both directions."""
         for left, right in itertools.permutations(groups, 2):
             self._cuts.update(itertools.product(left, right))
 
     def heal(self) -> None:
-        """Undo all cuts."""
+        """Restore all cut links."""
         self._cuts.clear()
 
     def attach(self, transport: "MemoryTransport") -> None:
-        """Make it reachable at its address."""
+        """Register a transport at its address. Raises ConflictError if the address is in use."""
         if transport.address in self._transports:
-            raise ConflictError(f"address {transport.address} is in use", "take another one", code="port_in_use")
+            raise ConflictError(f"address {transport.address} is in use", "use a different address", code="port_in_use")
         self._transports[transport.address] = transport
         self._arrivals.unpark_all()
 
     def detach(self, transport: "MemoryTransport") -> None:
-        """Forget it."""
+        """Remove a transport from the network."""
         self._transports.pop(transport.address, None)
 
     async def find(self, address: str, patience_seconds: float) -> "MemoryTransport":
-        """Wait a little for somebody to be there, as a socket that dials does."""
+        """Wait for a transport to attach at `address` and return it. Raises BrokenResourceError on timeout."""
         with trio.move_on_after(patience_seconds):
             while address not in self._transports:
                 await self._arrivals.park()
         if address not in self._transports:
-            raise trio.BrokenResourceError("nobody is there")
+            raise trio.BrokenResourceError("peer unreachable")
         return self._transports[address]
 
     def publish(self, source: str, topic: str, payload: bytes) -> None:
-        """Put it into the inbox of each follower that it reaches."""
+        """Deliver a message to each reachable subscriber, subject to loss and delay."""
         secret = self._transports[source].secret
         for transport in self._transports.values():
             is_cut = (source, transport.address) in self._cuts or transport.secret != secret
@@ -82,13 +82,13 @@ class MemoryNetwork:
                 transport.deliver(source, (topic, payload), self._dice.delay(self.faults))
 
     async def cross(self, source: str, target: str) -> None:
-        """Take as long as a message takes from one to the other: for ever, if there is a cut."""
+        """Sleep for the one-way delay from `source` to `target`, or forever if the link is cut."""
         await trio.sleep(self._dice.delay(self.faults))
         if (source, target) in self._cuts:
             await trio.sleep_forever()
 
     def rolls(self, share: float) -> bool:
-        """Whether a fault of this probability happens now."""
+        """Return True with the given probability, using the network's seeded sampler."""
         return self._dice.rolls(share)
 
 
@@ -105,7 +105,7 @@ class _Question:
 
 
 class _Queue:
-    """Questions to one socket of a node, answered by so many workers."""
+    """The requests to one of a node's sockets, served by a pool of workers."""
 
     def __init__(self) -> None:
         self._sender, self._receiver = trio.open_memory_channel[_Question](math.inf)
@@ -113,29 +113,29 @@ class _Queue:
 
     @contextlib.contextmanager
     def asking(self, payload: bytes) -> Iterator[_Question]:
-        question = _Question(payload)
-        self._open.add(question)
-        self._sender.send_nowait(question)
+        request = _Question(payload)
+        self._open.add(request)
+        self._sender.send_nowait(request)
         try:
-            yield question
+            yield request
         finally:
-            self._open.discard(question)
+            self._open.discard(request)
 
     async def work(self, handler: Handler) -> None:
-        async for question in self._receiver:
-            question.settle(await answer(handler, question.payload))
+        async for request in self._receiver:
+            request.settle(await answer(handler, request.payload))
 
     def close(self) -> None:
-        """The askers see a broken connection."""
-        for question in self._open:
-            question.settle(FAILED)
+        """Fail all pending requests, which the requesters see as a broken connection."""
+        for request in self._open:
+            request.settle(FAILED)
 
 
 class MemoryTransport:
-    """`ports.Transport` over a MemoryNetwork: reachable from the start, until it is closed."""
+    """A `Transport` over a `MemoryNetwork`, reachable from construction until it is closed."""
 
     def __init__(self, network: MemoryNetwork, address: str) -> None:
-        """Raises ConflictError when the address is taken."""
+        """Attach to `network`. Raises ConflictError if the address is in use."""
         self.address = address
         self.note: str | None = None
         self.refused: dict[str, int] = {}
@@ -151,7 +151,7 @@ class MemoryTransport:
 
     @contextlib.contextmanager
     def _call(self) -> Iterator[None]:
-        """Ends with ClosedResourceError when the transport is closed meanwhile."""
+        """Abort the block with ClosedResourceError if the transport is closed."""
         self._check_open()
         with trio.CancelScope() as scope:
             self._calls.add(scope)
@@ -173,7 +173,7 @@ class MemoryTransport:
         *,
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Answer requests until cancelled; see the port."""
+        """Serve control and data requests until canceled."""
         with self._call():
             async with trio.open_nursery() as nursery:
                 for _ in range(CONTROL_WORKERS):
@@ -183,12 +183,12 @@ class MemoryTransport:
                 task_status.started()
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
-        """Ask once; see the port."""
+        """Send a request, without retries, and return the response. See `Transport.request` for errors."""
         with self._call():
             deadline = trio.current_time() + timeout_seconds
-            other = await self._network.find(address, min(timeout_seconds, NOBODY_SECONDS))
+            peer = await self._network.find(address, min(timeout_seconds, NOBODY_SECONDS))
             with trio.fail_at(deadline):
-                return await self._ask(other, payload, data)
+                return await self._ask(peer, payload, data)
 
     async def _ask(self, other: "MemoryTransport", payload: bytes, data: bool) -> bytes:
         network, faults = self._network, self._network.faults
@@ -197,54 +197,54 @@ class MemoryTransport:
             raise trio.BrokenResourceError(OTHER_SECRET)
         if other._closed or network.rolls(faults.lose_request):
             raise trio.BrokenResourceError("the connection was lost before the request arrived")
-        with (other._data if data else other._control).asking(payload) as question:
-            await question.done.wait()
+        with (other._data if data else other._control).asking(payload) as request:
+            await request.done.wait()
         await network.cross(other.address, self.address)
-        if question.said == FAILED or network.rolls(faults.lose_answer):
-            raise trio.BrokenResourceError(f"{other.address} could not answer, or the connection was lost")
-        return question.said
+        if request.said == FAILED or network.rolls(faults.lose_answer):
+            raise trio.BrokenResourceError(f"{other.address} failed to handle the request or disconnected")
+        return request.said
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send to the followers; see the port."""
+        """Send a message to the subscribers of `topic`."""
         self._check_open()
-        assert topic in TOPICS, f"no topic {topic}"
+        assert topic in TOPICS, f"unknown topic {topic}"
         self._network.publish(self.address, topic, payload)
 
     def follow(self, address: str, topic: str) -> None:
-        """Begin to hear; see the port."""
+        """Subscribe to a topic of the node at `address`."""
         self._check_open()
         self._followed.add((address, topic))
 
     def unfollow(self, address: str, topic: str) -> None:
-        """Stop hearing; see the port."""
+        """Unsubscribe from a topic of the node at `address`."""
         self._check_open()
         self._followed.discard((address, topic))
 
     def follows(self, address: str, topic: str) -> bool:
-        """For the network."""
+        """Return whether this transport subscribes to `topic` of the node at `address`."""
         return (address, topic) in self._followed
 
     def deliver(self, source: str, heard: Heard, delay_seconds: float) -> None:
-        """For the network: a message that is heard after its delay, and after all that its source sent before."""
+        """Queue a message for receipt after `delay_seconds`, behind earlier messages from `source`."""
         self._inbox.put(source, heard, trio.current_time() + delay_seconds)
         self._news.unpark_all()
 
     async def hear(self) -> list[Heard]:
-        """All that is due, once something is; see the port."""
+        """Wait for published messages and return all that are due."""
         with self._call():
             await trio.lowlevel.checkpoint_if_cancelled()
             while self._inbox.due > trio.current_time():
                 with trio.move_on_at(self._inbox.due):
                     await self._news.park()
-            await trio.lowlevel.cancel_shielded_checkpoint()  # a plain one could lose what is taken below
+            await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here could lose messages
             return self._inbox.take(trio.current_time())
 
     def rekey(self, secret: Secret) -> None:
-        """Have another secret; see the port."""
+        """Switch to a new cluster secret."""
         self.secret = secret
 
     async def aclose(self) -> None:
-        """Let go of the address; see the port."""
+        """Detach from the network and fail all pending calls."""
         self._closed = True
         self._network.detach(self)
         for scope in self._calls:

@@ -1,10 +1,4 @@
-"""The echo of a beacon: whether what this machine says on an interface is heard there, by itself at least.
-
-The beacon: datagrams to a multicast group on each interface, and those that others send there.
-
-One hop, over IPv4 and IPv6. What is in them is the business of `core.beacons`. Interfaces come and go, and some take no
-datagrams: the rest goes on, and `faults` says why. Several nodes of one machine share the port.
-"""
+"""Single-hop IPv4 and IPv6 multicast for peer discovery. `core.protocol.beacon` defines the payload."""
 
 import errno
 import os
@@ -21,13 +15,13 @@ from exo_cli.engine.core.protocol.beacon import LIMIT_BYTES, opened, seal
 from exo_cli.engine.net.interfaces import Interface
 
 PORT = 7100
-GROUP_4, GROUP_6 = "239.255.69.88", "ff02::4558"  # of this site, and of this link
+GROUP_4, GROUP_6 = "239.255.69.88", "ff02::4558"  # site-local and link-local scope
 HEARD_MAX = 100
-"""So many datagrams are looked at in a second; what a flood brings beyond that, the system drops."""
+"""The receive rate limit. The kernel drops any excess."""
 
 
 class _Four:
-    """How IPv4 does it."""
+    """Multicast socket options for IPv4."""
 
     family, group, bound_to = socket.AF_INET, GROUP_4, GROUP_4
 
@@ -38,8 +32,8 @@ class _Four:
         return socket.inet_aton(interface.ipv4[0])
 
     def join(self, hearing: trio.socket.SocketType, interface: Interface) -> None:
-        wanted = socket.inet_aton(self.group) + self.place(interface)
-        hearing.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, wanted)
+        membership = socket.inet_aton(self.group) + self.place(interface)
+        hearing.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
 
     def aim(self, sending: trio.socket.SocketType, interface: Interface) -> None:
         sending.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
@@ -47,7 +41,7 @@ class _Four:
 
 
 class _Six:
-    """How IPv6 does it."""
+    """Multicast socket options for IPv6."""
 
     family, group, bound_to = socket.AF_INET6, GROUP_6, "::"
 
@@ -58,8 +52,8 @@ class _Six:
         return struct.pack("@I", interface.index)
 
     def join(self, hearing: trio.socket.SocketType, interface: Interface) -> None:
-        wanted = socket.inet_pton(self.family, self.group) + self.place(interface)
-        hearing.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, wanted)
+        membership = socket.inet_pton(self.family, self.group) + self.place(interface)
+        hearing.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, membership)
 
     def aim(self, sending: trio.socket.SocketType, interface: Interface) -> None:
         sending.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 1)
@@ -67,30 +61,30 @@ class _Six:
 
 
 class _Way:
-    """The two sockets of a family."""
+    """The sending and receiving sockets of one address family."""
 
     def __init__(self, rules: _Four | _Six) -> None:
         self.rules, self._joined = rules, set[tuple[int, bytes]]()
         self.hearing = trio.socket.socket(rules.family, socket.SOCK_DGRAM)
         self._sending = trio.socket.socket(rules.family, socket.SOCK_DGRAM)
         self.hearing.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if sys.platform != "linux":  # there the first option is enough, and this one would split what comes
+        if sys.platform != "linux":  # on Linux, SO_REUSEADDR suffices and SO_REUSEPORT would split the traffic
             self.hearing.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if rules.family == socket.AF_INET6:
             self.hearing.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
 
     def join(self, interface: Interface) -> None:
-        place = (interface.index, self.rules.place(interface))
-        if place not in self._joined:
+        membership = (interface.index, self.rules.place(interface))
+        if membership not in self._joined:
             try:
                 self.rules.join(self.hearing, interface)
             except OSError as error:
-                if error.errno != errno.EADDRINUSE:  # it is joined already, by another address
+                if error.errno != errno.EADDRINUSE:  # already joined through another address
                     raise
-            self._joined.add(place)
+            self._joined.add(membership)
 
     async def say(self, datagram: bytes, port: int, interface: Interface) -> str:
-        """Why it could not be said there; empty: it was."""
+        """Send a datagram on an interface. Return an error message, or "" on success."""
         try:
             self.join(interface)
             self.rules.aim(self._sending, interface)
@@ -105,93 +99,100 @@ class _Way:
 
 
 class Beacon:
-    """See the module. `faults`: why the last datagram was not sent, by the name of the interface."""
+    """Sends and receives discovery datagrams on a port that all nodes of a machine share.
+
+    A failing interface does not affect the others. `send_errors` holds the errors of the last send, by interface name.
+    """
 
     def __init__(self, ways: Sequence[_Way], port: int) -> None:
-        """Take over open sockets."""
+        """Take ownership of bound channels."""
         self._ways, self._port = ways, port
         self.faults: dict[str, str] = {}
 
     @classmethod
     async def open(cls, port: int = PORT) -> "Beacon":
-        """Take the port for each family that this machine has. Raises OSError: for none."""
-        ways, fault = list[_Way](), OSError(errno.EAFNOSUPPORT, "no network")
-        for rules in (_Four(), _Six()):
+        """Bind the port for every available address family. Raises OSError if all of them fail."""
+        channels, last_error = list[_Way](), OSError(errno.EAFNOSUPPORT, "no network")
+        for protocol in (_Four(), _Six()):
             try:
-                way = _Way(rules)
+                channel = _Way(protocol)
             except OSError as error:
-                fault = error
+                last_error = error
                 continue
             try:
-                await way.hearing.bind((rules.bound_to, port))
+                await channel.hearing.bind((protocol.bound_to, port))
             except OSError as error:
-                way.close()
-                fault = error
+                channel.close()
+                last_error = error
                 continue
-            ways.append(way)
-        if not ways:
-            raise fault
-        return cls(ways, port)
+            channels.append(channel)
+        if not channels:
+            raise last_error
+        return cls(channels, port)
 
     async def send(self, datagram: bytes, on: Sequence[Interface]) -> None:
-        """Say it on these interfaces, and listen there from now on."""
+        """Send a datagram on each interface, joining the multicast group there if needed."""
         self.faults = {}
         for interface in on:
-            told = [
-                await way.say(datagram, self._port, interface) for way in self._ways if way.rules.reaches(interface)
+            errors = [
+                await channel.say(datagram, self._port, interface)
+                for channel in self._ways
+                if channel.rules.reaches(interface)
             ]
-            if all(told):
-                self.faults[interface.name] = next(iter(told), "it has no address")
+            if all(errors):
+                self.faults[interface.name] = next(iter(errors), "interface has no address")
 
     async def listen(self, take: Callable[[bytes], None]) -> None:
-        """Give out what comes, from whomever, until cancelled."""
+        """Pass every received datagram, unauthenticated, to `on_datagram` until canceled."""
         async with trio.open_nursery() as nursery:
-            for way in self._ways:
-                nursery.start_soon(_listen, way.hearing, take)
+            for channel in self._ways:
+                nursery.start_soon(_listen, channel.hearing, take)
 
     def close(self) -> None:
-        """Let go of the port."""
-        for way in self._ways:
-            way.close()
+        """Close all sockets."""
+        for channel in self._ways:
+            channel.close()
 
 
 async def _listen(hearing: trio.socket.SocketType, take: Callable[[bytes], None]) -> None:
-    began, count = trio.current_time(), 0
+    window_start, count = trio.current_time(), 0
     while True:
         try:
             datagram, _ = await hearing.recvfrom(LIMIT_BYTES + 1)
         except OSError:
-            await trio.sleep(1.0)  # the network is gone just now
+            await trio.sleep(1.0)  # the network is temporarily down
             continue
         take(datagram)
         count += 1
-        if (now := trio.current_time()) - began >= 1.0:
-            began, count = now, 0
+        if (now := trio.current_time()) - window_start >= 1.0:
+            window_start, count = now, 0
         elif count >= HEARD_MAX:
-            await trio.sleep(began + 1.0 - now)
+            await trio.sleep(window_start + 1.0 - now)
 
 
 ECHO_SECONDS = 1.0
 
 
 async def echo_faults(on: list[Interface], beacon: Beacon) -> dict[str, str]:
-    """Why nothing is heard on an interface, by its name; empty where something is."""
-    key, faults, missing = os.urandom(32), dict[str, str](), {each.name for each in on}
+    """Check that this machine receives its own multicast. Return an error message, or "", by interface name."""
+    key, errors, missing = os.urandom(32), dict[str, str](), {interface.name for interface in on}
 
     def take(scope: trio.CancelScope, datagram: bytes) -> None:
         try:
             missing.discard(opened(key, datagram, time_ns() / 1e9))
         except ValueError:
-            return  # somebody else's
-        if not missing - faults.keys():
+            return  # another sender's datagram
+        if not missing - errors.keys():
             scope.cancel()
 
     with trio.move_on_after(ECHO_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(beacon.listen, partial(take, nursery.cancel_scope))
-            for each in on:
-                await beacon.send(seal(key, each.name, time_ns() / 1e9), [each])
-                faults |= beacon.faults
-            if not missing - faults.keys():
+            for interface in on:
+                await beacon.send(seal(key, interface.name, time_ns() / 1e9), [interface])
+                errors |= beacon.faults
+            if not missing - errors.keys():
                 nursery.cancel_scope.cancel()
-    return {each.name: faults.get(each.name, "not heard" if each.name in missing else "") for each in on}
+    return {
+        interface.name: errors.get(interface.name, "no echo" if interface.name in missing else "") for interface in on
+    }

@@ -1,7 +1,7 @@
-"""Agreeing on a key: two that know the same short code get the same long key, and whoever listens learns nothing.
+"""Password-authenticated key exchange (SPAKE2): derive a strong session key from a short join code. Sans-IO.
 
-The exchange is SPAKE2. Who does not know the code can try one guess with each exchange, and no more afterwards; a
-recorded one is of no use, because both halves are drawn anew. Nothing here touches the network.
+An eavesdropper learns nothing, and an active attacker gets one guess per exchange and none offline. Both messages are
+randomized, so a recorded exchange cannot be replayed.
 """
 
 import base64
@@ -14,37 +14,37 @@ from exo_cli.engine.core.protocol.invitation import Code
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-_NONCE = bytes(12)  # each key seals one text
+_NONCE = bytes(12)  # safe because each key encrypts one message
 
 
 class Key:
-    """What both have when they know the same code."""
+    """The key that both sides derive if they know the same join code."""
 
     def __init__(self, shared: bytes) -> None:
-        """Take what the exchange gave."""
+        """Wrap the shared secret produced by SPAKE2."""
         self._shared = shared
 
     @property
     def proof(self) -> str:
-        """What shows that somebody has it."""
+        """The key confirmation tag, which proves possession of this key."""
         return _text(self._derived(b"exo proof"))
 
     def is_proven(self, proof: str) -> bool:
-        """Whether somebody showed that."""
+        """Check the peer's key confirmation tag in constant time."""
         return hmac.compare_digest(proof, self.proof)
 
     def seal(self, text: bytes) -> str:
-        """A text for who has the key. Once."""
+        """Encrypt and base64-encode a message. The nonce is fixed, so call this at most once per key."""
         return _text(self._cipher().encrypt(_NONCE, text, None))
 
     def unseal(self, sealed: str) -> bytes:
-        """The way back. Raises ValueError: whoever sealed it has another key."""
+        """Decrypt the output of `encrypt`. Raises ValueError if it was encrypted with another key."""
         from cryptography.exceptions import InvalidTag
 
         try:
             return bytes(self._cipher().decrypt(_NONCE, _bytes(sealed), None))
         except InvalidTag:
-            raise ValueError("it was sealed with another key") from None
+            raise ValueError("decryption failed: wrong key") from None
 
     def _cipher(self) -> "ChaCha20Poly1305":
         from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
@@ -56,11 +56,11 @@ class Key:
 
 
 class Exchange:
-    """One side of an exchange, for one go."""
+    """One side of a single-use SPAKE2 exchange."""
 
     def __init__(self, code: Code, *, at_door: bool) -> None:
-        """Draw this side's half. Takes some milliseconds, as `key_with` does."""
-        # A node that is never asked in does without: it takes as long as all of a short command.
+        """Generate this side's `message`. Like `finish`, this takes several milliseconds of CPU time."""
+        # Deferred because the import takes as long as a whole short command.
         from spake2 import SPAKE2_A, SPAKE2_B
 
         side = SPAKE2_B if at_door else SPAKE2_A
@@ -68,11 +68,11 @@ class Exchange:
         self.half = _text(self._exchange.start())
 
     def key_with(self, half: str) -> Key:
-        """The key, from the other side's half. Raises ValueError: it is none."""
+        """Derive the session key from the peer's message. Raises ValueError if the message is invalid."""
         try:
             return Key(self._exchange.finish(_bytes(half)))
-        except Exception:  # the library has many for what somebody made up, without a common kind
-            raise ValueError("it is no half of an exchange") from None
+        except Exception:  # spake2's errors for malformed input have no common base class
+            raise ValueError("invalid key exchange message") from None
 
 
 def _text(given: bytes) -> str:
@@ -83,4 +83,4 @@ def _bytes(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error:
-        raise ValueError("it is not base64") from None
+        raise ValueError("invalid base64") from None

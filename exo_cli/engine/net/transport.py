@@ -1,19 +1,7 @@
-"""`ports.Transport` over the sockets of nng: what a node of a cluster talks with.
+"""The production `Transport`, built on nng sockets.
 
-Three sockets listen for each node: requests at PORT, published topics at PORT+1, long requests (data) at PORT+2.
-What is published may be lost without a word, in three places; the protocol above counts and asks again.
-
-Strangers: who connects and does not prove to have the secret. nng would wait for them for ever, a file for each.
-
-nng shows connections only once they are good, so the others are found among the files of this process.
-
-The requests of a node to one socket of another: whether somebody is there, and if not, why.
-
-Hearing: one reader over several subscriber sockets, woken by their descriptors. It knows neither nng nor topics.
-
-Reading until nothing is ready and then waiting for the descriptor takes whole batches and costs a fraction of an
-asynchronous receive for each message. Where waiting on the descriptor does not work, `hear_one_by_one` is the way out.
-Invariant: what was taken from a socket lies in `_heard` until it is returned, so cancelling loses nothing.
+Each node listens on three ports: control requests on PORT, published topics on PORT+1 and long-running data requests on
+PORT+2. Published messages can be dropped silently; the protocol above detects gaps and requests them again.
 """
 
 import contextlib
@@ -64,24 +52,28 @@ WaitReadable = Callable[[int], Awaitable[None]]
 
 
 class Source(Protocol):
-    """A subscriber socket: a descriptor that is readable when something is ready, and two ways to take it."""
+    """A subscriber socket whose `descriptor` is readable while messages are queued."""
 
     descriptor: int
 
     def take(self) -> list[Heard]:
-        """What is ready. Raises ClosedResourceError."""
+        """Return the queued messages without blocking. Raises ClosedResourceError."""
         ...
 
     async def take_one(self) -> Heard:
-        """Wait for one message. Raises ClosedResourceError; loses nothing when cancelled."""
+        """Wait for one message. Cancellation loses no messages. Raises ClosedResourceError."""
         ...
 
 
 class Ear:
-    """Hears all sources; one task at a time."""
+    """Multiplexes several subscriber sockets for a single receiving task.
+
+    Draining the sockets and then polling their descriptors is much cheaper than one async receive per message. Messages
+    stay in `_buffer` until they are returned, so cancellation loses none.
+    """
 
     def __init__(self, sources: Sequence[Source], wait_readable: WaitReadable) -> None:
-        """Put the descriptors into one selector, which is a descriptor itself: one wait instead of one a source."""
+        """Register all sources with one selector, so a single wait on the selector's descriptor covers them all."""
         self._sources = sources
         self._heard: list[Heard] = []
         self._wait_readable = wait_readable
@@ -91,11 +83,11 @@ class Ear:
         self._descriptor = _descriptor_of(self._selector)
 
     def hear_one_by_one(self) -> None:
-        """Do without the descriptors from now on."""
+        """Fall back to one async receive per message, for platforms where descriptor polling does not work."""
         self._descriptor = None
 
     async def hear(self) -> list[Heard]:
-        """Wait until there is something, and take all of it."""
+        """Wait for at least one message and return all that are ready."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while True:
             for source in self._sources:
@@ -103,15 +95,15 @@ class Ear:
             if self._heard:
                 break
             await self._wait()
-        # A plain checkpoint here could be cancelled, and what was taken would be lost to the caller for now.
+        # Shielded, because cancellation here would delay the buffered messages until the next call.
         await trio.lowlevel.cancel_shielded_checkpoint()
-        heard, self._heard = self._heard, []
-        return heard
+        messages, self._heard = self._heard, []
+        return messages
 
     async def _wait(self) -> None:
         if self._descriptor is not None:
             await self._wait_readable(self._descriptor)
-            self._selector.select(0)  # a kqueue in a kqueue stays readable until it is asked
+            self._selector.select(0)  # a nested kqueue stays readable until it is polled
             return
         async with trio.open_nursery() as nursery:
             for source in self._sources:
@@ -121,12 +113,12 @@ class Ear:
         try:
             self._heard.append(await source.take_one())
         except trio.ClosedResourceError:
-            pass  # the next take() says so, outside of an exception group
+            pass  # the next receive_ready() raises it outside an exception group
         finally:
             others.cancel()
 
     def close(self) -> None:
-        """Wake who waits (it sees ClosedResourceError). Call it before the sources close: they own the descriptors."""
+        """Wake the waiting task with ClosedResourceError. Call before closing the sources, which own the fds."""
         if self._descriptor is not None:
             trio.lowlevel.notify_closing(self._descriptor)
             self._descriptor = None
@@ -134,19 +126,19 @@ class Ear:
 
 
 def _descriptor_of(selector: selectors.BaseSelector) -> int | None:
-    """Descriptor of an epoll or kqueue; the other selectors have none."""
-    number = getattr(selector, "fileno", None)
-    return None if number is None else int(number())
+    """Return the descriptor of an epoll or kqueue selector, or None for other selectors."""
+    fileno = getattr(selector, "fileno", None)
+    return None if fileno is None else int(fileno())
 
 
-_STRANGER_SECONDS = 0.5  # to find out who it is that does not answer
+_STRANGER_SECONDS = 0.5  # for diagnosing a failed connection
 
 
 class Peer:
-    """The requests to one socket of another node."""
+    """A request connection to one port of a peer."""
 
     def __init__(self, address: str, which: int, limits: Limits, secret: Secret | None) -> None:
-        """Begin to connect. Raises ValueError: that is no address."""
+        """Start connecting in the background. Raises ValueError if the address is invalid."""
         self._address, self._which, self._secret = address, which, secret
         self._token = trio.lowlevel.current_trio_token()
         self._connections: set[int] = set()
@@ -157,13 +149,13 @@ class Peer:
         self._exchanges = requester(address, which, limits, secret, self._on_change_in_thread)
 
     def rekey(self, secret: Secret) -> None:
-        """Connect anew, with another secret."""
+        """Reconnect with a new cluster secret."""
         self._secret = secret
         self._exchanges.rekey(secret)
 
     @property
     def idle(self) -> bool:
-        """Nobody asks and nobody is there: a new one dials at once, this one only after its pause."""
+        """Whether this connection is down and unused. Replacing it then skips nng's reconnect backoff."""
         return not self._asked and not self._connections
 
     def _on_change_in_thread(self, connection: int, is_there: bool) -> None:
@@ -180,15 +172,15 @@ class Peer:
                 scope.cancel()
 
     async def ask(self, payload: bytes, timeout_seconds: float) -> bytes:
-        """One exchange within the deadline, once there is a connection."""
+        """Wait for a connection, send the request and return the response, all within the timeout."""
         deadline = trio.current_time() + timeout_seconds
         self._asked += 1
         try:
             while True:
                 await self._wait_connected(min(deadline, trio.current_time() + NOBODY_SECONDS))
-                with trio.fail_at(deadline), self._exchanges.exchange() as exchange:
-                    if await self._sent(exchange, payload):
-                        return await exchange.receive()
+                with trio.fail_at(deadline), self._exchanges.exchange() as context:
+                    if await self._sent(context, payload):
+                        return await context.receive()
         except trio.BrokenResourceError:
             self._check_open()  # closing a socket resets its connections first
             raise
@@ -196,7 +188,7 @@ class Peer:
             self._asked -= 1
 
     async def _sent(self, exchange: Exchange, payload: bytes) -> bool:
-        """False when the connection was lost before nng took the message: then nobody has seen it."""
+        """Send a request. Return False if the connection dropped before nng accepted it, so retrying is safe."""
         with trio.CancelScope() as scope:
             self._sending.add(scope)
             try:
@@ -206,7 +198,7 @@ class Peer:
         return not scope.cancelled_caught
 
     async def _wait_connected(self, deadline: float) -> None:
-        """Without a connection, sending would wait inside nng, where "nobody there" cannot be told from "busy"."""
+        """Wait for a connection before sending, since nng blocks alike on unreachable and busy peers."""
         with trio.move_on_at(deadline):
             while not self._connections and not self._closed:
                 await self._waiting.park()
@@ -219,18 +211,18 @@ class Peer:
             return OTHER_SECRET
         if self._secret is None:
             host, port = split_address(self._address)
-            ask = functools.partial(wants_secret, host, port + self._which, _STRANGER_SECONDS)
+            probe = functools.partial(wants_secret, host, port + self._which, _STRANGER_SECONDS)
             with contextlib.suppress(OSError):
-                if await trio.to_thread.run_sync(ask, abandon_on_cancel=True):
-                    return "it asks for a secret, and this node has none"
-        return "nobody is there"
+                if await trio.to_thread.run_sync(probe, abandon_on_cancel=True):
+                    return "peer requires a cluster secret, but this node has none"
+        return "peer unreachable"
 
     def _check_open(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this transport was closed")
 
     def close(self) -> None:
-        """End all that is asked."""
+        """Close the connection and fail all in-flight requests."""
         self._closed = True
         self._waiting.unpark_all()
         self._exchanges.close()
@@ -240,101 +232,108 @@ PATIENCE_SECONDS = 10.0
 _FILES_MAX = 1 << 16
 _FAMILIES = (socket.AF_INET, socket.AF_INET6)
 _Call = tuple[int, str, int]
-"""The port that is called, and host and port from where."""
+"""(local port, remote host, remote port)."""
 
 
 class Strangers:
-    """Those who call at some ports of this machine, and since when."""
+    """Closes inbound connections that do not authenticate in time.
+
+    nng would wait for them forever, holding a descriptor each. It exposes only established connections, so the others
+    are found by scanning this process's descriptors.
+    """
 
     def __init__(self, ports: Collection[int]) -> None:
-        """Nobody was seen yet."""
+        """Watch connections to the local `ports`."""
         self._ports = ports
         self._since: dict[_Call, float] = {}
 
     def part(self, known: Collection[int], now: float) -> int:
-        """Hang up on whoever is a stranger for too long, and say how many. `known`: from which ports others call."""
-        since, count = dict[_Call, float](), 0
-        for file in _files():
-            call = _call_at(file)
-            if call is None or call[0] not in self._ports or call[2] in known:
+        """Close timed-out connections whose remote port is not in `authenticated_ports`, and return their number."""
+        first_seen, count = dict[_Call, float](), 0
+        for fd in _files():
+            key = _call_at(fd)
+            if key is None or key[0] not in self._ports or key[2] in known:
                 continue
-            since[call] = self._since.get(call, now)
-            if now - since[call] >= PATIENCE_SECONDS:
-                count += _hung_up(file, call)
-        self._since = since
+            first_seen[key] = self._since.get(key, now)
+            if now - first_seen[key] >= PATIENCE_SECONDS:
+                count += _hung_up(fd, key)
+        self._since = first_seen
         return count
 
 
 def _files() -> Collection[int]:
-    """The numbers of the open files; where strangers have taken all, none is left to look with, and any may be one."""
+    """List the open descriptors, or all possible ones if no descriptor is left to read /dev/fd with."""
     try:
-        return [int(each.name) for each in Path("/dev/fd").iterdir()]
+        return [int(entry.name) for entry in Path("/dev/fd").iterdir()]
     except OSError:
         return range(min(_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
 
 
 def _call_at(file: int) -> _Call | None:
-    """Of a number that may be anything. It is not doubled: macOS ends a process that does so with a file of its own."""
+    """Return the connection key of `fd`, or None if it is not a connected IP socket.
+
+    The descriptor is not duplicated, because macOS kills a process that duplicates a guarded descriptor.
+    """
     with contextlib.suppress(OSError):
-        opened = socket.socket(fileno=file)
+        sock = socket.socket(fileno=file)
         try:
-            return _call_of(opened)
+            return _call_of(sock)
         finally:
-            opened.detach()
+            sock.detach()
     return None
 
 
 def _call_of(opened: socket.socket) -> _Call | None:
     if opened.family not in _FAMILIES:
         return None
-    host, place = opened.getpeername()[:2]
-    return opened.getsockname()[1], host, place
+    host, port = opened.getpeername()[:2]
+    return opened.getsockname()[1], host, port
 
 
 def _hung_up(file: int, call: _Call) -> bool:
-    with contextlib.suppress(OSError), _held(file) as held:
-        if _call_of(held) == call:
-            held.shutdown(socket.SHUT_RDWR)  # for nng it is as if they had hung up
+    with contextlib.suppress(OSError), _held(file) as sock:
+        if _call_of(sock) == call:
+            sock.shutdown(socket.SHUT_RDWR)  # nng sees this as a peer disconnect
             return True
     return False
 
 
 @contextlib.contextmanager
 def _held(file: int) -> Iterator[socket.socket]:
-    """Under a number of its own: nng may close the other at any moment, and the system give it to something else.
+    """Yield a duplicate of a socket, because nng may close `fd` at any time and the kernel may reuse the number.
 
-    Where no number is left, that is risked: at worst a good connection begins anew.
+    If descriptors are exhausted, use `fd` itself. At worst, a healthy connection has to reconnect.
     """
     try:
-        own = socket.fromfd(file, _FAMILIES[0], socket.SOCK_STREAM)
+        sock = socket.fromfd(file, _FAMILIES[0], socket.SOCK_STREAM)
     except OSError as error:
         if error.errno != errno.EMFILE:
             raise
-        own = socket.socket(fileno=file)
+        sock = socket.socket(fileno=file)
         try:
-            yield own
+            yield sock
         finally:
-            own.detach()
+            sock.detach()
     else:
-        with own:
-            yield own
+        with sock:
+            yield sock
 
 
 _log = logging.getLogger(__name__)
 
 _SELF_TEST_SECONDS = 1.0
-_STRANGERS_SECONDS = 5.0  # between two looks for them
-_SILENCE_SECONDS = 5.0  # a node that is there publishes its pulse ten times
-_ANSWER_SECONDS = 30.0  # an asker that stops reading holds a worker no longer than this
+_STRANGERS_SECONDS = 5.0
+_SILENCE_SECONDS = 5.0  # ten heartbeat intervals
+_ANSWER_SECONDS = 30.0  # limits how long a stalled requester can occupy a worker
 
 
 class NngTransport:
-    """Make one with `listen`. One task may `hear`; any number may `request`."""
+    """A `Transport` over nng, created with `listen`. One task may call `receive`; any number may call `request`."""
 
     def __init__(
         self, host: str, port: int, address: str, limits: Limits, secret: Secret | None, wait_readable: WaitReadable
     ) -> None:
-        """Take the three ports, or none. `address` is what others are told."""
+        """Bind all three ports, releasing them on failure. `address` is the advertised address."""
         self.address = address
         self.note: str | None = None
         self._limits, self._secret = limits, secret
@@ -342,16 +341,16 @@ class NngTransport:
         self._peers: dict[tuple[str, int], Peer] = {}
         self._refused = Counter[str]()
         self._strangers = Strangers(range(port, port + BLOCK))
-        with contextlib.ExitStack() as parts:
-            self._control = parts.enter_context(contextlib.closing(replier(host, port + CONTROL, limits, secret)))
-            self._publisher = parts.enter_context(contextlib.closing(Publisher(host, port + PUBLISHED, limits, secret)))
-            self._data = parts.enter_context(contextlib.closing(replier(host, port + DATA, limits, secret)))
+        with contextlib.ExitStack() as stack:
+            self._control = stack.enter_context(contextlib.closing(replier(host, port + CONTROL, limits, secret)))
+            self._publisher = stack.enter_context(contextlib.closing(Publisher(host, port + PUBLISHED, limits, secret)))
+            self._data = stack.enter_context(contextlib.closing(replier(host, port + DATA, limits, secret)))
             self._subscribers = {
-                topic: parts.enter_context(contextlib.closing(Subscriber(topic, buffer, limits, secret)))
+                topic: stack.enter_context(contextlib.closing(Subscriber(topic, buffer, limits, secret)))
                 for topic, buffer in (("events", limits.events_buffer), ("gossip", limits.gossip_buffer))
             }
-            self._ear = parts.enter_context(contextlib.closing(Ear(tuple(self._subscribers.values()), wait_readable)))
-            self._parts = parts.pop_all()  # closes in the opposite order: the ear before the descriptors it waits for
+            self._ear = stack.enter_context(contextlib.closing(Ear(tuple(self._subscribers.values()), wait_readable)))
+            self._parts = stack.pop_all()  # LIFO: the reader closes before the sockets it polls
 
     @classmethod
     async def listen(
@@ -364,50 +363,50 @@ class NngTransport:
         limits: Limits | None = None,
         wait_readable: WaitReadable = trio.lowlevel.wait_readable,
     ) -> "NngTransport":
-        """Take PORT, PORT+1 and PORT+2, and try once whether published messages arrive; `note` says if not.
+        """Bind PORT, PORT+1 and PORT+2 and run a publish/subscribe self-test, setting `warning` if it fails.
 
-        With a secret only those who have it are heard, and heard by. `advertised` is the address that others are told.
+        With a `secret`, only peers that share it can connect. `advertised` overrides the address announced to peers.
 
         Raises:
-            UsageError: not an address of this machine, or reachable from others (which needs a secret).
-            ConflictError: a port is in use; the message names the holder where the system tells.
-            FailedError: this pynng cannot encrypt.
+            UsageError: `host` is not local, or is not loopback and there is no secret.
+            ConflictError: a port is in use; the message names the owning process if known.
+            FailedError: the installed pynng does not support TLS-PSK.
         """
-        literal = await _bindable(host, port, secret)
-        address = advertised or join_address(outward_host() if is_unspecified(literal) else literal, port)
-        transport = cls(literal, port, address, limits or Limits(), secret, wait_readable)
-        with contextlib.ExitStack() as undo:
-            undo.callback(transport._close)
-            if not await transport._hears_itself(_from_here(literal, port), wait_readable):
+        ip = await _bindable(host, port, secret)
+        address = advertised or join_address(outward_host() if is_unspecified(ip) else ip, port)
+        transport = cls(ip, port, address, limits or Limits(), secret, wait_readable)
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(transport._close)
+            if not await transport._hears_itself(_from_here(ip, port), wait_readable):
                 if transport.refused.get(WRONG_SECRET):
-                    raise FailedError("pynng does not take its own secret", pip_command("install", "pynng>=0.9,<1"))
-                transport.note = "waiting for descriptors does not work here: messages are received one by one"
+                    raise FailedError("pynng failed the TLS self-test", pip_command("install", "pynng>=0.9,<1"))
+                transport.note = "descriptor polling is unavailable; receiving messages one at a time"
                 transport._ear.hear_one_by_one()
-            undo.pop_all()
+            cleanup.pop_all()
         return transport
 
     @property
     def refused(self) -> dict[str, int]:
-        """Connections and messages that were turned away; see the port."""
+        """Connections and messages rejected since startup, by reason."""
         if self._closed:
             return {}
-        return dict(sum((part.refused for part in self._listening), self._refused))
+        return dict(sum((sock.refused for sock in self._listening), self._refused))
 
     @property
     def _listening(self) -> tuple[Exchanges, Publisher, Exchanges]:
         return self._control, self._publisher, self._data
 
     async def _hears_itself(self, address: str, wait_readable: WaitReadable) -> bool:
-        """Whether waiting for a descriptor, which is unproven on some systems, ends when something is published."""
+        """Return whether descriptor polling, untested on some platforms, wakes on a message published by this node."""
         subscriber = Subscriber("self-test", 16, self._limits, self._secret)
-        ear = Ear((subscriber,), wait_readable)
-        with contextlib.closing(subscriber), contextlib.closing(ear):
+        reader = Ear((subscriber,), wait_readable)
+        with contextlib.closing(subscriber), contextlib.closing(reader):
             subscriber.follow(address)
             async with trio.open_nursery() as nursery:
-                # Nothing is published before the wait begins: what is ready is taken without waiting.
+                # Publish only after the wait starts, since an already queued message would bypass polling.
                 nursery.start_soon(self._publish_self_test)
                 with trio.move_on_after(_SELF_TEST_SECONDS), contextlib.suppress(OSError):
-                    await ear.hear()
+                    await reader.hear()
                     nursery.cancel_scope.cancel()
                     return True
                 nursery.cancel_scope.cancel()
@@ -416,7 +415,7 @@ class NngTransport:
     async def _publish_self_test(self) -> None:
         while True:
             await trio.sleep(0.005)
-            self._publisher.send("self-test", b"")  # lost for as long as the follower is not there yet
+            self._publisher.send("self-test", b"")  # dropped until the subscriber connects
 
     async def serve(
         self,
@@ -425,15 +424,15 @@ class NngTransport:
         *,
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Answer requests until cancelled; see the port."""
+        """Serve control and data requests until canceled."""
         workers = itertools.chain(
             itertools.repeat((self._control, handler), CONTROL_WORKERS),
             itertools.repeat((self._data, data_handler), DATA_WORKERS),
         )
         async with trio.open_nursery() as nursery:
-            for exchanges, handle in workers:
-                nursery.start_soon(self._work, exchanges, handle, nursery.cancel_scope)
-            if self._secret is not None:  # without one nng parts from them itself
+            for sock, socket_handler in workers:
+                nursery.start_soon(self._work, sock, socket_handler, nursery.cancel_scope)
+            if self._secret is not None:  # without TLS, nng times out handshakes itself
                 nursery.start_soon(self._part_from_strangers)
             nursery.start_soon(self._renew_silent)
             task_status.started()
@@ -442,25 +441,25 @@ class NngTransport:
     async def _work(self, exchanges: Exchanges, handler: Handler, all_workers: trio.CancelScope) -> None:
         while not self._closed:
             try:
-                with exchanges.exchange() as exchange:
-                    said = await self._answer(handler, await exchange.receive())
+                with exchanges.exchange() as context:
+                    response = await self._answer(handler, await context.receive())
                     with trio.move_on_after(_ANSWER_SECONDS):
-                        await exchange.send(self._sendable(said))
+                        await context.send(self._sendable(response))
             except trio.BrokenResourceError as error:
-                _log.warning("an answer was lost: %s", error)
-                await trio.sleep(0.1)  # whatever it is, it must not keep a core busy
+                _log.warning("failed to send a response: %s", error)
+                await trio.sleep(0.1)  # avoid spinning on a persistent error
             except trio.ClosedResourceError:
                 break
         all_workers.cancel()
 
     async def _part_from_strangers(self) -> None:
         while not self._closed:
-            known = set[int]().union(*(part.callers for part in self._listening))
-            self._refused["silent"] += self._strangers.part(known, trio.current_time())
+            authenticated_ports = set[int]().union(*(sock.callers for sock in self._listening))
+            self._refused["silent"] += self._strangers.part(authenticated_ports, trio.current_time())
             await trio.sleep(_STRANGERS_SECONDS)
 
     async def _renew_silent(self) -> None:
-        """Who subscribes says nothing, and so does not notice that a machine lost its power."""
+        """Periodically redial idle publishers. A subscriber never sends, so it cannot detect a half-open connection."""
         while not self._closed:
             for subscriber in self._subscribers.values():
                 subscriber.renew_silent()
@@ -475,21 +474,21 @@ class NngTransport:
     def _sendable(self, said: bytes) -> bytes:
         if len(said) <= self._limits.message_bytes:
             return said
-        _log.error("an answer of %d bytes is over the limit and was not sent", len(said))
+        _log.error("dropped a response of %d bytes: size limit exceeded", len(said))
         return FAILED
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
-        """Ask once; see the port."""
+        """Send a request, without retries, and return the response. See `Transport.request` for errors."""
         if len(payload) > self._limits.message_bytes:
-            raise ValueError(f"a request of {len(payload)} bytes is over the limit of {self._limits.message_bytes}")
+            raise ValueError(f"a request of {len(payload)} bytes exceeds the limit of {self._limits.message_bytes}")
         key = (address, DATA if data else CONTROL)
         try:
-            said = await self._peer(key).ask(payload, timeout_seconds)
+            response = await self._peer(key).ask(payload, timeout_seconds)
         finally:
             self._hang_up_if_idle(key)
-        if said == FAILED:
-            raise trio.BrokenResourceError(f"{address} could not answer")
-        return said
+        if response == FAILED:
+            raise trio.BrokenResourceError(f"{address} failed to handle the request")
+        return response
 
     def _peer(self, key: tuple[str, int]) -> Peer:
         self._check_open()
@@ -497,7 +496,7 @@ class NngTransport:
         if key not in self._peers:
             try:
                 self._peers[key] = Peer(*key, self._limits, self._secret)
-            except ValueError as error:  # it came from another machine, so it is not our bug
+            except ValueError as error:  # a peer supplied an invalid address
                 raise trio.BrokenResourceError(str(error)) from error
         return self._peers[key]
 
@@ -507,43 +506,43 @@ class NngTransport:
             self._peers.pop(key).close()
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send to the followers; see the port."""
-        assert topic in self._subscribers, f"no topic {topic}"
+        """Send a message to the subscribers of `topic`. Oversized messages are logged and dropped."""
+        assert topic in self._subscribers, f"unknown topic {topic}"
         if len(payload) >= self._limits.published_bytes - len(topic):
-            # A follower would drop the connection, and with it what was queued behind this.
-            _log.error("%d bytes on topic %s are over the limit and were not published", len(payload), topic)
+            # A subscriber would drop the connection, losing the messages queued after this one.
+            _log.error("dropped a message of %d bytes on topic %s: size limit exceeded", len(payload), topic)
             return
         self._publisher.send(topic, payload)
 
     def follow(self, address: str, topic: str) -> None:
-        """Begin to hear; see the port."""
+        """Subscribe to a topic of the node at `address`. An invalid address is logged and ignored."""
         self._check_open()
         try:
             self._subscribers[topic].follow(address)
-        except (ValueError, trio.BrokenResourceError) as error:  # it came from another machine
-            _log.warning("cannot follow %r: %s", address, error)
+        except (ValueError, trio.BrokenResourceError) as error:  # a peer supplied the address
+            _log.warning("cannot subscribe to %r: %s", address, error)
 
     def unfollow(self, address: str, topic: str) -> None:
-        """Stop hearing; see the port."""
+        """Unsubscribe from a topic of the node at `address`."""
         self._check_open()
         self._subscribers[topic].unfollow(address)
 
     async def hear(self) -> list[Heard]:
-        """All that is ready, once something is; see the port."""
+        """Wait for published messages and return all that are ready."""
         return await self._ear.hear()
 
     def rekey(self, secret: Secret) -> None:
-        """Have another secret; see the port."""
+        """Switch to a new cluster secret and re-establish all connections."""
         self._check_open()
-        self._refused = Counter(self.refused)  # nng begins to count anew
+        self._refused = Counter(self.refused)  # rekeying resets nng's counters
         self._secret = secret
-        parts: tuple[Called | Subscriber | Peer, ...]
-        parts = (*self._listening, *self._subscribers.values(), *self._peers.values())
-        for part in parts:
-            part.rekey(secret)
+        sockets: tuple[Called | Subscriber | Peer, ...]
+        sockets = (*self._listening, *self._subscribers.values(), *self._peers.values())
+        for sock in sockets:
+            sock.rekey(secret)
 
     async def aclose(self) -> None:
-        """Let go of everything at once; see the port."""
+        """Close all sockets immediately. Pending calls raise ClosedResourceError."""
         self._close()
         await trio.lowlevel.checkpoint()
 
@@ -560,23 +559,23 @@ class NngTransport:
 
 
 async def _bindable(host: str, port: int, secret: Secret | None) -> str:
-    """The IP address to bind. Without a secret, whoever reaches a port can use the node."""
+    """Resolve the IP address to bind. Without a secret the node is unauthenticated, so only loopback is allowed."""
     if not 0 < port <= 65536 - BLOCK:
-        raise UsageError(f"not a port for three in a row: {port}", "exo node start")
+        raise UsageError(f"invalid port {port}: a node uses three consecutive ports", "exo node start")
     try:
-        found = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
+        address_infos = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
     except OSError as error:
         raise UsageError(f"cannot listen on {host}: {error.strerror or error}", "exo node start") from error
-    literal = str(found[0][4][0])
-    if secret is None and not is_loopback(literal):
+    ip = str(address_infos[0][4][0])
+    if secret is None and not is_loopback(ip):
         raise UsageError(
-            f"without a secret a node listens on loopback only, and {host} can be reached from other machines",
+            f"cannot listen on {host} without a cluster secret: only loopback addresses are allowed",
             "exo cluster init",
         )
-    return literal
+    return ip
 
 
 def _from_here(literal: str, port: int) -> str:
-    """Where this machine reaches what listens on an IP address."""
-    every = is_unspecified(literal)
-    return join_address(("::1" if ":" in literal else "127.0.0.1") if every else literal, port)
+    """Return the address for connecting to a local listener, using loopback for a wildcard IP."""
+    is_wildcard = is_unspecified(literal)
+    return join_address(("::1" if ":" in literal else "127.0.0.1") if is_wildcard else literal, port)
