@@ -1,22 +1,21 @@
-"""The event log on disk: a folder of segments, JSON Lines with a crc each. The written forms are `core.lines`'s.
+"""The on-disk event log: a directory of JSON Lines segments with a CRC per line (see `core.protocol.log_format`).
 
-A segment is `<index of its first record, 20 digits>.log`: a header (whose log, and the state at its base), records
-without gaps, and closings (what the state hash was) where a node stopped in order. Records go on after a closing when
-the node comes back. The newest segment is the one with the highest number; only it is written, only at its end.
+A segment is named `<index of its first record, 20 digits>.log`. It holds a header (the log's owner and a snapshot),
+consecutive records, and a closing line with the state hash at each clean shutdown. Records continue after a closing
+line when the node restarts. Only the highest-numbered segment is appended to.
 
-A crash can leave the end of the newest segment torn; anything else that cannot be read is damage. The two are told
-apart by what a torn write leaves: a beginning of the right bytes, and zeros where blocks were never written.
-The unreadable stretch is a torn tail when all of these hold:
+A crash can tear the tail of the newest segment, leaving a prefix of the intended bytes and zeros for unwritten blocks.
+Unreadable data is a torn tail if all of the following hold, and corruption otherwise:
 
-* it is the last line of the newest segment (nothing but zeros follows it),
-* it begins like a line of ours, as far as it goes,
-* there is no whole line, that is a crc, in it with something else behind,
-* its newline is missing, or there are at least eight zeros in a row in it.
+* it is the last line of the newest segment, followed by nothing but zeros,
+* it starts like a valid line,
+* it contains no CRC followed by further data,
+* it lacks a newline or contains at least eight consecutive zeros.
 
-A last line that lacks only its newline is whole: it is kept, and reported as a tail of no bytes. A last line with its
-newline, without zeros and with a wrong crc was once whole and may have been acknowledged: that is damage, as is any
-flipped byte before the last line. A torn tail is reported by readers and cut off by the one writer; damage is refused
-(`BadDataError`) with the record, the line and the byte, and never are later records dropped without a word.
+A last line that lacks only its newline is retained and reported as a zero-length torn tail. A terminated last line with
+a bad CRC and no zeros may have been acknowledged, so it is corruption, like any flipped byte before it. Readers report
+a torn tail and the writer truncates it. Corruption raises `BadDataError` with the record, line and byte offset; later
+records are never dropped silently.
 
-`scan` reads and never writes, `disk` is the writer, `memory` its twin.
+`reader` is read-only, `disk` is the writer and `memory` is its in-memory equivalent.
 """

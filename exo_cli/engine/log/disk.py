@@ -1,7 +1,7 @@
-"""The writer of a log on disk: one process, one thread at a time. A batch is on disk when `append` returns.
+"""The durable event log writer, for use by one process and one thread at a time.
 
-A new segment is written aside and renamed, so that it appears whole. `restart.tmp` beside old segments means that
-their move to `abandoned/` was cut short by a crash: it is finished at the next opening.
+A new segment is staged in a temporary file and renamed into place. A leftover `restart.tmp` means a crash interrupted
+the move of old segments to `abandoned/`; the next open completes it.
 """
 
 import time
@@ -32,14 +32,14 @@ _RESTART = "restart.tmp"
 
 
 class DiskLog:
-    """A folder of segments, open for appending."""
+    """An `EventLog` backed by a directory of segments."""
 
     header: Header
     last_index: int
     last_term: int
 
     def __init__(self, folder: Path, *, sync: bool = True, limits: Limits | None = None) -> None:
-        """Take the lock and read nothing yet: use `open_or_create`."""
+        """Lock the directory without reading it. Use `open_or_create` instead."""
         self.folder = folder
         self.limits = limits or Limits()
         self.warnings: list[str] = []
@@ -58,15 +58,15 @@ class DiskLog:
         sync: bool = True,
         limits: Limits | None = None,
     ) -> "DiskLog":
-        """Open the log in `folder`, or begin one with the header that the factory makes.
+        """Open the log in `directory`, or create one with a header from `header_factory`.
 
-        A torn tail is cut off, with a line in `warnings`. `visit` gets every line of the newest segment on the way,
-        header first, so that a state can be folded in the same pass.
+        A torn tail is truncated and reported in `warnings`. `visit` receives every line of the newest segment, header
+        first, so the caller can rebuild the state in the same pass.
 
         Raises:
-            BadDataError: damage, an unknown event, a newer format.
-            ConflictError: another process has it open.
-            OSError: it cannot be written.
+            BadDataError: the log is corrupt, has an unknown event or uses a newer format.
+            ConflictError: another process has the log open.
+            OSError: the log is not writable.
         """
         log = cls(folder, sync=sync, limits=limits)
         try:
@@ -78,17 +78,17 @@ class DiskLog:
 
     @property
     def first_index(self) -> int:
-        """How far `read` can go back: the index of the oldest record here, or of the first one to come."""
+        """Index of the oldest readable record, or of the next record if the log is empty."""
         return self._segments[0].first_index
 
     def append(self, records: Sequence[Record]) -> None:
-        """Write a batch and make it durable before returning: all of it, or nothing and an OSError."""
+        """Append a batch atomically and durably. On OSError, nothing is written."""
         if not records:
             return
         lines = [encode_record(record) for record in records]
         for index, (record, line) in enumerate(zip(records, lines, strict=True), self.last_index + 1):
-            assert record.index == index, f"record {record.index} cannot stand at {index}"
-            assert len(line) <= LINE_LIMIT_BYTES, f"record {index} would be a line of {len(line)} bytes"
+            assert record.index == index, f"record {record.index} is out of order, expected {index}"
+            assert len(line) <= LINE_LIMIT_BYTES, f"record {index} exceeds the line limit: {len(line)} bytes"
         assert self._pen is not None, "the log is closed"
         offset = self._pen.end
         self._pen.write(b"".join(lines))
@@ -98,11 +98,11 @@ class DiskLog:
             self.last_index, self.last_term = record.index, record.term
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
-        """Records from `first_index` on, at least one if there is one, about `limit_bytes` at most.
+        """Return about `limit_bytes` of records starting at `first_index`, at least one if any exist.
 
         Raises:
-            NotFoundError: the log begins later (see `first_index`).
-            BadDataError: the file was damaged after it was opened.
+            NotFoundError: the log starts after `first_index`.
+            BadDataError: the log was corrupted after it was opened.
         """
         if first_index < self.first_index:
             raise NotFoundError(f"the log {self.folder} begins at record {self.first_index}, not at {first_index}")
@@ -111,36 +111,36 @@ class DiskLog:
         for segment, newer in zip(self._segments, [*self._segments[1:], None], strict=True):
             end = last_index if newer is None else newer.first_index - 1
             if segment.first_index <= first_index <= end and limit_bytes > 0:
-                found, taken = segment.read(first_index, end, limit_bytes)
-                records += found
-                limit_bytes -= taken
-                first_index += len(found)
+                batch, bytes_read = segment.read(first_index, end, limit_bytes)
+                records += batch
+                limit_bytes -= bytes_read
+                first_index += len(batch)
         return records
 
     @property
     def is_full(self) -> bool:
-        """Whether the newest segment is long enough to be closed, and holds anything beside its header."""
-        big = self._pen is not None and self._pen.end >= self.limits.segment_bytes
-        return big and self.last_index > self.header.base_index
+        """Whether the newest segment has reached its size limit and holds at least one record."""
+        at_limit = self._pen is not None and self._pen.end >= self.limits.segment_bytes
+        return at_limit and self.last_index > self.header.base_index
 
     def rotate(self, header: Header) -> None:
-        """Go on in a new segment, which begins with the state at the last record. Closed ones are packed and dropped.
+        """Start a new segment from a snapshot taken at the last record, then compress and prune old segments.
 
         Raises:
-            OSError: there is no new one; the old one goes on.
+            OSError: rotation failed; the current segment stays in use.
         """
-        assert header.base_index == self.last_index, "a segment begins where the one before ends"
+        assert header.base_index == self.last_index, "segments must be contiguous"
         self._write_aside(_NEW, header)
         self._begin(_NEW, header)
         self.warnings += tidy(self.folder, self.limits)
-        self._segments = [each for each in self._segments if each.path.exists()]
+        self._segments = [segment for segment in self._segments if segment.path.exists()]
 
     def restart(self, header: Header) -> None:
-        """Begin anew from a snapshot; what was here moves to `abandoned/<time>-<term>-<index>/`.
+        """Reset the log to a snapshot, moving existing segments to `abandoned/<time>-<term>-<index>/`.
 
         Raises:
-            OSError: it could not be done. Before the move nothing has changed; in the middle of it, the log cannot be
-                used until it is opened again, which finishes the move.
+            OSError: the reset failed. If the move had not started, nothing changed. Otherwise the log is unusable
+                until it is reopened, which completes the move.
         """
         assert self._pen is not None, "the log is closed"
         self._write_aside(_RESTART, header)
@@ -152,14 +152,14 @@ class DiskLog:
             raise
 
     def close(self, closing: Closing | None = None) -> None:
-        """Write the closing (a full disk costs just that line), let go of file and lock; a second time is nothing."""
+        """Write the closing line (best effort) and release the file and lock. Idempotent."""
         if self._pen is not None:
             if closing is not None:
-                assert closing.index == self.last_index, "a closing tells of the last record"
+                assert closing.index == self.last_index, "the closing line must refer to the last record"
                 try:
                     self._pen.write(encode_closing(closing))
                 except OSError as error:
-                    self.warnings.append(f"{self._pen.path} has no closing: {error.strerror}")
+                    self.warnings.append(f"cannot write the closing line to {self._pen.path}: {error.strerror}")
             self._pen.close()
             self._pen = None
         self._lock.release()
@@ -172,7 +172,7 @@ class DiskLog:
         while self._segments:
             if self._load_newest(visit):
                 return
-            # Its header was never whole, so nothing in it was ever acknowledged.
+            # The header is incomplete, so no record in this segment was acknowledged.
             self._segments.pop().path.unlink()
         header = header_factory()
         self._write_aside(_NEW, header)
@@ -183,14 +183,14 @@ class DiskLog:
         segment = self._segments[-1]
         torn: Torn | None = None
         has_header = False
-        for seen in scan(segment.path):
-            if isinstance(seen, Torn):
-                torn = seen
-                self.warnings.append(str(seen))
-            elif isinstance(seen, Entry):
-                self._take(seen, segment, is_first=not has_header)
+        for entry in scan(segment.path):
+            if isinstance(entry, Torn):
+                torn = entry
+                self.warnings.append(str(entry))
+            elif isinstance(entry, Entry):
+                self._take(entry, segment, is_first=not has_header)
                 has_header = True
-                visit(seen.line)
+                visit(entry.line)
         if has_header:
             self._pen = Pen(segment.path, sync=self._sync)
             if torn:
@@ -201,33 +201,33 @@ class DiskLog:
         match seen.line:
             case Header(base_index=index) as header:
                 if not is_first or index + 1 != segment.first_index:
-                    raise _misplaced(seen, "a header that belongs to another segment")
+                    raise _misplaced(seen, "header belongs to another segment")
                 self.header, self.last_index, self.last_term = header, index, header.base_term
             case Record(index=index) as record:
                 if index != self.last_index + 1:
-                    raise _misplaced(seen, f"record {index} where {self.last_index + 1} belongs")
+                    raise _misplaced(seen, f"expected record {self.last_index + 1}, got {index}")
                 segment.mark(index, seen.offset)
                 self.last_index, self.last_term = index, record.term
             case Closing():
                 pass
 
     def _resume_restart(self) -> None:
-        aside = self.folder / _RESTART
+        staged_path = self.folder / _RESTART
         try:
-            line = decode_line(aside.read_bytes())
+            line = decode_line(staged_path.read_bytes())
         except FileNotFoundError:
             return
         except BadLineError:
             line = None
         if isinstance(line, Header):
-            self.warnings.append(f"finished a restart of the log in {self.folder} that was cut short")
+            self.warnings.append(f"completed an interrupted reset of the log in {self.folder}")
             self._abandon("interrupted")
             self._begin(_RESTART, line)
         else:
-            aside.unlink()
+            staged_path.unlink()
 
     def _abandon(self, what: str) -> None:
-        # The clock only names the folder; nothing is decided by it.
+        # Wall-clock time is used only to name the directory.
         name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{what}"
         names = (name if n == 1 else f"{name}.{n}" for n in count(1))
         target = next(path for name in names if not (path := self.folder / "abandoned" / name).exists())
@@ -239,7 +239,7 @@ class DiskLog:
 
     def _write_aside(self, name: str, header: Header) -> None:
         line = encode_header(header)
-        assert len(line) <= LINE_LIMIT_BYTES, f"the snapshot would be a line of {len(line)} bytes"
+        assert len(line) <= LINE_LIMIT_BYTES, f"the snapshot exceeds the line limit: {len(line)} bytes"
         write_file(self.folder / name, line)
 
     def _begin(self, aside: str, header: Header) -> None:
@@ -255,5 +255,5 @@ class DiskLog:
 
 def _misplaced(seen: Entry, what: str) -> BadDataError:
     details: dict[str, object] = {"path": seen.path, "line": seen.number, "byte": seen.offset}
-    place = f"{seen.path}: line {seen.number}, byte {seen.offset}"
-    return BadDataError(f"{place}: {what}", f"exo replay --check {seen.path}", details=details)
+    location = f"{seen.path}: line {seen.number}, byte {seen.offset}"
+    return BadDataError(f"{location}: {what}", f"exo replay --check {seen.path}", details=details)

@@ -1,10 +1,10 @@
-"""The journal: what a node did and refused, beside the log and never replicated. It shows what never reached the log.
+"""The journal: a local, unreplicated record of a node's actions and rejections that the event log does not show.
 
-Lines are JSON objects with `at`, `kind` and plain fields. It is a ring of two files, each of half the limit: when the
-current one is full it takes the place of the older. Nothing is synced, and lines wait up to a second in memory: a
-crash may cost the last second. A journal that cannot be written costs the node nothing but the lines (`lost` counts).
+Each line is a JSON object with `at`, `kind` and further fields. Two files rotate, each limited to half the total size.
+Lines are buffered for up to a second and never fsynced, so a crash may lose the last second. Write errors only
+increment `dropped_lines`.
 
-What is noted is the caller's choice and must hold no prompt or answer; each field is cut to 500 characters here.
+Callers must not record prompts or responses. Each field is truncated to 500 characters.
 """
 
 import json
@@ -24,17 +24,17 @@ _KEYS = 256
 
 
 def _wall_clock() -> datetime:
-    # It labels lines for people; nothing is decided by it.
+    # Timestamps are for display only.
     return datetime.fromtimestamp(time.clock_gettime(time.CLOCK_REALTIME), UTC)
 
 
 class Journal:
-    """One node's journal, open for writing."""
+    """A buffered writer for a node's journal."""
 
     def __init__(
         self, folder: Path, limit_bytes: int = 16 << 20, *, clock: Callable[[], datetime] = _wall_clock
     ) -> None:
-        """Write into `folder`, which is made when the first lines are written."""
+        """`directory` is created on the first write."""
         self.current = folder / "journal.jsonl"
         self.older = folder / "journal.older.jsonl"
         self.lost = 0
@@ -47,11 +47,11 @@ class Journal:
         self._counts_since: float | None = None
 
     def note(self, kind: str, **fields: object) -> None:
-        """Keep a line. Never raises and seldom writes: see `flush`."""
+        """Buffer an entry and flush if the buffer is large or old enough. Never raises."""
         try:
-            at = self._clock().isoformat(timespec="milliseconds").replace("+00:00", "Z")
-            plain = {"at": at, "kind": kind} | {name: _short(value) for name, value in fields.items()}
-            line = json.dumps(plain, separators=(",", ":")).encode() + b"\n"
+            timestamp = self._clock().isoformat(timespec="milliseconds").replace("+00:00", "Z")
+            entry = {"at": timestamp, "kind": kind} | {name: _short(value) for name, value in fields.items()}
+            line = json.dumps(entry, separators=(",", ":")).encode() + b"\n"
         except (ValueError, TypeError, RecursionError):
             self.lost += 1
             return
@@ -61,14 +61,14 @@ class Journal:
             self.flush()
 
     def count(self, key: str) -> None:
-        """Count what is too frequent for a line of its own."""
-        # Keys may come from other nodes' mistakes; they cannot be without end.
+        """Increment a counter, for events too frequent to record individually."""
+        # Keys may come from misbehaving peers, so their number is bounded.
         self._counts[key if key in self._counts or len(self._counts) < _KEYS else "other"] += 1
 
     def flush_counts(self, now: float) -> None:
-        """Note the counts when a minute has passed (`now` in seconds, of any clock), and write what waits.
+        """Record the counters once a minute and flush overdue lines. `now` is in seconds, on any clock.
 
-        Call it at every tick: it is also what brings the last lines before a silence to the disk.
+        Call this on every tick, or the last lines before an idle period stay in the buffer.
         """
         if self._counts_since is None:
             self._counts_since = now
@@ -79,16 +79,16 @@ class Journal:
             self.flush()
 
     def flush(self) -> None:
-        """Write what waits. What cannot be written is dropped and counted in `lost`."""
+        """Write the buffered lines. Lines that cannot be written are counted in `dropped_lines`."""
         lines, self._lines, self._waiting_bytes = self._lines, [], 0
         self._flushed = time.monotonic()
-        for number, line in enumerate(lines):
+        for index, line in enumerate(lines):
             if not self._file.write(line):
-                self.lost += len(lines) - number
+                self.lost += len(lines) - index
                 return
 
     def close(self) -> None:
-        """Write what waits, the counts included, and let go of the file."""
+        """Flush the counters and buffered lines, and close the file."""
         if self._counts:
             self._note_counts(None)
         self.flush()
@@ -96,7 +96,7 @@ class Journal:
 
     def _note_counts(self, seconds: float | None) -> None:
         counts, self._counts = self._counts, Counter()
-        self.note("counts", seconds=seconds, **{f"n_{key[:100]}": number for key, number in counts.items()})
+        self.note("counts", seconds=seconds, **{f"n_{key[:100]}": count for key, count in counts.items()})
 
 
 def _short(value: object) -> object:

@@ -1,7 +1,6 @@
-"""The twin of the log on disk, for solo runs, the simulation and tests: same rules, nothing durable.
+"""A non-durable event log for solo nodes, simulation and tests.
 
-It keeps lines, not records, so that what comes out went through the same writing and reading (times are cut to
-milliseconds by it, for one).
+It stores encoded lines, so records take the same round trip as on disk (which truncates times to milliseconds).
 """
 
 from collections.abc import Sequence
@@ -13,7 +12,7 @@ from exo_cli.engine.log.segment import Limits
 
 
 class MemoryLog:
-    """A log in memory."""
+    """An in-memory `EventLog`."""
 
     header: Header
     last_term: int
@@ -21,7 +20,7 @@ class MemoryLog:
     _bytes: int
 
     def __init__(self, header: Header, *, limits: Limits | None = None) -> None:
-        """Begin a log with this header."""
+        """Create an empty log that starts at `header`."""
         self.limits = limits or Limits()
         self.warnings: list[str] = []
         self.abandoned: list[list[bytes]] = []
@@ -31,7 +30,7 @@ class MemoryLog:
 
     @property
     def first_index(self) -> int:
-        """How far `read` can go back: the index of the oldest record here, or of the first one to come."""
+        """Index of the oldest readable record, or of the next record if the log is empty."""
         return self._first_index
 
     @property
@@ -40,11 +39,11 @@ class MemoryLog:
         return self._first_index + len(self._lines) - 1
 
     def append(self, records: Sequence[Record]) -> None:
-        """Take a batch, all of it or nothing."""
+        """Append a batch atomically."""
         lines = [encode_record(record) for record in records]
         for index, (record, line) in enumerate(zip(records, lines, strict=True), self.last_index + 1):
-            assert record.index == index, f"record {record.index} cannot stand at {index}"
-            assert len(line) <= LINE_LIMIT_BYTES, f"record {index} would be a line of {len(line)} bytes"
+            assert record.index == index, f"record {record.index} is out of order, expected {index}"
+            assert len(line) <= LINE_LIMIT_BYTES, f"record {index} exceeds the line limit: {len(line)} bytes"
         assert not self._is_closed, "the log is closed"
         self._lines += lines
         self._bytes += sum(map(len, lines))
@@ -52,46 +51,46 @@ class MemoryLog:
             self.last_term = records[-1].term
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
-        """Records from `first_index` on, at least one if there is one, about `limit_bytes` at most.
+        """Return about `limit_bytes` of records starting at `first_index`, at least one if any exist.
 
         Raises:
-            NotFoundError: the log begins later (see `first_index`).
+            NotFoundError: the log starts after `first_index`.
         """
         if first_index < self.first_index:
-            raise NotFoundError(f"the log in memory begins at record {self.first_index}, not at {first_index}")
+            raise NotFoundError(f"the in-memory log begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []
         for position in range(first_index - self.first_index, len(self._lines)):
             if limit_bytes <= 0:
                 break
             line = decode_line(self._lines[position])
-            assert isinstance(line, Record), "only records are kept"
+            assert isinstance(line, Record), "only records are stored"
             records.append(line)
             limit_bytes -= len(self._lines[position])
         return records
 
     @property
     def is_full(self) -> bool:
-        """Whether the newest segment is long enough to be closed."""
+        """Whether the newest segment is due for rotation."""
         return self._bytes >= self.limits.segment_bytes
 
     def rotate(self, header: Header) -> None:
-        """Go on in a new segment, which begins with the state at the last record. Of the older ones one stays."""
-        assert header.base_index == self.last_index, "a segment begins where the one before ends"
+        """Start a new segment from a snapshot taken at the last record, retaining one previous segment."""
+        assert header.base_index == self.last_index, "segments must be contiguous"
         del self._lines[: self.header.base_index + 1 - self._first_index]
         self._first_index = self.header.base_index + 1
         self.header, self._bytes = header, 0
 
     def restart(self, header: Header) -> None:
-        """Begin anew from a snapshot; what was here moves to `abandoned`."""
+        """Reset the log to a snapshot, moving existing lines to `abandoned`."""
         assert not self._is_closed, "the log is closed"
         self.abandoned.append(self._lines)
         self._begin(header)
 
     def close(self, closing: Closing | None = None) -> None:
-        """Keep the closing, and take no more."""
+        """Store the closing line and reject further writes."""
         if self._is_closed:
             return
-        assert closing is None or closing.index == self.last_index, "a closing tells of the last record"
+        assert closing is None or closing.index == self.last_index, "the closing line must refer to the last record"
         self.closing = closing
         self._is_closed = True
 

@@ -1,11 +1,7 @@
-"""Growth: the lines of a log while a node writes it, as they come, across rotations and restarts.
+"""Read-only access to event logs: scan one in constant memory, or tail one without locking while a node writes it.
 
-Nothing is locked and nothing waited for but the next line: what is read is what the disk holds.
-
-Reading a log from one end to the other, in constant memory: a file, a folder of segments, or a stream.
-
-It judges what a crash left and what is damage (the package's words say how), and never writes. Whether the records
-follow one another is not judged here: a reader may want to show a log with a gap.
+The package docstring explains how torn tails differ from corruption. Index gaps are not checked here, because callers
+may want to display such logs.
 """
 
 import io
@@ -35,18 +31,18 @@ from exo_cli.engine.system.installation import upgrade_command
 
 _BEGINNINGS = (b'{"index":', b'{"kind":"')
 _HEADER_BEGINNING = b'{"kind":"exo-log"'
-# No text in a record can look like this: JSON escapes its quotes.
+# String values cannot match this pattern, because JSON escapes their quotes.
 _SEAL = re.compile(rb',"crc":"[0-9a-f]{8}"\}')
 _NEWLINE = 10
 _HOLE = b"\0" * 8
 _PIECE_BYTES = 1 << 20
 _LINES_AT_ONCE = 32
-# What has no header or record among so many lines, or so many bytes, is no log, and may be a device without an end.
+# Give up if no valid line appears within these limits: the input is not a log and may be an endless device.
 _SKIPPED_LINES, _SKIPPED_BYTES = 100_000, LINE_LIMIT_BYTES
 
 
 class Entry(NamedTuple):
-    """A line of the log and where it stands: line numbers count from 1, offsets in bytes from the file's start."""
+    """A decoded log line with its 1-based line number, byte offset, file and size in bytes."""
 
     line: Line
     number: int
@@ -56,7 +52,7 @@ class Entry(NamedTuple):
 
 
 class Skipped(NamedTuple):
-    """A line that was passed over because the caller asked for it. `unknown`: whole, but of an unknown event type."""
+    """A line skipped at the caller's request. `unknown` means it is intact but has an unknown event type."""
 
     path: str
     number: int
@@ -66,24 +62,24 @@ class Skipped(NamedTuple):
 
 
 class Torn(NamedTuple):
-    """What a crash left at the end: `bytes` from `offset` on are no record (none when just a newline is missing)."""
+    """An incomplete write at the end of a log: `bytes` bytes from `offset` (0 if only the newline is missing)."""
 
     path: str
     offset: int
     bytes: int
 
     def __str__(self) -> str:
-        """The warning, in one line."""
+        """Format a one-line warning."""
         if self.bytes:
-            return f"the end of {self.path} is torn: {self.bytes} bytes from byte {self.offset} on are no whole record"
-        return f"the end of {self.path} is torn: something is missing at byte {self.offset}"
+            return f"{self.path} has a torn tail: incomplete record of {self.bytes} bytes at byte {self.offset}"
+        return f"{self.path} has a torn tail: unexpected end of file at byte {self.offset}"
 
 
 Seen = Entry | Skipped | Torn
 
 
 class Start(NamedTuple):
-    """Where a pass begins that does not begin at the beginning: behind a line, whose number and record are these."""
+    """The position at which a scan resumes, with the line number and record index of the preceding line."""
 
     path: str
     offset: int
@@ -92,30 +88,30 @@ class Start(NamedTuple):
 
 
 def segments_of(folder: Path) -> list[Path]:
-    """The segments in a folder, oldest first, packed ones (`.log.zst`) among them; of two of one name the plain one."""
-    found = (path for path in folder.iterdir() if re.fullmatch(r"[0-9]{20}\.log(\.zst)?", path.name))
-    return list({path.name[:20]: path for path in sorted(found, reverse=True)}.values())[::-1]
+    """List the segments in a directory, oldest first, preferring `.log` to `.log.zst` when both exist."""
+    segments = (path for path in folder.iterdir() if re.fullmatch(r"[0-9]{20}\.log(\.zst)?", path.name))
+    return list({path.name[:20]: path for path in sorted(segments, reverse=True)}.values())[::-1]
 
 
 def size_bytes(folder: Path) -> int:
-    """What the segments in a folder take. One that goes away meanwhile takes nothing."""
-    sizes = 0
+    """Return the total size of a log's segments, ignoring any that are deleted concurrently."""
+    total = 0
     for path in segments_of(folder):
         with suppress(FileNotFoundError):
-            sizes += path.stat().st_size
-    return sizes
+            total += path.stat().st_size
+    return total
 
 
 def refuse_beside_segments(target: Path) -> None:
-    """Raises UsageError where a file would lie among the segments of a log, FailedError where nobody may look."""
-    folder = target.absolute().parent
+    """Raise UsageError if `target` is in an event log directory, or FailedError if its directory is unreadable."""
+    directory = target.absolute().parent
     try:
-        is_log = folder.is_dir() and bool(segments_of(folder))
+        is_log = directory.is_dir() and bool(segments_of(directory))
     except OSError as error:
         raise unwritable(target, error.strerror or str(error)) from None
     if is_log:
         raise UsageError(
-            f"{shown(folder)} is the folder of an event log, and nothing else belongs there", "exo replay --help"
+            f"{shown(directory)} is an event log directory and must not contain other files", "exo replay --help"
         )
 
 
@@ -127,14 +123,15 @@ def scan(
     skip_unknown: bool = False,
     start: Start | None = None,
 ) -> Iterator[Seen]:
-    """Headers, records and closings in order; `Torn` at the end if there is a torn tail; `Skipped` if asked to skip.
+    """Yield a log's lines in order, with `SkippedLine` for skipped ones and `TornTail` if the tail is torn.
 
-    `source` is a file, a folder of segments (a header for each), or a binary stream, called `name`. Files may be zstd.
-    Of files, what is before `start` is passed over unseen.
+    `source` is a file (optionally zstd), a directory of segments, or a binary stream that errors refer to as `name`.
+    For files, data before `start` is not decoded.
 
     Raises:
-        NotFoundError: no such file, or a folder without segments.
-        BadDataError: damage, an unknown event, a newer format, no log at all; what came before has been yielded.
+        NotFoundError: the file does not exist, or the directory has no segments.
+        BadDataError: the input is corrupt, has an unknown event, uses a newer format or is not a log. All earlier
+            lines have been yielded.
     """
     if not isinstance(source, Path):
         with reading(name):
@@ -142,30 +139,30 @@ def scan(
         return
     paths = segments_of(source) if source.is_dir() else [source]
     if not paths:
-        raise NotFoundError(f"there is no log in {source}", f"ls {shown(source)}")
+        raise NotFoundError(f"no event log found in {source}", f"ls {shown(source)}")
     for path in paths if start is None else paths[paths.index(Path(start.path)) :]:
         with _opened(path) as file:
             newest = path == paths[-1]
-            one = _Scan(file, str(path), newest=newest, skip_bad=skip_bad, skip_unknown=skip_unknown)
-            one.is_file = True
+            scanner = _Scan(file, str(path), newest=newest, skip_bad=skip_bad, skip_unknown=skip_unknown)
+            scanner.is_file = True
             if start is not None and start.path == str(path):
-                one.begin_at(start)
+                scanner.begin_at(start)
             with reading(str(path)):
-                yield from one.run()
+                yield from scanner.run()
 
 
 def _opened(path: Path) -> io.BufferedReader:
-    packed = path.with_name(path.name + PACKED)
+    compressed = path.with_name(path.name + PACKED)
     try:
         return open_source(path)
     except NotFoundError:
-        if not packed.exists():
+        if not compressed.exists():
             raise
-        return open_source(packed)  # it was packed since somebody looked
+        return open_source(compressed)  # compressed since the directory was listed
 
 
 class _Scan:
-    """One pass over one segment."""
+    """A single-pass decoder of one segment."""
 
     def __init__(
         self, stream: BinaryIO, path: str, *, newest: bool = True, skip_bad: bool = False, skip_unknown: bool = False
@@ -183,94 +180,94 @@ class _Scan:
         self.last: Line | None = None
 
     def begin_at(self, start: Start) -> None:
-        """Pass over what is before."""
-        passed = self.stream.seek(start.offset) if self.stream.seekable() else 0
-        while passed < start.offset and (piece := self.stream.read(min(_PIECE_BYTES, start.offset - passed))):
-            passed += len(piece)
+        """Advance to `start`, discarding input if the stream is not seekable."""
+        position = self.stream.seek(start.offset) if self.stream.seekable() else 0
+        while position < start.offset and (chunk := self.stream.read(min(_PIECE_BYTES, start.offset - position))):
+            position += len(chunk)
         self.offset, self.number = start.offset, start.number
         self.last = Closing(index=start.record, term=0, state_hash="")
 
     def run(self) -> Iterator[Seen]:
-        """The segment's lines."""
-        # A log has a million of them, so where it is, is put down only for those that need a closer look.
+        """Yield the segment's lines and its torn tail, if any."""
+        # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
         path, new, number, offset, last = self.path, tuple.__new__, self.number, self.offset, self.last
-        raws, tail = self._read(), b"" if last is None else b"\n"
-        while raws:
-            following: list[bytes] | None = None
-            for left, raw, line in zip(range(len(raws) - 1, -1, -1), raws, decode_lines(raws), strict=True):
+        batch, tail = self._read(), b"" if last is None else b"\n"
+        while batch:
+            next_batch: list[bytes] | None = None
+            for remaining, raw, line in zip(range(len(batch) - 1, -1, -1), batch, decode_lines(batch), strict=True):
                 number += 1
                 if last is None or isinstance(line, BadLineError):
                     self.number, self.offset = number, offset
-                    following = self._read() if not left and isinstance(line, BadLineError) else None
-                    yield from self._look_at(raw, line, is_last=following == [])
+                    next_batch = self._read() if not remaining and isinstance(line, BadLineError) else None
+                    yield from self._look_at(raw, line, is_last=next_batch == [])
                     last = self.last
                 else:
                     last = self.last = line
                     yield new(Entry, (line, number, offset, path, len(raw)))
                 tail = b"\n" if isinstance(line, BadLineError) else raw
                 offset += len(raw)
-            raws = self._read() if following is None else following
+            batch = self._read() if next_batch is None else next_batch
         if not tail.endswith(b"\n") and (self.newest or not tail):
             yield Torn(path, offset, 0)
 
     def _read(self) -> list[bytes]:
-        """The next lines: of a file several, unless they are long; of a stream, which may keep one waiting, one."""
+        """Read a size-bounded batch of lines from a file, or a single line from a stream, which may block."""
         if self.fault is not None:
             raise self.fault
-        lines, room = list[bytes](), _PIECE_BYTES if self.is_file else 1
+        lines, budget_bytes = list[bytes](), _PIECE_BYTES if self.is_file else 1
         try:
-            while room > 0 and len(lines) < _LINES_AT_ONCE and not self.is_over:
+            while budget_bytes > 0 and len(lines) < _LINES_AT_ONCE and not self.is_over:
                 if not (raw := self.stream.readline(LINE_LIMIT_BYTES)):
                     break
                 lines.append(raw)
-                room -= len(raw)
-                # A line without an end is the last, also when the rest of it is written a moment later.
+                budget_bytes -= len(raw)
+                # An unterminated line ends the scan, even if the writer completes it a moment later.
                 self.is_over = raw[-1] != _NEWLINE and len(raw) < LINE_LIMIT_BYTES
         except (OSError, BadDataError) as error:
             if not lines:
                 raise
-            self.fault = error  # what came before it comes first
+            self.fault = error  # return the lines read so far first
         return lines
 
     def _look_at(self, raw: bytes, line: Line | BadLineError, *, is_last: bool) -> Iterator[Seen]:
-        """A line that is the first, or a bad one."""
+        """Handle the slow path: the first line of a segment, or a line that failed to decode."""
         if not isinstance(line, BadLineError) and (isinstance(line, Header) or self.skip_bad):
             self.last = line
             yield Entry(line, self.number, self.offset, self.path, len(raw))
             return
-        none = BadLineError("a segment begins with a header, and this is none")
-        yield from self._bad(raw, line if isinstance(line, BadLineError) else none, is_last=is_last)
+        missing_header = BadLineError("segment does not start with a header")
+        yield from self._bad(raw, line if isinstance(line, BadLineError) else missing_header, is_last=is_last)
 
     def _bad(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[Seen]:
         if isinstance(error, UnknownEventError):
             if not self.skip_unknown:
                 raise self._refusal(
-                    f"cannot be used: {error}", f"exo replay --skip-unknown {shown(self.path)}"
+                    f"is not supported: {error}", f"exo replay --skip-unknown {shown(self.path)}"
                 ) from None
             yield Skipped(self.path, self.number, self.offset, str(error), unknown=True)
             return
         if isinstance(error, NewerFormatError):
-            raise self._refusal(f"cannot be used: {error}", upgrade_command()) from None
-        written = raw.rstrip(b"\0")
+            raise self._refusal(f"is not supported: {error}", upgrade_command()) from None
+        unpadded = raw.rstrip(b"\0")
         if is_last and self.newest:
-            if len(written) < len(raw) and (whole := self._whole(written)):
-                self.last = whole
-                yield Entry(whole, self.number, self.offset, self.path, len(written))
-                yield self._torn(len(written), len(raw) - len(written))
+            if len(unpadded) < len(raw) and (recovered := self._whole(unpadded)):
+                self.last = recovered
+                yield Entry(recovered, self.number, self.offset, self.path, len(unpadded))
+                yield self._torn(len(unpadded), len(raw) - len(unpadded))
                 return
-            if self._is_torn(raw, written):
+            if self._is_torn(raw, unpadded):
                 yield self._torn(0, len(raw))
                 return
         if self.last is None and (self.number > _SKIPPED_LINES or self.offset > _SKIPPED_BYTES):
             raise BadDataError(
-                f"{self.path} holds no event log: nothing in {self.number} lines is one", "exo replay --help"
+                f"{self.path} is not an event log: no valid record in {self.number} lines", "exo replay --help"
             )
         if not self.skip_bad:
-            raise self._refusal(f"is damaged: {error}", f"exo replay --skip-bad {shown(self.path)}") from None
+            raise self._refusal(f"is corrupt: {error}", f"exo replay --skip-bad {shown(self.path)}") from None
         yield Skipped(self.path, self.number, self.offset, str(error), unknown=False)
 
     def _whole(self, written: bytes) -> Line | None:
-        """The line in front of zeros, if it is whole and its newline may be what became the first zero."""
+        """Decode a line whose newline was replaced by trailing zeros. Return None if the line is incomplete."""
         try:
             line = decode_line(written)
         except BadLineError:
@@ -278,14 +275,14 @@ class _Scan:
         return line if self.last or isinstance(line, Header) else None
 
     def _is_torn(self, raw: bytes, written: bytes) -> bool:
-        beginnings = _BEGINNINGS if self.last else (_HEADER_BEGINNING,)
+        prefixes = _BEGINNINGS if self.last else (_HEADER_BEGINNING,)
         start = written[: len(_HEADER_BEGINNING)].split(b"\0", 1)[0]
-        if not any(start.startswith(beginning[: len(start)]) for beginning in beginnings):
+        if not any(start.startswith(prefix[: len(start)]) for prefix in prefixes):
             return False
-        seal = _SEAL.search(written)
+        crc_match = _SEAL.search(written)
         if raw[-1] != _NEWLINE:
-            return seal is None
-        return _HOLE in raw and (seal is None or seal.end() == len(raw) - 1)
+            return crc_match is None
+        return _HOLE in raw and (crc_match is None or crc_match.end() == len(raw) - 1)
 
     def _torn(self, kept: int, lost: int = 0) -> Torn:
         return Torn(self.path, self.offset + kept, lost)
@@ -294,82 +291,84 @@ class _Scan:
         details: dict[str, object] = {"path": self.path, "line": self.number, "byte": self.offset}
         match self.last:
             case None:
-                what = "the header"
+                subject = "the header"
             case Header(base_index=index) | Record(index=index) | Closing(index=index):
-                what = f"record {index + 1}"
+                subject = f"record {index + 1}"
                 details["record"] = index + 1
-        place = f"{self.path}: {what} (line {self.number}, byte {self.offset})"
-        return BadDataError(f"{place} {verdict}", *hints, details=details)
+        location = f"{self.path}: {subject} (line {self.number}, byte {self.offset})"
+        return BadDataError(f"{location} {verdict}", *hints, details=details)
 
 
 _TAIL_CHUNK_BYTES = 1 << 16
 
 
 def growing(path: Path, folder: Path | None, idle: Callable[[], None]) -> Iterator[tuple[Line, int]]:
-    """Each line from the beginning of a segment on, with its bytes; then those of the next ones. `idle` waits for more
-    and is called between two looks. A single file (no `folder`) ends when it is gone.
+    """Yield (line, size in bytes) from the segment at `path` onward, across rotations and log resets.
+
+    `wait` is called between polls. Without `directory`, only `path` is tailed, until it is removed.
 
     Raises:
-        BadDataError: a line that is whole and none of ours.
-        OSError: it cannot be read.
+        BadDataError: a complete line is invalid.
+        OSError: the log cannot be read.
     """
     current: Path | None = path
     while current is not None:
-        raws = _packed(current) if current.suffix == PACKED else _lines(current, folder, idle)
-        for number, raw in enumerate(raws, 1):
+        batch = _packed(current) if current.suffix == PACKED else _lines(current, folder, idle)
+        for number, raw in enumerate(batch, 1):
             try:
                 yield decode_line(raw), len(raw)
             except BadLineError as error:
-                place = f"{current}: line {number}"
-                raise BadDataError(f"{place} is damaged: {error}", f"exo replay --skip-bad {shown(current)}") from None
+                location = f"{current}: line {number}"
+                raise BadDataError(
+                    f"{location} is corrupt: {error}", f"exo replay --skip-bad {shown(current)}"
+                ) from None
         current = None if folder is None else _next(current, folder, idle)
 
 
 def _next(current: Path, folder: Path, idle: Callable[[], None]) -> Path:
-    """The segment after one; after a restart of the log, the only one."""
-    while not (found := segments_of(folder)):
+    """Return the segment after `current`, or the newest one if the log was reset."""
+    while not (segments := segments_of(folder)):
         idle()
-    return next((each for each in found if _is_newer(each, current)), found[-1])
+    return next((segment for segment in segments if _is_newer(segment, current)), segments[-1])
 
 
 def _is_newer(segment: Path, than: Path) -> bool:
-    """By what they begin with: one may have been packed meanwhile."""
+    """Compare segments by first index, ignoring the suffix, which compression changes."""
     return segment.name[:20] > than.name[:20]
 
 
 def _packed(path: Path) -> Iterator[bytes]:
-    """The lines of a closed segment."""
     with open_source(path) as file:
         while line := file.readline(LINE_LIMIT_BYTES + 1):
             yield line
 
 
 def _lines(path: Path, folder: Path | None, idle: Callable[[], None]) -> Iterator[bytes]:
-    """Whole lines; what is longer than a line may be comes as it is."""
+    """Yield complete lines as they are appended. An oversized line is yielded unterminated."""
     with path.open("rb", buffering=0) as file:
-        offset, begun, is_last_look = 0, b"", False
+        offset, partial, is_final_read = 0, b"", False
         while True:
-            piece = os.pread(file.fileno(), _TAIL_CHUNK_BYTES, offset + len(begun))
-            begun += piece
-            *whole, begun = begun.split(b"\n")
-            for line in whole:
+            chunk = os.pread(file.fileno(), _TAIL_CHUNK_BYTES, offset + len(partial))
+            partial += chunk
+            *complete_lines, partial = partial.split(b"\n")
+            for line in complete_lines:
                 offset += len(line) + 1
                 yield line + b"\n"
-            if len(begun) > LINE_LIMIT_BYTES:
-                yield begun
-            if piece:
+            if len(partial) > LINE_LIMIT_BYTES:
+                yield partial
+            if chunk:
                 continue
-            if is_last_look:
+            if is_final_read:
                 return
-            # It is read again: a node cuts off what is no whole line when it starts.
-            begun, is_last_look = b"", _is_over(path, folder, os.fstat(file.fileno()).st_ino)
-            if not is_last_look:
+            # Reread the partial line next time, because a restarting node truncates it.
+            partial, is_final_read = b"", _is_over(path, folder, os.fstat(file.fileno()).st_ino)
+            if not is_final_read:
                 idle()
 
 
 def _is_over(path: Path, folder: Path | None, inode: int) -> bool:
-    """Whether nothing more comes to a file: it is no longer there, or a newer one is."""
+    """Return whether a segment was removed, replaced or superseded, and so will not grow."""
     with suppress(OSError):
-        newer = folder is not None and any(_is_newer(each, path) for each in segments_of(folder))
+        newer = folder is not None and any(_is_newer(segment, path) for segment in segments_of(folder))
         return newer or path.stat().st_ino != inode
     return True

@@ -1,7 +1,6 @@
-"""Sources: opening what somebody calls a log, and telling by its first bytes what it is.
+"""Open a log file or stream and detect its compression and format (native or upstream exo).
 
-A file or the standard input, zstd or not; our own lines, or what the public system recorded. Names and endings say
-nothing here: a recording that was renamed, or came through a pipe, is read as well.
+Detection uses the first bytes rather than the file name, so renamed and piped logs work.
 """
 
 import errno
@@ -19,7 +18,7 @@ from exo_cli.engine.system.files import shown
 Format = Literal["ours", "frames", "array"]
 PACKED = ".zst"
 _MAGIC = b"\x28\xb5\x2f\xfd"
-# Zeros compress to less than a thirty-thousandth: what one piece can become has to fit in memory.
+# Compression ratios can exceed 30,000:1, and the output of one chunk must fit in memory.
 _PIECE_BYTES = 256
 _WINDOW_BYTES = 128 << 20
 _PEEK_BYTES = 64
@@ -28,7 +27,7 @@ _MAP_OF_ONE = 0x81
 
 @contextmanager
 def reading(name: str) -> Iterator[None]:
-    """A block in which a log of this name is read or looked for. Raises BadDataError for what the system refuses."""
+    """Convert an OSError raised while locating or reading the log `name` to BadDataError."""
     try:
         yield
     except OSError as error:
@@ -36,7 +35,7 @@ def reading(name: str) -> Iterator[None]:
 
 
 def unreadable(name: str, error: OSError) -> BadDataError:
-    """The error for a log that the system refuses."""
+    """Build the error for a log that cannot be read."""
     if error.errno == errno.ENAMETOOLONG:
         return BadDataError(f"cannot read the log {name[:64]}...: {error.strerror}", "exo replay --help")
     hint = "ls -lL /dev/stdin" if name == "<stdin>" else f"ls -l {shown(name)}"
@@ -44,7 +43,7 @@ def unreadable(name: str, error: OSError) -> BadDataError:
 
 
 class Unpacked(io.RawIOBase):
-    """The contents of zstd frames, one after another, a piece at a time."""
+    """A streaming decompressor for concatenated zstd frames."""
 
     def __init__(self, packed: BinaryIO, name: str) -> None:
         self._packed, self._name = packed, name
@@ -73,78 +72,78 @@ class Unpacked(io.RawIOBase):
         return n
 
     def _fill(self) -> bool:
-        piece = self._rest or self._packed.read(_PIECE_BYTES)
-        if not piece:
+        chunk = self._rest or self._packed.read(_PIECE_BYTES)
+        if not chunk:
             if self._is_inside:
-                raise self._damaged("its zstd frame is cut off")
+                raise self._damaged("truncated zstd frame")
             return False
         try:
-            self._ready = memoryview(self._frame.decompress(piece))
+            self._ready = memoryview(self._frame.decompress(chunk))
         except zstandard.ZstdError as error:
-            raise self._damaged(f"its zstd frame is damaged ({error})") from None
+            raise self._damaged(f"corrupt zstd frame ({error})") from None
         self._is_inside, self._rest = not self._frame.eof, b""
         if self._frame.eof:
             self._rest, self._frame = self._frame.unused_data, self._new_frame()
         return True
 
     def _damaged(self, what: str) -> BadDataError:
-        return BadDataError(f"{self._name} cannot be read: {what}", f"zstd --test {shown(self._name)}")
+        return BadDataError(f"cannot read {self._name}: {what}", f"zstd --test {shown(self._name)}")
 
 
 class _Piped(io.RawIOBase):
-    """A stream of which the first bytes were read already: they come first."""
+    """A stream whose first read returns enough bytes for format detection."""
 
     def __init__(self, stream: BinaryIO) -> None:
-        # A pipe may give a single byte at first, so what has to be seen at once is read to the end.
+        # Peeking at a pipe may return a single byte, so read the full head up front.
         self._stream, self._head = stream, stream.read(_PEEK_BYTES)
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
-        piece = self._head[: len(buffer)] or self._stream.read(len(buffer))
-        self._head = self._head[len(piece) :]
-        buffer[: len(piece)] = piece
-        return len(piece)
+        chunk = self._head[: len(buffer)] or self._stream.read(len(buffer))
+        self._head = self._head[len(chunk) :]
+        buffer[: len(chunk)] = chunk
+        return len(chunk)
 
 
 def open_source(path: Path) -> io.BufferedReader:
-    """A file's bytes, unpacked when it is packed. Raises NotFoundError, BadDataError."""
+    """Open a log file, decompressing it if needed. Raises NotFoundError or BadDataError."""
     try:
         return _unpacked(path.open("rb"), str(path))
     except FileNotFoundError:
-        raise NotFoundError(f"there is no log {path}", f"ls {shown(path.parent)}") from None
+        raise NotFoundError(f"log not found: {path}", f"ls {shown(path.parent)}") from None
     except OSError as error:
         raise unreadable(str(path), error) from None
 
 
 def piped_source(stream: BinaryIO, name: str) -> io.BufferedReader:
-    """The same of a stream that is open already and stays so. Raises BadDataError."""
+    """Wrap an open stream, decompressing it if needed. The caller still owns `stream`. Raises BadDataError."""
     with reading(name):
         return _unpacked(io.BufferedReader(_Piped(stream), 1 << 16), name)
 
 
 def _unpacked(stream: io.BufferedReader, name: str) -> io.BufferedReader:
     try:
-        is_packed = peeked(stream).startswith(_MAGIC)
+        is_compressed = peeked(stream).startswith(_MAGIC)
     except OSError:
         stream.close()
         raise
-    if is_packed:
+    if is_compressed:
         return io.BufferedReader(Unpacked(stream, name), 1 << 16)
     return stream
 
 
 def peeked(stream: io.BufferedReader) -> bytes:
-    """The first bytes, which stay where they are."""
+    """Return the first bytes of a stream without consuming them."""
     return stream.peek(_PEEK_BYTES)[:_PEEK_BYTES]
 
 
 def format_of(stream: io.BufferedReader) -> Format:
-    """What the bytes are: our own lines (or nothing that is known), length-prefixed msgpack, a JSON array."""
-    first = peeked(stream)
-    if first.lstrip()[:1] == b"[":
+    """Return "array" (JSON array), "frames" (length-prefixed msgpack) or "ours" (native or unrecognized)."""
+    head = peeked(stream)
+    if head.lstrip()[:1] == b"[":
         return "array"
-    if len(first) > 5 and first[4] == _MAP_OF_ONE and first[:1] != b"{":
+    if len(head) > 5 and head[4] == _MAP_OF_ONE and head[:1] != b"{":
         return "frames"
     return "ours"
