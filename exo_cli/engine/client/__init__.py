@@ -1,10 +1,8 @@
-"""What commands hold: one connection to a node's control surface. Blocking, standard library only.
+"""The blocking client for a node's control API.
 
-Asks with `call`, follows with `stream`. A node on this machine is reached through its socket; one at HOST:PORT through
-the route between nodes, which is imported only then. Every wait has an end: connecting takes at most 2 s, a plain
-answer has a deadline, and a stream that falls silent is checked by greeting the node anew.
-
-The way to a node on this machine: lines of JSON over its unix socket.
+A local node is reached over its Unix socket with the standard library alone. A node at HOST:PORT is reached over the
+peer transport, which is imported on demand. No wait is unbounded: connecting times out after 2 s, calls have a
+deadline, and an idle stream triggers a liveness probe.
 """
 
 import math
@@ -31,10 +29,10 @@ from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutEr
 
 
 class LocalLink:
-    """Lines of JSON over a unix socket."""
+    """A control connection that exchanges newline-delimited JSON over a Unix socket."""
 
     def __init__(self, endpoint: Endpoint, path: str) -> None:
-        """Connect and hear the greeting."""
+        """Connect and read the node's hello message."""
         self._endpoint, self._path = endpoint, path
         self._decoder = FrameDecoder(endpoint)
         self._last_id = 0
@@ -47,29 +45,29 @@ class LocalLink:
             raise
 
     def ask(self, method: str, params: Message, deadline_seconds: float | None) -> Answering:
-        """Ask under a new id; answers to earlier ids (cancelled ones) are passed over."""
+        """Send a request, yield its events and return its result. Late responses to canceled requests are skipped."""
         self._last_id += 1
-        asked, over = self._last_id, False
-        end = None if deadline_seconds is None else time.monotonic() + deadline_seconds
-        self._send({"id": asked, "method": method, "params": params})
+        request_id, finished = self._last_id, False
+        deadline = None if deadline_seconds is None else time.monotonic() + deadline_seconds
+        self._send({"id": request_id, "method": method, "params": params})
         try:
             while True:
-                message = self._receive(end)
-                if message.get("id") != asked:
+                message = self._receive(deadline)
+                if message.get("id") != request_id:
                     continue
                 if "event" in message:
                     yield message["event"]
-                    if end is not None and time.monotonic() > end:
-                        raise unavailable(self._endpoint, "the node does not come to an end", "hung")
+                    if deadline is not None and time.monotonic() > deadline:
+                        raise unavailable(self._endpoint, "the request timed out", "hung")
                     continue
-                over = True
+                finished = True
                 if "error" in message:
                     raise error_of(message["error"])
                 return cast("Message", message.get("result") or {})
         finally:
-            if not over:
+            if not finished:
                 with suppress(ExoError):
-                    self._send({"id": asked, "cancel": True})
+                    self._send({"id": request_id, "cancel": True})
 
     def close(self) -> None:
         """Close the socket."""
@@ -93,100 +91,100 @@ class LocalLink:
             self._socket.settimeout(ANSWER_SECONDS)
             self._socket.sendall(encode_frame(message))
         except TimeoutError:
-            raise unavailable(self._endpoint, "the node does not take what is sent", "hung") from None
+            raise unavailable(self._endpoint, "the node is not reading requests", "hung") from None
         except OSError:
-            raise unavailable(self._endpoint, "the node ended the connection", "lost") from None
+            raise unavailable(self._endpoint, "the node closed the connection", "lost") from None
 
     def _receive(self, end: float | None) -> Message:
-        """The next line. `end` (monotonic) is when an answer is overdue; on the way to it, silence is probed."""
+        """Return the next message before the monotonic `deadline`, probing the node's liveness while it is idle."""
         while (message := self._decoder.next_frame()) is None:
             self._decoder.feed(self._read(end))
         return message
 
     def _read(self, end: float | None) -> bytes:
         while True:
-            left = math.inf if end is None else end - time.monotonic()
-            if left <= 0:
-                raise unavailable(self._endpoint, "the node does not answer", "hung")
+            remaining = math.inf if end is None else end - time.monotonic()
+            if remaining <= 0:
+                raise unavailable(self._endpoint, "the node is not responding", "hung")
             try:
-                self._socket.settimeout(min(left, SILENCE_SECONDS))
+                self._socket.settimeout(min(remaining, SILENCE_SECONDS))
                 return self._socket.recv(1 << 16)
             except TimeoutError:
-                if self.hello and left > SILENCE_SECONDS:
+                if self.hello and remaining > SILENCE_SECONDS:
                     LocalLink(self._endpoint, self._path).close()
             except OSError:
                 return b""
 
 
 class Link(Protocol):
-    """One way to a node: its greeting, and questions that are answered by events and a result."""
+    """A local or remote connection on which each request produces events and then a result."""
 
     hello: Message
 
     def ask(self, method: str, params: Message, deadline_seconds: float | None) -> Answering:
-        """Ask, yield the events, return the result. Closed early, it cancels what was asked for."""
+        """Send a request, yield its events and return its result. Closing the generator cancels the request."""
         ...
 
     def close(self) -> None:
-        """Let go of the node; it cancels everything that was asked for here."""
+        """Close the connection, canceling its outstanding requests."""
         ...
 
 
 class Client:
-    """A connection to one node. `hello` is how it greeted: its id, name, version, pid, and whether it is solo."""
+    """A blocking RPC client connected to one node."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        """Connect.
+        """Connect to the node at `endpoint`.
 
         Raises:
-            UnavailableError: nobody there, or nobody who answers; `details["reason"]` says which.
+            UnavailableError: the node is absent or unresponsive; see `details["reason"]`.
         """
         self.endpoint = endpoint
         self._link = _link(endpoint)
 
     @property
     def hello(self) -> Message:
-        """The node's greeting."""
+        """The node's handshake message: its ID, name, version, PID and whether it is a solo node."""
         return self._link.hello
 
     def call(self, method: str, /, *, deadline_seconds: float = ANSWER_SECONDS, **params: Any) -> Message:
-        """Ask for something that is answered soon."""
-        answering = self._link.ask(method, params, deadline_seconds)
+        """Call a short-running method and return its result, discarding any events."""
+        events = self._link.ask(method, params, deadline_seconds)
         while True:
             try:
-                next(answering)
-            except StopIteration as end:
-                return cast("Message", end.value)
+                next(events)
+            except StopIteration as stop:
+                return cast("Message", stop.value)
 
     def stream(self, method: str, /, *, deadline_seconds: float | None = None, **params: Any) -> Answering:
-        """Follow something: yields its events, returns its result. Closing the generator cancels it.
+        """Call a streaming method, yield its events and return its result. Closing the generator cancels it.
 
         Raises:
-            WaitTimeoutError: it has not ended after `deadline_seconds`.
+            WaitTimeoutError: the call did not finish within `deadline_seconds`.
         """
         try:
             return (yield from self._link.ask(method, params, deadline_seconds))
         except UnavailableError as error:
             if deadline_seconds is None or error.details.get("reason") != "hung":
                 raise
-            raise WaitTimeoutError(f"it did not end within {deadline_seconds:g} s", "exo runners") from None
+            raise WaitTimeoutError(f"timed out after {deadline_seconds:g} s", "exo runners") from None
 
     def renew(self) -> None:
-        """Connect anew, then let go of the old connection and of all that was asked for on it."""
-        fresh, old = _link(self.endpoint), self._link
-        self._link = fresh
+        """Open a new connection, then close the old one, canceling its requests."""
+        new, old = _link(self.endpoint), self._link
+        self._link = new
         old.close()
 
     def close(self) -> None:
-        """Let go of the node."""
+        """Close the connection."""
         self._link.close()
 
     def __enter__(self) -> "Client":
-        """Hold it for a block."""
+        """Return the connected client."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let go at the block's end."""
+        """Close the connection."""
         self.close()
 
 

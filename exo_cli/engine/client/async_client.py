@@ -1,7 +1,7 @@
-"""The way to a node for a program on trio that asks for many things at once.
+"""The trio client for a node's control API, for many concurrent requests.
 
-Each question has a connection of its own, so that whoever reads its answer slowly holds up nobody else, and closing it
-is the cancel. A node at HOST:PORT is asked through the blocking client, in a thread for each question.
+Each request has its own connection, so a slow consumer blocks no other request, and closing the connection cancels it.
+Requests to HOST:PORT use the blocking client, one thread each.
 """
 
 import threading
@@ -25,25 +25,25 @@ from exo_cli.engine.client.endpoint import (
     unreachable,
 )
 
-# Fewer than a node has room for: beyond that a system makes a connection that is none.
+# Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
 _CONNECTING = 64
 _GONE = (trio.BrokenResourceError, trio.Cancelled, trio.RunFinishedError)
 
 
 class Asking:
-    """The events of one question, in order; `result` is there when they are over."""
+    """An async iterator over the events of one request. `result` is set once it is exhausted."""
 
     def __init__(self, receive: Callable[[], Awaitable[Message]]) -> None:
-        """`receive` gives the node's frames: `{"event":...}`, then `{"result":...}` or `{"error":...}`."""
+        """`receive` returns the node's frames: `{"event":...}`, then `{"result":...}` or `{"error":...}`."""
         self._receive = receive
         self.result: Message = {}
 
     def __aiter__(self) -> AsyncIterator[Message]:
-        """Once."""
+        """Return this single-use iterator."""
         return self
 
     async def __anext__(self) -> Message:
-        """The next event. Raises the error that the node answered with."""
+        """Return the next event, or raise the error that the node returned."""
         frame = await self._receive()
         if "event" in frame:
             return cast("Message", frame["event"])
@@ -54,29 +54,29 @@ class Asking:
 
 
 class AsyncClient:
-    """A node, wherever it is. It holds nothing open between questions."""
+    """An async RPC client for a local or remote node. It holds no connection between requests."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        """Nothing is connected yet."""
+        """Store the endpoint without connecting."""
         self.endpoint = endpoint
         self._connecting = trio.CapacityLimiter(_CONNECTING)
 
     async def call(self, method: str, /, *, deadline_seconds: float = ANSWER_SECONDS, **params: Any) -> Message:
-        """Ask for something that is answered soon.
+        """Call a short-running method and return its result, discarding any events.
 
         Raises:
-            UnavailableError: there is no node, or no answer in time.
+            UnavailableError: the node is absent or did not respond in time.
         """
         with trio.move_on_after(deadline_seconds):
             async with self.asking(method, **params) as events:
                 async for _ in events:
                     pass
                 return events.result
-        raise unavailable(self.endpoint, "the node does not answer", "hung")
+        raise unavailable(self.endpoint, "the node is not responding", "hung")
 
     @asynccontextmanager
     async def asking(self, method: str, /, **params: Any) -> AsyncIterator[Asking]:
-        """Follow something; leaving the block cancels what has not ended. Raises UnavailableError."""
+        """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
         path = self.endpoint.socket_path
         if path is None:
             with self._thread(method, params) as receive:
@@ -85,17 +85,17 @@ class AsyncClient:
         async with AsyncExitStack() as stack:
             try:
                 async with self._connecting:
-                    stream = await stack.enter_async_context(await self._connected(path))
-                    lines = _Lines(self.endpoint, stream)
-                    with trio.fail_after(ANSWER_SECONDS):  # it may have a crowd to see to
-                        read_hello(self.endpoint, await lines.receive())
-                        asked = {"id": 1, "method": method, "params": params}
-                        await stream.send_all(encode_frame(asked))
+                    connection = await stack.enter_async_context(await self._connected(path))
+                    reader = _Lines(self.endpoint, connection)
+                    with trio.fail_after(ANSWER_SECONDS):  # the node may be busy with other clients
+                        read_hello(self.endpoint, await reader.receive())
+                        request = {"id": 1, "method": method, "params": params}
+                        await connection.send_all(encode_frame(request))
             except trio.TooSlowError:
-                raise unavailable(self.endpoint, "the node does not answer", "hung") from None
+                raise unavailable(self.endpoint, "the node is not responding", "hung") from None
             except trio.BrokenResourceError:
-                raise unavailable(self.endpoint, "the node ended the connection", "lost") from None
-            yield Asking(lines.receive)
+                raise unavailable(self.endpoint, "the node closed the connection", "lost") from None
+            yield Asking(reader.receive)
 
     async def _connected(self, path: str) -> trio.SocketStream:
         try:
@@ -104,7 +104,7 @@ class AsyncClient:
         except OSError as error:
             raise unreachable(self.endpoint, path, error) from None
         except trio.TooSlowError:
-            raise unavailable(self.endpoint, "the node does not answer", "hung") from None
+            raise unavailable(self.endpoint, "the node is not responding", "hung") from None
 
     @contextmanager
     def _thread(self, method: str, params: Message) -> Iterator[Callable[[], Awaitable[Message]]]:
@@ -116,12 +116,12 @@ class AsyncClient:
 
         def ask() -> None:
             try:
-                with Client(self.endpoint) as client, closing(client.stream(method, **params)) as answering:
+                with Client(self.endpoint) as client, closing(client.stream(method, **params)) as events:
                     try:
                         while True:
-                            tell({"event": next(answering)})
-                    except StopIteration as end:
-                        tell({"result": end.value})
+                            tell({"event": next(events)})
+                    except StopIteration as stop:
+                        tell({"result": stop.value})
             except _GONE:
                 return
             except Exception as error:
@@ -139,13 +139,13 @@ class AsyncClient:
 
 
 class _Lines:
-    """What a node writes, line by line."""
+    """Reads control messages from a trio socket stream."""
 
     def __init__(self, endpoint: Endpoint, stream: trio.SocketStream) -> None:
         self._decoder, self._stream = FrameDecoder(endpoint), stream
 
     async def receive(self) -> Message:
-        """The next line. Raises UnavailableError: there is none."""
+        """Return the next message. Raises UnavailableError at end of stream."""
         while (message := self._decoder.next_frame()) is None:
             try:
                 chunk = await self._stream.receive_some(1 << 16)

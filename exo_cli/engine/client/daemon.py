@@ -1,7 +1,4 @@
-"""Stopping a node, and knowing when it is gone.
-
-Nodes that a command starts: in the background to stay, or solo, for as long as somebody is connected to it.
-"""
+"""Start and stop background nodes: detached nodes, and solo nodes that exit with their last client."""
 
 import os
 import shutil
@@ -21,7 +18,7 @@ from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, Una
 from exo_cli.engine.system.paths import made_folder, unusable
 
 START_SECONDS = 20.0
-GREETINGS_SECONDS = 5.0  # after 2 s a peer that does not answer is asked why
+GREETINGS_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_SECONDS = 15.0
 RIVAL_SECONDS = 3.0
 LINES_SHOWN = 10
@@ -29,17 +26,17 @@ _ROOM_BYTES = 1 << 16
 
 
 class NodeProcess:
-    """A node started in the background, as a new session, so that it outlives this command and its terminal."""
+    """A node process in its own session, so that it outlives this command and its terminal."""
 
     def __init__(self, log: Path, *arguments: str, **environment: str) -> None:
-        """Start `exo node start ARGUMENTS` with its output in `log` (the one before is kept beside it).
+        """Spawn `exo node start ARGUMENTS` with output redirected to `log`, rotating any previous log.
 
         Raises:
-            UsageError, AuthError, FailedError: nothing can be written there.
+            UsageError, AuthError, FailedError: the log file cannot be written.
         """
         self.log = log
         with _begun(log) as output:
-            # -P: a folder that happens to be called exo_cli where the command is run must not be taken for ours.
+            # -P stops an exo_cli directory in the working directory from shadowing the package.
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "exo_cli", "node", "start", *arguments],
                 stdin=subprocess.DEVNULL,
@@ -51,63 +48,63 @@ class NodeProcess:
         self.pid = self._process.pid
 
     def wait_answers(self, endpoint: Endpoint, timeout_seconds: float, *, own: bool) -> Client:
-        """A connection as soon as the node answers; `own` means this very process, not one that was quicker.
+        """Wait until a node responds and return a client. With `match_pid`, accept only this process.
 
         Raises:
-            FailedError: it ended first, with its exit code and the last lines that it printed, or it never answered.
+            FailedError: the process exited or timed out. The error includes its last lines of output.
         """
-        end = time.monotonic() + timeout_seconds
-        seen_ended = False
+        deadline = time.monotonic() + timeout_seconds
+        exit_noticed = False
         while True:
-            ended = self._process.poll()
+            exit_code = self._process.poll()
             if (client := _connected(endpoint)) is not None:
                 if not own or client.hello.get("pid") == self.pid:
                     return client
                 client.close()
-            if ended is not None and not seen_ended:
-                seen_ended = True
-                # In conflict with another one that holds the folders: that one answers in a moment, or is just leaving.
-                end = time.monotonic() + (RIVAL_SECONDS if ended == ExitCode.CONFLICT and not own else 0.0)
-            if time.monotonic() >= end:
+            if exit_code is not None and not exit_noticed:
+                exit_noticed = True
+                # On a conflict, the node that holds the home lock is about to respond or to exit.
+                deadline = time.monotonic() + (RIVAL_SECONDS if exit_code == ExitCode.CONFLICT and not own else 0.0)
+            if time.monotonic() >= deadline:
                 break
             time.sleep(0.02)
-        if ended is not None:
-            raise self._failed(f"the node ended with exit code {ended}", ended)
+        if exit_code is not None:
+            raise self._failed(f"the node exited with code {exit_code}", exit_code)
         self._process.terminate()
-        raise self._failed(f"the node did not answer within {timeout_seconds:.0f} s", ExitCode.FAILED)
+        raise self._failed(f"the node did not respond within {timeout_seconds:.0f} s", ExitCode.FAILED)
 
     def end(self) -> None:
-        """Ask it to end, without waiting: nobody wants it any more."""
+        """Send SIGTERM without waiting for the process to exit."""
         self._process.terminate()
 
     def wait_ended(self, timeout_seconds: float) -> FailedError:
-        """The error to raise for one that answered once and does not any more."""
+        """Wait for a node that stopped responding to exit, and return the error to raise."""
         try:
             code = self._process.wait(timeout_seconds)
         except subprocess.TimeoutExpired:
-            return self._failed("the node does not answer any more", ExitCode.FAILED)
-        return self._failed(f"the node ended with exit code {code}", code)
+            return self._failed("the node stopped responding", ExitCode.FAILED)
+        return self._failed(f"the node exited with code {code}", code)
 
     def _failed(self, what: str, code: int) -> FailedError:
-        """What went wrong, with the last lines of its output."""
+        """Build an error from `message` and the node's last lines of output."""
         try:
-            last = self.log.read_text(errors="replace").splitlines()[-LINES_SHOWN:]
+            log_tail = self.log.read_text(errors="replace").splitlines()[-LINES_SHOWN:]
         except OSError:
-            last = []
-        if not last and (free := shutil.disk_usage(self.log.parent).free) < _ROOM_BYTES:
-            last = [f"{self.log.parent} has {free} bytes of room left"]
+            log_tail = []
+        if not log_tail and (free := shutil.disk_usage(self.log.parent).free) < _ROOM_BYTES:
+            log_tail = [f"{self.log.parent} has {free} bytes free"]
         exit_code = ExitCode(code) if code in set(ExitCode) and code else ExitCode.FAILED
-        return FailedError("\n".join((what, *last)), f"cat {self.log}", exit_code=exit_code)
+        return FailedError("\n".join((what, *log_tail)), f"cat {self.log}", exit_code=exit_code)
 
 
 @contextmanager
 def started(log: Path, *arguments: str, **environment: str) -> Iterator[NodeProcess]:
-    """A node in the background that stays, unless an interrupt comes before the block ends. Raises as NodeProcess."""
-    # A Ctrl-C while it begins would leave a process that nobody knows: it counts from where somebody would end it.
-    with _held_back() as let_go:
+    """Spawn a `NodeProcess` that keeps running, unless the block is interrupted by Ctrl-C."""
+    # Defer Ctrl-C until the handler below is active, or it could orphan the process.
+    with _held_back() as restore_interrupts:
         process = NodeProcess(log, *arguments, **environment)
         try:
-            let_go()
+            restore_interrupts()
             yield process
         except KeyboardInterrupt:
             process.end()
@@ -115,7 +112,7 @@ def started(log: Path, *arguments: str, **environment: str) -> Iterator[NodeProc
 
 
 def running() -> Client | None:
-    """A connection to the node of this home, if one runs. Raises UnavailableError: it does not answer."""
+    """Connect to the local node, or return None if none is running. Raises UnavailableError if it is unresponsive."""
     try:
         return Client(local_endpoint())
     except UnavailableError as error:
@@ -125,60 +122,62 @@ def running() -> Client | None:
 
 
 def check_none_runs() -> None:
-    """Raises ConflictError: a node of this home runs. UnavailableError: it does not answer."""
+    """Raise ConflictError if the local node is running, or UnavailableError if it is unresponsive."""
     if (client := running()) is not None:
         with client:
-            whose = "an open chat has a node of its own" if client.hello.get("solo") else "a node runs"
-            raise ConflictError(f"{whose} on this machine (pid {client.hello.get('pid')})", "exo node stop")
+            subject = (
+                "an open chat is running its own node" if client.hello.get("solo") else "a node is already running"
+            )
+            raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
 
 
 def node_started(log: Path, *arguments: str, **environment: str) -> Message:
-    """A node of this home in the background: what it says of itself, and `output`, where what it says goes.
+    """Start the local node in the background and return its status, with the log path under `output`.
 
     Raises:
-        FailedError: it ended, or never answered; with the last lines that it printed. Also as NodeProcess.
+        FailedError: the node exited or never responded. See `NodeProcess` for other errors.
     """
     with started(log, *arguments, **environment) as process:
         with process.wait_answers(local_endpoint(), START_SECONDS, own=True) as client:
             try:
-                facts = _after_greetings(client)
+                status = _after_greetings(client)
             except UnavailableError:
                 raise process.wait_ended(STOP_SECONDS) from None
-        if facts["phase"] == "leaving":  # it found out that its folders are a copy
+        if status["phase"] == "leaving":  # the node detected that its home is a copy of another node's
             raise process.wait_ended(STOP_SECONDS)
-    return {**facts, "output": str(log)}
+    return {**status, "output": str(log)}
 
 
 def _after_greetings(client: Client) -> Message:
-    """What the node says of itself once its peers have had a moment to answer."""
-    end = time.monotonic() + GREETINGS_SECONDS
+    """Wait briefly for the node to contact its peers, then return its status."""
+    deadline = time.monotonic() + GREETINGS_SECONDS
     while True:
-        facts: Message = client.call("node")["item"]
-        is_settled = facts["phase"] in {"following", "leaving"} or not facts["unmet"]
-        if is_settled or time.monotonic() > end:
-            return facts
+        status: Message = client.call("node")["item"]
+        is_settled = status["phase"] in {"following", "leaving"} or not status["unmet"]
+        if is_settled or time.monotonic() > deadline:
+            return status
         time.sleep(0.05)
 
 
 @contextmanager
 def _held_back() -> Iterator[Callable[[], None]]:
-    """Interrupts wait until the function is called, which raises one that came; only the main thread gets any."""
+    """Defer SIGINT until the yielded function is called, which raises any pending interrupt. Main thread only."""
     is_main = threading.current_thread() is threading.main_thread()
     if not is_main or signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         yield lambda: None
         return
-    came: list[int] = []
-    before = signal.signal(signal.SIGINT, lambda number, _: came.append(number))
+    pending: list[int] = []
+    previous_handler = signal.signal(signal.SIGINT, lambda signum, _: pending.append(signum))
 
     def let_go() -> None:
-        signal.signal(signal.SIGINT, before)
-        if came:
+        signal.signal(signal.SIGINT, previous_handler)
+        if pending:
             raise KeyboardInterrupt
 
     try:
         yield let_go
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 def _begun(log: Path) -> BinaryIO:
@@ -193,14 +192,14 @@ def _begun(log: Path) -> BinaryIO:
 
 
 def start_solo(log: Path, endpoint: Endpoint, timeout_seconds: float) -> Client:
-    """A connection to a solo node of one's own, or to that of another command that began at the same time."""
-    end = time.monotonic() + timeout_seconds
+    """Start a solo node and connect to it, or to the node of a concurrent command that won the race."""
+    deadline = time.monotonic() + timeout_seconds
     while True:
         process = NodeProcess(log, "--solo")
         try:
-            return process.wait_answers(endpoint, end - time.monotonic(), own=False)
+            return process.wait_answers(endpoint, deadline - time.monotonic(), own=False)
         except FailedError as error:
-            if error.exit_code is not ExitCode.CONFLICT or time.monotonic() > end:
+            if error.exit_code is not ExitCode.CONFLICT or time.monotonic() > deadline:
                 raise
 
 
@@ -214,28 +213,28 @@ def _connected(endpoint: Endpoint) -> Client | None:
 
 
 def stop_node(client: Client, timeout_seconds: float, tell: Callable[[str], None]) -> None:
-    """Stop the node and wait until it is gone; `tell` is told whom. Raises WaitTimeoutError: it still runs."""
+    """Stop the node and wait for it to exit. `report` receives a progress line. Raises WaitTimeoutError."""
     pid = client.call("stop").get("pid")
     tell(f"stopping node {client.hello.get('node_id')}, pid {pid}")
-    end = time.monotonic() + timeout_seconds
+    deadline = time.monotonic() + timeout_seconds
     while not _is_gone(client, pid):
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise _still_runs(client, pid, timeout_seconds)
         time.sleep(0.02)
 
 
 def _still_runs(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
-    what, hint = (
-        f"the node still runs after {timeout:g} s (pid {pid})",
+    message, hint = (
+        f"the node is still running after {timeout:g} s (pid {pid})",
         f"exo node show --endpoint {client.endpoint.address}",
     )
     if client.endpoint.socket_path is not None and isinstance(pid, int):
-        what, hint = what + (", and is suspended" if is_suspended(pid) else ""), how_to_end(pid)
-    return WaitTimeoutError(what, hint)
+        message, hint = message + (", and is suspended" if is_suspended(pid) else ""), how_to_end(pid)
+    return WaitTimeoutError(message, hint)
 
 
 def _is_gone(client: Client, pid: object) -> bool:
-    """Whether nothing answers there any more and, on this machine, the process has ended."""
+    """Return whether the endpoint is closed and, for a local node, its process has exited."""
     try:
         Client(client.endpoint).close()
     except UnavailableError as error:
@@ -248,7 +247,7 @@ def _is_gone(client: Client, pid: object) -> bool:
 
 def _runs(pid: int) -> bool:
     if state := process_state(pid):
-        # Ended, but its parent has not asked: gone for everybody else.
+        # A zombie counts as exited.
         return state not in {"Z", "X"}
     if sys.platform == "linux":
         return False

@@ -1,4 +1,4 @@
-"""Where a node is, what a message to it looks like, and what its absence is called."""
+"""Control endpoints, message framing and connection errors, shared by all clients."""
 
 import json
 from collections.abc import Generator
@@ -12,7 +12,7 @@ from exo_cli.engine.system.installation import resolve_install_hint
 CONTROL_VERSION = 1
 CONNECT_SECONDS = 2.0
 ANSWER_SECONDS = 15.0
-# A stream may be silent for long (a prompt of thousands of tokens); after this much of it the node is greeted anew.
+# A stream can be idle during a long prefill. After this interval, a new handshake checks that the node is alive.
 SILENCE_SECONDS = 5.0
 LINE_BYTES = 64 << 20
 
@@ -22,52 +22,52 @@ Answering = Generator[Message, None, Message]
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where a node is (`unix:/path` or `HOST:PORT`), and who said so (None: it is this home's own socket)."""
+    """A node address (`unix:/path` or `HOST:PORT`) and the flag, variable or file that set it (None: the default)."""
 
     address: str
     source: str | None = None
 
     def __str__(self) -> str:
-        """As an error names it."""
+        """Format the endpoint for error messages."""
         return f"{self.address} (from {self.source})" if self.source else self.address
 
     @property
     def socket_path(self) -> str | None:
-        """The path of the local socket, when it is one."""
+        """The Unix socket path, or None for a TCP endpoint."""
         return self.address.removeprefix("unix:") if self.address.startswith("unix:") else None
 
 
 def local_endpoint() -> Endpoint:
-    """The socket of the node that uses the same folders as this process."""
+    """Return the control socket endpoint of the node that shares this process's home."""
     from exo_cli.engine.system.paths import find_paths
 
     return Endpoint(f"unix:{find_paths().control_socket}")
 
 
 def error_of(written: Message) -> ExoError:
-    """The error that a node answered with, as one of ours."""
-    number = written.get("exit", 1)
-    code = ExitCode(number) if number in set(ExitCode) else ExitCode.FAILED
-    kind = kind_of(code)
+    """Convert an error response to the matching ExoError subclass."""
+    raw_exit_code = written.get("exit", 1)
+    code = ExitCode(raw_exit_code) if raw_exit_code in set(ExitCode) else ExitCode.FAILED
+    error_class = kind_of(code)
     hints = [resolve_install_hint(str(hint)) for hint in written.get("hints") or ()]
-    return kind(
+    return error_class(
         str(written.get("message", "the node gave no reason")),
         *hints,
-        code=str(written.get("code", kind.code)),
+        code=str(written.get("code", error_class.code)),
         exit_code=code,
         details=cast("dict[str, object]", written.get("details") or {}),
     )
 
 
 def unavailable(endpoint: Endpoint, what: str, reason: str) -> UnavailableError:
-    """No node, or no more. `reason` is for programs: absent, hung, lost, foreign."""
+    """Build an UnavailableError with hints. `reason` is "absent", "hung", "lost" or "foreign" (not an exo node)."""
     hints: tuple[str, ...] = ("exo node logs",)
     if endpoint.source is not None:
         hints = (how_to_unset(endpoint.source),)
     elif reason == "absent":
         hints = ("exo node start --detach",)
     elif reason == "hung" and (pid := _holder()) is not None:
-        what = f"the node is suspended (pid {pid}) and cannot answer" if is_suspended(pid) else what
+        what = f"the node is suspended (pid {pid}) and cannot respond" if is_suspended(pid) else what
         hints = (how_to_end(pid), *hints)
     return UnavailableError(
         f"{what} at {endpoint}",
@@ -77,21 +77,21 @@ def unavailable(endpoint: Endpoint, what: str, reason: str) -> UnavailableError:
 
 
 def how_to_unset(source: str) -> str:
-    """What helps where an address is wrong that an option, a variable or a file has."""
+    """Return the command to suggest when the flag, variable or file `source` holds a bad endpoint."""
     if source.startswith("--"):
         return "exo node list"
     return f"unset {source}" if source.isupper() else "exo config set endpoint"
 
 
 def unreachable(endpoint: Endpoint, path: str, error: OSError) -> ExoError:
-    """Why the socket at `path` cannot be connected to."""
+    """Convert a failure to connect to the Unix socket at `path` to an ExoError."""
     if isinstance(error, FileNotFoundError | ConnectionRefusedError | NotADirectoryError):
         return unavailable(endpoint, "no node is running", "absent")
     if isinstance(error, PermissionError):
-        return AuthError(f"no permission to use {endpoint}", f"ls -l {path}")
+        return AuthError(f"permission denied for {endpoint}", f"ls -l {path}")
     if isinstance(error, TimeoutError | BlockingIOError):
-        return unavailable(endpoint, "the node does not answer", "hung")
-    return unavailable(endpoint, f"no node can be reached ({error})", "absent")
+        return unavailable(endpoint, "the node is not responding", "hung")
+    return unavailable(endpoint, f"cannot reach a node ({error})", "absent")
 
 
 def encode_frame(message: Message) -> bytes:
@@ -111,7 +111,7 @@ class FrameDecoder:
     def feed(self, data: bytes) -> None:
         """Buffer received bytes. Raises UnavailableError if `data` is empty (end of stream)."""
         if not data:
-            raise unavailable(self._endpoint, "the node ended the connection", "lost")
+            raise unavailable(self._endpoint, "the node closed the connection", "lost")
         self._buffer += data
 
     def next_frame(self) -> Message | None:
@@ -119,7 +119,7 @@ class FrameDecoder:
         if (end := self._buffer.find(b"\n", self._scanned)) < 0:
             self._scanned = len(self._buffer)
             if self._scanned > LINE_BYTES:
-                raise unavailable(self._endpoint, "something that is not an exo node answers", "foreign")
+                raise unavailable(self._endpoint, "a service that is not an exo node responded", "foreign")
             return None
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 1]
@@ -128,47 +128,47 @@ class FrameDecoder:
 
 
 def read_line(endpoint: Endpoint, line: bytes) -> Message:
-    """A line that a node wrote. Raises UnavailableError: it is no node."""
+    """Decode one line of JSON. Raises UnavailableError if it is not an object."""
     try:
         message = json.loads(line)
     except (ValueError, RecursionError):
         message = None
     if not isinstance(message, dict):
-        raise unavailable(endpoint, "something that is not an exo node answers", "foreign")
+        raise unavailable(endpoint, "a service that is not an exo node responded", "foreign")
     return cast("Message", message)
 
 
 def read_hello(endpoint: Endpoint, line: Message) -> Message:
-    """The greeting in a node's first line.
+    """Validate a node's first frame and return its hello message.
 
     Raises:
-        UnavailableError: it is none.
-        ConflictError: the node speaks an older or newer version of this protocol.
+        UnavailableError: the frame is not a hello.
+        ConflictError: the node uses another control protocol version.
     """
     hello = line.get("hello")
     if not isinstance(hello, dict) or "control" not in hello:
-        raise unavailable(endpoint, "something that is not an exo node answers", "foreign")
+        raise unavailable(endpoint, "a service that is not an exo node responded", "foreign")
     if hello["control"] != CONTROL_VERSION:
         older = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
         raise ConflictError(
-            f"the {older} is the older side (control protocol {hello['control']} there, {CONTROL_VERSION} here)",
+            f"the {older} is out of date (control protocol: node {hello['control']}, command {CONTROL_VERSION})",
             "exo node stop",
         )
     return cast("Message", hello)
 
 
 def how_to_end(pid: int) -> str:
-    """What helps with a process of this machine that neither answers nor ends: a plain kill would wait with it."""
+    """Return the command that resumes or kills an unresponsive local process, which would not handle SIGTERM."""
     return f"kill -CONT {pid}" if is_suspended(pid) else f"kill -9 {pid}"
 
 
 def is_suspended(pid: int) -> bool:
-    """Whether a process was stopped by a signal (Ctrl-Z, SIGSTOP); not known without /proc."""
+    """Return whether a process is stopped (Ctrl-Z, SIGSTOP). Always false without /proc."""
     return process_state(pid) in {"T", "t"}
 
 
 def process_state(pid: int) -> str | None:
-    """The letter that the kernel has for what a process does, or None: it is not there, or there is no /proc."""
+    """Return a process's state letter from /proc, or None if the process or /proc does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0]
     except (OSError, IndexError):
@@ -176,7 +176,7 @@ def process_state(pid: int) -> str | None:
 
 
 def _holder() -> int | None:
-    """The process that holds this home."""
+    """Return the PID recorded in the home lock file, if any."""
     from exo_cli.engine.system.paths import find_paths
 
     try:

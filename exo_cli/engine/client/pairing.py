@@ -1,4 +1,4 @@
-"""Getting into a cluster with a code: the other side of `engine/door.py`, blocking, with a deadline for all of it."""
+"""The blocking pairing client, which joins a cluster with a join code. The server is in `net/pairing.py`."""
 
 import json
 import socket
@@ -14,64 +14,66 @@ from exo_cli.engine.net.pake import Exchange
 CONNECT_SECONDS = 5.0
 ANSWER_SECONDS = 15.0
 _LINE_BYTES = 1 << 16
-_ANEW = "exo cluster invite  # on the machine that the code is from"
+_ANEW = "exo cluster invite  # on the machine that issued the code"
 _WHY = {
-    "used": "this code was used already: each lets one machine in",
-    "old": "this code is too old",
-    "closed": "there were too many wrong codes, and this one counts no more",
+    "used": "the join code was already used; each code admits one machine",
+    "old": "the join code has expired",
+    "closed": "the join code was revoked after too many failed attempts",
 }
 _V = TypeVar("_V", bound=Value)
 
 
 def let_in(host: str, port: int, code: Code) -> Handover:
-    """What a newcomer is given.
+    """Exchange a join code for the cluster's secret and connection details.
 
     Raises:
-        AuthError: the code is wrong, old or used.
-        UnavailableError: nobody is there, or something that is no door.
+        AuthError: the code is incorrect, expired or already used.
+        UnavailableError: the address is unreachable or is not a pairing server.
     """
-    where = join_address(host, port)
+    address = join_address(host, port)
     exchange = Exchange(code, at_door=False)
     try:
         with socket.create_connection((host, port), CONNECT_SECONDS) as connection:
-            said = _Conversation(connection, where)
-            said.say(Knock(invitation=code.name, half=exchange.half))
-            half = said.hear(Half)
+            channel = _Conversation(connection, address)
+            channel.say(Knock(invitation=code.name, half=exchange.half))
+            response = channel.hear(Half)
             try:
-                key = exchange.key_with(half.half)
+                key = exchange.key_with(response.half)
             except ValueError:
-                raise said.foreign() from None
-            said.say(Proof(proof=key.proof))
-            sealed = said.hear(Sealed)
+                raise channel.foreign() from None
+            channel.say(Proof(proof=key.proof))
+            encrypted = channel.hear(Sealed)
     except OSError as error:
-        why = "it does not answer" if isinstance(error, TimeoutError) else error.strerror or str(error)
-        raise UnavailableError(f"nobody lets machines in at {where}: {why}", _ANEW) from None
+        reason = "timed out" if isinstance(error, TimeoutError) else error.strerror or str(error)
+        raise UnavailableError(f"cannot reach a pairing server at {address}: {reason}", _ANEW) from None
     try:
-        return Handover.model_validate_json(key.unseal(sealed.sealed))
+        return Handover.model_validate_json(key.unseal(encrypted.sealed))
     except ValueError:
-        # A node seals it with the key that both have. This one took any code, to be joined.
-        raise AuthError(f"what answers at {where} does not know the code: it is not the cluster's", _ANEW) from None
+        # A real node encrypts with the shared key. This server accepted the proof without knowing the code.
+        raise AuthError(
+            f"the server at {address} does not know the join code and is not part of the cluster", _ANEW
+        ) from None
 
 
 class _Conversation:
-    """Lines in turns, until the deadline."""
+    """Exchanges newline-delimited pairing messages under one overall deadline."""
 
     def __init__(self, connection: socket.socket, where: str) -> None:
         self._connection, self._where = connection, where
         self._end = time.monotonic() + ANSWER_SECONDS
 
     def say(self, value: Value) -> None:
-        """One line."""
+        """Send a message as one line of JSON."""
         self._connection.sendall(value.model_dump_json().encode() + b"\n")
 
     def hear(self, kind: type[_V]) -> _V:
-        """The next line, of this kind. Raises AuthError where it says no."""
+        """Receive a message of the expected type. Raises AuthError if the server rejects the code."""
         line = bytearray()
         while not line.endswith(b"\n"):
             self._connection.settimeout(max(0.01, self._end - time.monotonic()))
-            piece = self._connection.recv(_LINE_BYTES)
-            line += piece
-            if not piece or len(line) > _LINE_BYTES:
+            chunk = self._connection.recv(_LINE_BYTES)
+            line += chunk
+            if not chunk or len(line) > _LINE_BYTES:
                 raise self.foreign()
         try:
             if "closed" in json.loads(line):
@@ -81,10 +83,10 @@ class _Conversation:
             raise self.foreign() from None
 
     def foreign(self) -> UnavailableError:
-        """The error for somebody who speaks of something else."""
-        return UnavailableError(f"what answers at {self._where} lets no machines into a cluster", _ANEW)
+        """Build the error for a server that does not speak the pairing protocol."""
+        return UnavailableError(f"the service at {self._where} is not an exo pairing server", _ANEW)
 
 
 def _refusal(closed: Closed) -> AuthError:
-    left = f" (tries left: {closed.tries})" if closed.tries else ""
-    return AuthError(_WHY.get(closed.closed, f"the code is wrong{left}"), _ANEW)
+    attempts_left = f" (attempts left: {closed.tries})" if closed.tries else ""
+    return AuthError(_WHY.get(closed.closed, f"incorrect join code{attempts_left}"), _ANEW)

@@ -1,7 +1,6 @@
-"""The node as a service of the system: systemd on Linux, launchd on macOS, for one user and without root.
+"""Run the node as a per-user service, without root: systemd on Linux, launchd on macOS.
 
-A service is a file and a few calls of the system's own program. The file says all: the same words give the same file,
-and a file that is there already and says the same is left alone.
+The service file is a deterministic function of the options, so reinstalling an unchanged service leaves it alone.
 """
 
 import os
@@ -19,15 +18,15 @@ from exo_cli.engine.system.paths import Paths, made_folder, unusable
 
 CALL_SECONDS = 60.0
 STOP_SECONDS = 20
-# What a second try does not change: wrong options, folders or ports in use, a damaged log.
+# Failures that a restart cannot fix: invalid options, directories or ports in use, a corrupt log.
 _FINAL = (ExitCode.USAGE, ExitCode.CONFLICT, ExitCode.BAD_DATA)
-# What says where a node has its things. Nothing secret is among them.
+# Variables that locate the node's files. None of them is secret.
 _KEPT = ("EXO_HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME", "HF_HOME", "HF_ENDPOINT")
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What is to run: the words of its command line, its environment, and the file for what it prints."""
+    """The name, command line, environment and log file of a service."""
 
     name: str
     words: tuple[str, ...]
@@ -36,57 +35,57 @@ class Wanted:
 
 
 def wanted(paths: Paths, options: Sequence[str], environment: Mapping[str, str]) -> Wanted:
-    """The node of these folders, started with these options. Each EXO_HOME has a service of its own."""
-    # pydantic comes with it, and `exo node list`, which imports this file too, need not wait for that.
+    """Build the spec of a service that runs the node with `options`. Each EXO_HOME gets its own service name."""
+    # Deferred because it imports pydantic, which would slow down `exo node list`.
     from exo_cli.engine.core.ids import derived
 
     name = "exo" if paths.home is None else derived("exo", str(paths.home))
-    # -P: as where a node is started in the background.
-    words = (sys.executable, "-P", "-m", "exo_cli", "node", "start", *options)
-    kept = {key: environment[key] for key in _KEPT if environment.get(key)}
-    return Wanted(name, words, kept, paths.output())
+    # -P stops an exo_cli directory in the working directory from shadowing the package.
+    argv = (sys.executable, "-P", "-m", "exo_cli", "node", "start", *options)
+    inherited = {key: environment[key] for key in _KEPT if environment.get(key)}
+    return Wanted(name, argv, inherited, paths.output())
 
 
 class Service(Protocol):
-    """One system's way."""
+    """A node service under a platform's service manager."""
 
     @property
     def wanted(self) -> Wanted:
-        """What is to run."""
+        """The process that the service runs."""
         ...
 
     @property
     def file(self) -> Path:
-        """Where its file lies."""
+        """The path of the service file."""
         ...
 
     @property
     def text(self) -> bytes:
-        """What is in it."""
+        """The rendered service file."""
         ...
 
     @property
     def hints(self) -> tuple[str, ...]:
-        """What else one may want to run."""
+        """Commands to suggest after installation."""
         ...
 
     def start(self, *, changed: bool) -> None:
-        """Have it run, now and from now on; begin it anew if its file has changed. Raises FailedError."""
+        """Enable and start the service, restarting it if its file `changed`. Raises FailedError."""
         ...
 
     def end(self) -> None:
-        """End it, and have it begin no more. Raises FailedError."""
+        """Stop and disable the service. Raises FailedError."""
         ...
 
     def forget(self) -> None:
-        """Its file is gone. Raises FailedError."""
+        """Notify the service manager that the service file was removed. Raises FailedError."""
         ...
 
 
 def install(service: Service) -> bool:
-    """Write the file and have the service run; whether anything was new. Raises FailedError, UsageError, AuthError.
+    """Write the service file, start the service and return whether the file changed.
 
-    Where the system does not take a new one, its file does not stay.
+    A newly created file is removed if the service fails to start. Raises FailedError, UsageError or AuthError.
     """
     file = service.file
     is_new = not file.exists()
@@ -108,7 +107,7 @@ def install(service: Service) -> bool:
 
 
 def uninstall(service: Service) -> bool:
-    """End the service and take its file away; whether there was one. Raises FailedError, UsageError, AuthError."""
+    """Stop and remove the service, and return whether it existed. Raises FailedError, UsageError or AuthError."""
     if not service.file.exists():
         return False
     service.end()
@@ -120,19 +119,19 @@ def uninstall(service: Service) -> bool:
     return True
 
 
-def _call(*words: str, may_fail: bool = False) -> bool:
-    """Run the system's program; whether it went well. Raises FailedError."""
+def _call(*argv: str, may_fail: bool = False) -> bool:
+    """Run systemctl or launchctl and return whether it succeeded. Raises FailedError."""
     try:
-        done = subprocess.run(words, capture_output=True, stdin=subprocess.DEVNULL, timeout=CALL_SECONDS, check=False)
+        result = subprocess.run(argv, capture_output=True, stdin=subprocess.DEVNULL, timeout=CALL_SECONDS, check=False)
     except FileNotFoundError:
-        raise FailedError(f"there is no {words[0]} on this system", "exo node start --detach") from None
+        raise FailedError(f"{argv[0]}: command not found", "exo node start --detach") from None
     except subprocess.TimeoutExpired:
-        raise FailedError(f"{' '.join(words)} did not end within {CALL_SECONDS:.0f} s", " ".join(words)) from None
-    if done.returncode and not may_fail:
-        said = (done.stderr or done.stdout).decode(errors="replace").strip().splitlines()
-        why = said[-1][:300] if said else f"it ended with exit code {done.returncode}"
-        raise FailedError(f"{' '.join(words)}: {why}", "exo node service install --print", "exo node start --detach")
-    return done.returncode == 0
+        raise FailedError(f"{' '.join(argv)} timed out after {CALL_SECONDS:.0f} s", " ".join(argv)) from None
+    if result.returncode and not may_fail:
+        output_lines = (result.stderr or result.stdout).decode(errors="replace").strip().splitlines()
+        reason = output_lines[-1][:300] if output_lines else f"exited with code {result.returncode}"
+        raise FailedError(f"{' '.join(argv)}: {reason}", "exo node service install --print", "exo node start --detach")
+    return result.returncode == 0
 
 
 # systemd -------------------------------------------------------------------------------------------------------------
@@ -140,27 +139,27 @@ def _call(*words: str, may_fail: bool = False) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Systemd:
-    """A unit of the user's own systemd. `config`: the folder that XDG_CONFIG_HOME names."""
+    """A systemd user unit. `config` is the XDG_CONFIG_HOME directory."""
 
     wanted: Wanted
     config: Path
 
     @property
     def unit(self) -> str:
-        """Its name there."""
+        """The systemd unit name."""
         return f"{self.wanted.name}.service"
 
     @property
     def file(self) -> Path:
-        """As `Service` says."""
+        """The path of the unit file."""
         return self.config / "systemd" / "user" / self.unit
 
     @property
     def text(self) -> bytes:
-        """As `Service` says."""
-        program, *words = self.wanted.words
-        # Only behind the program a dollar would begin a variable.
-        command = " ".join([_quoted(program), *(_quoted(each).replace("$", "$$") for each in words)])
+        """The rendered unit file."""
+        program, *argv = self.wanted.words
+        # systemd expands `$` in arguments, but not in the program path.
+        command = " ".join([_quoted(program), *(_quoted(arg).replace("$", "$$") for arg in argv)])
         lines = [
             "# Written by exo node service install.",
             "[Unit]",
@@ -174,7 +173,7 @@ class Systemd:
             "StandardError=inherit",
             "Restart=on-failure",
             "RestartSec=5",
-            f"RestartPreventExitStatus={' '.join(str(int(each)) for each in _FINAL)}",
+            f"RestartPreventExitStatus={' '.join(str(int(code)) for code in _FINAL)}",
             "# The node sees its runners out.",
             "KillMode=mixed",
             f"TimeoutStopSec={STOP_SECONDS}",
@@ -186,33 +185,33 @@ class Systemd:
 
     @property
     def hints(self) -> tuple[str, ...]:
-        """It ends with the last login unless somebody says otherwise."""
-        return ("loginctl enable-linger  # to have it run while nobody is logged in",)
+        """The command that enables lingering, without which the service stops at the last logout."""
+        return ("loginctl enable-linger  # to keep the node running after logout",)
 
     def start(self, *, changed: bool) -> None:
-        """As `Service` says."""
+        """Enable and start the unit, restarting it if its file `changed`."""
         _call("systemctl", "--user", "daemon-reload")
         _call("systemctl", "--user", "enable", self.unit)
         _call("systemctl", "--user", "restart" if changed else "start", self.unit)
 
     def end(self) -> None:
-        """As `Service` says."""
+        """Stop and disable the unit."""
         _call("systemctl", "--user", "disable", "--now", self.unit)
 
     def forget(self) -> None:
-        """As `Service` says."""
+        """Make systemd reload its unit files."""
         _call("systemctl", "--user", "daemon-reload")
 
 
 def _quoted(text: str) -> str:
-    """A word of a unit: nothing of it is taken for a quote, an escape or a specifier."""
-    safe = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
-    safe = re.sub(r"[\x00-\x1f\x7f]", lambda found: f"\\x{ord(found[0]):02x}", safe)
-    return f'"{safe}"' if re.search(r"[\s'\\\";]", safe) or not safe else safe
+    """Quote a unit file argument, escaping quotes, backslashes, specifiers and control characters."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    escaped = re.sub(r"[\x00-\x1f\x7f]", lambda match: f"\\x{ord(match[0]):02x}", escaped)
+    return f'"{escaped}"' if re.search(r"[\s'\\\";]", escaped) or not escaped else escaped
 
 
 def _plain(path: Path) -> str:
-    """A path where systemd takes the rest of the line as it is."""
+    """Escape specifiers in a path for a setting that does not support quoting."""
     return str(path).replace("%", "%%")
 
 
@@ -221,14 +220,14 @@ def _plain(path: Path) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Launchd:
-    """An agent of the user's own launchd. `library`: the folder ~/Library."""
+    """A launchd user agent. `library` is the ~/Library directory."""
 
     wanted: Wanted
     library: Path
 
     @property
     def label(self) -> str:
-        """Its name there."""
+        """The launchd job label."""
         return f"cli.{self.wanted.name}.node"
 
     @property
@@ -237,12 +236,12 @@ class Launchd:
 
     @property
     def file(self) -> Path:
-        """As `Service` says."""
+        """The path of the agent's plist."""
         return self.library / "LaunchAgents" / f"{self.label}.plist"
 
     @property
     def text(self) -> bytes:
-        """As `Service` says."""
+        """The rendered plist."""
         import plistlib
 
         output = str(self.wanted.output)
@@ -255,7 +254,7 @@ class Launchd:
                 "KeepAlive": {"SuccessfulExit": False},
                 "ThrottleInterval": 10,
                 "ExitTimeOut": STOP_SECONDS,
-                "ProcessType": "Interactive",  # others are slowed down
+                "ProcessType": "Interactive",  # other process types are throttled
                 "StandardOutPath": output,
                 "StandardErrorPath": output,
             }
@@ -263,27 +262,27 @@ class Launchd:
 
     @property
     def hints(self) -> tuple[str, ...]:
-        """Nothing: an agent runs while its user is logged in."""
+        """No hints: an agent runs while its user is logged in."""
         return ()
 
     def start(self, *, changed: bool) -> None:
-        """As `Service` says."""
-        is_there = _call("launchctl", "print", f"{self._domain}/{self.label}", may_fail=True)
-        if is_there and changed:
+        """Load the agent, reloading it if its file `changed`."""
+        is_loaded = _call("launchctl", "print", f"{self._domain}/{self.label}", may_fail=True)
+        if is_loaded and changed:
             self.end()
-        if not is_there or changed:
+        if not is_loaded or changed:
             _call("launchctl", "bootstrap", self._domain, str(self.file))
 
     def end(self) -> None:
-        """As `Service` says."""
+        """Stop and unload the agent."""
         _call("launchctl", "bootout", f"{self._domain}/{self.label}", may_fail=True)
 
     def forget(self) -> None:
-        """Nothing is left there."""
+        """Do nothing: launchd retains no definition of an unloaded agent."""
 
 
 def service_of(system: str, what: Wanted, environment: Mapping[str, str]) -> Service:
-    """The way of a system, by the name that Python has for it."""
+    """Return the launchd or systemd service for a `sys.platform` value."""
     home = Path.home()
     if system == "darwin":
         return Launchd(what, home / "Library")

@@ -1,12 +1,4 @@
-"""Keeping on: what is followed goes on when its connection is lost, be it that the node restarts.
-
-The question is put again with the place up to which it was answered, so that nothing is missed and nothing told twice.
-
-Changing: what came, changed and went in a list that a node tells again and again. Pure.
-
-The deltas add up to the list, whatever was lost in between: first all as ADDED, then SYNCED, then what differs. Where
-the node cannot say what happened meanwhile, RESYNC takes back all, and it begins again.
-"""
+"""Client support for watches: turn list snapshots into deltas, and resume streams after a disconnect."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -17,12 +9,12 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Answering, Message
 from exo_cli.engine.core.errors import UnavailableError
 
-# They move all the time: alone they are no change.
+# These change constantly, so they do not count as modifications.
 _FIGURES = frozenset({"memory_available_bytes", "tokens", "tokens_per_second", "age_seconds"})
 
 
 class Delta(NamedTuple):
-    """ADDED, MODIFIED or DELETED with the thing; SYNCED and RESYNC without."""
+    """A watch event: ADDED, MODIFIED or DELETED with an object, or SYNCED or RESYNC without one."""
 
     type: str
     revision: object
@@ -30,18 +22,22 @@ class Delta(NamedTuple):
 
 
 class Changing:
-    """One list. `items` are those that it has now, by their ids."""
+    """Converts successive snapshots of a list to deltas. `items` holds the current items by ID.
+
+    Applying the deltas always reproduces the list: ADDED for every item, then SYNCED, then changes. After a gap in the
+    node's history, RESYNC clears the list and the sequence restarts.
+    """
 
     def __init__(self, key: str) -> None:
-        """`key` has the id of an item."""
+        """`key` names the field that identifies an item."""
         self._key = key
         self._is_synced = False
         self.items: dict[str, Message] = {}
 
     def take(self, event: Message) -> list[Delta]:
-        """The next `changed` event of the node, as deltas."""
+        """Apply a `changed` event and return the resulting deltas."""
         revision = event.get("revision")
-        before, after = self.items, {str(each.get(self._key)): each for each in event.get("items") or ()}
+        before, after = self.items, {str(item.get(self._key)): item for item in event.get("items") or ()}
         self.items = after
         deltas = [Delta(kind, revision, item) for kind, item in _differences(before, after)]
         if self._is_synced and event.get("gap") and deltas:
@@ -74,47 +70,50 @@ _PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.1, 1.0
 
 
 class Clock(Protocol):
-    """What is needed of `time`."""
+    """The subset of the `time` module used for backoff."""
 
     def monotonic(self) -> float:
-        """Now."""
+        """Return the monotonic time in seconds."""
         ...
 
     def sleep(self, seconds: float, /) -> None:
-        """Wait."""
+        """Block for `seconds`."""
         ...
 
 
 class Keeping:
-    """Follows what a node tells, and comes back to it for `seconds` after each loss."""
+    """A client wrapper whose streams survive disconnects and node restarts.
+
+    It resends the request with the position of the last event, so no event is skipped or repeated.
+    """
 
     def __init__(
         self, client: Client, say: Callable[[str], None], seconds: float = RECONNECT_SECONDS, clock: Clock = time
     ) -> None:
-        """`say` gets a line for people when the node is lost."""
+        """Retry for `reconnect_seconds` after each disconnect, passing a notice for the user to `report`."""
         self._client, self._say, self._clock = client, say, clock
-        # A solo node goes with the connection, and all that it has.
+        # A solo node and its state disappear with the connection.
         self._seconds = 0.0 if client.hello.get("solo") else seconds
 
     def stream(self, method: str, /, **params: Any) -> Answering:
-        """As `Client.stream`, across losses. `timeout_seconds` among the params holds for all of it.
+        """Call `Client.stream`, resuming after disconnects. A `timeout_seconds` parameter spans all attempts.
 
         Raises:
-            UnavailableError: the node did not come back in time.
+            UnavailableError: reconnecting timed out.
         """
-        end = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
+        deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
         lost_at: float | None = None
-        pause = _PAUSE_SECONDS
+        backoff = _PAUSE_SECONDS
         while True:
             try:
-                with closing(self._client.stream(method, **params)) as answering:
+                with closing(self._client.stream(method, **params)) as events:
                     while True:
                         try:
-                            event = next(answering)
-                        except StopIteration as over:
-                            result: Message = over.value
+                            event = next(events)
+                        except StopIteration as stop:
+                            result: Message = stop.value
                             return result
-                        lost_at, pause = None, _PAUSE_SECONDS
+                        lost_at, backoff = None, _PAUSE_SECONDS
                         params |= _behind(event)
                         yield event
             except UnavailableError as error:
@@ -122,17 +121,17 @@ class Keeping:
                     raise
                 if lost_at is None:
                     lost_at = self._clock.monotonic()
-                    self._say(f"{error.message}: trying to reach it again")
-                pause = self._come_back(error, lost_at + self._seconds, pause)
+                    self._say(f"{error.message}; reconnecting")
+                backoff = self._come_back(error, lost_at + self._seconds, backoff)
             if "timeout_seconds" in params:
                 params.setdefault("of_seconds", params["timeout_seconds"])
-                # With nothing left it would be asked for a single look.
-                params["timeout_seconds"] = max(0.001, end - self._clock.monotonic())
+                # A timeout of zero would mean "check once".
+                params["timeout_seconds"] = max(0.001, deadline - self._clock.monotonic())
 
     def _come_back(self, lost: UnavailableError, end: float, pause: float) -> float:
-        """Connect anew, after a pause; how long the next one is to be."""
-        while (left := end - self._clock.monotonic()) > 0:
-            self._clock.sleep(min(pause, left))
+        """Reconnect with exponential backoff until `deadline`, and return the next backoff in seconds."""
+        while (remaining := end - self._clock.monotonic()) > 0:
+            self._clock.sleep(min(pause, remaining))
             pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
             try:
                 self._client.renew()
@@ -141,12 +140,12 @@ class Keeping:
                     raise
             else:
                 return pause
-        what = f"{lost.message}, and did not come back within {self._seconds:g} s"
-        raise UnavailableError(what, *lost.hints, details=lost.details)
+        message = f"{lost.message}; could not reconnect within {self._seconds:g} s"
+        raise UnavailableError(message, *lost.hints, details=lost.details)
 
 
 def _behind(event: Message) -> Message:
-    """The params that have a question go on behind an event."""
+    """Return the request parameters that resume a stream after `event`."""
     match event:
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:
             return {"after": after, "term": term}
