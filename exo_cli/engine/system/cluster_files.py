@@ -1,7 +1,4 @@
-"""The file that holds the secret of this node's cluster. Nobody but its owner may read it.
-
-What a home keeps of its cluster, put aside: the next start of its node is that of a machine that belongs to none.
-"""
+"""Cluster membership files: store the owner-only secret, and archive the rest when the node leaves its cluster."""
 
 import os
 import shutil
@@ -12,19 +9,19 @@ from exo_cli.engine.core.errors import AuthError, BadDataError
 from exo_cli.engine.core.protocol.secret import BYTES, Secret, parse_secret
 from exo_cli.engine.system.paths import Paths, made_folder, unusable
 
-# The log has the state in it; a vote counts in one cluster alone, and so do the places of its other nodes. Who this
-# node is stays, and so do models.
+# The log, vote and peer addresses are valid in one cluster only. The node ID and models outlive membership.
 _KEPT = ("log", "vote", "peers")
 
 
 def put_aside(paths: Paths, name: str) -> Path | None:
-    """Move it into a folder of this name below `left/` and delete the secret; None where there is no log.
+    """Move the cluster files to `left/NAME` and delete the secret, so the node next starts without a cluster.
 
-    Called by who holds the `HomeLock`. Cut short and called again, it goes on. Raises ExoError.
+    Returns the archived log directory, or None if there is no log. The caller must hold the `HomeLock`. Safe to retry
+    after an interruption. Raises ExoError.
     """
     target = paths.data / "left" / name
     try:
-        for source in (paths.data / each for each in _KEPT):
+        for source in (paths.data / filename for filename in _KEPT):
             if source.exists():
                 shutil.move(source, made_folder(target) / source.name)
         paths.next_secret.unlink(missing_ok=True)
@@ -38,35 +35,35 @@ _BYTES_READ = 1024
 
 
 def fresh_secret() -> Secret:
-    """One that nobody has."""
+    """Generate a random cluster secret."""
     return Secret(os.urandom(BYTES))
 
 
 def read_secret(file: Path) -> Secret | None:
-    """The secret in a file, or None where there is no file.
+    """Read the cluster secret, or return None if the file does not exist.
 
     Raises:
-        AuthError: others can read it, or this user cannot.
-        BadDataError: it holds something else.
+        AuthError: the file is unreadable, or other users can access it.
+        BadDataError: the file does not contain a valid secret.
     """
     try:
-        with file.open("rb") as opened:
-            found = os.fstat(opened.fileno())
-            written = opened.read(_BYTES_READ)
+        with file.open("rb") as stream:
+            file_stat = os.fstat(stream.fileno())
+            content = stream.read(_BYTES_READ)
     except FileNotFoundError:
         return None
     except OSError as error:
         raise unusable(file, error, "cannot read") from None
-    if found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-        raise AuthError(f"others on this machine can read the secret in {file}", f"chmod 600 {file}")
+    if file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        raise AuthError(f"secret file {file} is accessible to other users", f"chmod 600 {file}")
     try:
-        return parse_secret(written.decode())
+        return parse_secret(content.decode())
     except ValueError as error:
         raise BadDataError(f"{file}: {error}", f"ls -l {file}") from None
 
 
 def keep_secret(file: Path, secret: Secret) -> None:
-    """Put it there, in place of another one. Raises ExoError."""
+    """Atomically write the cluster secret to an owner-only file. Raises ExoError."""
     from exo_cli.engine.system.files import atomic_write
 
     made_folder(file.parent)

@@ -1,4 +1,4 @@
-"""Two things at once, of which one is only there for the other: telling how far it is, while it is at it."""
+"""Run a task alongside a background task, such as a progress reporter."""
 
 from collections.abc import Awaitable, Callable
 
@@ -8,23 +8,22 @@ Work = Callable[[], Awaitable[object]]
 
 
 async def beside(work: Work, talk: Work) -> None:
-    """Do `work`, and `talk` for as long as that takes.
+    """Run `main` and `background` concurrently until either finishes, then cancel the other.
 
-    The first error of either ends both and is raised as it is: what leaves a nursery is a group, which nobody above
-    looks into.
+    The first exception is re-raised unwrapped, because callers do not handle exception groups.
     """
-    fault: Exception | None = None
+    first_error: Exception | None = None
     async with trio.open_nursery() as nursery:
 
         async def until_it_ends(one: Work) -> None:
-            nonlocal fault
+            nonlocal first_error
             try:
                 await one()
             except Exception as error:
-                fault = fault or error
+                first_error = first_error or error
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(until_it_ends, talk)
         await until_it_ends(work)
-    if fault is not None:
-        raise fault
+    if first_error is not None:
+        raise first_error

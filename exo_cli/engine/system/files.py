@@ -1,11 +1,4 @@
-"""The file that somebody asked an answer to be put into: whole or not there at all, and for this user alone.
-
-JSON objects out of files that come from anybody. The hub process needs it too.
-
-Making a file or a folder once, although several processes may want it at the same time.
-
-It knows locks and renames; it does not know what is made. A target is either absent or whole.
-"""
+"""File helpers: atomic writes, inter-process locks and bounded parsing of untrusted JSON."""
 
 import fcntl
 import json
@@ -75,7 +68,10 @@ def exclusive_lock(path: Path) -> Iterator[None]:
 
 
 def made_once(target: Path, make: Callable[[Path], None]) -> Path:
-    """`target`, made by `make(draft)` if it is not there yet; the draft is renamed to the target when it is whole."""
+    """Return `target`, first building it with `create(temporary_path)` if it does not exist.
+
+    Concurrent processes serialize on a lock, and the target appears only when it is complete.
+    """
     if target.exists():
         return target
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -83,27 +79,26 @@ def made_once(target: Path, make: Callable[[Path], None]) -> Path:
         if target.exists():
             return target
         _clear(target)
-        room = Path(tempfile.mkdtemp(prefix=f".{target.name}.draft-", dir=target.parent))
+        staging_dir = Path(tempfile.mkdtemp(prefix=f".{target.name}.draft-", dir=target.parent))
         try:
-            make(room / target.name)
-            (room / target.name).rename(target)
+            make(staging_dir / target.name)
+            (staging_dir / target.name).rename(target)
         finally:
-            shutil.rmtree(room, ignore_errors=True)
+            shutil.rmtree(staging_dir, ignore_errors=True)
     return target
 
 
 def cleared(target: Path) -> None:
-    """Remove what somebody who was killed left of a target, unless somebody else works on it now."""
+    """Remove the leftovers of a killed `create_once`, unless another process is building `target` now."""
     with suppress(OSError), _locked(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
         _clear(target)
 
 
 @contextmanager
 def _locked(target: Path, mode: str, how: int) -> Iterator[None]:
-    """Hold a target's lock, whose file is there only for as long as somebody does.
+    """Lock `target` with a lock file that is deleted on release.
 
-    It is deleted while it is held. Who waited for it then holds a file without a name, which keeps nobody out: only a
-    lock that still is the file of that name counts.
+    A waiter may acquire a file that was just unlinked, which excludes no one. It then retries with the current file.
     """
     path = target.parent / f".{target.name}.lock"
     while True:
@@ -126,7 +121,7 @@ def _is_named(number: int, path: Path) -> bool:
 
 
 def _clear(target: Path) -> None:
-    """Whoever left a draft behind was killed: the lock, which is held, says that nobody works on it."""
+    """Remove the staging directories of `target`. The caller holds its lock, so all of them are stale."""
     for stale in target.parent.glob(f".{target.name}.draft-*"):
         shutil.rmtree(stale, ignore_errors=True)
 
@@ -135,68 +130,65 @@ _JSON_BYTES = 1 << 26
 
 
 def read_json(file: Path) -> dict[str, object]:
-    """A JSON object from a file of bounded size."""
+    """Read a JSON object from a file. Raises ValueError if the file is invalid or too large."""
     with file.open("rb") as stream:
         text = stream.read(_JSON_BYTES + 1)
     if len(text) > _JSON_BYTES:
-        raise ValueError(f"{file.name} has more than {_JSON_BYTES} bytes")
+        raise ValueError(f"{file.name} is larger than {_JSON_BYTES} bytes")
     return parsed_json(text, file.name)
 
 
 def parsed_json(text: bytes, name: str) -> dict[str, object]:
-    """The JSON object in a text.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a JSON object. Raises ValueError, prefixed with `name`, for any other input."""
     try:
         value: object = json.loads(text)
     except RecursionError:
-        raise ValueError(f"{name} is no JSON: it is nested too deeply") from None
+        raise ValueError(f"{name}: invalid JSON: nested too deeply") from None
     except ValueError as error:
-        raise ValueError(f"{name} is no JSON: {error}") from None
+        raise ValueError(f"{name}: invalid JSON: {error}") from None
     if not isinstance(value, dict):
-        raise ValueError(f"{name} is no JSON object")
+        raise ValueError(f"{name}: expected a JSON object")
     return value
 
 
 def refuse_existing(path: Path, hint: str, why: str = "") -> None:
-    """Raises UsageError for what is there already, FailedError where nothing can be put."""
+    """Raise UsageError if `path` exists, or FailedError if its parent directory does not."""
     if os.path.lexists(path):
-        raise UsageError(f"{shown(path)} is there already{why}: it is left as it is", hint)
-    if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - a Path raises where it may not look
-        raise unwritable(path, "there is no such folder")
+        raise UsageError(f"{shown(path)} already exists{why}; not overwriting it", hint)
+    if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - Path.is_dir raises PermissionError
+        raise unwritable(path, "no such directory")
 
 
 def shown(path: Path | str) -> str:
-    """A path as it can be typed again."""
+    """Shell-quote a path for use in messages and hints."""
     return shlex.quote(str(path))
 
 
 def unwritable(path: Path, why: str) -> FailedError:
-    """The error for a file that cannot be written."""
-    folder = shlex.quote(str(path.absolute().parent))
-    return FailedError(f"{shown(path)} cannot be written: {why}", f"ls -ld {folder}", f"df {folder}")
+    """Build the error for a file that cannot be written."""
+    directory = shlex.quote(str(path.absolute().parent))
+    return FailedError(f"cannot write {shown(path)}: {why}", f"ls -ld {directory}", f"df {directory}")
 
 
 @contextmanager
 def whole_file(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
-    """A file to write to, which gets its name when the block ends well; with `replace` another one gives way to it,
-    where a link leads to.
+    """Open an owner-only file for writing that appears at `path` only if the block succeeds.
+
+    With `replace`, follow symlinks and overwrite an existing file.
 
     Raises:
-        UsageError: without `replace`: there is one.
-        FailedError: it cannot be written.
+        UsageError: the file exists and `replace` is false.
+        FailedError: the file cannot be written.
     """
     path = Path(os.path.realpath(path)) if replace else path
-    draft = path.parent / f".{secrets.token_hex(8)}.draft"
+    temporary = path.parent / f".{secrets.token_hex(8)}.draft"
     try:
-        with atomic_path(path, draft):
-            with _create(draft, 0o600) as file:
+        with atomic_path(path, temporary):
+            with _create(temporary, 0o600) as file:
                 yield file
             if not replace:
                 refuse_existing(path, f"ls -l {shown(path)}")
             elif path.exists() and not path.is_file():
-                raise unwritable(path, "there is something that is no file")
+                raise unwritable(path, "not a regular file")
     except OSError as error:
         raise unwritable(path, error.strerror or str(error)) from None

@@ -50,7 +50,7 @@ def pip_command(action: str, *arguments: str) -> str:
 def resolve_install_hint(hint: str) -> str:
     """Replace a node's generic install hint with a command that works here; return other hints unchanged.
 
-    Placement refusals come from the pure core, which cannot inspect the installation, or from older nodes.
+    Placement rejections come from the pure core, which cannot inspect the installation, or from older nodes.
     """
     match = re.fullmatch(r"pip install 'exo-cli\[(\w+)\]'", hint)
     if match is None:

@@ -1,4 +1,4 @@
-"""The file that holds where the other nodes of this node's cluster were: for a start that is told of nobody."""
+"""The last known peer addresses, persisted so that a node can rejoin its cluster without `--peer`."""
 
 from pathlib import Path
 
@@ -14,12 +14,12 @@ _BYTES_READ = 1 << 16
 
 
 def peers_file(paths: Paths) -> Path:
-    """Where it lies."""
+    """Return the path of the known-peers file."""
     return paths.data / "peers"
 
 
 class Peers(Value):
-    """Addresses by node id, the master's first, what these nodes are called, and the cluster that they are of."""
+    """The addresses and names of a cluster's nodes, by node ID, with the master first."""
 
     cluster_id: str = Field(default="", max_length=128)
     addresses: dict[str, str] = Field(default_factory=dict, max_length=KEPT)
@@ -27,22 +27,22 @@ class Peers(Value):
 
 
 def read_peers(file: Path) -> Peers:
-    """What a file holds; nothing where there is none.
+    """Read the known-peers file. A missing file means no peers.
 
     Raises:
-        BadDataError: it holds something else, or cannot be read.
+        BadDataError: the file is invalid or unreadable.
     """
     try:
-        with file.open("rb") as opened:
-            return Peers.model_validate_json(opened.read(_BYTES_READ))
+        with file.open("rb") as stream:
+            return Peers.model_validate_json(stream.read(_BYTES_READ))
     except FileNotFoundError:
         return Peers()
     except ValidationError:
-        raise BadDataError(f"{file} holds no addresses of nodes", f"rm {file}") from None
+        raise BadDataError(f"{file} is not a valid peers file", f"rm {file}") from None
     except OSError as error:
         raise BadDataError(f"cannot read {file}: {error.strerror}", f"ls -l {file}") from None
 
 
 def keep_peers(file: Path, peers: Peers) -> None:
-    """Put them there, in place of others. Raises OSError."""
+    """Atomically replace the known-peers file. Raises OSError."""
     atomic_write(file, peers.model_dump_json().encode() + b"\n", fsync=True)

@@ -1,13 +1,4 @@
-"""Output: the file of what this node says, so that others can ask for it. It never grows without end.
-
-In the background it is all that the process prints. A node in a terminal writes into it what it logs. When it is full
-it becomes `NAME.1`, and whatever wrote into it writes into a new one: the descriptors stay the same.
-
-Printed: what a process has said, read line by line from a file that grows and is rotated.
-
-Nothing is kept between two looks but a place, which can be sent to another machine: who looks again with it misses no
-line and gets none twice, as long as no more than one rotation lies between. What has no end yet is held back.
-"""
+"""Size-limited text logs of nodes and runners: writing, rotation and tailing."""
 
 import logging
 import os
@@ -22,20 +13,25 @@ _LINE_BYTES = 1 << 16
 
 
 class Place(NamedTuple):
-    """How far a file was read; `inode` tells it from the one that took its name."""
+    """A read position in a log file. `inode` detects rotation.
+
+    The cursor is the reader's only state and can be sent to another machine. Resuming from it neither skips nor repeats
+    lines, provided the file was rotated at most once in between.
+    """
 
     inode: int
     offset: int
 
 
 def older(path: Path) -> Path:
-    """Where a file is that was rotated."""
+    """Return the path that a log file is renamed to on rotation."""
     return path.with_name(f"{path.name}.1")
 
 
 def lines_behind(path: Path, place: Place | None, *, whole: bool = False) -> tuple[list[str], Place | None]:
-    """The lines behind a place (at first: of the last megabyte), and the place behind them. `whole`: nothing is held
-    back. A file that is not there has none. Raises OSError.
+    """Return the lines after `cursor` (if None, in the last megabyte) and the next cursor.
+
+    An unterminated last line is withheld unless `include_partial` is set. A missing file has no lines. Raises OSError.
     """
     try:
         with path.open("rb") as file:
@@ -47,15 +43,15 @@ def lines_behind(path: Path, place: Place | None, *, whole: bool = False) -> tup
                 return _rest(path, place), Place(inode, 0)
             return _read(file, place if place.offset <= size else Place(inode, 0), whole=whole)
     except FileNotFoundError:
-        return [], place  # there is none yet, or it is being rotated just now
+        return [], place  # not created yet, or being rotated
 
 
 def _rest(path: Path, place: Place) -> list[str]:
-    """What stood in the file that was rotated meanwhile."""
+    """Return the unread lines of a file that was rotated since `cursor` was taken."""
     try:
         with older(path).open("rb") as file:
-            is_it = os.fstat(file.fileno()).st_ino == place.inode
-            return _read(file, place, whole=True)[0] if is_it else []
+            is_same_file = os.fstat(file.fileno()).st_ino == place.inode
+            return _read(file, place, whole=True)[0] if is_same_file else []
     except FileNotFoundError:
         return []
 
@@ -74,22 +70,26 @@ _PRINTED = (1, 2)
 
 
 def _handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
-    """What is logged goes there, the time first, as everywhere in UTC."""
-    handler, form = logging.StreamHandler(stream), logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
-    form.converter = time.gmtime
-    handler.setFormatter(form)
+    """Create a logging handler that prefixes each line with a UTC timestamp."""
+    handler, formatter = logging.StreamHandler(stream), logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
+    formatter.converter = time.gmtime
+    handler.setFormatter(formatter)
     return handler
 
 
 class Output:
-    """See the module. A disk that takes nothing costs lines, and no node."""
+    """The node's log file, which `exo node logs` reads.
+
+    It holds all output of a background node, or the log records of a foreground node. Rotation renames it to `NAME.1`
+    and keeps the descriptor numbers. Disk errors lose lines but never stop the node.
+    """
 
     def __init__(self, path: Path, limit_bytes: int = LIMIT_BYTES) -> None:
-        """Log to stderr. If that goes to this file already, it is kept small; else what is logged goes there too."""
+        """Log to stderr, and also to `path` unless stdout or stderr is already redirected there."""
         logging.basicConfig(level=logging.INFO, handlers=[_handler(sys.stderr)])
         self.path, self._limit_bytes = path, limit_bytes
         self._handler: logging.StreamHandler[TextIO] | None = None
-        self._descriptors = tuple(each for each in _PRINTED if _is_open_on(each, path))
+        self._descriptors = tuple(fd for fd in _PRINTED if _is_open_on(fd, path))
         if not self._descriptors:
             with suppress(OSError):
                 self._log_there()
@@ -101,16 +101,16 @@ class Output:
         logging.getLogger().addHandler(self._handler)
 
     def tidy(self) -> None:
-        """Begin a new file if this one is full."""
+        """Rotate the file if it exceeds its size limit."""
         with suppress(OSError):
             if self._descriptors and os.fstat(self._descriptors[0]).st_size > self._limit_bytes:
-                fresh = _rotate(self.path, older(self.path))
-                for each in self._descriptors:
-                    os.dup2(fresh, each, inheritable=each in _PRINTED)
-                os.close(fresh)
+                new_fd = _rotate(self.path, older(self.path))
+                for fd in self._descriptors:
+                    os.dup2(new_fd, fd, inheritable=fd in _PRINTED)
+                os.close(new_fd)
 
     def close(self) -> None:
-        """Let go of a file that was opened here."""
+        """Close the file if this object opened it."""
         if self._handler is not None:
             logging.getLogger().removeHandler(self._handler)
             with suppress(OSError):

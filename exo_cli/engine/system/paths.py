@@ -1,14 +1,7 @@
-"""Where things lie: every folder that the program uses, who this node is, and the locks that keep a second one out.
+"""Directory layout, the persistent node ID and the lock that allows one node per home.
 
-All folders follow from EXO_HOME when it is set (one tree, easy to move and to remove), else from the platform's rules
-under the name `exo-cli`. Every command imports this module, so it needs little of the standard library and no more:
-platformdirs (which Linux does without) and the error classes are imported where they are used.
-
-Who this node is, for as long as its data folder is there. Every command imports this module.
-
-Folders of this program: making them, judging them, and what is said when the system refuses.
-
-The error classes are imported where they are used: every command imports this module.
+All directories live under EXO_HOME if it is set, otherwise in the platform's standard locations under `exo-cli`. Every
+command imports this module, so platformdirs (unused on Linux) and the error classes are imported lazily.
 """
 
 import errno
@@ -21,7 +14,7 @@ import warnings
 from collections.abc import Mapping
 from pathlib import Path
 
-TYPE_CHECKING = False  # typing itself is kept out of every command's way
+TYPE_CHECKING = False  # avoids importing typing at startup
 if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
 
@@ -30,57 +23,59 @@ _OWN_HOME = "export EXO_HOME=$HOME/exo"
 
 
 def unusable(path: Path, error: OSError, what: str = "cannot use") -> "ExoError":
-    """The error for a folder or file of ours that the system refuses: it is something else, is forbidden, or failed."""
+    """Convert an OSError on `path` to UsageError (wrong file type), AuthError (access denied) or FailedError."""
     from exo_cli.engine.core.errors import AuthError, FailedError, UsageError
 
     message = f"{what} {path}: {error.strerror}"
     if isinstance(error, NotADirectoryError | FileExistsError | IsADirectoryError):
         return UsageError(message, f"ls -ld {path}")
-    # A folder that cannot be made because one above it is missing all the same: /proc and the like.
+    # Pseudo file systems such as /proc reject mkdir with ENOENT.
     if isinstance(error, PermissionError | FileNotFoundError) or error.errno == errno.EROFS:
-        there = next(each for each in (path, *path.parents) if os.access(each, os.F_OK))
-        return AuthError(message, f"ls -ld {there}", _OWN_HOME)
+        nearest_existing = next(candidate for candidate in (path, *path.parents) if os.access(candidate, os.F_OK))
+        return AuthError(message, f"ls -ld {nearest_existing}", _OWN_HOME)
     return FailedError(message, f"df {path.parent}")
 
 
 def made_folder(folder: Path) -> Path:
-    """Make a folder of this program, for this user alone.
+    """Create a directory with mode 0700 if it is missing, and check that it is writable.
 
     Raises:
-        UsageError: something on the way is no folder.
-        AuthError: it may not be made, or nothing may be put into it.
+        UsageError: a path component is not a directory.
+        AuthError: the directory cannot be created or written to.
     """
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not os.access(folder, os.W_OK | os.X_OK):
-            number = errno.EROFS if os.statvfs(folder).f_flag & os.ST_RDONLY else errno.EACCES
-            raise OSError(number, os.strerror(number))
+            error_code = errno.EROFS if os.statvfs(folder).f_flag & os.ST_RDONLY else errno.EACCES
+            raise OSError(error_code, os.strerror(error_code))
     except OSError as error:
-        raise unusable(folder, error, "cannot write to the folder") from None
+        raise unusable(folder, error, "cannot write to directory") from None
     return folder
 
 
 def private_folder(folder: Path) -> Path:
-    """Make `folder`, or judge it: a folder, not a link, of this user's, that nobody else can enter (0700).
+    """Create or validate a directory that only the current user can access (mode 0700).
 
     Raises:
-        AuthError: somebody else's, or others could have put something into it.
+        AuthError: it cannot be created, is a symlink, has another owner or is writable by other users.
     """
     from exo_cli.engine.core.errors import AuthError
 
     hint = _OWN_HOME
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = folder.lstat()
+        dir_stat = folder.lstat()
     except OSError as error:
-        raise AuthError(f"cannot make the folder {folder}: {error.strerror}", hint) from None
-    if not stat.S_ISDIR(found.st_mode):
-        raise AuthError(f"{folder} is a link, a folder of this user's is needed", f"ls -ld {folder}", hint)
-    if found.st_uid != os.getuid():
-        raise AuthError(f"{folder} belongs to user {found.st_uid}, not to {os.getuid()}", f"ls -ld {folder}", hint)
-    if found.st_mode & 0o022:
-        raise AuthError(f"{folder} can be written by others", f"chmod 700 {folder}", hint)
-    if found.st_mode & 0o077:
+        raise AuthError(f"cannot create directory {folder}: {error.strerror}", hint) from None
+    if not stat.S_ISDIR(dir_stat.st_mode):
+        raise AuthError(
+            f"{folder} is a symlink; expected a directory owned by the current user", f"ls -ld {folder}", hint
+        )
+    if dir_stat.st_uid != os.getuid():
+        raise AuthError(f"{folder} is owned by user {dir_stat.st_uid}, not {os.getuid()}", f"ls -ld {folder}", hint)
+    if dir_stat.st_mode & 0o022:
+        raise AuthError(f"{folder} is writable by other users", f"chmod 700 {folder}", hint)
+    if dir_stat.st_mode & 0o077:
         folder.chmod(0o700)
     return folder
 
@@ -89,11 +84,11 @@ _NODE_ID = re.compile(r"n-[a-z2-7]{12}")
 
 
 def node_id(paths: "Paths") -> str:
-    """This node's id, kept on disk for ever: `n-` and 12 characters (60 bits), drawn when first asked for.
+    """Return this node's persistent ID (`n-` and 12 characters, 60 bits), generating it on first use.
 
     Raises:
-        BadDataError: the file holds something else.
-        UsageError, AuthError, FailedError: it cannot be read or written, see `unusable`.
+        BadDataError: the file does not contain a valid ID.
+        UsageError, AuthError, FailedError: the file cannot be read or written; see `path_error`.
     """
     from exo_cli.engine.core.errors import BadDataError
 
@@ -101,31 +96,31 @@ def node_id(paths: "Paths") -> str:
     try:
         if not path.exists():
             _keep_new_id(path)
-        kept = path.read_bytes()[:64].decode(errors="replace").strip()
+        stored_id = path.read_bytes()[:64].decode(errors="replace").strip()
     except OSError as error:
-        raise unusable(path, error, "cannot keep the node's id in") from None
-    if not _NODE_ID.fullmatch(kept):
-        raise BadDataError(f"{path} holds no node id but {kept[:40]!a}", f"rm {path}  # to become a new node")
-    return kept
+        raise unusable(path, error, "cannot store the node ID in") from None
+    if not _NODE_ID.fullmatch(stored_id):
+        raise BadDataError(f"{path}: invalid node ID {stored_id[:40]!a}", f"rm {path}  # to become a new node")
+    return stored_id
 
 
 def _keep_new_id(path: Path) -> None:
     from exo_cli.engine.system.files import atomic_write
     from exo_cli.engine.system.random_ids import fresh_id
 
-    drawn = fresh_id("n")
+    new_id = fresh_id("n")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    draft = path.with_name(f"{path.name}.{os.getpid()}")
-    atomic_write(path, f"{drawn}\n".encode(), temporary=draft, fsync=True, overwrite=False)
+    temporary = path.with_name(f"{path.name}.{os.getpid()}")
+    atomic_write(path, f"{new_id}\n".encode(), temporary=temporary, fsync=True, overwrite=False)
 
 
 NAME = "exo-cli"
-# The kernel's limit for a socket's path is 108 bytes on Linux and 104 on macOS, end mark included.
+# Socket paths are limited to 108 bytes on Linux and 104 on macOS, including the terminating NUL.
 _SOCKET_PATH_BYTES = 100
 
 
 class Paths:
-    """The folders, as paths; nothing is made or looked at until something is written there."""
+    """The locations of all files and directories. Computing a path does not touch the file system."""
 
     __slots__ = ("cache", "config", "data", "home", "models", "runtime", "shares_runtime", "state", "temporary")
 
@@ -142,7 +137,7 @@ class Paths:
         temporary: Path,
         shares_runtime: bool = False,
     ) -> None:
-        """Take the roots. `home` is EXO_HOME when it set them; a runtime folder may be one for several data folders."""
+        """`home` is EXO_HOME, if set. `shares_runtime` means several data directories may use the same `runtime`."""
         self.data = data
         self.cache = cache
         self.config = config
@@ -155,17 +150,17 @@ class Paths:
 
     @property
     def sidecars(self) -> Path:
-        """The folder of what `exo replay` remembers of long logs."""
+        """The directory where `exo replay` caches indexes of long logs."""
         return self.cache / "replay"
 
     @property
     def log(self) -> Path:
-        """The folder of the event log's segments."""
+        """The directory of event log segments."""
         return self.data / "log"
 
     @property
     def node_id(self) -> Path:
-        """The file that holds this node's id."""
+        """The file that holds this node's ID."""
         return self.data / "node-id"
 
     @property
@@ -175,49 +170,49 @@ class Paths:
 
     @property
     def next_secret(self) -> Path:
-        """The file that holds another one, which the cluster may be about to have."""
+        """The file that holds the pending secret during a secret rotation."""
         return self.data / "secret.next"
 
     @property
     def lock(self) -> Path:
-        """The file that a running node holds locked."""
+        """The lock file held by the running node."""
         return self.data / "lock"
 
     @property
     def journal(self) -> Path:
-        """The folder of the journal."""
+        """The journal directory."""
         return self.state / "journal"
 
     def output(self, *, solo: bool = False) -> Path:
-        """The file of what this machine's node says; a solo one goes with a chat."""
+        """Return the path of the node's log file. `solo` selects the temporary node that a chat starts."""
         return self.state / ("solo-node.log" if solo else "node.log")
 
     @property
     def runner_logs(self) -> Path:
-        """The folder of what runner processes print."""
+        """The directory of runner log files."""
         return self.state / "runners"
 
     @property
     def converted(self) -> Path:
-        """The folder of models converted from other formats."""
+        """The directory of models converted from other formats."""
         return self.cache / "converted"
 
     @property
     def blas(self) -> Path:
-        """The folder of the matrix library made ready for mlx."""
+        """The directory of the BLAS library prepared for MLX."""
         return self.cache / "blas"
 
     @property
     def control_socket(self) -> Path:
-        """The socket that commands talk to; its folder is made by `private_folder(paths.control_socket.parent)`.
+        """The node's control socket. Create its directory with `ensure_private_dir`.
 
-        Where a user has one runtime folder and data elsewhere than usual (another HOME), the name follows the data. A
-        path too long for the kernel is replaced by a hashed name in a folder of this user's in the temp folder.
+        With a non-default data directory (e.g. another HOME) and a shared runtime directory, the name is a hash of the
+        data path. A path over the kernel's limit is replaced by a hashed name in a per-user temporary directory.
         """
-        natural = self.runtime / (_hashed(self.data) if self.shares_runtime else "control.sock")
-        if len(os.fsencode(natural)) <= _SOCKET_PATH_BYTES:
-            return natural
-        name = _hashed(natural)
+        preferred = self.runtime / (_hashed(self.data) if self.shares_runtime else "control.sock")
+        if len(os.fsencode(preferred)) <= _SOCKET_PATH_BYTES:
+            return preferred
+        name = _hashed(preferred)
         short = self.temporary / f"{NAME}-{os.getuid()}" / name
         if len(os.fsencode(short)) <= _SOCKET_PATH_BYTES:
             return short
@@ -225,26 +220,25 @@ class Paths:
 
 
 def find_paths(environment: Mapping[str, str] | None = None) -> Paths:
-    """The folders of this environment (the process's own when None is given).
+    """Resolve the directory layout from `environment` (default: `os.environ`).
 
     Raises:
-        UsageError: EXO_HOME is relative (it would mean another place for every folder a command is called in), or it
-            is no folder.
+        UsageError: EXO_HOME is not a directory, or is relative and so would depend on the working directory.
     """
     environment = os.environ if environment is None else environment
     temporary = Path(environment.get("TMPDIR") or "/tmp")
-    if not (written := environment.get("EXO_HOME")):
+    if not (raw_home := environment.get("EXO_HOME")):
         return _linux_paths(environment, temporary) if sys.platform == "linux" else _platform_paths(temporary)
-    home = Path(written)
+    home = Path(raw_home)
     if not home.is_absolute():
         from exo_cli.engine.core.errors import UsageError
 
-        meant = Path(os.path.abspath(home.expanduser()))  # noqa: PTH100 - resolve() would follow links
-        raise UsageError(f"EXO_HOME has to be an absolute path, and is {written!a}", f"export EXO_HOME={meant}")
-    if os.path.exists(home) and not os.path.isdir(home):  # noqa: PTH110, PTH112 - those of Path raise
+        absolute = Path(os.path.abspath(home.expanduser()))  # noqa: PTH100 - resolve() would follow links
+        raise UsageError(f"EXO_HOME must be an absolute path, got {raw_home!a}", f"export EXO_HOME={absolute}")
+    if os.path.exists(home) and not os.path.isdir(home):  # noqa: PTH110, PTH112 - Path methods can raise
         from exo_cli.engine.core.errors import UsageError
 
-        raise UsageError(f"EXO_HOME has to be a folder, and {home} is none", "unset EXO_HOME")
+        raise UsageError(f"EXO_HOME is not a directory: {home}", "unset EXO_HOME")
     return Paths(
         data=home / "data",
         cache=home / "cache",
@@ -264,7 +258,7 @@ def _hashed(path: Path) -> str:
 
 
 def _is_usual(data: Path) -> bool:
-    """Whether a data folder is the one that the platform has for this user, whatever HOME says."""
+    """Return whether `data` is this user's default data directory, ignoring HOME."""
     return (
         data
         == Path(_registered_home())
@@ -274,7 +268,7 @@ def _is_usual(data: Path) -> bool:
 
 
 def _registered_home() -> str:
-    """What the system knows as this user's home; nothing where it knows no such user."""
+    """Return this user's home directory from the password database, or "" if there is no entry."""
     import pwd
 
     try:
@@ -284,11 +278,11 @@ def _registered_home() -> str:
 
 
 def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
-    """What platformdirs says on Linux, without the 40 ms of importing it: every TAB waits for this."""
+    """Resolve XDG directories like platformdirs, whose 40 ms import would slow down shell completion."""
 
     def folder(variable: str, default: str) -> Path:
         base = environment.get(variable, "")
-        # The rules of XDG: a relative value is ignored.
+        # The XDG specification says to ignore relative paths.
         return (
             Path(base if base.startswith("/") else f"{environment.get('HOME') or _registered_home()}/{default}") / NAME
         )
@@ -318,7 +312,7 @@ def _platform_paths(temporary: Path) -> Paths:
         warnings.simplefilter("ignore")
         runtime = dirs.user_runtime_path
     if runtime.parent.name.startswith("runtime-"):
-        # No session folder here. What platformdirs falls back to has a parent in the temp folder that anybody may own.
+        # No session directory exists, and any user could own the parent of platformdirs' fallback.
         runtime = temporary / f"{NAME}-{os.getuid()}"
     return Paths(
         data=dirs.user_data_path,
@@ -334,14 +328,14 @@ def _platform_paths(temporary: Path) -> Paths:
 
 
 class Lock:
-    """A file held locked by one process; its text is that process's id. Gone with the process, however it ends."""
+    """An exclusive lock file that contains the holder's PID. The kernel releases it when the process exits."""
 
     def __init__(self, path: Path, subject: str, *hints: str) -> None:
-        """Take the lock. The file stays when it is let go: removing it would let two processes hold "the" lock.
+        """Acquire the lock. The file is never deleted, since that could let two processes hold the lock.
 
         Raises:
-            ConflictError: `subject` is in use, by the process named.
-            UsageError, AuthError, FailedError: the file cannot be made, see `unusable`.
+            ConflictError: another process is using `subject`.
+            UsageError, AuthError, FailedError: the file cannot be created; see `path_error`.
         """
         from exo_cli.engine.core.errors import ConflictError, FailedError
 
@@ -358,33 +352,33 @@ class Lock:
             holder = os.pread(self._fd, 32, 0).decode(errors="replace").strip()
             self.release()
             details: dict[str, object] = {"path": str(path), "pid": int(holder) if holder.isdecimal() else None}
-            by = f"pid {holder}" if holder.isdecimal() else "another process"
-            raise ConflictError(f"{subject} is in use by {by}", *hints, details=details) from None
+            holder_label = f"pid {holder}" if holder.isdecimal() else "another process"
+            raise ConflictError(f"{subject} is in use by {holder_label}", *hints, details=details) from None
         except OSError as error:
             self.release()
             raise FailedError(f"cannot lock {path}: {error.strerror}", f"df {path.parent}") from None
 
     def release(self) -> None:
-        """Let go; a second time is nothing."""
+        """Release the lock. Idempotent."""
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
 
     def __enter__(self) -> "Lock":
-        """Hold it for a block."""
+        """Return the lock, which is already held."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let go at the block's end."""
+        """Release the lock."""
         self.release()
 
 
 class HomeLock(Lock):
-    """What a running node holds, so that a second one cannot work on the same folders."""
+    """The lock that prevents two nodes from using the same directories."""
 
     def __init__(self, paths: Paths) -> None:
-        """Take it. Raises ConflictError naming the process that has it; no folder that a node needs fails later."""
-        for folder in (paths.data, paths.state, paths.cache):
-            made_folder(folder)
-        subject = f"the folder {paths.data}" if paths.home is None else f"EXO_HOME {paths.home}"
+        """Create the node's directories, to fail early, and acquire the lock. Raises ConflictError if it is held."""
+        for directory in (paths.data, paths.state, paths.cache):
+            made_folder(directory)
+        subject = f"directory {paths.data}" if paths.home is None else f"EXO_HOME {paths.home}"
         super().__init__(paths.lock, subject, "exo node stop")

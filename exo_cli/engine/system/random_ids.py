@@ -1,14 +1,14 @@
-"""Fresh ids: drawn by lot, and so outside of the core, where ids derive from what is asked for."""
+"""Random IDs and seeds. The core is deterministic and derives its IDs from its inputs instead."""
 
 import base64
 import os
 
 
 def fresh_id(prefix: str) -> str:
-    """`prefix-` and 12 characters: 60 random bits."""
+    """Return `prefix-` followed by 12 base32 characters (60 random bits)."""
     return f"{prefix}-{base64.b32encode(os.urandom(10))[:12].decode().lower()}"
 
 
 def fresh_seed() -> int:
-    """A seed nobody chose."""
+    """Return a random 32-bit seed."""
     return int.from_bytes(os.urandom(4), "big")

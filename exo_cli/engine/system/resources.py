@@ -1,6 +1,6 @@
-"""The machine as this process may use it: memory and cores, within the limits of its control groups.
+"""Memory and CPUs available to this process, within the limits of its cgroups and their ancestors.
 
-Cached files count as free memory: they go when room is needed. Limits count on every level above this process.
+The page cache is reclaimable, so it counts as available memory.
 """
 
 import os
@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 ROOT = Path("/")
-# The cached part of what a control group uses, by the version of its files.
+# (limit file, usage file, reclaimable counters in memory.stat) for cgroup v2 and v1.
 _GROUP_FILES = (
     ("memory.max", "memory.current", ("active_file", "inactive_file", "slab_reclaimable")),
     ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
@@ -18,7 +18,7 @@ _GROUP_FILES = (
 
 
 def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
-    """(total, available): of the machine, or of the control group that leaves the least."""
+    """Return (total, available) memory of the host, capped by the tightest cgroup limit."""
     total, available = _machine_bytes(root)
     for limit, used in _memory_limits(root):
         if limit < total:
@@ -28,7 +28,7 @@ def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
 
 
 def cores(root: Path = ROOT) -> int:
-    """Cores that this process may use: its affinity, and whole cores of the quota of its control groups."""
+    """Return the number of whole CPUs allowed by this process's affinity mask and cgroup quotas."""
     if sys.platform == "linux":
         allowed = len(os.sched_getaffinity(0))
     else:
@@ -37,37 +37,37 @@ def cores(root: Path = ROOT) -> int:
 
 
 def _machine_bytes(root: Path) -> tuple[int, int]:
-    found = _lines(root / "proc/meminfo")
-    if "MemTotal:" in found and "MemAvailable:" in found:
-        return found["MemTotal:"] << 10, found["MemAvailable:"] << 10
-    import psutil  # Only where there is no /proc: it takes a while to import.
+    meminfo = _lines(root / "proc/meminfo")
+    if "MemTotal:" in meminfo and "MemAvailable:" in meminfo:
+        return meminfo["MemTotal:"] << 10, meminfo["MemAvailable:"] << 10
+    import psutil  # slow to import, and only needed without /proc
 
     memory = psutil.virtual_memory()
     return int(memory.total), int(memory.available)
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """(limit, used) of each control group with a limit."""
-    for folder in _groups(root, "memory"):
+    """Yield (limit, used) bytes for each cgroup that has a memory limit."""
+    for directory in _groups(root, "memory"):
         for limit_name, used_name, cached_names in _GROUP_FILES:
-            limit, used = _number(folder / limit_name), _number(folder / used_name)
+            limit, used = _number(directory / limit_name), _number(directory / used_name)
             if limit is not None:
-                cached = _lines(folder / "memory.stat")
+                cached = _lines(directory / "memory.stat")
                 yield limit, max(0, (used or 0) - sum(cached.get(name, 0) for name in cached_names))
 
 
 def _core_quotas(root: Path) -> Iterator[float]:
-    for folder in _groups(root, "cpu"):
+    for directory in _groups(root, "cpu"):
         with suppress(OSError, ValueError, ZeroDivisionError):
-            quota, period = (folder / "cpu.max").read_text().split()
+            quota, period = (directory / "cpu.max").read_text().split()
             yield int(quota) / int(period)
-        quota_us, period_us = _number(folder / "cpu.cfs_quota_us"), _number(folder / "cpu.cfs_period_us")
+        quota_us, period_us = _number(directory / "cpu.cfs_quota_us"), _number(directory / "cpu.cfs_period_us")
         if quota_us and period_us:
             yield quota_us / period_us
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """The folders of this process's control groups, version 1 and 2, up to the highest that can be seen."""
+    """Yield the directories of this process's v1 and v2 cgroups and their visible ancestors."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -76,13 +76,13 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        top = root / "sys/fs/cgroup" / controllers if controllers else root / "sys/fs/cgroup"
-        # In a container the path is often that of the host, of which only the top is mounted here.
-        below = (top / path.lstrip("/")) if ".." not in path else top
-        while below != top:
-            yield below
-            below = below.parent
-        yield top
+        mount = root / "sys/fs/cgroup" / controllers if controllers else root / "sys/fs/cgroup"
+        # A container often sees the host's path, although only the root directory exists in its mount.
+        directory = (mount / path.lstrip("/")) if ".." not in path else mount
+        while directory != mount:
+            yield directory
+            directory = directory.parent
+        yield mount
 
 
 def _number(file: Path) -> int | None:
@@ -94,11 +94,11 @@ def _number(file: Path) -> int | None:
 
 
 def _lines(file: Path) -> dict[str, int]:
-    """Lines of a name and a number."""
-    found: dict[str, int] = {}
+    """Parse a file of `NAME NUMBER` lines. An unreadable file counts as empty."""
+    values: dict[str, int] = {}
     with suppress(OSError):
         for line in file.read_text().splitlines():
             name, *numbers = line.split()
             if numbers and numbers[0].isdecimal():
-                found[name] = int(numbers[0])
-    return found
+                values[name] = int(numbers[0])
+    return values
