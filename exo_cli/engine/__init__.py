@@ -1,1 +1,1 @@
-"""The engine: a pure core, the adapters around it, and the node that joins them. It never speaks to a terminal."""
+"""The cluster engine: a pure core, its I/O adapters and the node that wires them together. It has no terminal UI."""

@@ -1,4 +1,4 @@
-"""What a node is started with, and the words of a command line that start one with the same."""
+"""Node startup options and their command-line form."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -6,21 +6,27 @@ from pathlib import Path
 from exo_cli.engine.core.models.weight_files import TRUST
 
 PREFIXES = "--prefixes"
-"""The option of a runner: a folder, and how many bytes it may hold."""
+"""Runner flag that takes the prefix cache directory and its size limit in bytes."""
 CPU_DTYPE, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
-"""The option of a node and of its runners, and what it can be."""
+"""The node and runner flag that selects the CPU weight dtype, and its allowed values."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
-    """What `exo node start` was told. Of placements made here: `engine` (None: as it suits), `keep_alive_seconds`.
+    """The options of `exo node start`.
 
-    `trusts_code`: runners here may run code that comes with a model. `prefixes_bytes`: so much of conversations may be
-    left on disk. Nothing else than this can say so. `cpu_dtype`: how weights are held on a CPU (None: as it suits).
-    `advertise`: where others reach this node, if that is not where it listens.
-    `votes`: whether it has a say in who is master. `strict`: a cluster that it founds needs most of its voters.
-    `beacon`: whether nodes with the same secret are looked for; `interfaces`: where, by name or address (none: on all).
-    `chaos`: the faults that it puts on what it hears and asks, in the words of `net/faults.py`.
+    Attributes:
+        advertise: the address peers connect to, if it differs from `listen`.
+        engine: the default engine for placements requested through this node (None: automatic).
+        keep_alive_seconds: the default idle timeout for those placements.
+        trust_remote_code: let runners execute code shipped with a model. Only this option can allow it.
+        prefix_cache_bytes: disk budget for the prefix cache. Only this option can enable persistence.
+        cpu_dtype: the in-memory weight dtype on CPU (None: automatic).
+        votes: whether the node votes in elections.
+        strict: whether a cluster created by this node requires a quorum.
+        beacon: whether to discover nodes with the same secret by multicast.
+        interfaces: names or addresses of the interfaces used for discovery (empty: all).
+        chaos: faults to inject into received messages and outgoing requests; see `net/faults.py`.
     """
 
     listen: str | None = None
@@ -44,9 +50,9 @@ class NodeOptions:
 
     @property
     def words(self) -> list[str]:
-        """The options of that command, but for `solo`."""
-        kept = self.keep_alive_seconds
-        given = {
+        """The `exo node start` arguments that reproduce these options, except `solo`."""
+        keep_alive = self.keep_alive_seconds
+        values = {
             "--listen": self.listen,
             "--advertise": self.advertise,
             "--name": self.name,
@@ -55,7 +61,7 @@ class NodeOptions:
             "--chaos": self.chaos,
             "--save-prefixes": f"{self.prefixes_bytes}B" if self.prefixes_bytes else None,
             CPU_DTYPE: self.cpu_dtype,
-            "--keep-alive": kept if kept is None else f"{kept}s" if kept else "forever",
+            "--keep-alive": keep_alive if keep_alive is None else f"{keep_alive}s" if keep_alive else "forever",
         }
         switches = {
             "--no-fsync": not self.fsync,
@@ -66,14 +72,14 @@ class NodeOptions:
             TRUST: self.trusts_code,
         }
         return [
-            *(switch for switch, is_on in switches.items() if is_on),
-            *(f"{option}={value}" for option, value in given.items() if value is not None),
+            *(switch for switch, enabled in switches.items() if enabled),
+            *(f"{option}={value}" for option, value in values.items() if value is not None),
             *(f"--peer={peer}" for peer in self.peers),
-            *(f"--interface={each}" for each in self.interfaces),
+            *(f"--interface={interface}" for interface in self.interfaces),
         ]
 
     def runner_words(self, prefixes: Path) -> list[str]:
-        """What each runner here is told on its own command line; `prefixes` is the folder for what it leaves."""
-        saves = [PREFIXES, str(prefixes), str(self.prefixes_bytes)] if self.prefixes_bytes else []
-        held = [CPU_DTYPE, self.cpu_dtype] if self.cpu_dtype else []
-        return [*([TRUST] if self.trusts_code else []), *saves, *held]
+        """Return the command-line arguments passed to every runner on this node."""
+        cache_args = [PREFIXES, str(prefixes), str(self.prefixes_bytes)] if self.prefixes_bytes else []
+        dtype_args = [CPU_DTYPE, self.cpu_dtype] if self.cpu_dtype else []
+        return [*([TRUST] if self.trusts_code else []), *cache_args, *dtype_args]

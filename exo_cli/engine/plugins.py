@@ -1,7 +1,7 @@
-"""Engines that other packages bring: entry points of the group `exo.engines.v1`, by name.
+"""Discovery of engine plugins through the `exo.engines.v1` entry-point group.
 
-Each names a factory as the seam in `exo_cli.engine.inference` has it. Nothing of a package is imported here, so a
-broken one fails the runner that was to use it, and no node. Names of our own engines are never looked up here.
+Each entry point names a factory, as defined in `exo_cli.engine.inference`. Plugins are not imported here, so a broken
+one fails only the runner that uses it. Plugins cannot override built-in engines.
 """
 
 import re
@@ -14,19 +14,19 @@ _NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
 def plugged_engines() -> dict[str, EntryPoint]:
-    """What is installed; of two with one name the first that is found."""
-    found: dict[str, EntryPoint] = {}
-    for each in entry_points(group=GROUP):
-        if _NAME.fullmatch(each.name):
-            found.setdefault(each.name, each)
-    return found
+    """Return the installed engine plugins by name. The first of any duplicates wins."""
+    plugins: dict[str, EntryPoint] = {}
+    for entry_point in entry_points(group=GROUP):
+        if _NAME.fullmatch(entry_point.name):
+            plugins.setdefault(entry_point.name, entry_point)
+    return plugins
 
 
 def engine_fault(engine: str) -> str | None:
-    """Why nothing could be placed with an engine of this name on this machine; None where it could."""
+    """Return an error message if `engine` is unknown on this machine, else None."""
     name, _, argument = engine.partition(":")
     if (name == "scripted" and argument) or engine in (AUTO, "llamacpp", "mlx"):
         return None
     if name not in ENGINES and name in plugged_engines():
         return None
-    return f"there is no engine {engine!a} (known: {AUTO}, llamacpp, mlx)"
+    return f"unknown engine {engine!a} (known: {AUTO}, llamacpp, mlx)"

@@ -1,7 +1,7 @@
-"""Ports: what the node needs of the outside, as Protocols. Each has one contract suite, run on the real and the fake.
+"""The node's I/O interfaces. Each has one contract test suite, run against both the real adapter and its fake.
 
-The two meanings of trio hold everywhere: `trio.ClosedResourceError` is "we closed it", `trio.BrokenResourceError` is
-"they did" (or the other end is not there). Foreign exceptions are mapped once, inside the adapter.
+Errors follow trio: `ClosedResourceError` means this side closed the resource, `BrokenResourceError` that the peer did
+or is unreachable. Adapters translate library exceptions.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -23,133 +23,134 @@ Heard = tuple[str, bytes]
 
 
 class Transport(Protocol):
-    """Messages between nodes: a lossy fan-out and a request that is answered once, fails, or runs into its deadline.
+    """Node-to-node messaging: lossy publish/subscribe and at-most-once request/response.
 
-    An address is `host:port` (the PORT of the other node; the transport knows which sockets lie at PORT, +1, +2).
+    An address is `host:port`, where `port` is the first of a node's three consecutive ports.
     """
 
     address: str
 
     @property
     def refused(self) -> dict[str, int]:
-        """How many connections and messages were turned away since the start, by reason; some are not counted."""
+        """Connections and messages rejected since startup, by reason. Counts are best effort."""
         ...
 
     async def serve(self, handler: Handler, data_handler: Handler, *, task_status: "trio.TaskStatus[None]") -> None:
-        """Answer requests until cancelled, at least 16 at a time; `data_handler` those of the data socket.
+        """Serve requests until canceled, at least 16 concurrently. `data_handler` serves the data socket.
 
-        A handler that raises closes nothing: the asker sees BrokenResourceError.
+        If a handler raises, the requester gets BrokenResourceError and serving continues.
         """
         ...
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
-        """Ask the node at `address` once (no hidden resend) and wait for its answer.
+        """Send a request to `address`, without retries, and return the response.
 
         Raises:
-            trio.BrokenResourceError: nobody there, or the connection was lost before the answer.
-            trio.TooSlowError: no answer within `timeout_seconds`.
+            trio.BrokenResourceError: the peer is unreachable, or disconnected before responding.
+            trio.TooSlowError: no response arrived within `timeout_seconds`.
             trio.ClosedResourceError: this transport was closed.
         """
         ...
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send to whoever follows this node's `topic` (`events` or `gossip`). Never blocks; may be lost."""
+        """Send a message to the subscribers of `topic` (`events` or `gossip`). Never blocks; may drop the message."""
         ...
 
     def follow(self, address: str, topic: str) -> None:
-        """Begin to hear a topic of the node at `address`, for ever (it may come later, go and come back)."""
+        """Subscribe to a topic of the node at `address`, reconnecting indefinitely while that node is down."""
         ...
 
     def unfollow(self, address: str, topic: str) -> None:
-        """Stop hearing it."""
+        """Unsubscribe from a topic of the node at `address`."""
         ...
 
     async def hear(self) -> list[Heard]:
-        """Wait for published messages: all that are ready, as (topic, payload). Safe to cancel: nothing is lost."""
+        """Wait for published messages and return all that are ready. Cancellation loses no messages."""
         ...
 
     def rekey(self, secret: "Secret") -> None:
-        """Hear and reach only those who have this secret, from now on. All connections begin anew.
+        """Switch to a new cluster secret and re-establish all connections.
 
-        Who asks meanwhile sees BrokenResourceError.
+        In-flight requests fail with BrokenResourceError.
         """
         ...
 
     async def aclose(self) -> None:
-        """Let go of sockets and ports; pending calls raise ClosedResourceError."""
+        """Close all sockets. Pending calls raise ClosedResourceError."""
         ...
 
 
 class EventLog(Protocol):
-    """The event log of one node: records in order, on disk or in memory. One writer."""
+    """A node's ordered, single-writer event log, on disk or in memory."""
 
     header: "Header"
-    """The beginning of the newest segment: the state there, behind which its records go on."""
+    """The header of the newest segment, with the snapshot that its records apply to."""
 
     @property
     def last_index(self) -> int:
-        """Index of the last record, or the header's base index when there is none (-1 in a new log)."""
+        """Index of the last record, or the header's base index if there are no records (-1 in a new log)."""
         ...
 
     @property
     def first_index(self) -> int:
-        """How far `read` can go back: the index of the oldest record here, or of the first one to come."""
+        """Index of the oldest readable record, or of the next record if the log is empty."""
         ...
 
     def append(self, records: "Sequence[Record]") -> None:
-        """Write a batch and make it durable (one fdatasync) before it returns. All of it or nothing.
+        """Append a batch atomically and durably, with one fdatasync.
 
         Raises:
-            OSError: the disk is full or failing; the file is cut back to what it was.
+            OSError: the write failed and was rolled back.
         """
         ...
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> "list[Record]":
-        """Records from `first_index` on, at least one if there is one, about `limit_bytes` at most.
+        """Return about `limit_bytes` of records starting at `first_index`, at least one if any exist.
 
         Raises:
-            ExoError: NotFoundError when the log begins later, BadDataError for what was damaged since it was opened.
+            NotFoundError: the log starts after `first_index`.
+            BadDataError: the log was corrupted after it was opened.
         """
         ...
 
     @property
     def is_full(self) -> bool:
-        """Whether the newest segment is long enough to be closed."""
+        """Whether the newest segment is due for rotation."""
         ...
 
     def rotate(self, header: "Header") -> None:
-        """Go on in a new segment, which begins with the state at the last record; the oldest ones may go.
+        """Start a new segment from a snapshot taken at the last record. The oldest segments may be deleted.
 
         Raises:
-            OSError: there is no new one, and the old one goes on.
+            OSError: rotation failed; the current segment stays in use.
         """
         ...
 
     def restart(self, header: "Header") -> None:
-        """Begin anew from a snapshot (a joiner, or another history): what was there moves to `abandoned/`."""
+        """Reset the log to a snapshot after joining or diverging. Existing segments move to `abandoned/`."""
         ...
 
     def close(self, closing: "Closing | None" = None) -> None:
-        """Write the closing (what the state hash is) if one is given, and let go of the file and its lock."""
+        """Write the closing line (the final state hash), if any, and release the file and its lock."""
         ...
 
 
 class RunnerHandle(Protocol):
-    """A running runner process, as the node sees it."""
+    """The node's handle to a live runner process."""
 
     pid: int
 
     async def send(self, order: "Order") -> None:
-        """Give an order. Raises BrokenResourceError when the process is gone."""
+        """Send a command to the runner. Raises BrokenResourceError if the process has exited."""
         ...
 
     async def stop(self) -> None:
-        """The ladder: ask (Stop), SIGTERM, SIGKILL, each with a deadline; returns when it is reaped."""
+        """Stop and reap the runner, escalating from a stop command to SIGTERM and SIGKILL after timeouts."""
         ...
 
 
 class RunnerHost(Protocol):
-    """Starts runner processes and hears them."""
+    """Spawns runner processes and relays their reports."""
 
     async def run(
         self,
@@ -157,10 +158,10 @@ class RunnerHost(Protocol):
         on_start: "Callable[[RunnerHandle], None]",
         on_report: "Callable[[Report], Awaitable[None]]",
     ) -> None:
-        """Start a process and hand on each of its reports in order, until it is reaped.
+        """Spawn a runner and pass its reports to `on_report` in order, until the process is reaped.
 
-        The last report is always a StatusReport: RunnerShutdown after an asked-for end, else RunnerFailed with the
-        signal or the last lines. Cancelling kills the process and waits for it.
+        The last report is always a StatusReport: RunnerShutdown after a requested stop, otherwise RunnerFailed with the
+        signal or the last lines of output. Cancellation kills and reaps the process.
         """
         ...
 
@@ -169,31 +170,33 @@ class Store(Protocol):
     """Model files on this machine."""
 
     async def resolve(self, name: str) -> "ModelCard":
-        """The card of a model name, folder or GGUF file, before any weight is fetched.
+        """Resolve a model name, directory or GGUF file to a model card, without downloading weights.
 
         Raises:
-            ExoError: NotFoundError, AuthError, UsageError, UnavailableError (offline), each one line and a hint.
+            ExoError: NotFoundError, AuthError, UsageError or UnavailableError (offline), each with a hint.
         """
         ...
 
     def find(self, card: "ModelCard", layers: range | None = None) -> Path | None:
-        """Where all files of a card lie that some layers need (None: all of them); None where they do not."""
+        """Return the model's path if all files for `layers` (default: all layers) are present, else None."""
         ...
 
     def layers(self, card: "ModelCard") -> "Runs | None":
-        """The layers that are here of a model that is not whole; None of one that is."""
+        """Return the layers present for a partially downloaded model, or None if the model is complete."""
         ...
 
     def here(self, card: "ModelCard", layers: range | None = None) -> tuple[int, int]:
-        """How many bytes of such files have come, and of how many; 0 of 0 before that is known."""
+        """Return (downloaded, total) bytes of the files for `layers`, or (0, 0) if not yet known."""
         ...
 
     async def fetch(
         self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
-        """Bring such files; `on_progress(downloaded_bytes, total_bytes)` never decreases. Cancelling stops it.
+        """Download the files for `layers` and return the model's path. Cancellation stops the download.
+
+        The values passed to `on_progress(downloaded_bytes, total_bytes)` never decrease.
 
         Raises:
-            ExoError: as for resolve; `details["permanent"]` says whether another try can help.
+            ExoError: as for `resolve`; `details["permanent"]` is true if retrying cannot help.
         """
         ...
