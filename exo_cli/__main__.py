@@ -1,10 +1,10 @@
-"""Entry point. Imports nothing beyond sys until it knows what is asked: it is on the completion path."""
+"""Entry point. Shell completion runs through it, so every import except `sys` is lazy."""
 
 import sys
 
 
 def main() -> int:
-    """Answer `--version` and `__complete` at once; everything else is the app's."""
+    """Handle `--version` and `__complete` directly, and pass any other command line to the app."""
     _fill_missing()
     argv = sys.argv[1:]
     if argv[:1] == ["__complete"]:
@@ -19,12 +19,12 @@ def main() -> int:
         try:
             os.write(1, f"exo {__version__}\n".encode())
         except OSError:
-            pass  # the app says why, as for every answer
+            pass  # fall through so that the app reports the write error
         else:
             return 0
     import signal
 
-    # While modules are imported, Ctrl-C ends the process as it would any program; from then on the app speaks of it.
+    # Let Ctrl-C kill the process without a traceback during imports. The app restores the handler.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     from exo_cli.app import main as app
@@ -33,18 +33,17 @@ def main() -> int:
 
 
 def _fill_missing() -> None:
-    """Open what of stdin, stdout and stderr is closed, before a socket or a file gets its number.
+    """Open /dev/null on any closed standard stream, so that no socket or file takes its descriptor.
 
-    What is said to a closed stderr goes nowhere. A closed stdout becomes one that refuses what is written to it, as the
-    closed one would: a command with an answer fails, and one that has none does not notice.
+    Writes to a closed stderr are discarded. A closed stdout is opened read-only so that writes still fail.
     """
     import os
 
-    for number, flags in enumerate((os.O_RDONLY, os.O_RDONLY, os.O_WRONLY)):
+    for fd, flags in enumerate((os.O_RDONLY, os.O_RDONLY, os.O_WRONLY)):
         try:
-            os.fstat(number)
+            os.fstat(fd)
         except OSError:
-            # The lowest number that is free is this one; commands of others that we become need it as well.
+            # `open` returns the lowest free descriptor, which is this one. Executable plugins must inherit it.
             os.set_inheritable(os.open(os.devnull, flags), True)
     if sys.stdin is None:
         sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115

@@ -1,8 +1,8 @@
-"""The stable surface for commands, ours and those of other packages: everything else may change between versions.
+"""Stable API for built-in commands and plugins.
 
-A command gets a `Host`: the terminal, the options that every command shares, a client for the node, and the ways to
-show an answer. A plugin is a `typer.Typer` or a callable `(argv, host) -> int` in the entry-point group
-`exo.commands.v1`; it raises the errors named here, and they end as every command's do.
+A command receives a `Host`, which provides the console, shared options, a node client and output formatting. A plugin
+is a `typer.Typer` or a callable `(argv, host) -> int` in the entry-point group `exo.commands.v1`. When it raises an
+error exported here, exo reports it like any built-in command's.
 """
 
 import os
@@ -39,26 +39,28 @@ from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
 from exo_cli.ui.output import Showing
+from exo_cli.ui.table import Table
+from exo_cli.ui.views import Column, Kind
 
 if TYPE_CHECKING:
-    # Offered too, but as a type alone: whoever has a Host gets one from it, and trio is not imported before.
+    # Exported for typing only, to defer importing trio. Use `Host.async_client()` to get an instance.
     from exo_cli.engine.client.async_client import AsyncClient as AsyncClient
 
 __all__ = [
-    "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "ConflictError", "Console",
-    "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format", "HeadersOption",
-    "Host", "InfeasibleError", "InternalError", "NotFoundError", "OutputOption", "Paths", "PluginFacts",
-    "UnavailableError", "UsageError", "WaitTimeoutError", "install_command",
+    "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "Column", "ConflictError",
+    "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
+    "HeadersOption", "Host", "InfeasibleError", "InternalError", "Kind", "NotFoundError", "OutputOption", "Paths",
+    "PluginFacts", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "install_command",
 ]  # fmt: skip
 
 API_VERSION = 1
 PRODUCT = f"exo/{__version__}"
-# Which failure a command with several targets ends with: the first of these that occurred.
+# When several targets fail, the command exits with the first of these codes that occurred.
 PRECEDENCE = (70, 5, 4, 7, 9, 11, 6, 3, 2, 1)
 
 
 class PluginFacts(Protocol):
-    """What is known of a plugin without importing it, and how to run it. `standing` is `runs`, or why it does not."""
+    """Plugin metadata, available without importing the plugin. `standing` is `runs`, or the reason it is inactive."""
 
     name: str
     source: str
@@ -72,10 +74,17 @@ class PluginFacts(Protocol):
 
 
 class Host(Showing):
-    """What a command runs in. `plugins` lists what other packages offer; the app fills it in."""
+    """Execution context of a command.
+
+    Attributes:
+        chosen: the endpoint selected by option, environment or config, if any.
+        machine: whether errors are printed as JSON.
+        interrupted: the message printed on Ctrl-C.
+        plugins: returns the installed plugins; set by the app.
+    """
 
     def __init__(self, console: Console) -> None:
-        """Start with nothing chosen: formats and colour by the streams, this home's own node."""
+        """Default to the local node, with format and color detected from the streams."""
         super().__init__(console)
         self.chosen: Endpoint | None = None
         self.machine = False
@@ -84,39 +93,39 @@ class Host(Showing):
 
     @staticmethod
     def of(ctx: typer.Context) -> "Host":
-        """The host of a running command."""
+        """Return the host of the running command."""
         host = ctx.find_object(Host)
         assert host is not None, "commands run under the app, which puts a Host into the context"
         return host
 
     @property
     def config(self) -> Paths:
-        """The folders of this environment."""
+        """The directories and files that exo uses in this environment."""
         return find_paths()
 
     @property
     def endpoint(self) -> Endpoint:
-        """The node that was chosen, else the one of this home."""
+        """The selected endpoint, or the local node's by default."""
         return self.chosen or local_endpoint()
 
     def connect(self) -> Client:
-        """A connection to the node; the caller closes it."""
+        """Connect to the node. The caller must close the client."""
         return Client(self.endpoint)
 
     def asynchronous(self) -> "AsyncClient":
-        """The node for a program on trio, which asks for many things at once."""
+        """Create a trio client for concurrent requests to the node."""
         from exo_cli.engine.client.async_client import AsyncClient
 
         return AsyncClient(self.endpoint)
 
     def port_holder(self, port: int) -> str | None:
-        """Who listens on a TCP port of this machine, as `pid 123 (name)`; None when the system does not tell."""
+        """Return the process listening on a local TCP port as `pid 123 (name)`, or None if unknown."""
         from exo_cli.engine.net.addresses import port_holder
 
         return port_holder(port)
 
     def command(self) -> dict[str, Any]:
-        """What goes with a wish: an id, so that a repetition on the way is harmless, and who asks."""
+        """Build the metadata for a cluster command: a new idempotency key, the client version and the user."""
         import getpass
 
         try:
@@ -128,69 +137,69 @@ class Host(Showing):
     # -- waiting ------------------------------------------------------------------------------------------------------
 
     def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float) -> Message:
-        """Wait until an instance is `ready` or `deleted`, with its progress on stderr; the item as it is then."""
-        wanted: Message = {"instance_id": instance_id, "for": goal, "timeout_seconds": timeout_seconds}
-        waiting = Keeping(client, self.console.say).stream("wait", **wanted)
-        return self.follow(waiting).get("item") or {}
+        """Wait until an instance is `ready` or `deleted` and return it. Progress goes to stderr."""
+        params: Message = {"instance_id": instance_id, "for": goal, "timeout_seconds": timeout_seconds}
+        stream = Keeping(client, self.console.say).stream("wait", **params)
+        return self.follow(stream).get("item") or {}
 
     def bring_up(self, client: Client, item: Message, timeout_seconds: float) -> Message:
-        """Wait until a placed instance is ready, with its progress on stderr; the item as it is then."""
-        instance_id, before = str(item["instance_id"]), self.interrupted
-        if not client.hello.get("solo"):  # such a node goes with who asked it, and all that it has
-            left = f"{instance_id} is still being placed (exo delete {instance_id} takes it off)"
-            self.interrupted = f"interrupted; {left}"
+        """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
+        instance_id, previous_message = str(item["instance_id"]), self.interrupted
+        if not client.hello.get("solo"):  # a solo node and its instances exit with the client
+            notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
+            self.interrupted = f"interrupted; {notice}"
         try:
             ready = self.wait_instance(client, instance_id, "ready", timeout_seconds)
         except ExoError as error:
             if not error.hints:
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
-        self.interrupted = before
+        self.interrupted = previous_message
         self.console.progress(views.progress_line(ready))
         self.console.end_progress()
         return {**item, **ready}
 
     def follow(self, waiting: Answering, hear: Callable[[Message], None] | None = None) -> Message:
-        """Show the progress events of something that is waited for, or have them heard; its result."""
+        """Consume an RPC stream and return its result. Each event goes to `hear`, by default `show_progress`."""
         try:
             while True:
                 (hear or self.hear)(next(waiting))
-        except StopIteration as end:
-            result: Message = end.value
+        except StopIteration as stop:
+            result: Message = stop.value
             return result
         finally:
             waiting.close()
             self.console.end_progress()
 
     def hear(self, event: Message) -> None:
-        """Show an event, if it is one of progress."""
+        """Display a progress event, and ignore other events."""
         if event.get("type") == "progress":
             self.console.progress(views.progress_line(event.get("item") or {}))
 
     def fail_all(self, errors: Sequence[ExoError]) -> NoReturn:
-        """Name every failure of a command with several targets, and end with the most telling one's code."""
+        """Print every error, then exit with the code that ranks first in `PRECEDENCE`."""
         for error in errors:
             self.console.error(error, machine=self.machine)
         codes = {int(error.exit_code) for error in errors}
         raise typer.Exit(next((code for code in PRECEDENCE if code in codes), 1))
 
 
-# -- options that several commands share; each works before and after the command's name -------------------------------
+# Shared options, accepted both before and after the command name.
 
 
 def model_name(given: str) -> str:
-    """A model as the node takes it: a path is the person's, so it is made whole here, where it was typed."""
+    """Strip the `model/` prefix and make a relative path absolute, since the node has another working directory."""
     name = given.removeprefix("model/")
     return os.path.abspath(Path(name).expanduser()) if name.startswith(("./", "../", "~/")) else name  # noqa: PTH100
 
 
 def keep_alive_seconds(given: str | None) -> int | None:
-    """`--keep-alive` in seconds, 0 for ever; None when it is not given. Raises UsageError."""
+    """Parse `--keep-alive` into seconds: 0 for `forever`, None if unset. Raises UsageError."""
     if given is None or given == "forever":
         return None if given is None else 0
     if (seconds := seconds_of(given)) is None:
         raise UsageError(
-            f"--keep-alive: {given!a} is neither a time like 90s, 10m or 1h nor 'forever'", "exo place --help"
+            f"--keep-alive: invalid duration {given!a} (expected 90s, 10m, 1h or 'forever')", "exo place --help"
         )
     return seconds
 
@@ -198,13 +207,13 @@ def keep_alive_seconds(given: str | None) -> int | None:
 def _set_output(ctx: typer.Context, value: str | None) -> None:
     host = Host.of(ctx)
     if value is None:
-        if host.path and not hasattr(ctx.command, "commands"):  # it stood before the command's name
+        if host.path and not hasattr(ctx.command, "commands"):  # -o preceded the command name
             _check_fields(ctx, host, "output", [host.path])
         return
     name, _, path = value.partition("=")
     if name not in set(Format) or bool(path) is not (name == Format.VALUE):
-        known = ", ".join(f"{each}=PATH" if each is Format.VALUE else each for each in Format)
-        raise typer.BadParameter(f"{value!a} is not one of {known}")
+        choices = ", ".join(f"{fmt}=PATH" if fmt is Format.VALUE else fmt for fmt in Format)
+        raise typer.BadParameter(f"{value!a} is not one of {choices}")
     host.output, host.path = Format(name), path.removeprefix(".")
     host.machine = host.output in {Format.JSON, Format.JSONL}
     _check_fields(ctx, host, "output", [host.path] if path else [])
@@ -218,21 +227,23 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
         for name in _fields_of(ctx):
             host.console.data(name)
         raise typer.Exit
-    host.fields = tuple(each.strip().removeprefix(".") for each in value.split(","))
+    host.fields = tuple(field.strip().removeprefix(".") for field in value.split(","))
     _check_fields(ctx, host, "fields", host.fields)
 
 
 def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence[str]) -> None:
-    """Raises UsageError: what is printed has no such fields, or has all of them anyway."""
+    """Raise UsageError if a field is unknown or the output format does not support `--fields`."""
     if paths:
         from exo_cli.ui.output import check
 
         command, source = _command(ctx), source_of(ctx, option)
-        listed = f"exo {command} --fields help" if any(each.name == "fields" for each in ctx.command.params) else ""
-        hint = "exo config explain" if source else listed or f"exo help {command}"
+        fields_hint = (
+            f"exo {command} --fields help" if any(param.name == "fields" for param in ctx.command.params) else ""
+        )
+        hint = "exo config explain" if source else fields_hint or f"exo help {command}"
         check(paths, _fields_of(ctx), hint, f" (from {source})" if source else "")
     if host.fields and host.output in {Format.JSON, Format.NAME, Format.VALUE}:
-        raise UsageError(f"--fields goes with tables and -o jsonl, not with -o {host.output}", "exo help output")
+        raise UsageError(f"--fields requires table or jsonl output, not -o {host.output}", "exo help output")
 
 
 def _fields_of(ctx: typer.Context) -> tuple[str, ...]:
@@ -248,14 +259,16 @@ def _command(ctx: typer.Context) -> str:
 def _set_endpoint(ctx: typer.Context, value: str | None) -> None:
     if value is None:
         return
-    named = source_of(ctx, "endpoint") or "--endpoint"
-    if named == "EXO_ENDPOINT" and Host.of(ctx).chosen is not None:
-        return  # the option stood before the command's name
+    source = source_of(ctx, "endpoint") or "--endpoint"
+    if source == "EXO_ENDPOINT" and Host.of(ctx).chosen is not None:
+        return  # --endpoint preceded the command name and takes precedence
     address = f"unix:{value}" if value.startswith("/") else value
     host, _, port = address.rpartition(":")
     if not address.startswith("unix:/") and not (host and port.isdecimal() and int(port) < 65536):
-        raise UsageError(f"{value!a} (from {named}) is neither HOST:PORT nor unix:/PATH", "exo node show")
-    Host.of(ctx).chosen = Endpoint(address, named)
+        raise UsageError(
+            f"invalid endpoint {value!a} (from {source}): expected HOST:PORT or unix:/PATH", "exo node show"
+        )
+    Host.of(ctx).chosen = Endpoint(address, source)
 
 
 def _set_headers(ctx: typer.Context, value: bool) -> None:
@@ -269,7 +282,7 @@ OutputOption = Annotated[
         "--output",
         "-o",
         metavar="FORMAT",
-        help="table, plain, wide, json, jsonl, name or value=PATH.",
+        help="Output format: table, plain, wide, json, jsonl, name or value=PATH.",
         show_default="table on a terminal, else plain",
         callback=_set_output,
     ),
@@ -279,8 +292,8 @@ FieldsOption = Annotated[
     typer.Option(
         "--fields",
         metavar="FIELD,...",
-        help="Only these, in tables and jsonl; help lists them.",
-        show_default="those that people look for",
+        help="Fields to show in table and jsonl output; 'help' lists them.",
+        show_default="the main fields",
         callback=_set_fields,
     ),
 ]
@@ -290,11 +303,11 @@ EndpointOption = Annotated[
         "--endpoint",
         metavar="ADDRESS",
         envvar="EXO_ENDPOINT",
-        help="The node to talk to: HOST:PORT or unix:/PATH.",
-        show_default="this machine's",
+        help="Node to connect to: HOST:PORT or unix:/PATH.",
+        show_default="the local node",
         callback=_set_endpoint,
     ),
 ]
 HeadersOption = Annotated[
-    bool, typer.Option("--headers/--no-headers", help="Whether tables have a header.", callback=_set_headers)
+    bool, typer.Option("--headers/--no-headers", help="Print table headers.", callback=_set_headers)
 ]

@@ -1,15 +1,7 @@
-"""Runs one command line and turns every end of it into one exit.
+"""Root command: parses the command line, imports the selected subcommand and maps its outcome to an exit code.
 
-An error becomes `error:` and `hint:` lines (one line of JSON for machines) and its exit code; Ctrl-C and a reader that
-went away end the process by the signal itself, so that a shell's loop stops too; a bug leaves a file, not a traceback.
-
-The tree of commands: the root's options, and the commands below it, of which only the one that runs is imported.
-
-How words become values without pydantic, whose import would double the start of a short command.
-
-typer turns every option into its type through pydantic, those that were not given too. Texts, plain numbers and fixed
-words need none of it; whatever else there is, and every value that does not fit, is left to typer and its complaints.
-An option that takes a TIME is given `90s` or `10m` as well as seconds.
+Errors print as `error:` and `hint:` lines, or as one JSON line. Ctrl-C and a broken pipe terminate the process by
+signal, so that shell loops stop too. Unexpected exceptions write a crash report instead of a traceback.
 """
 
 import enum
@@ -43,7 +35,12 @@ UNSURE = object()
 
 
 def lighten(command: Any) -> Any:
-    """The command, with its parameters and those below it read the light way where there is one."""
+    """Make a command tree convert simple parameter values without pydantic, and return the command.
+
+    typer converts every option through pydantic, even omitted ones, and importing it would double the startup time of
+    short commands. Strings, numbers and choices are converted here; other types and invalid values fall back to typer.
+    TIME options accept durations such as `90s` or `10m` as well as seconds.
+    """
     for parameter in command.params:
         _lighten(parameter)
     for child in getattr(command, "commands", {}).values():
@@ -52,28 +49,28 @@ def lighten(command: Any) -> Any:
 
 
 def _lighten(parameter: Any) -> None:
-    by_typer = parameter.process_value
+    typer_process_value = parameter.process_value
 
     def process_value(ctx: Any, given: Any) -> Any:
         value = light_value(parameter, given)
         if value is UNSURE:
-            return by_typer(ctx, given)
+            return typer_process_value(ctx, given)
         return value if parameter.callback is None else parameter.callback(ctx, parameter, value)
 
     parameter.process_value = process_value
 
 
 def light_value(parameter: Any, given: Any) -> Any:
-    """The value of what was given, or UNSURE."""
+    """Convert a raw value to the parameter's type, or return `DEFER_TO_TYPER`."""
     if given is None:
         return UNSURE if parameter.required else () if _takes_many(parameter) else None
-    kind = parameter.type_descriptor.annotation
+    value_type = parameter.type_descriptor.annotation
     if _takes_many(parameter):
-        return tuple(given) if kind == list[str] and given and not isinstance(given, str) else UNSURE
-    if kind is str or kind is bool:
-        return given if isinstance(given, kind) else UNSURE
-    if kind is int or kind is float:
-        return _number(kind, given, parameter)
+        return tuple(given) if value_type == list[str] and given and not isinstance(given, str) else UNSURE
+    if value_type is str or value_type is bool:
+        return given if isinstance(given, value_type) else UNSURE
+    if value_type is int or value_type is float:
+        return _number(value_type, given, parameter)
     return _word(given, parameter.type_descriptor.choices or ())
 
 
@@ -89,7 +86,7 @@ def _number(kind: type[int] | type[float], given: Any, parameter: Any) -> Any:
     except (TypeError, ValueError):
         return UNSURE
     if kind is float and not math.isfinite(number):
-        raise typer.BadParameter("a number with an end is needed")
+        raise typer.BadParameter("must be a finite number")
     if parameter.min is not None and not number >= parameter.min:
         return UNSURE
     return UNSURE if parameter.max is not None and not number <= parameter.max else number
@@ -98,7 +95,7 @@ def _number(kind: type[int] | type[float], given: Any, parameter: Any) -> Any:
 def _seconds(given: str) -> float:
     seconds = float(given) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,3})?", given) else seconds_of(given)
     if seconds is None:
-        raise typer.BadParameter(f"{given!a} is no time like 90s, 5m or 1h")
+        raise typer.BadParameter(f"{given!a} is not a duration (e.g. 90s, 5m or 1h)")
     return seconds
 
 
@@ -110,7 +107,7 @@ def _word(given: Any, choices: tuple[Any, ...]) -> Any:
 
 
 BUILTIN = {row.name: row for row in TABLE}
-# Those that only look: they take `--fields`.
+# These commands accept `--fields`.
 READING = frozenset(
     {
         "cluster show", "config explain", "diff", "doctor", "doctor network", "models", "models fit", "models list",
@@ -127,7 +124,7 @@ def _set_color(ctx: typer.Context, value: ColorWord | None) -> None:
 
 
 ColorOption = Annotated[
-    ColorWord | None, typer.Option("--color", help="Whether to use colour.", show_default="auto", callback=_set_color)
+    ColorWord | None, typer.Option("--color", help="When to use color.", show_default="auto", callback=_set_color)
 ]
 
 
@@ -137,7 +134,7 @@ def _set_verbose(ctx: typer.Context, value: bool) -> None:
 
 
 VerboseOption = Annotated[
-    bool, typer.Option("--verbose", "-v", help="Say of an error what caused it.", callback=_set_verbose)
+    bool, typer.Option("--verbose", "-v", help="Show the underlying cause of errors.", callback=_set_verbose)
 ]
 
 
@@ -147,7 +144,7 @@ def _answer_help(ctx: typer.Context, value: bool) -> None:
         raise typer.Exit
 
 
-# typer's own is made too late for its value to be read the light way.
+# typer creates its own --help too late for `install_fast_conversion`.
 HelpOption = Annotated[
     bool,
     typer.Option("--help", "-h", help="Show this message and exit.", is_eager=True, callback=_answer_help),
@@ -160,11 +157,11 @@ def _common(
     verbose: VerboseOption = False,
     help: HelpOption = False,  # noqa: A002 - the option's name
 ) -> None:
-    """Carry the options that every command has, and before them that of those that read. Each works by its callback."""
+    """Declare the shared options, which act through callbacks. `fields` must be first: most commands omit it."""
 
 
 def load(name: str) -> Any:
-    """A built-in command, imported now, with the common options on each of its leaves."""
+    """Import a built-in command and add the common options to it and its subcommands."""
     module, _, attribute = BUILTIN[name].target.partition(":")
     command = typer.main.get_command(getattr(importlib.import_module(module), attribute))
     command.name = name
@@ -173,9 +170,9 @@ def load(name: str) -> Any:
 
 
 def _add_common(command: Any) -> None:
-    carrying = typer.Typer(rich_markup_mode=None, add_completion=False)
-    carrying.command()(_common)
-    parameters = typer.main.get_command(carrying).params
+    template = typer.Typer(rich_markup_mode=None, add_completion=False)
+    template.command()(_common)
+    parameters = typer.main.get_command(template).params
     for parameter in parameters:
         parameter.expose_value = False
 
@@ -188,25 +185,25 @@ def _add_common(command: Any) -> None:
 
 
 class Stub(TyperCommand):
-    """Stands in help for a command that is not imported: its name and one line."""
+    """Placeholder that lists a command's name and summary in help without importing it."""
 
 
 class LazyGroup(TyperGroup):
-    """The root: the table and the plugins by name; only the one that runs is imported."""
+    """Root group of built-in and plugin commands that imports only the one being run."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Built-in commands in the order of the table, then those of plugins."""
+        """Return the built-in command names in table order, followed by the plugin names."""
         return [*BUILTIN, *(plugin.name for plugin in _running(ctx))]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """A stub for help."""
+        """Return a help stub for the command, or None if it is unknown."""
         if cmd_name in BUILTIN:
             return Stub(cmd_name, help=BUILTIN[cmd_name].summary, rich_markup_mode=None)
         summaries = (plugin.summary for plugin in _running(ctx) if plugin.name == cmd_name)
         return next((Stub(cmd_name, help=summary, rich_markup_mode=None) for summary in summaries), None)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Import the command that is meant."""
+        """Load the command named by the first argument."""
         name, rest = args[0], args[1:]
         check(ctx, name, rest)
         if name in BUILTIN:
@@ -218,25 +215,25 @@ class LazyGroup(TyperGroup):
 
 
 class Foreign(TyperCommand):
-    """A plugin as a command: every word is its own, and it is imported when it is invoked."""
+    """Command that imports a plugin on invocation and passes it all arguments."""
 
     def __init__(self, plugin: PluginFacts) -> None:
-        """Stand for a plugin."""
+        """Wrap a plugin."""
         super().__init__(plugin.name, rich_markup_mode=None)
         self.plugin = plugin
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Leave the words as they are, `--` and `--help` too."""
+        """Keep the arguments unparsed, including `--` and `--help`."""
         ctx.args = list(args)
         return args
 
     def invoke(self, ctx: Any) -> NoReturn:
-        """Run it, to its own exit code."""
+        """Run the plugin and exit with its code."""
         raise typer.Exit(self.plugin.run(Host.of(ctx), list(ctx.args)))
 
 
 def _running(ctx: Any) -> list[PluginFacts]:
-    """The plugins that run under their name; none without a host (the pages are made without)."""
+    """Return the plugins that can run by name. There are none without a host, as when generating man pages."""
     host: Host | None = ctx.find_object(Host)
     return [] if host is None else [plugin for plugin in host.plugins() if plugin.standing == "runs"]
 
@@ -246,11 +243,17 @@ def _unknown(name: str, rest: Sequence[str], known: Sequence[str]) -> UsageError
 
     from exo_cli._command_table import TABLE as TREE
 
-    near = [f"exo {each} --help" for each in get_close_matches(name, known, n=2)]
-    below = [f"exo {group} {name} --help" for group, each in TREE["commands"].items() if name in each["commands"]]
-    said = _ELSEWHERE.get(name, "")
-    hints = [f"exo {said.replace('MODEL', shlex.join(rest) or 'MODEL')}"] if said else below[:2] or near
-    return UsageError(f"there is no command {name!a}", *hints or ["exo --help"])
+    similar = [f"exo {command} --help" for command in get_close_matches(name, known, n=2)]
+    subcommands = [
+        f"exo {group} {name} --help" for group, command in TREE["commands"].items() if name in command["commands"]
+    ]
+    suggestion = _ELSEWHERE.get(name, "")
+    hints = (
+        [f"exo {suggestion.replace('MODEL', shlex.join(rest) or 'MODEL')}"]
+        if suggestion
+        else subcommands[:2] or similar
+    )
+    return UsageError(f"unknown command {name!a}", *hints or ["exo --help"])
 
 
 _ELSEWHERE = {
@@ -265,12 +268,12 @@ _ELSEWHERE = {
     "nodes": "node list",
     "ps": "runners",
     "pull": "models pull MODEL",
-    "rm": "delete MODEL  # or, its files: exo models rm MODEL",
+    "rm": "delete MODEL  # or, to delete its files: exo models rm MODEL",
     "run": "chat -m MODEL",
     "start": "node start --detach",
     "stop": "delete MODEL  # or: exo node stop",
 }
-"""What people type who come from ollama, docker or kubectl."""
+"""Equivalents of ollama, docker and kubectl commands."""
 
 
 app = typer.Typer(
@@ -305,7 +308,7 @@ def root(
         bool,
         typer.Option(
             "--plugins/--no-plugins",
-            help="Whether commands of other packages are looked for.",
+            help="Discover plugin commands.",
             is_eager=True,
             callback=_set_plugins,
         ),
@@ -319,14 +322,14 @@ def root(
 
 
 REPORTS_KEPT = 10
-# typer's own complaints: the class is private where it stands, public as an ancestor of one that is exported.
+# typer does not export its usage error class, so reach it through an exported subclass.
 Complaint: Any = typer.BadParameter.mro()[2]
 
 
 def new_host() -> Host:
-    """A host on this process's streams, with the plugins of this environment."""
+    """Create a host with the standard streams and lazy plugin discovery."""
 
-    @cache  # help asks again for each of them
+    @cache  # help calls this once per plugin
     def offered() -> Sequence[PluginFacts]:
         from exo_cli import plugins
 
@@ -338,7 +341,7 @@ def new_host() -> Host:
 
 
 def main(argv: list[str]) -> int:
-    """Run one command line; the exit code. Signals end the process itself."""
+    """Run a command line and return its exit code. SIGINT and SIGPIPE terminate the process."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     host = new_host()
@@ -346,7 +349,7 @@ def main(argv: list[str]) -> int:
     try:
         return run(host, argv)
     except KeyboardInterrupt:
-        # A second one while the first is being reported ends at once.
+        # A second Ctrl-C terminates immediately.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         with suppress(OSError):
             host.console.end_progress()
@@ -358,12 +361,12 @@ def main(argv: list[str]) -> int:
         return _end(host, kept(error, error.__cause__ or error))
     except OSError as error:
         if _is_adrift():
-            return _end(host, FailedError("the folder that you are in is gone", "cd ~"))
+            return _end(host, FailedError("the current directory no longer exists", "cd ~"))
         if (hint := _how_to_write(error, argv)) is None:
             return _end(host, kept(InternalError(_bug(error)), error))
         _drop_output()
-        what = "the answer" if error.filename is None else str(error.filename)
-        return _end(host, FailedError(f"{what} cannot be written: {error.strerror}", hint))
+        target = "output" if error.filename is None else str(error.filename)
+        return _end(host, FailedError(f"cannot write {target}: {error.strerror}", hint))
     except ExoError as error:
         return _end(host, error)
     except Exception as error:
@@ -375,55 +378,55 @@ def _bug(error: Exception) -> str:
 
 
 def run(host: Host, argv: list[str]) -> int:
-    """Parse and run; typer's complaints become usage errors of ours."""
+    """Parse and invoke a command line, and return its exit code. Parse errors raise UsageError."""
     command = forgive(configure(lighten(typer.main.get_command(app))))
     try:
         with command.make_context("exo", list(argv), obj=host) as ctx:
             command.invoke(ctx)
         sys.stdout.flush()
-    except typer.Exit as end:
+    except typer.Exit as exit_request:
         sys.stdout.flush()
-        return end.exit_code
-    except Complaint as complaint:
-        raise usage_error(complaint, argv) from None
+        return exit_request.exit_code
+    except Complaint as error:
+        raise usage_error(error, argv) from None
     return 0
 
 
 def usage_error(complaint: Any, argv: Sequence[str]) -> ExoError:
-    """What typer complained of, in our words."""
+    """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
     context: Any = getattr(complaint, "ctx", None)
     text = complaint.format_message()
     path = context.command_path if context else _command_in(argv)
     if text.startswith("Usage:"):
-        text = "A command is missing"
+        text = "Missing command"
     text = text.replace("Value error, ", "").replace("Input should be ", "should be ")
     parameter = getattr(complaint, "param", None)
     source = source_of(context, parameter.name) if context and parameter else None
-    said = text[:1].lower() + text[1:].rstrip(".")
+    message = text[:1].lower() + text[1:].rstrip(".")
     if source:
-        return UsageError(f"{said} (from {source})", "exo config explain", f"{path} --help")
-    return UsageError(said, f"{path} --help")
+        return UsageError(f"{message} (from {source})", "exo config explain", f"{path} --help")
+    return UsageError(message, f"{path} --help")
 
 
 def _command_in(argv: Sequence[str]) -> str:
-    """The command that is meant, where the parser has not said it."""
-    from exo_cli._command_table import TABLE
+    """Derive the command path from argv, for parse errors that carry no context."""
+    from exo_cli._command_table import TABLE as TREE
 
-    path, found = "exo", TABLE
-    for word in argv:
-        if word not in found["commands"]:
+    path, node = "exo", TREE
+    for arg in argv:
+        if arg not in node["commands"]:
             break
-        path, found = f"{path} {word}", found["commands"][word]
+        path, node = f"{path} {arg}", node["commands"][arg]
     return path
 
 
 def _asks_for_json(argv: Sequence[str]) -> bool:
-    """Whether errors are to be JSON, known before anything is parsed: the parser's own complaints are errors too."""
-    for number, word in enumerate(argv):
-        if word == "--":
+    """Return whether argv requests JSON output. Runs before parsing so that parse errors are JSON too."""
+    for index, arg in enumerate(argv):
+        if arg == "--":
             return False
-        value = argv[number + 1] if word in {"-o", "--output"} and number + 1 < len(argv) else None
-        if value in {"json", "jsonl"} or word in {"-ojson", "-ojsonl", "--output=json", "--output=jsonl"}:
+        value = argv[index + 1] if arg in {"-o", "--output"} and index + 1 < len(argv) else None
+        if value in {"json", "jsonl"} or arg in {"-ojson", "-ojsonl", "--output=json", "--output=jsonl"}:
             return True
     return False
 
@@ -438,39 +441,39 @@ def _end(host: Host, error: ExoError) -> int:
 
 
 def kept(error: InternalError, cause: BaseException) -> InternalError:
-    """Keep the traceback in a file, and have the error name it."""
+    """Write the traceback to a crash report and add the report's path to the error."""
     import traceback
 
     report = [f"exo {__version__}, Python {sys.version}, {sys.platform}\n", *traceback.format_exception(cause)]
     try:
-        folder = find_paths().state
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path = folder / f"crash-{os.getpid()}.log"
+        directory = find_paths().state
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = directory / f"crash-{os.getpid()}.log"
         path.touch(mode=0o600)
         path.write_text("".join(report), errors="backslashreplace")
-        for old in sorted(folder.glob("crash-*.log"), key=lambda each: each.stat().st_mtime)[:-REPORTS_KEPT]:
+        for old in sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)[:-REPORTS_KEPT]:
             old.unlink()
-    except (OSError, ExoError) as reason:
-        error.message += f"\nno report could be written: {reason}"
+    except (OSError, ExoError) as write_error:
+        error.message += f"\ncannot write crash report: {write_error}"
     else:
-        error.message += f"\nthe report is in {path}"
+        error.message += f"\ncrash report written to {path}"
         error.hints = error.hints or (f"cat {path}",)
     return error
 
 
 def _how_to_write(error: OSError, argv: Sequence[str]) -> str | None:
-    """What helps when stdout does not take an answer; None when this error is not about that."""
+    """Return a hint for a failed output write, or None if the error has another cause."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EIO}:
         return "df -h"
     with suppress(OSError, ValueError):
         access = fcntl.fcntl(sys.stdout.fileno(), fcntl.F_GETFL) & os.O_ACCMODE
         if error.errno == errno.EBADF and access == os.O_RDONLY:
-            return f"{shlex.join(['exo', *argv])} > answer.txt"
+            return f"{shlex.join(['exo', *argv])} > output.txt"
     return None
 
 
 def _is_adrift() -> bool:
-    """Whether somebody removed the folder in which this was called: then no path can be made whole."""
+    """Return whether the working directory was deleted, which breaks relative path resolution."""
     try:
         os.getcwd()  # noqa: PTH109 - pathlib is slow to import
     except FileNotFoundError:
@@ -479,13 +482,13 @@ def _is_adrift() -> bool:
 
 
 def _drop_output() -> None:
-    """What is left in stdout's buffer, or comes yet, goes nowhere."""
+    """Redirect buffered and future stdout to /dev/null."""
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def die_of(number: signal.Signals) -> NoReturn:
-    """End by the signal itself, quietly: what is left in the streams' buffers goes nowhere."""
+    """Terminate the process with a signal's default action. Flush stdout first, or discard it for SIGPIPE."""
     with suppress(OSError, ValueError):
         if number == signal.SIGPIPE:
             _drop_output()

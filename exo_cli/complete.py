@@ -1,13 +1,13 @@
-"""What a TAB is answered with: candidates for a half-written command line. No typer, no pydantic, no event loop.
+"""Shell completion (`exo __complete SHELL ...`). Avoids typer, pydantic and trio to start fast.
 
-`exo __complete SHELL ...` walks the generated table of commands. Names of nodes, models, instances and runners are
-asked of this machine's node, for 80 ms at most; without an answer the last ones count. It never fails, never starts a
-node and never leaves the machine. What nodes say is not trusted: a value with an odd character is not offered.
+Commands and options come from the generated command table. Node, model, instance and runner names come from the local
+node, or from a cache if it does not respond within 80 ms. Completion never prints errors, starts a node or uses the
+network. Names are untrusted, so those with unsafe characters are dropped.
 """
 
 import sys
 
-TYPE_CHECKING = False  # typing itself is kept out of a TAB's way
+TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -19,23 +19,23 @@ Found = list[tuple[str, str]]
 
 
 def run(argv: list[str], plugins: "Callable[[], Found]" = list) -> int:
-    """Answer one TAB: a line `value<TAB>description` for each candidate, then `:done`, or `:files`.
+    """Print one `value<TAB>description` line per candidate and then `:done`, or `:files` to complete file names.
 
-    bash gives the line so far and its word breaks, and gets values only; zsh and fish give the words. `plugins` says
-    which commands there are besides our own; it is asked only where a command's name is due.
+    bash passes the partial line and its word-break characters, and receives only values; zsh and fish pass words.
+    `plugins` lists the plugin commands and is called only when completing a top-level command name.
     """
     try:
         shell, words, current, breaks = _read(argv)
-        found, prefix = candidates(words, current, plugins)
+        matches, prefix = candidates(words, current, plugins)
     except Exception:
         return 1
     try:
-        sys.stdout.write(_written(shell, current, breaks, found, prefix))
+        sys.stdout.write(_written(shell, current, breaks, matches, prefix))
         sys.stdout.flush()
     except OSError:
         import os
 
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # what is left in the buffer goes nowhere
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # discard buffered output
         return 1
     return 0
 
@@ -46,15 +46,15 @@ def _written(shell: str, current: str, breaks: str, found: "Found | None", prefi
     lines: list[str] = []
     for value, description in found:
         if shell == "bash":
-            cut = max((current.rfind(mark) for mark in "=:" if mark in breaks), default=-1) + 1
-            lines.append((prefix + value)[cut:] + ("" if value.endswith("=") else " "))
+            start = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
+            lines.append((prefix + value)[start:] + ("" if value.endswith("=") else " "))
         else:
             lines.append(f"{prefix}{value}\t{_printable(description)}")
     return "\n".join([*lines, ":done\n"])
 
 
 def _read(argv: list[str]) -> tuple[str, list[str], str, str]:
-    """The shell, the whole words after the program's name, the word being written, and bash's word breaks."""
+    """Return the shell, the complete words after the program name, the current word and bash's word breaks."""
     shell = argv[0]
     if shell == "bash":
         words, current = split(argv[1])
@@ -64,49 +64,51 @@ def _read(argv: list[str]) -> tuple[str, list[str], str, str]:
 
 
 def candidates(words: list[str], current: str, plugins: "Callable[[], Found]") -> "tuple[Found | None, str]":
-    """What can stand for `current`, and the part of it that stays before each; None means a file's name."""
+    """Return the candidates for `current` (None for file names) and the prefix to put before each."""
     from exo_cli._command_table import PLUGINS, TABLE
 
     node = TABLE
-    pending, seen, only_arguments, at_top = None, 0, False, True
+    pending, position, options_ended, at_root = None, 0, False, True
     for word in words:
         if pending is not None:
             pending = None
-        elif only_arguments:
-            seen += 1
+        elif options_ended:
+            position += 1
         elif word == "--":
-            only_arguments = True
+            options_ended = True
         elif word.startswith("-") and len(word) > 1:
-            name, given, _ = word.partition("=")
+            name, equals, _ = word.partition("=")
             kind = node["options"].get(name, ("", None))[1]
-            pending = kind if kind is not None and not given else None
+            pending = kind if kind is not None and not equals else None
         elif word in node["commands"]:
-            node, seen, at_top = node["commands"][word], 0, False
+            node, position, at_root = node["commands"][word], 0, False
         else:
-            seen += 1
+            position += 1
     prefix = ""
-    if pending is None and current.startswith("--") and "=" in current and not only_arguments:
+    if pending is None and current.startswith("--") and "=" in current and not options_ended:
         name, _, rest = current.partition("=")
         pending = node["options"].get(name, ("", None))[1]
         if pending is not None:
             prefix, current = name + "=", rest
     if pending is not None:
-        if isinstance(pending, list):  # several words, with commas
-            done, comma, current = current.rpartition(",")
-            prefix += done + comma
-        found = _values(pending)
-    elif current.startswith("-") and not only_arguments:
-        found = [(name, text) for name, (text, _) in node["options"].items() if name.startswith("--") or current == "-"]
-    elif node["commands"] and not seen and not only_arguments:
-        found = [(name, child["help"]) for name, child in node["commands"].items() if name not in PLUGINS]
-        found += plugins() if at_top else []
+        if isinstance(pending, list):  # comma-separated values
+            completed, comma, current = current.rpartition(",")
+            prefix += completed + comma
+        matches = _values(pending)
+    elif current.startswith("-") and not options_ended:
+        matches = [
+            (name, text) for name, (text, _) in node["options"].items() if name.startswith("--") or current == "-"
+        ]
+    elif node["commands"] and not position and not options_ended:
+        matches = [(name, child["help"]) for name, child in node["commands"].items() if name not in PLUGINS]
+        matches += plugins() if at_root else []
     else:
-        found = _argument(node["arguments"], seen)
-    return None if found is None else [each for each in found if each[0].startswith(current)], prefix
+        matches = _argument(node["arguments"], position)
+    return None if matches is None else [candidate for candidate in matches if candidate[0].startswith(current)], prefix
 
 
 def _argument(arguments: list[tuple[str, bool]], seen: int) -> Found | None:
-    """Values for the argument at a place; the last one may be repeatable."""
+    """Return the candidates for a positional argument. The last argument may be variadic."""
     if not arguments or (seen >= len(arguments) and not arguments[-1][1]):
         return []
     return _values(arguments[min(seen, len(arguments) - 1)][0])
@@ -125,7 +127,7 @@ def _values(kind: "str | tuple[str, ...] | list[str]") -> Found | None:
 
 
 def _of_node(kind: str) -> Found:
-    """What this machine's node says, else what it said last."""
+    """Return resource names from the local node, falling back to its last cached response."""
     from exo_cli.engine.system.paths import find_paths
 
     paths = find_paths()
@@ -135,12 +137,12 @@ def _of_node(kind: str) -> Found:
         lines = _remembered(cache) or (_catalogue() if kind == "model" else [])
     else:
         _remember(cache, lines)
-    found: Found = []
+    matches: Found = []
     for line in lines[:MOST]:
         value, _, description = line.partition("\t")
         if value and _OK.issuperset(value) and not value.startswith("-"):
-            found.append((value, description))
-    return found
+            matches.append((value, description))
+    return matches
 
 
 def _ask(path: str, kind: str) -> list[str] | None:
@@ -148,22 +150,22 @@ def _ask(path: str, kind: str) -> list[str] | None:
     import socket
     import time
 
-    # What this process took to start counts too, but a node gets half of the time at least.
-    left = BUDGET_SECONDS - min(time.process_time(), BUDGET_SECONDS / 2)
-    end = time.monotonic() + left
+    # Startup time counts against the timeout, but the node always gets at least half.
+    remaining = BUDGET_SECONDS - min(time.process_time(), BUDGET_SECONDS / 2)
+    deadline = time.monotonic() + remaining
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.settimeout(left)
+        connection.settimeout(remaining)
         connection.connect(path)
         connection.sendall(b'{"id":1,"method":"complete","params":{"kind":"%b"}}\n' % kind.encode())
         buffer = b""
-        # The greeting comes first, the answer is the second line.
+        # The first line is the hello message; the second is the response.
         while buffer.count(b"\n") < 2:
-            connection.settimeout(max(0.001, end - time.monotonic()))
-            piece = connection.recv(65536)
-            if not piece or time.monotonic() > end:
+            connection.settimeout(max(0.001, deadline - time.monotonic()))
+            chunk = connection.recv(65536)
+            if not chunk or time.monotonic() > deadline:
                 return None
-            buffer += piece
+            buffer += chunk
         lines = json.loads(buffer.split(b"\n")[1])["result"]["lines"]
         return [line for line in lines if isinstance(line, str)]
     except (OSError, ValueError, KeyError, TypeError):
@@ -181,7 +183,7 @@ def _remembered(cache: str) -> list[str]:
 
 
 def _catalogue() -> list[str]:
-    """The short names of models, for who has never had a node."""
+    """Return completion lines for the built-in model catalog, used when nothing is cached."""
     import json
 
     with open(f"{__file__[: -len('complete.py')]}engine/store/catalogue.json", "rb") as file:  # noqa: PTH123
@@ -191,37 +193,37 @@ def _catalogue() -> list[str]:
 def _remember(cache: str, lines: list[str]) -> None:
     import os
 
-    draft = f"{cache}.{os.getpid()}"
+    temp_path = f"{cache}.{os.getpid()}"
     try:
         os.makedirs(os.path.dirname(cache), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
-        with open(draft, "w", encoding="utf-8", errors="replace") as file:  # noqa: PTH123
+        with open(temp_path, "w", encoding="utf-8", errors="replace") as file:  # noqa: PTH123
             file.write("\n".join(line.replace("\n", " ") for line in lines[:MOST]))
-        os.replace(draft, cache)  # noqa: PTH105
+        os.replace(temp_path, cache)  # noqa: PTH105
     except OSError:
         pass
 
 
 def _printable(text: str) -> str:
-    return "".join(each if each.isprintable() else " " for each in text)[:120]
+    return "".join(char if char.isprintable() else " " for char in text)[:120]
 
 
 def split(line: str) -> tuple[list[str], str]:
-    """An unfinished line as a shell would split it: the whole words, and the one being written."""
+    """Split an unfinished line by shell rules into its complete words and the current word."""
     words: list[str] = []
     word, quote, escaped, started = "", "", False, False
-    for letter in line:
+    for char in line:
         if escaped:
-            word, escaped = word + letter, False
-        elif letter == "\\" and quote != "'":
+            word, escaped = word + char, False
+        elif char == "\\" and quote != "'":
             escaped = started = True
         elif quote:
-            quote, word = ("", word) if letter == quote else (quote, word + letter)
-        elif letter in "'\"":
-            quote, started = letter, True
-        elif letter in " \t\n":
+            quote, word = ("", word) if char == quote else (quote, word + char)
+        elif char in "'\"":
+            quote, started = char, True
+        elif char in " \t\n":
             if started or word:
                 words.append(word)
             word, started = "", False
         else:
-            word += letter
+            word += char
     return words, word

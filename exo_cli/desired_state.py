@@ -1,7 +1,7 @@
-"""Declared: the models that somebody wants placed, as a file says, and what would have to change for it.
+"""Parse a placement file and compute the changes that make the cluster match it.
 
-Of a model that the file names there are as many instances as it says, each as it says; others of it go. What it does
-not name is left alone, unless it is to be pruned.
+Each listed model gets exactly the specified replicas; its other instances are deleted. Unlisted models are left alone
+unless pruning is enabled.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,23 +16,21 @@ from exo_cli.input_files import table_in
 from exo_cli.ui import views
 
 _HELP = "exo apply --help"
-# What `exo place` is told, and of which kind it is.
+# File key -> (parameter of the `place` RPC, type).
 _PLACED: Mapping[str, tuple[str, type]] = {
     "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
     "engine": ("engine", str), "context": ("context_tokens", int),
 }  # fmt: skip
 _KINDS: Mapping[str, type] = {"replicas": int, "keep-alive": str, **{key: kind for key, (_, kind) in _PLACED.items()}}
-_SAID = {int: "a number", str: "text", list: "a list"}
+_SAID = {int: "a number", str: "a string", list: "a list"}
 
-FileOption = Annotated[
-    str, typer.Option("--file", "-f", metavar="FILE", help="What is to be there, as TOML; - is stdin.")
-]
-PruneOption = Annotated[bool, typer.Option("--prune", help="Take off the models that the file does not name, too.")]
+FileOption = Annotated[str, typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")]
+PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete instances of models not in the file.")]
 
 
 @dataclass(frozen=True, slots=True)
 class Declared:
-    """A model that the file names. `asked` is what `place` is told."""
+    """Desired state of one model. `params` are the parameters of the `place` RPC."""
 
     name: str
     replicas: int
@@ -42,8 +40,9 @@ class Declared:
 
 @dataclass(slots=True)
 class Change:
-    """What is done to an instance: created, changed, deleted, or nothing (`unchanged`). One that is to be created has
-    no id yet, and `asked` says how.
+    """Planned action on an instance: `created`, `changed`, `deleted` or `unchanged`.
+
+    `params` are the action's RPC parameters. An instance to be created has no ID yet.
     """
 
     action: str
@@ -54,7 +53,7 @@ class Change:
 
     @property
     def item(self) -> Message:
-        """As scripts get it."""
+        """The JSON representation of this change."""
         return {"instance_id": self.instance_id, "model": self.model, "action": self.action, "why": self.why}
 
 
@@ -70,34 +69,34 @@ CHANGE = views.Kind(
 
 
 def declared_in(file: str) -> list[Declared]:
-    """The models that a file names. Raises NotFoundError, BadDataError."""
-    whole = table_in(file, "--file", _HELP)
-    if not whole:  # where a pipe broke, --prune would take everything off
-        raise _fault("it names no models; [models] alone says that there are to be none")
-    models = whole.pop("models", {})
-    if whole or not isinstance(models, dict):
-        raise _fault(f"{next(iter(whole), 'models')!a} is no table of models, as [models.smollm2] begins one")
-    return [_declared(name, each) for name, each in cast("Mapping[str, object]", models).items()]
+    """Load the model specs from a placement file. Raises NotFoundError or BadDataError."""
+    document = table_in(file, "--file", _HELP)
+    if not document:  # otherwise --prune would delete everything after a failed pipe
+        raise _fault("file is empty; use an empty [models] table to declare no models")
+    models = document.pop("models", {})
+    if document or not isinstance(models, dict):
+        raise _fault(f"{next(iter(document), 'models')!a} is not a table of models (e.g. [models.smollm2])")
+    return [_declared(name, table) for name, table in cast("Mapping[str, object]", models).items()]
 
 
 def _declared(name: str, said: object) -> Declared:
     if not isinstance(said, dict):
-        raise _fault(f"{name!a} has to be a table, as [models.{name}] begins one")
+        raise _fault(f"{name!a} must be a table: [models.{name}]")
     table = cast("dict[str, Any]", said)
     for key, value in table.items():
-        if (kind := _KINDS.get(key)) is None:
-            raise _fault(f"{name}: there is no {key!a}, but {', '.join(_KINDS)}")
-        if not isinstance(value, kind) or isinstance(value, bool):
-            raise _fault(f"{name}: {key} has to be {_SAID[kind]}")
+        if (expected_type := _KINDS.get(key)) is None:
+            raise _fault(f"{name}: unknown key {key!a}; expected one of {', '.join(_KINDS)}")
+        if not isinstance(value, expected_type) or isinstance(value, bool):
+            raise _fault(f"{name}: {key} must be {_SAID[expected_type]}")
     replicas = table.get("replicas", 1)
     if not 0 <= replicas <= 1000:
-        raise _fault(f"{name}: replicas has to be from 0 to 1000")
+        raise _fault(f"{name}: replicas must be between 0 and 1000")
     try:
-        kept_seconds = keep_alive_seconds(table.get("keep-alive"))
+        keep_alive = keep_alive_seconds(table.get("keep-alive"))
     except UsageError:
-        raise _fault(f"{name}: keep-alive is neither a time like 10m or 1h nor 'forever'") from None
-    asked = {param: table[key] for key, (param, _) in _PLACED.items() if key in table}
-    return Declared(name, replicas, kept_seconds, {"model": model_name(name), **asked})
+        raise _fault(f"{name}: keep-alive must be a duration (e.g. 10m, 1h) or 'forever'") from None
+    params = {param: table[key] for key, (param, _) in _PLACED.items() if key in table}
+    return Declared(name, replicas, keep_alive, {"model": model_name(name), **params})
 
 
 def _fault(what: str) -> BadDataError:
@@ -105,44 +104,46 @@ def _fault(what: str) -> BadDataError:
 
 
 def differences(client: Client, wanted: Sequence[Declared], *, prune: bool) -> list[Change]:
-    """What has to happen, model by model, and what stays as it is.
+    """Compare the specs with the cluster and return the action for each instance, including unchanged ones.
 
     Raises:
-        BadDataError: a model is named twice.
-        ExoError: see the method `place`: one is unknown, or can be placed nowhere, however much goes.
+        BadDataError: a spec is invalid or a model is listed twice.
+        ExoError: a model is unknown, or cannot be placed even after deletions.
     """
-    placed = {str(each["instance_id"]): each for each in client.call("instances")["items"]}
+    all_instances = {str(item["instance_id"]): item for item in client.call("instances")["items"]}
     names, changes = dict[str, str](), list[Change]()
-    for each in wanted:
-        # Forced: what goes may make the room that is missing now.
+    for spec in wanted:
+        # Force the dry run, since deletions may free the memory it needs.
         try:
-            plan = client.call("place", deadline_seconds=60, **each.asked, dry_run=True, force=True)["item"]
+            plan = client.call("place", deadline_seconds=60, **spec.asked, dry_run=True, force=True)["item"]
         except UsageError as error:
-            raise _fault(f"{each.name}: {error.message.removeprefix('--')}") from None
+            raise _fault(f"{spec.name}: {error.message.removeprefix('--')}") from None
         model = str(plan["model"])
-        if (other := names.setdefault(model, each.name)) != each.name:
-            raise _fault(f"{other} and {each.name} are the same model")
-        own = {key: item for key, item in placed.items() if item["model"] == model}
-        changes += _of_model(each, model, own, [key for key in plan["fitting"] if key in own])
+        if (other := names.setdefault(model, spec.name)) != spec.name:
+            raise _fault(f"{other} and {spec.name} are the same model")
+        instances = {key: item for key, item in all_instances.items() if item["model"] == model}
+        changes += _of_model(spec, model, instances, [key for key in plan["fitting"] if key in instances])
     if prune:
-        left = {key: item for key, item in placed.items() if item["model"] not in names}
-        changes += [Change("deleted", item["model"], key, "it is not in the file") for key, item in left.items()]
+        unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
+        changes += [Change("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
     return changes
 
 
 def _of_model(each: Declared, model: str, own: Mapping[str, Message], fitting: list[str]) -> Iterator[Change]:
-    kept = sorted(fitting, key=lambda key: own[key]["status"] != "ready")[: each.replicas]
+    retained_ids = sorted(fitting, key=lambda instance_id: own[instance_id]["status"] != "ready")[: each.replicas]
     seconds = each.keep_alive_seconds
-    for key in kept:
-        is_kept_so = seconds is None or (own[key]["keep_alive_seconds"] or 0) == seconds
-        before = own[key]["keep_alive_seconds"]
-        why = None if is_kept_so else f"it is kept for {before} s" if before else "it is kept for ever"
-        asked: Message = {} if is_kept_so else {"keep_alive_seconds": seconds}
-        yield Change("unchanged" if is_kept_so else "changed", model, key, why, asked)
-    for number in range(len(kept), each.replicas):
-        asked = {**each.asked, "new": number > 0, **({} if seconds is None else {"keep_alive_seconds": seconds})}
-        yield Change("created", model, None, f"{number} of {each.replicas} are there", asked)
-    for key in own:
-        if key not in kept:
-            why = f"there are more than {each.replicas}" if key in fitting else "it is not as the file says"
-            yield Change("deleted", model, key, why)
+    for instance_id in retained_ids:
+        is_current = seconds is None or (own[instance_id]["keep_alive_seconds"] or 0) == seconds
+        current_seconds = own[instance_id]["keep_alive_seconds"]
+        reason = (
+            None if is_current else f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
+        )
+        params: Message = {} if is_current else {"keep_alive_seconds": seconds}
+        yield Change("unchanged" if is_current else "changed", model, instance_id, reason, params)
+    for index in range(len(retained_ids), each.replicas):
+        params = {**each.asked, "new": index > 0, **({} if seconds is None else {"keep_alive_seconds": seconds})}
+        yield Change("created", model, None, f"{index} of {each.replicas} replicas exist", params)
+    for instance_id in own:
+        if instance_id not in retained_ids:
+            reason = f"exceeds replicas = {each.replicas}" if instance_id in fitting else "does not match the file"
+            yield Change("deleted", model, instance_id, reason)

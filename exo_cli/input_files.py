@@ -1,4 +1,4 @@
-"""Documents that people hand to a command: JSON or TOML in a file or on stdin. It does not know what is in them."""
+"""Read user-supplied JSON and TOML from a file or stdin, with size and depth limits."""
 
 import json
 import re
@@ -19,16 +19,16 @@ _TOML_STRING_OR_COMMENT = (
 
 
 def document_in(file: str, option: str, write_one: str) -> object:
-    """What the JSON in a file says (`-`: stdin). `option` named the file, `write_one` is a command that makes one.
+    """Load JSON from a file (`-` for stdin). Errors name `option`; `hint` is a command that writes a valid file.
 
     Raises:
-        NotFoundError: there is no such file.
-        BadDataError: it cannot be read, is no JSON, or longer than any that makes sense.
+        NotFoundError: the file does not exist.
+        BadDataError: the file is unreadable, is invalid JSON or exceeds a limit.
     """
     try:
         document = json.loads(_read(file, option))
     except ValueError:
-        raise BadDataError(f"{option}: {file} is no JSON", write_one) from None
+        raise BadDataError(f"{option}: {file} is not valid JSON", write_one) from None
     except RecursionError:
         raise _limit_error(f"{option}: {file}", limits.TOO_DEEP, file) from None
     if violation := limits.find_violation(document, allow_nan=True):
@@ -37,11 +37,11 @@ def document_in(file: str, option: str, write_one: str) -> object:
 
 
 def table_in(file: str, option: str, write_one: str) -> dict[str, Any]:
-    """The same of a file that is TOML."""
+    """Load TOML from a file (`-` for stdin). Arguments and errors are as for `load_json`."""
     try:
         return parse_toml(_read(file, option).decode(), f"{option}: {file}", file)
     except ValueError as error:
-        raise BadDataError(f"{option}: {file} is no TOML: {error}", write_one) from None
+        raise BadDataError(f"{option}: {file} is not valid TOML: {error}", write_one) from None
 
 
 def parse_toml(text: str, subject: str, file: str) -> dict[str, Any]:
@@ -72,23 +72,23 @@ def _limit_error(subject: str, violation: str, file: str) -> BadDataError:
 
 
 def _read(file: str, option: str) -> bytes:
-    found = bytes_in(file, option, limits.MAX_FILE_BYTES + 1)
-    check_file_size(found, f"{option}: {file}", file)
-    return found
+    content = bytes_in(file, option, limits.MAX_FILE_BYTES + 1)
+    check_file_size(content, f"{option}: {file}", file)
+    return content
 
 
 def check_file_size(content: bytes, subject: str, file: str) -> None:
     """Raise BadDataError if the content read from `file` exceeds the size limit."""
     if len(content) > limits.MAX_FILE_BYTES:
-        raise BadDataError(f"{subject} is longer than {bytes_said(limits.MAX_FILE_BYTES)}", f"ls -lh {shown(file)}")
+        raise BadDataError(f"{subject} is larger than {bytes_said(limits.MAX_FILE_BYTES)}", f"ls -lh {shown(file)}")
 
 
 def bytes_in(file: str, option: str, most_bytes: int) -> bytes:
-    """What is in a file, or so much of it. Raises as `document_in` where there is none, or it cannot be read."""
+    """Read up to `max_bytes` from a file (`-` for stdin). Raises NotFoundError, or BadDataError if unreadable."""
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as stream:
             return stream.read(most_bytes)
     except FileNotFoundError:
-        raise NotFoundError(f"{option}: there is no file {file}", f"ls {shown(Path(file).parent)}") from None
+        raise NotFoundError(f"{option}: no such file: {file}", f"ls {shown(Path(file).parent)}") from None
     except OSError as error:
-        raise BadDataError(f"{option}: {file} cannot be read: {error.strerror}", f"ls -l {shown(file)}") from None
+        raise BadDataError(f"{option}: cannot read {file}: {error.strerror}", f"ls -l {shown(file)}") from None

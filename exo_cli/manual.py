@@ -1,13 +1,8 @@
-"""Everything that is written from the program: man pages, the table that completion walks, and the schemas.
+"""Generate the man pages, the completion table and the JSON schemas from the command tree.
 
-`python -m exo_cli.manual write` puts the files there, `check` compares them with what it would write and names the
-command that mends it; the two differ in their last lines alone. The tree has the commands of this distribution that
-come as plugins too. The pages of sections 5 and 7 are written by hand, but for the examples of `docs/scripting.md`; the
-table of exit codes in one of them is checked against the enum.
-
-Guides: a document in Markdown as a page of man(7), so that whoever has only the program can read it too. Pure.
-
-Of Markdown it knows what our documents have: headings, paragraphs, code, links and tables of two columns.
+`python -m exo_cli.manual write` updates the files, and `check` reports stale ones. Bundled plugins are included. Pages
+in sections 5 and 7 are handwritten, except the one converted from `docs/scripting.md`. The exit code page is checked
+against `ExitCode`.
 """
 
 import enum
@@ -25,7 +20,7 @@ from typer.core import TyperArgument, TyperGroup, TyperOption
 from exo_cli import __version__
 from exo_cli.app import LazyGroup, app, load
 from exo_cli.commands import TABLE
-from exo_cli.commands.config import options as settings_in
+from exo_cli.commands.config import options as config_options
 from exo_cli.commands.events import event_types
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.options import CPU_DTYPES
@@ -38,18 +33,21 @@ _INLINE = re.compile(r"`([^`]+)`|\[([^]]+)\]\([^)]+\)")
 
 
 def guide_page(markdown: str, name: str, head: str) -> str:
-    """The page of a document; its first line is what it is about, `head` the line with `.TH`."""
+    """Convert Markdown to a man page. The first line is the title; `header` is the `.TH` line.
+
+    Supports headings, paragraphs, code, links and two-column tables.
+    """
     title, _, rest = markdown.partition("\n")
-    about = title.removeprefix("# ")
-    named = f"{escaped(name)} \\- {escaped(about[:1].lower() + about[1:])}"
-    return "\n".join([head, ".SH NAME", named, ".SH DESCRIPTION", *_lines(rest.strip())]) + "\n"
+    description = title.removeprefix("# ")
+    name_line = f"{escaped(name)} \\- {escaped(description[:1].lower() + description[1:])}"
+    return "\n".join([head, ".SH NAME", name_line, ".SH DESCRIPTION", *_lines(rest.strip())]) + "\n"
 
 
 def _lines(text: str) -> Iterator[str]:
-    """Every block of the text. What is code is known by the fences around it, whatever it looks like."""
+    """Yield the roff lines for each Markdown block, leaving fenced code unformatted."""
     is_first = True
-    for number, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
-        if number % 2:
+    for index, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
+        if index % 2:
             yield from (".PP", ".nf", *map(escaped, piece.rstrip().split("\n")), ".fi")
             continue
         for block in filter(None, piece.strip().split("\n\n")):
@@ -64,7 +62,7 @@ def _lines(text: str) -> Iterator[str]:
 
 
 def _table(block: str) -> Iterator[str]:
-    """A tag and a text for each row, under what the first column is."""
+    """Render a two-column table as tagged paragraphs under the first column's header."""
     rows = [re.split(r"(?<!\\) \| ", line.strip("| ")) for line in block.split("\n")]
     yield f".SS {escaped(rows[0][0])}"
     for left, right in rows[2:]:
@@ -72,14 +70,12 @@ def _table(block: str) -> Iterator[str]:
 
 
 def _said(line: str) -> str:
-    """A line of running text, with its code in bold."""
-    found, end = "", 0
+    """Render a line of prose as roff, with inline code in bold."""
+    out, end = "", 0
     for match in _INLINE.finditer(line):
-        found += escaped(line[end : match.start()]) + (
-            f"\\fB{escaped(match[1])}\\fR" if match[1] else escaped(match[2])
-        )
+        out += escaped(line[end : match.start()]) + (f"\\fB{escaped(match[1])}\\fR" if match[1] else escaped(match[2]))
         end = match.end()
-    return found + escaped(line[end:])
+    return out + escaped(line[end:])
 
 
 CHECKOUT = Path(__file__).parents[1]
@@ -90,10 +86,10 @@ EXAMPLES = CHECKOUT / "docs/scripting.md"
 GENERAL = sorted(CHECKOUT.glob("man/man[57]/*"))
 TOPICS = sorted(page.stem.removeprefix("exo-") for page in GENERAL)
 Kind = str | tuple[str, ...] | list[str] | None
-# What completion offers for a value or an argument, by its name in usage lines.
+# Completion candidates by metavar.
 KINDS: dict[str, Kind] = {
     "INSTANCE": "instance", "NODE": "node", "RUNNER": "runner", "MODEL": "model", "LOG": "file", "FILE": "file",
-    "FORMAT": tuple(f"{each}=" if each is Format.VALUE else each.value for each in Format),
+    "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
     "DTYPE": CPU_DTYPES, "KIND": generate.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "WHAT": ("ready", "running", "created", "deleted"),
     "TYPE": tuple(event_types()),
@@ -102,114 +98,114 @@ KINDS: dict[str, Kind] = {
 
 
 def tree() -> tuple[Any, Any]:
-    """The root command with every command in it, and its context."""
+    """Return the root command and its context."""
     root: Any = typer.main.get_command(app)
-    assert isinstance(root, LazyGroup), "the root is our own"
+    assert isinstance(root, LazyGroup), "the app is built with LazyGroup"
     context = typer.Context(root, info_name="exo", help_option_names=["-h", "--help"])
     return root, context
 
 
 def children(command: Any, context: Any) -> Iterator[tuple[str, Any, Any]]:
-    """The commands below one, each with its own context."""
-    found: dict[str, Any] = {}
+    """Yield the name, command and context of each visible subcommand."""
+    subcommands: dict[str, Any] = {}
     if isinstance(command, LazyGroup):
-        found = {row.name: load(row.name) for row in TABLE} | own_plugins()
+        subcommands = {row.name: load(row.name) for row in TABLE} | own_plugins()
     elif isinstance(command, TyperGroup):
-        found = {name: command.get_command(context, name) for name in command.list_commands(context)}
-    for name, child in found.items():
+        subcommands = {name: command.get_command(context, name) for name in command.list_commands(context)}
+    for name, child in subcommands.items():
         if not child.hidden:
             yield name, child, typer.Context(child, info_name=name, parent=context)
 
 
 def summary(command: Any) -> str:
-    """The first line of its help, without the full stop."""
+    """Return the first line of a command's help, without the final period."""
     return str(command.help or "").strip().split("\n")[0].rstrip(".")
 
 
 def choices(parameter: Any) -> tuple[str, ...]:
-    """The words that a parameter takes, when they are fixed."""
-    fixed = parameter.type_descriptor.choices or ()
-    return tuple(str(each.value if isinstance(each, enum.Enum) else each) for each in fixed)
+    """Return a parameter's allowed values, or an empty tuple if it is unrestricted."""
+    values = parameter.type_descriptor.choices or ()
+    return tuple(str(choice.value if isinstance(choice, enum.Enum) else choice) for choice in values)
 
 
 def options(command: Any, context: Any) -> list[Any]:
-    """The options that are shown."""
-    shown = [each for each in command.get_params(context) if isinstance(each, TyperOption) and not each.hidden]
-    return sorted(shown, key=lambda each: each.name == "help")
+    """Return a command's non-hidden options, with --help last."""
+    params = [param for param in command.get_params(context) if isinstance(param, TyperOption) and not param.hidden]
+    return sorted(params, key=lambda param: param.name == "help")
 
 
 def arguments(command: Any, context: Any) -> list[Any]:
-    """The arguments that are shown."""
-    return [each for each in command.get_params(context) if isinstance(each, TyperArgument) and not each.hidden]
+    """Return a command's non-hidden arguments."""
+    return [param for param in command.get_params(context) if isinstance(param, TyperArgument) and not param.hidden]
 
 
-# -- the table that completion walks ----------------------------------------------------------------------------------
+# -- completion table --------------- ----------------------------------------------------------------------------------
 
 
 def completion_table() -> str:
-    """The module `_command_table`."""
+    """Return the source of the `_command_table` module."""
     table = _node(*tree())
-    return f'''"""The tree of commands as completion walks it. Written by `{MENDS}`; do not edit."""
+    return f'''"""Command tree for shell completion. Generated by `{MENDS}`; do not edit."""
 
 # fmt: off
 # ruff: noqa: E501
-# An option's second part: None for a flag, its words (in a list: several, with commas), or the kind of its value.
+# Options map to (help, kind). Kind: None (flag), a tuple (choices), a list (comma-separated choices) or a type name.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
 TABLE: "dict[str, Any]" = {_literal(table, "")}
-# Of these, what comes as a plugin: it is there where plugins are.
+# Bundled plugin commands, available only when plugins are enabled.
 PLUGINS = {tuple(own_plugins())}
-# What exo config sets.
-SETTINGS = {tuple(key for key, _ in settings_in(table))}
+# Keys accepted by exo config.
+SETTINGS = {tuple(key for key, _ in config_options(table))}
 '''
 
 
 def _literal(value: object, indent: str) -> str:
-    """A value as Python text, a key a line, so that a change of one option is a change of one line."""
+    """Format a value as a Python literal with one key per line, to keep diffs small."""
     if not isinstance(value, dict) or not value:
         return repr(value)
     inner = indent + " "
-    rows = [f"{inner}{key!r}: {_literal(each, inner)},\n" for key, each in value.items()]
+    rows = [f"{inner}{key!r}: {_literal(item, inner)},\n" for key, item in value.items()]
     return "{\n" + "".join(rows) + indent + "}"
 
 
 def _node(command: Any, context: Any) -> dict[str, Any]:
-    found, fields = dict[str, tuple[str, Kind]](), [*fields_of(context.command_path.partition(" ")[2]), "help"]
+    option_entries, fields = dict[str, tuple[str, Kind]](), [*fields_of(context.command_path.partition(" ")[2]), "help"]
     for option in options(command, context):
         kind = fields if option.name == "fields" else _value_kind(option)
         for name in _names(option, long_last=False):
-            found[name] = ((option.help or "").rstrip("."), kind)
+            option_entries[name] = ((option.help or "").rstrip("."), kind)
     return {
         "help": summary(command),
-        "commands": {name: _node(child, below) for name, child, below in children(command, context)},
-        "options": found,
-        "arguments": [(_value_kind(each) or "", each.nargs == -1) for each in arguments(command, context)],
+        "commands": {name: _node(child, child_context) for name, child, child_context in children(command, context)},
+        "options": option_entries,
+        "arguments": [(_value_kind(argument) or "", argument.nargs == -1) for argument in arguments(command, context)],
     }
 
 
 def _names(option: Any, *, long_last: bool) -> list[str]:
-    """How an option is written. Sorted, since those of --help come in the order of a set."""
-    return sorted((*option.opts, *option.secondary_opts), key=lambda each: each.startswith("--") is long_last)
+    """Return an option's flags in a stable order; typer builds those of --help from a set."""
+    return sorted((*option.opts, *option.secondary_opts), key=lambda flag: flag.startswith("--") is long_last)
 
 
 def _value_kind(parameter: Any) -> Kind:
     is_number = parameter.type_descriptor.annotation in {int, float}
-    plain = "" if not is_number else "time" if parameter.metavar == "TIME" else "number"
-    taken = choices(parameter) or KINDS.get(parameter.metavar or "", plain)
-    return None if getattr(parameter, "is_flag", False) else taken
+    fallback = "" if not is_number else "time" if parameter.metavar == "TIME" else "number"
+    kind = choices(parameter) or KINDS.get(parameter.metavar or "", fallback)
+    return None if getattr(parameter, "is_flag", False) else kind
 
 
 # -- man pages --------------------------------------------------------------------------------------------------------
 
 
 def page(command: Any, context: Any, path: tuple[str, ...]) -> str:
-    """The man page of one command."""
+    """Render the man page of one command."""
     name = "-".join(path)
-    below = [(each, child) for each, child, _ in children(command, context)]
+    subcommands = [(entry, child) for entry, child, _ in children(command, context)]
     lines = [
-        f'.\\" Written by {escaped(MENDS)}; do not edit.',
+        f'.\\" Generated by {escaped(MENDS)}; do not edit.',
         f'.TH {name.upper()} 1 {_date()} "exo {__version__}" "exo Manual"',
         ".SH NAME",
         f"{escaped(name)} \\- {escaped(summary(command))}",
@@ -218,20 +214,20 @@ def page(command: Any, context: Any, path: tuple[str, ...]) -> str:
         *(escaped(piece) for piece in command.collect_usage_pieces(context)),
         ".SH DESCRIPTION",
         *paragraphs(command.help or summary(command)),
-        *_section("ARGUMENTS", [_argument_lines(each) for each in arguments(command, context)]),
-        *_section("OPTIONS", [_option_lines(each, context) for each in options(command, context)]),
-        *_section("COMMANDS", [_command_lines(name, each, summary(child)) for each, child in below]),
+        *_section("ARGUMENTS", [_argument_lines(entry) for entry in arguments(command, context)]),
+        *_section("OPTIONS", [_option_lines(entry, context) for entry in options(command, context)]),
+        *_section("COMMANDS", [_command_lines(name, entry, summary(child)) for entry, child in subcommands]),
         ".SH EXIT STATUS",
-        "0 when it is done; the others are in",
+        "0 on success. For other codes, see",
         ".BR exo\\-exit\\-codes (7).",
         ".SH SEE ALSO",
-        *_see_also(path, [each for each, _ in below]),
+        *_see_also(path, [entry for entry, _ in subcommands]),
     ]
     return "\n".join(lines) + "\n"
 
 
 def _date() -> str:
-    """Pages are committed: their date is fixed, or given by whoever builds a release."""
+    """Return a reproducible page date: SOURCE_DATE_EPOCH if set, otherwise the Unix epoch."""
     seconds = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d")
 
@@ -246,18 +242,18 @@ def _argument_lines(argument: Any) -> list[str]:
 
 def _option_lines(option: Any, context: Any) -> list[str]:
     names = _names(option, long_last=True)
-    words = "|".join(choices(option))
-    value = "" if option.is_flag else f" \\fI{escaped(option.metavar or words or option.name.upper())}\\fR"
-    lines = [".TP", ", ".join(f"\\fB{escaped(each)}\\fR" for each in names) + value, *paragraphs(option.help or "")]
-    if word := _default(option, context):
-        lines.append(f"Default: {escaped(word)}.")
+    alternatives = "|".join(choices(option))
+    value = "" if option.is_flag else f" \\fI{escaped(option.metavar or alternatives or option.name.upper())}\\fR"
+    lines = [".TP", ", ".join(f"\\fB{escaped(flag)}\\fR" for flag in names) + value, *paragraphs(option.help or "")]
+    if default := _default(option, context):
+        lines.append(f"Default: {escaped(default)}.")
     if option.envvar:
         lines.append(f"Environment: \\fB{escaped(str(option.envvar))}\\fR.")
     return lines
 
 
 def _default(option: Any, context: Any) -> str:
-    """What an option is when it is left out; empty where that goes without saying."""
+    """Format an option's default, or return an empty string if there is none to show."""
     if isinstance(option.show_default, str):
         return option.show_default
     default = option.get_default(context)
@@ -276,76 +272,76 @@ def _see_also(path: tuple[str, ...], below: list[str]) -> list[str]:
     pages = [("-".join(path[:-1]), 1)] if len(path) > 1 else []
     pages += [("-".join((*path, name)), 1) for name in below]
     if len(path) == 1:
-        pages += [(each.stem, int(each.suffix[1:])) for each in GENERAL]
+        pages += [(topic.stem, int(topic.suffix[1:])) for topic in GENERAL]
     return [
-        f".BR {escaped(name)} ({section}){',' if number < len(pages) else ''}"
-        for number, (name, section) in enumerate(pages, 1)
+        f".BR {escaped(name)} ({section}){',' if index < len(pages) else ''}"
+        for index, (name, section) in enumerate(pages, 1)
     ]
 
 
 def pages() -> dict[str, str]:
-    """The path and text of the page of every command."""
-    found: dict[str, str] = {}
+    """Render the man page of every command, keyed by path."""
+    pages: dict[str, str] = {}
 
     def visit(command: Any, context: Any, path: tuple[str, ...]) -> None:
         file = f"man/man1/{'-'.join(path)}.1"
-        assert file not in found, f"two commands would share {file}: no hyphens in the names of commands"
-        found[file] = page(command, context, path)
-        for name, child, below in children(command, context):
-            visit(child, below, (*path, name))
+        assert file not in pages, f"two commands would share {file}: command names must not contain hyphens"
+        pages[file] = page(command, context, path)
+        for name, child, child_context in children(command, context):
+            visit(child, child_context, (*path, name))
 
     visit(*tree(), ("exo",))
-    return found
+    return pages
 
 
 # -- write and check --------------------------------------------------------------------------------------------------
 
 
 def texts() -> dict[str, str]:
-    """Every file that is written from the tree, by its path in the checkout."""
+    """Render every generated file, keyed by its path in the repository."""
     schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.texts().items()}
-    head = f'.TH EXO\\-SCRIPTING 7 {_date()} "exo {__version__}" "exo Manual"'
-    scripting = guide_page(EXAMPLES.read_text(encoding="utf-8"), "exo-scripting", head)
+    header = f'.TH EXO\\-SCRIPTING 7 {_date()} "exo {__version__}" "exo Manual"'
+    scripting = guide_page(EXAMPLES.read_text(encoding="utf-8"), "exo-scripting", header)
     return {COMMAND_TABLE: completion_table(), **schemas, **pages(), "man/man7/exo-scripting.7": scripting}
 
 
 def exit_code_faults() -> list[str]:
-    """Where the hand-written table of exit codes differs from the enum."""
-    written = (CHECKOUT / EXIT_CODES_PAGE).read_text()
-    listed = {int(number): name for number, name in re.findall(r"^\.B (\d+) ([a-z_]+)$", written, re.MULTILINE)}
-    meant = {code.value: code.name.lower() for code in ExitCode}
+    """Return one error per mismatch between the exit code man page and `ExitCode`."""
+    text = (CHECKOUT / EXIT_CODES_PAGE).read_text()
+    documented = {int(value): name for value, name in re.findall(r"^\.B (\d+) ([a-z_]+)$", text, re.MULTILINE)}
+    expected = {code.value: code.name.lower() for code in ExitCode}
     return [
-        f"{EXIT_CODES_PAGE}: {number} is {listed.get(number, 'missing')}, in the program {meant.get(number, 'missing')}"
-        for number in sorted(listed.keys() | meant.keys())
-        if listed.get(number) != meant.get(number)
+        f"{EXIT_CODES_PAGE}: {value} is {documented.get(value, 'missing')}, expected {expected.get(value, 'missing')}"
+        for value in sorted(documented.keys() | expected.keys())
+        if documented.get(value) != expected.get(value)
     ]
 
 
 def main(argv: list[str]) -> int:
-    """`write` or `check`; the exit code."""
+    """Run `write` or `check` and return the exit code."""
     if argv not in (["write"], ["check"]):
         sys.stderr.write("usage: python -m exo_cli.manual write|check\n")
         return 2
-    meant = texts()
-    written = ("man/man1/*.1", "exo_cli/schemas/*.json")
-    present = {str(path.relative_to(CHECKOUT)) for each in written for path in CHECKOUT.glob(each)}
+    expected = texts()
+    patterns = ("man/man1/*.1", "exo_cli/schemas/*.json")
+    present = {str(path.relative_to(CHECKOUT)) for pattern in patterns for path in CHECKOUT.glob(pattern)}
     stale = [
         path
-        for path, text in meant.items()
+        for path, text in expected.items()
         if not (CHECKOUT / path).is_file() or (CHECKOUT / path).read_text(encoding="utf-8") != text
     ]
-    extra = sorted(present - meant.keys())
-    faults = exit_code_faults()
-    sys.stderr.writelines(f"{fault}\n" for fault in faults)
+    extra = sorted(present - expected.keys())
+    errors = exit_code_faults()
+    sys.stderr.writelines(f"{error}\n" for error in errors)
     if argv == ["check"]:
-        sys.stderr.writelines(f"{path} is not what the program says now; mend it: {MENDS}\n" for path in stale + extra)
-        return int(bool(stale or extra or faults))
+        sys.stderr.writelines(f"{path} is out of date; run: {MENDS}\n" for path in stale + extra)
+        return int(bool(stale or extra or errors))
     for path in stale:
         (CHECKOUT / path).parent.mkdir(parents=True, exist_ok=True)
-        (CHECKOUT / path).write_text(meant[path], encoding="utf-8")
+        (CHECKOUT / path).write_text(expected[path], encoding="utf-8")
     for path in extra:
         (CHECKOUT / path).unlink()
-    return int(bool(faults))
+    return int(bool(errors))
 
 
 if __name__ == "__main__":

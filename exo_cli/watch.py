@@ -1,4 +1,4 @@
-"""Watches: a list of a node that is shown again with each change, for every command that has `--watch`."""
+"""Shared implementation of `--watch`."""
 
 from typing import Annotated, NoReturn
 
@@ -11,13 +11,13 @@ from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.ui import views
 from exo_cli.ui.console import Format
 
-WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Show every change until interrupted.")]
+WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Watch for changes until interrupted.")]
 ReconnectOption = Annotated[
     float,
     typer.Option(
         "--reconnect-timeout",
         metavar="TIME",
-        help="How long a node that is lost meanwhile is looked for.",
+        help="How long to retry after losing the connection to the node.",
         show_default="1m",
     ),
 ]
@@ -25,18 +25,18 @@ __all__ = ["RECONNECT_SECONDS", "ReconnectOption", "WatchOption", "watch"]
 
 
 def watch(host: Host, kind: views.Kind, what: str, reconnect_seconds: float) -> NoReturn:
-    """Until interrupted: a table that is drawn again on a terminal, changes in a pipe."""
-    changing = Changing(kind.key)
+    """Watch a resource list until interrupted: redraw the table on a terminal, or print each change to a pipe."""
+    tracker = Changing(kind.key)
     with host.connect() as client:
         for event in Keeping(client, host.console.say, reconnect_seconds).stream("watch", what=what):
             if event.get("type") == "changed":
-                deltas = changing.take(event)
+                deltas = tracker.take(event)
                 if host.format is Format.TABLE and host.console.on_terminal:
                     host.console.clear_screen()
                     host.show_list(kind, event, f"no {what}")
                 else:
                     _tell(host, kind, deltas)
-    raise UnavailableError("the node ended the watch", "exo node show")
+    raise UnavailableError("the node closed the watch stream", "exo node show")
 
 
 def _tell(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
