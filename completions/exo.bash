@@ -1,5 +1,5 @@
 # bash completion for exo (bash 3.2 and later; bash-completion is not needed)
-# What bash 3.2, which has no compopt, is given in place of its own list of files.
+# File name completion for bash 3.2, which has no compopt.
 _exo_files() {
     local file end
     while IFS= read -r file; do

@@ -1,4 +1,4 @@
-"""Say on which nodes a model is."""
+"""List the nodes that run a model."""
 
 import typer
 
@@ -9,7 +9,7 @@ app = typer.Typer()
 
 @app.command()
 def where(ctx: typer.Context, model: str, endpoint: EndpointOption = None) -> None:
-    """Say on which nodes a model is."""
+    """List the nodes that run a model."""
     host = Host.of(ctx)
     with host.connect() as client:
         for runner in client.call("runners")["items"]:

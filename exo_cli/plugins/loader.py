@@ -1,6 +1,6 @@
-"""Runs a plugin so that a broken one breaks nothing else: whatever it raises is an error with its package's name.
+"""Load and run plugins, attributing any failure to the plugin's package.
 
-As a program (`python -m exo_cli.plugins.loader NAME TARGET`) it imports one plugin and says how that went.
+`python -m exo_cli.plugins.loader NAME TARGET` imports one plugin and reports the result.
 """
 
 import importlib
@@ -25,21 +25,21 @@ if TYPE_CHECKING:
 
 
 def run(host: Host, plugin: PluginFacts, arguments: list[str]) -> int:
-    """Run a plugin with the words that follow its name; its exit code. A program takes this process's place."""
+    """Run a plugin and return its exit code. An executable plugin replaces this process."""
     if plugin.source == PROGRAM:
         _become(host, plugin, arguments)
     target = load(plugin)
     try:
         if not _is_typer(target):
             return _seen(int(target(arguments, host) or 0))
-        mounted = mount(target)
-        how = {"obj": host, "help_option_names": ["-h", "--help"]}
-        with mounted.make_context(f"exo {plugin.name}", arguments, **how) as context:
-            mounted.invoke(context)
-    except SystemExit as end:
-        if isinstance(end.code, int) or end.code is None:
-            return _seen(end.code or 0)
-        host.console.say(str(end.code))
+        command = mount(target)
+        context_args = {"obj": host, "help_option_names": ["-h", "--help"]}
+        with command.make_context(f"exo {plugin.name}", arguments, **context_args) as context:
+            command.invoke(context)
+    except SystemExit as exit_request:
+        if isinstance(exit_request.code, int) or exit_request.code is None:
+            return _seen(exit_request.code or 0)
+        host.console.say(str(exit_request.code))
         return 1
     except BaseException as error:
         if _is_ours(error):
@@ -49,24 +49,24 @@ def run(host: Host, plugin: PluginFacts, arguments: list[str]) -> int:
 
 
 def _seen(code: int) -> int:
-    """An exit code as the shell sees it: of eight bits, where 256 would look as if all was well."""
+    """Truncate an exit code to 8 bits without turning a failure such as 256 into success."""
     return code & 0xFF or int(code != 0)
 
 
 def mount(target: typer.Typer) -> Any:
-    """A plugin's app as a command, without typer's own completion: that is for programs, and `exo` has its own."""
+    """Build a command from a plugin's Typer app, dropping typer's completion options in favor of exo's."""
     command = _plain(typer.main.get_command(target))
-    command.params = [each for each in command.params if each.name not in {"install_completion", "show_completion"}]
+    command.params = [param for param in command.params if param.name not in {"install_completion", "show_completion"}]
     return configure(command)
 
 
 def own_plugins() -> dict[str, Any]:
-    """The commands that this distribution offers as every other one can, by name."""
+    """Load the plugin commands shipped in this distribution, keyed by name."""
     return {plugin.name: mount(load(plugin)) for plugin in scan(sys.path) if plugin.dist == "exo-cli"}
 
 
 def _plain(command: Any) -> Any:
-    """Its help, as that of every command: no boxes, nothing that a pipe would choke on."""
+    """Switch a command tree to plain-text help, like that of built-in commands."""
     command.rich_markup_mode = None
     for child in getattr(command, "commands", {}).values():
         _plain(child)
@@ -74,7 +74,7 @@ def _plain(command: Any) -> Any:
 
 
 def load(plugin: PluginFacts) -> Any:
-    """What the entry point names. Whatever goes wrong in there, an exit too, is that plugin's error."""
+    """Import a plugin's entry point. Any failure, including SystemExit, raises InternalError."""
     module, _, attribute = plugin.target.partition(":")
     try:
         target: Any = importlib.import_module(module)
@@ -86,13 +86,13 @@ def load(plugin: PluginFacts) -> Any:
         raise broken(plugin, "cannot be loaded", error) from error
     if not _is_typer(target) and (hasattr(target, "make_context") or not callable(target)):
         kind = "a click command" if hasattr(target, "make_context") else f"a {type(target).__name__}"
-        reason = TypeError(f"it offers {kind}; exo takes a typer.Typer or a callable (argv, host)")
+        reason = TypeError(f"entry point is {kind}; expected a typer.Typer or a callable (argv, host)")
         raise broken(plugin, "cannot be used", reason) from reason
     return target
 
 
 def broken(plugin: PluginFacts, how: str, error: BaseException) -> InternalError:
-    """A plugin's failure, with whose it is and how to be rid of it."""
+    """Build an error that names the failed plugin, with hints to diagnose or uninstall it."""
     summary = " ".join(f"{type(error).__name__}: {error}".split())[:300]
     hints = [f"exo plugin doctor {plugin.name}"]
     if plugin.dist and plugin.dist != PACKAGE:
@@ -105,57 +105,57 @@ def _is_typer(target: object) -> bool:
 
 
 def _is_ours(error: BaseException) -> bool:
-    """Errors with a meaning of their own: ours, and typer's complaints about what was typed."""
-    ours = ExoError | typer.Exit | typer.Abort | typer.BadParameter.mro()[2] | BrokenPipeError | KeyboardInterrupt
-    return isinstance(error, ours)
+    """Return whether the app handles this exception itself, rather than treating it as a plugin crash."""
+    expected = ExoError | typer.Exit | typer.Abort | typer.BadParameter.mro()[2] | BrokenPipeError | KeyboardInterrupt
+    return isinstance(error, expected)
 
 
 def _become(host: Host, plugin: PluginFacts, arguments: list[str]) -> NoReturn:
-    # One that another hides is not what the name finds.
-    found = _program_for([plugin.name, *arguments]) if plugin.standing == RUNS else None
-    path, taken = found or (plugin.target, 1)
+    # Looking up a shadowed plugin by name would find the one that shadows it.
+    match = _program_for([plugin.name, *arguments]) if plugin.standing == RUNS else None
+    path, n_consumed = match or (plugin.target, 1)
     environment = dict(os.environ, EXO_PLUGIN_API="1", EXO_BIN=sys.argv[0], EXO_COLOR=host.console.color)
     if host.chosen is not None:
         environment["EXO_ENDPOINT"] = host.chosen.address
     if host.output is not None:
         environment["EXO_OUTPUT"] = f"value=.{host.path}" if host.path else host.output.value
     sys.stdout.flush()
-    for each in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and what it becomes would too
-        signal.signal(each, signal.SIG_DFL)
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and exec would inherit that
+        signal.signal(signum, signal.SIG_DFL)
     try:
-        os.execve(path, [path, *arguments[taken - 1 :]], environment)
+        os.execve(path, [path, *arguments[n_consumed - 1 :]], environment)
     except OSError as error:
-        is_lost = isinstance(error, FileNotFoundError)  # it was found: what its first line names was not
-        why = "what its first line names is not there" if is_lost else error.strerror
-        code = cast("ExitCode", 127 if is_lost else 126)  # those of a shell
-        raise FailedError(f"{path} cannot be run: {why}", f"head -n 1 {path}", exit_code=code) from None
+        no_interpreter = isinstance(error, FileNotFoundError)  # the script exists, so its interpreter is missing
+        reason = "interpreter not found" if no_interpreter else error.strerror
+        code = cast("ExitCode", 127 if no_interpreter else 126)  # shell convention
+        raise FailedError(f"cannot run {path}: {reason}", f"head -n 1 {path}", exit_code=code) from None
 
 
 def _program_for(words: list[str]) -> tuple[str, int] | None:
-    """The program whose name takes the most of these words (`exo-foo-bar` for `foo bar`), and how many it takes."""
-    plain = list(itertools.takewhile(lambda word: word.isascii() and word.isalnum(), words))
-    if not plain or not is_allowed(plain[0]):
+    """Return the longest-matching executable (`exo-foo-bar` for `foo bar`) and the number of arguments it consumes."""
+    name_parts = list(itertools.takewhile(lambda arg: arg.isascii() and arg.isalnum(), words))
+    if not name_parts or not is_allowed(name_parts[0]):
         return None
-    folders = search_path()
-    for count in range(len(plain), 0, -1):
-        paths = (f"{folder}/exo-{'-'.join(plain[:count])}" for folder in folders)
+    directories = search_path()
+    for count in range(len(name_parts), 0, -1):
+        paths = (f"{directory}/exo-{'-'.join(name_parts[:count])}" for directory in directories)
         if path := next(filter(may_run, paths), None):
             return path, count
     return None
 
 
 def probe(name: str, target: str) -> int:
-    """Import one plugin and say how that went, as JSON on stdout: what `plugin doctor` runs in a process of its own."""
-    plugin = next(each for each in entry_points() if (each.name, each.target) == (name, target))
+    """Import one plugin and print the time and any error as JSON. `exo plugin doctor` runs this in a subprocess."""
+    plugin = next(candidate for candidate in entry_points() if (candidate.name, candidate.target) == (name, target))
     import traceback
 
-    began, error, trace = time.perf_counter(), None, ""
+    start, error, trace = time.perf_counter(), None, ""
     try:
         load(plugin)
     except InternalError as reason:
         error, trace = reason.message, "".join(traceback.format_exception(reason.__cause__))
-    found = {"import_ms": (time.perf_counter() - began) * 1000, "error": error, "trace": trace}
-    sys.stdout.write("\n" + json.dumps(found) + "\n")
+    result = {"import_ms": (time.perf_counter() - start) * 1000, "error": error, "trace": trace}
+    sys.stdout.write("\n" + json.dumps(result) + "\n")
     return 0
 
 
