@@ -1,4 +1,4 @@
-"""`exo apply -f FILE`: make what is placed as a file says."""
+"""`exo apply`: apply a placement file to the cluster."""
 
 import time
 from contextlib import suppress
@@ -20,53 +20,53 @@ def apply(
     file: FileOption,
     prune: PruneOption = False,
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Whether to wait until all is so; else what goes does so at once.")
+        bool, typer.Option("--wait/--no-wait", help="Wait for completion; --no-wait deletes old instances at once.")
     ] = True,
     timeout: Annotated[
-        float, typer.Option(metavar="TIME", help="How long to wait, for all together.", show_default="10m")
+        float, typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m")
     ] = 600.0,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Make what is placed as a file says, and say of each instance whether it was created, changed, unchanged or
-    deleted.
+    """Apply a placement file to the cluster.
 
-    The file is TOML. Each model has a table, as [models.smollm2], in which may stand: replicas (1), keep-alive,
-    nodes, min-nodes, strategy, engine and context, each as exo place takes it.
+    Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing.
 
-    What has to go for it goes when the rest is ready, or before, where there is no room for both. Given twice, the
-    same file changes nothing.
+    The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and the exo
+    place options keep-alive, nodes, min-nodes, strategy, engine and context.
+
+    Old instances are deleted once the new ones are ready, or first if there is not enough memory for both.
     """
-    host, wanted = Host.of(ctx), declared_in(file)
+    host, specs = Host.of(ctx), declared_in(file)
     with host.connect() as client:
-        changes = differences(client, wanted, prune=prune)
-        applying = Applying(host, client, changes, time.monotonic() + timeout if wait else None)
-        applying.run()
+        changes = differences(client, specs, prune=prune)
+        applier = Applying(host, client, changes, time.monotonic() + timeout if wait else None)
+        applier.run()
     if host.format in MACHINE:
-        host.show_list(CHANGE, {"items": [each.item for each in changes]})
+        host.show_list(CHANGE, {"items": [change.item for change in changes]})
 
 
 class Applying:
-    """The changes on their way: what comes, then what goes."""
+    """Executes planned changes: creations and updates first, then deletions."""
 
     def __init__(self, host: Host, client: Client, changes: list[Change], end: float | None) -> None:
-        """`end` (monotonic) is when waiting is over; None does not wait."""
+        """Prepare the changes. `deadline` is a monotonic time, or None to skip waiting."""
         self._host, self._client, self._changes, self._end = host, client, changes, end
-        self._going = [each for each in changes if each.action == "deleted"]
+        self._going = [change for change in changes if change.action == "deleted"]
 
     def run(self) -> None:
-        """Carry all out. What fails ends it: then nothing more is deleted."""
-        staying = [each for each in self._changes if each.action != "deleted"]
-        for each in staying:
-            if each.instance_id is None:
-                each.instance_id = str(self._placed(each)["instance_id"])
-            elif each.asked:
-                wish = {"instance_id": each.instance_id, **each.asked}
-                self._client.call("keep", **wish, **self._host.command())
-            self._say(each)
-        for each in staying:
+        """Apply all changes. Stop at the first failure, skipping the remaining deletions."""
+        desired = [change for change in self._changes if change.action != "deleted"]
+        for change in desired:
+            if change.instance_id is None:
+                change.instance_id = str(self._placed(change)["instance_id"])
+            elif change.asked:
+                params = {"instance_id": change.instance_id, **change.asked}
+                self._client.call("keep", **params, **self._host.command())
+            self._say(change)
+        for change in desired:
             if self._end is not None:
-                self._host.bring_up(self._client, {"instance_id": each.instance_id}, self._left())
+                self._host.bring_up(self._client, {"instance_id": change.instance_id}, self._left())
         self._delete()
 
     def _placed(self, change: Change) -> Message:
@@ -83,18 +83,18 @@ class Applying:
         return item
 
     def _delete(self) -> None:
-        going, self._going = self._going, []
-        for each in going:
-            with suppress(NotFoundError):  # it went by itself
-                self._client.call("delete", instance_id=each.instance_id, **self._host.command())
-        for each in going:
+        deletes, self._going = self._going, []
+        for change in deletes:
+            with suppress(NotFoundError):  # already deleted
+                self._client.call("delete", instance_id=change.instance_id, **self._host.command())
+        for change in deletes:
             if self._end is not None:
                 with suppress(NotFoundError):
-                    self._host.wait_instance(self._client, str(each.instance_id), "deleted", self._left())
-            self._say(each)
+                    self._host.wait_instance(self._client, str(change.instance_id), "deleted", self._left())
+            self._say(change)
 
     def _left(self) -> float:
-        assert self._end is not None, "who does not wait has no time left over"
+        assert self._end is not None, "only called when waiting"
         return max(0.001, self._end - time.monotonic())
 
     def _say(self, change: Change) -> None:

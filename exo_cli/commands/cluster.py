@@ -1,17 +1,4 @@
-"""`exo cluster`: init, join, invite, show, promote, rotate, leave.
-
-`exo cluster join`: get the secret with a code, or from a file, start a node with it, and wait until it belongs.
-
-`exo cluster rotate`: another secret for the cluster, while everything goes on.
-
-`exo cluster leave`: this machine belongs to no cluster any more, and nobody there waits for it.
-
-`exo cluster init`: a secret, a node that has it, and the line to type on the next machine.
-
-`exo cluster promote`: make a node the master, in order.
-
-This machine's part in a cluster: starting its node, and telling people how the next gets in.
-"""
+"""`exo cluster`: init, join, invite, show, promote, rotate and leave."""
 
 import sys
 import time
@@ -53,44 +40,46 @@ INVITATION = views.Kind("Invitation", "invitation", "address", ())
 
 
 def hold(host: Host, command: str) -> Lock:
-    """Nobody else changes what this machine belongs to meanwhile. Raises UsageError where another one is meant."""
+    """Return the lock on this machine's cluster membership. Raises UsageError if --endpoint was passed."""
     if host.chosen is not None and host.chosen.source == "--endpoint":
-        raise UsageError(f"exo cluster {command} is about this machine, not about another node", "exo cluster show")
-    return Lock(host.config.data / "cluster.lock", "the cluster of this machine", "exo cluster show")
+        raise UsageError(
+            f"exo cluster {command} acts on this machine and does not accept --endpoint", "exo cluster show"
+        )
+    return Lock(host.config.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
 
 
 def start(host: Host, options: NodeOptions) -> Message:
-    """Start the node of this machine in the background; what it says of itself."""
+    """Start the local node in the background and return its details."""
     item = node_started(host.config.output(), *options.words)
-    host.console.say(f"node {item['node_id']} ({item['name']}) listens on {item['listen']}, pid {item['pid']}")
+    host.console.say(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
     return item
 
 
 def issue_invitation(host: Host, client: Client) -> None:
-    """Let a machine in, and print what is to be typed there."""
+    """Create a join code and print the command to run on the joining machine."""
     reply = client.call("invite")
     item: Message = reply["item"]
-    # Quoted where a shell would take it for something else: zsh looks for files like [fd00::1].
+    # Quote the address: zsh treats [fd00::1] as a glob.
     command = f"exo cluster join {quote(item['code'] + '@' + str(item['address']).removesuffix(f':{DOOR_PORT}'))}"
     if not host.takes_summary:
         host.show_item(INVITATION, {**reply, "item": {**item, "command": command}})
         return
-    host.console.say(f"within {item['seconds_left'] // 60} minutes, on the one machine that is to join:")
+    host.console.say(f"run this on the joining machine within {item['seconds_left'] // 60} minutes:")
     host.console.data(command)
 
 
 def promote(
     ctx: typer.Context,
-    node: Annotated[str, typer.Argument(metavar="NODE", help="Its id, the beginning of it, or its name.")],
+    node: Annotated[str, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.")],
     timeout: Annotated[
-        float, typer.Option(metavar="TIME", help="How long to wait until it is.", show_default="15s")
+        float, typer.Option(metavar="TIME", help="Maximum time to wait for the transfer.", show_default="15s")
     ] = 15.0,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Make a node the master now.
+    """Make a node the master.
 
-    The one before hands over; runners and open chats notice nothing.
+    The current master transfers leadership. Runners and running requests are not affected.
     """
     host = Host.of(ctx)
     with host.connect() as client:
@@ -106,20 +95,20 @@ def promote(
 
 ListenOption = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Where other nodes reach the node that is started, as of exo node start."),
+    typer.Option(metavar="HOST:PORT", help="Address to listen on for peers, as in exo node start."),
 ]
 StrictOption = Annotated[
-    bool, typer.Option("--strict", help="A cluster that never goes on without a majority of its voters.")
+    bool, typer.Option("--strict", help="Create a cluster that requires a quorum of voters to make progress.")
 ]
 
 
 def init(
     ctx: typer.Context, listen: ListenOption = None, strict: StrictOption = False, output: OutputOption = None
 ) -> None:
-    """Begin a cluster that other machines can join.
+    """Create a cluster that other machines can join.
 
-    It makes the secret of the cluster, starts a node in the background unless one runs, and prints what to type on the
-    next machine. Where there is a cluster already, it only lets one more machine in.
+    Generates the cluster secret, starts a background node if none is running, and prints the command to run on the next
+    machine. If the cluster already exists, only issues a new join code.
     """
     host = Host.of(ctx)
     with hold(host, "init"), ExitStack() as stack:
@@ -133,14 +122,14 @@ def init(
         if secret is None:
             _found(host, options)
         else:
-            host.console.say("this machine belongs to a cluster already")
+            host.console.say("this machine already belongs to a cluster")
             if client is None:
                 start(host, options)
         issue_invitation(host, client or stack.enter_context(Client(local_endpoint())))
 
 
 def _found(host: Host, options: NodeOptions) -> None:
-    """A node with a secret that is new. Where it does not start there is no cluster either, and so no secret."""
+    """Generate a secret and start a node with it. Delete the secret if the node fails to start."""
     file = host.config.secret
     try:
         keep_secret(file, fresh_secret())
@@ -148,11 +137,11 @@ def _found(host: Host, options: NodeOptions) -> None:
     except BaseException:
         file.unlink(missing_ok=True)
         raise
-    host.console.say(f"the secret of this cluster is in {file}")
+    host.console.say(f"cluster secret written to {file}")
 
 
 def started_with(listen: str | None, peers: tuple[str, ...] = (), *, strict: bool = False) -> NodeOptions:
-    """What the node of this machine is started with. Raises UsageError."""
+    """Build the local node's options. Raises UsageError if `listen` is invalid."""
     from exo_cli.engine.net.addresses import checked_address
 
     if listen is not None:
@@ -161,108 +150,108 @@ def started_with(listen: str | None, peers: tuple[str, ...] = (), *, strict: boo
 
 
 def _check_strict(client: Client) -> None:
-    """Only who founds a cluster makes it strict. Raises ConflictError: this one was founded, and is not."""
+    """Raise ConflictError unless the cluster is strict. Strict mode can only be set at creation."""
     if not client.call("status")["item"]["strict"]:
-        raise ConflictError("the cluster of this machine was founded without --strict", "exo cluster invite")
+        raise ConflictError("the cluster was created without --strict", "exo cluster invite")
 
 
 def _check_knows(client: Client, secret: Secret | None) -> None:
-    """A node reads the secret when it starts. Raises ConflictError: this one has another one, or none."""
-    known = client.call("cluster")["item"].get("fingerprint")
-    if secret is None or known != secret.fingerprint:
+    """Raise ConflictError unless the running node has this secret. Nodes read the secret at startup."""
+    fingerprint = client.call("cluster")["item"].get("fingerprint")
+    if secret is None or fingerprint != secret.fingerprint:
         raise ConflictError(
-            f"the node of this machine (pid {client.hello.get('pid')}) was started without the secret of a cluster",
+            f"the local node (pid {client.hello.get('pid')}) was started without the cluster secret",
             "exo node stop && exo cluster init",
         )
 
 
 def _check_listens(client: Client, listen: str | None) -> None:
-    """Raises ConflictError: the node that runs listens elsewhere than it is to."""
-    if listen is not None and listen != (now := client.call("node")["item"]["listen"]):
+    """Raise ConflictError if the running node listens on an address other than `listen`."""
+    if listen is not None and listen != (current := client.call("node")["item"]["listen"]):
         raise ConflictError(
-            f"the node of this machine listens on {now} already", f"exo node stop && exo cluster init --listen {listen}"
+            f"the local node is already listening on {current}", f"exo node stop && exo cluster init --listen {listen}"
         )
 
 
 STOP_SECONDS = 30.0
 DISMISS_SECONDS = 12.0
-HANDOVER_SECONDS = 20.0  # a node that was lost just before counts for half of them
+HANDOVER_SECONDS = 20.0  # detecting a newly lost node takes half of this
 
 
 def leave(
     ctx: typer.Context,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask first.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
 ) -> None:
-    """Make this machine leave its cluster.
+    """Remove this machine from its cluster.
 
-    Its node is stopped, and the secret of the cluster deleted. What is placed on this machine ends. Its event log is
-    kept aside; models, and who this node is, stay.
+    Stops the node and its instances, deletes the cluster secret and archives the event log. Model files and the node's
+    identity are kept.
     """
     host = Host.of(ctx)
     with hold(host, "leave"):
         paths, client = host.config, running()
         if client is None and not paths.secret.exists() and not paths.log.exists():
-            host.console.say("this machine belongs to no cluster")
+            host.console.say("this machine is not in a cluster")
             return
         if not yes:
-            question = "This ends what is placed on this machine. Leave the cluster?"
-            about, unasked = "this machine is to leave its cluster", "exo cluster leave --yes"
-            confirm.ask(host.console, question, about=about, unasked=unasked)
+            question = "This stops all instances on this machine. Leave the cluster?"
+            action, hint = "this machine will leave its cluster", "exo cluster leave --yes"
+            confirm.ask(host.console, question, about=action, unasked=hint)
         if client is not None:
             with client:
                 _part(host, client)
         with HomeLock(paths):
-            kept = put_aside(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
-    host.console.say("this machine belongs to no cluster any more")
-    if kept is not None:
-        host.console.say("its event log was moved to:")
-        host.console.data(visible(str(kept)))
+            archived_log = put_aside(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
+    host.console.say("this machine has left the cluster")
+    if archived_log is not None:
+        host.console.say("event log moved to:")
+        host.console.data(visible(str(archived_log)))
 
 
 def _part(host: Host, client: Client) -> None:
-    """Stop the node; then the others are told, since one that runs would join again."""
+    """Stop the local node, then ask a peer to remove it. A node that is still running would rejoin."""
     node_id = client.hello.get("node_id")
     nodes: list[Message] = [] if client.hello.get("solo") else client.call("nodes")["items"]
     if len(nodes) > 1:
         _hand_over(host, client, node_id)
     stop_node(client, STOP_SECONDS, host.console.progress)
-    others = [each["addresses"][0] for each in nodes if each["node_id"] != node_id and each["addresses"]]
-    if others and not any(_is_told(host, address, node_id) for address in others):
-        host.console.say("no other node could be told: they notice it within ten seconds")
+    peer_addresses = [node["addresses"][0] for node in nodes if node["node_id"] != node_id and node["addresses"]]
+    if peer_addresses and not any(_is_told(host, address, node_id) for address in peer_addresses):
+        host.console.say("could not notify any peer; they will detect the departure within 10 seconds")
     host.console.end_progress()
 
 
 def _hand_over(host: Host, client: Client, node_id: object) -> None:
-    """Have another node be master, and most voters others than this one, as far as there are any.
+    """Promote a peer, if there is one, and wait until the peers have a quorum without this node.
 
-    Else they would miss it for ten seconds, and a strict cluster would wait for it for ever.
+    Otherwise the cluster would stall for 10 seconds, or forever in strict mode.
     """
-    end, refused = time.monotonic() + HANDOVER_SECONDS, set[object]()
-    while time.monotonic() < end:
+    deadline, failed_ids = time.monotonic() + HANDOVER_SECONDS, set[object]()
+    while time.monotonic() < deadline:
         nodes: list[Message] = client.call("nodes")["items"]
-        others = [each for each in nodes if each["node_id"] != node_id and each["state"] == "alive"]
-        voters = [each for each in nodes if each["voter"]]
-        if any(each["master"] for each in others):
-            if 2 * sum(each in others for each in voters) > len(voters):
+        peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
+        voters = [node for node in nodes if node["voter"]]
+        if any(node["master"] for node in peers):
+            if 2 * sum(node in peers for node in voters) > len(voters):
                 return
-            host.console.progress("waiting until the others go on without this machine")
+            host.console.progress("waiting for the remaining nodes to form a quorum")
             time.sleep(0.1)
             continue
-        if not (able := [each["node_id"] for each in others if each["node_id"] not in refused]):
+        if not (candidates := [node["node_id"] for node in peers if node["node_id"] not in failed_ids]):
             return
         try:
-            host.follow(client.stream("promote", node_id=able[0], timeout_seconds=5.0, **host.command()))
+            host.follow(client.stream("promote", node_id=candidates[0], timeout_seconds=5.0, **host.command()))
         except ExoError:
-            refused.add(able[0])  # it comes and goes, or has just gone
+            failed_ids.add(candidates[0])  # a non-voter, or just lost
 
 
 def _is_told(host: Host, address: str, node_id: object) -> bool:
-    host.console.progress(f"telling the node at {address}")
+    host.console.progress(f"notifying the node at {address}")
     try:
-        with Client(Endpoint(address, "the cluster")) as other:
-            other.call("dismiss", deadline_seconds=DISMISS_SECONDS, node_id=node_id, **host.command())
+        with Client(Endpoint(address, "the cluster")) as client:
+            client.call("dismiss", deadline_seconds=DISMISS_SECONDS, node_id=node_id, **host.command())
     except NotFoundError:
-        return True  # they have noticed
+        return True  # already removed
     except ExoError:
         return False
     return True
@@ -274,20 +263,18 @@ ROTATE_SECONDS = 60.0
 
 def rotate(
     ctx: typer.Context,
-    yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Leave nodes outside that are away, and do not ask.")
-    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Exclude unreachable nodes without confirmation.")] = False,
     output: OutputOption = None,
 ) -> None:
-    """Give the cluster a new secret.
+    """Rotate the cluster secret.
 
-    Every node that is alive gets it, and from then on the one before lets nobody in: neither a machine that was lost,
-    nor one that is away meanwhile, which has to leave and join again. Runners and open chats go on.
+    Every live node receives the new secret, and the old one stops working. Machines that are lost or offline must leave
+    and rejoin. Runners and running requests are not affected.
     """
     host = Host.of(ctx)
     with hold(host, "rotate"):
         if read_secret(host.config.secret) is None:
-            raise ConflictError("this machine has no secret of a cluster", "exo cluster init")
+            raise ConflictError("this machine has no cluster secret", "exo cluster init")
         with Client(local_endpoint()) as client:
             reply = _rotated(host, client, yes=yes)
     if not host.takes_summary:
@@ -295,12 +282,12 @@ def rotate(
         return
     item: Message = reply["item"]
     count = len(item["nodes"])
-    host.console.say(f"the cluster has a new secret, on {count} {'node' if count == 1 else 'nodes'}; its fingerprint:")
+    host.console.say(f"rotated the secret on {count} {'node' if count == 1 else 'nodes'}; new fingerprint:")
     host.console.data(visible(str(item["fingerprint"])))
-    for each in item["late"]:
-        host.console.say(f"{visible(each)} does not answer; it takes the new secret when it is back")
-    for each in item["outside"]:
-        host.console.say(f"{visible(each)} is outside; there: exo cluster leave, then exo cluster join")
+    for node in item["late"]:
+        host.console.say(f"{visible(node)} is not responding; it will switch to the new secret when it returns")
+    for node in item["outside"]:
+        host.console.say(f"{visible(node)} was excluded; on that machine, run exo cluster leave, then exo cluster join")
 
 
 def _rotated(host: Host, client: Client, *, yes: bool) -> Message:
@@ -309,8 +296,8 @@ def _rotated(host: Host, client: Client, *, yes: bool) -> Message:
     except ConflictError as error:
         if error.code != "away" or not host.console.is_typed:
             raise
-        question, about = f"{visible(error.message)}. Go on?", "nodes may be left outside"
-        confirm.ask(host.console, question, about=about, unasked="exo cluster rotate --yes")
+        question, action = f"{visible(error.message)}. Continue?", "nodes may be excluded"
+        confirm.ask(host.console, question, about=action, unasked="exo cluster rotate --yes")
         return client.call("rotate", deadline_seconds=ROTATE_SECONDS, yes=True)
 
 
@@ -323,36 +310,36 @@ def join(
     invitation: Annotated[
         str | None,
         typer.Argument(
-            metavar="CODE@HOST", help="What exo cluster invite prints there; - reads it from stdin.", show_default=False
+            metavar="CODE@HOST", help="Join code from exo cluster invite; - reads stdin.", show_default=False
         ),
     ] = None,
     secret_file: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="The secret of the cluster, in place of a code.")
+        Path | None, typer.Option(metavar="FILE", help="Join with a cluster secret file instead of a code.")
     ] = None,
     peer: Annotated[
-        list[str] | None, typer.Option(metavar="HOST:PORT", help="With --secret-file: a node of the cluster.")
+        list[str] | None, typer.Option(metavar="HOST:PORT", help="Address of a cluster node (with --secret-file).")
     ] = None,
     listen: ListenOption = None,
     output: OutputOption = None,
 ) -> None:
-    """Make this machine a node of a cluster.
+    """Join this machine to a cluster.
 
-    The code is from a machine that is in it: exo cluster invite. It works once, so it does no harm that others on this
-    machine can see it while the command runs.
+    Get a code by running exo cluster invite on a member. The code is single-use, so it is safe for it to appear in the
+    process list.
     """
     host = Host.of(ctx)
     if (invitation is None) == (secret_file is None) or (secret_file is None) != (not peer):
-        raise UsageError("either a code and where it is from, or --secret-file with --peer", _EXAMPLE)
+        raise UsageError("specify either CODE@HOST, or --secret-file with --peer", _EXAMPLE)
     from exo_cli.engine.net.addresses import check_listens
 
     with hold(host, "join"):
         started_with(listen)
         if secret_file is None:
-            code, place = parse_invitation(sys.stdin.readline() if invitation == "-" else invitation or "")
+            code, address = parse_invitation(sys.stdin.readline() if invitation == "-" else invitation or "")
             _check_free(host.config)
             if listen is not None:
                 check_listens(listen)
-            secret, peers = _let_in(code, *place)
+            secret, peers = _let_in(code, *address)
         else:
             peers = tuple(peer or ())
             secret = _secret_in(secret_file, peers)
@@ -364,63 +351,63 @@ def join(
         host.show_item(CLUSTER, reply)
     else:
         item: Message = reply["item"]
-        host.console.say(f"this machine is one of {len(item['nodes'])} nodes of the cluster")
+        host.console.say(f"joined a cluster of {len(item['nodes'])} nodes")
         host.console.data(views.said(item["cluster_id"]))
 
 
 def parse_invitation(typed: str) -> tuple[Code, tuple[str, int]]:
-    """The code, and host and port of the door. Raises UsageError, which does not show the code."""
+    """Parse CODE@HOST[:PORT] into the code and the pairing address. Raises UsageError without revealing the code."""
     from exo_cli.engine.net.addresses import split_address
 
-    written, _, place = typed.strip().rpartition("@")
-    if place.count(":") > 1 and not place.startswith("["):
-        place = f"[{place}]"  # an IPv6 address as other programs show it
-    has_port = place.rpartition("]")[2].count(":") == 1
+    code, _, address = typed.strip().rpartition("@")
+    if address.count(":") > 1 and not address.startswith("["):
+        address = f"[{address}]"  # bare IPv6 address
+    has_port = address.rpartition("]")[2].count(":") == 1
     try:
-        return parse_code(written), split_address(place if has_port else f"{place}:{DOOR_PORT}")
+        return parse_code(code), split_address(address if has_port else f"{address}:{DOOR_PORT}")
     except ValueError as error:
-        raise UsageError(f"this is not CODE@HOST: {error}", _EXAMPLE) from None
+        raise UsageError(f"invalid CODE@HOST: {error}", _EXAMPLE) from None
 
 
 def _check_free(paths: Paths) -> None:
-    """Refuse what belongs elsewhere, before a code is used up. Raises ConflictError."""
+    """Raise ConflictError if this machine is in a cluster or runs a node. Call this before spending the code."""
     if read_secret(paths.secret) is not None:
-        raise ConflictError("this machine belongs to a cluster already", "exo cluster leave")
+        raise ConflictError("this machine already belongs to a cluster", "exo cluster leave")
     check_none_runs()
-    if others := _other_nodes(paths.log):
-        raise ConflictError(f"this machine belongs to a cluster with {others} more nodes", "exo cluster leave")
+    if n_peers := _other_nodes(paths.log):
+        raise ConflictError(f"this machine belongs to a cluster with {n_peers} other nodes", "exo cluster leave")
 
 
 def _other_nodes(log: Path) -> int:
-    """How many nodes there are beside this one, by the end of its log."""
+    """Count the other nodes in the final state of the local event log."""
     from exo_cli.engine.log.reader import Entry, scan, segments_of
     from exo_cli.engine.node.bootstrap import Folding
 
     if not log.is_dir() or not (segments := segments_of(log)):
         return 0
-    folding = Folding()
-    for seen in scan(segments[-1]):
-        if isinstance(seen, Entry):
-            folding.visit(seen.line)
-    return max(0, len(folding.state.nodes) - 1)
+    fold = Folding()
+    for entry in scan(segments[-1]):
+        if isinstance(entry, Entry):
+            fold.visit(entry.line)
+    return max(0, len(fold.state.nodes) - 1)
 
 
 def _let_in(code: Code, host: str, port: int) -> tuple[Secret, tuple[str, ...]]:
-    """The secret, and where nodes are: the one whose door it was answers where the door did."""
+    """Exchange a join code for the cluster secret and the peer addresses, with the inviting node first."""
     from exo_cli.engine.client.pairing import let_in
     from exo_cli.engine.net.addresses import join_address
 
-    given = let_in(host, port, code)
-    return parse_secret(given.secret), tuple(dict.fromkeys((join_address(host, given.port), *given.addresses)))
+    grant = let_in(host, port, code)
+    return parse_secret(grant.secret), tuple(dict.fromkeys((join_address(host, grant.port), *grant.addresses)))
 
 
 def _secret_in(file: Path, peers: tuple[str, ...]) -> Secret:
     from exo_cli.engine.net.addresses import checked_address
 
-    for each in peers:
-        checked_address(each)
+    for peer in peers:
+        checked_address(peer)
     if (secret := read_secret(file)) is None:
-        raise NotFoundError(f"there is no file {file}", f"ls -l {file.parent}")
+        raise NotFoundError(f"no such file: {file}", f"ls -l {file.parent}")
     return secret
 
 
@@ -428,36 +415,36 @@ def _begin(host: Host, options: NodeOptions) -> None:
     try:
         start(host, options)
     except KeyboardInterrupt:
-        host.config.secret.unlink(missing_ok=True)  # nothing is left that stands in the way of another try
+        host.config.secret.unlink(missing_ok=True)  # allow a retry
         raise
     except ExoError as error:
-        # A chat may have begun one meanwhile. The code is used up, so this machine keeps the secret and starts later.
+        # `exo chat` may have started a node meanwhile. The code is spent, so keep the secret for a later start.
         first = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
         error.hints = (f"{first}exo node start --detach {' '.join(options.words)}", *error.hints)
         raise
-    host.interrupted = "interrupted; the node runs, and goes on joining (exo node show)"
+    host.interrupted = "interrupted; the node is still joining in the background (exo node show)"
 
 
 def _followed(host: Host) -> Message:
-    """The cluster, once this node belongs to it."""
-    end = time.monotonic() + FOLLOW_SECONDS
+    """Wait until the local node is a live follower, then return the cluster's details."""
+    deadline = time.monotonic() + FOLLOW_SECONDS
     with Client(local_endpoint()) as client:
         while True:
-            facts: Message = client.call("node")["item"]
-            if facts["phase"] == "following" and facts["state"] == "alive":
+            node: Message = client.call("node")["item"]
+            if node["phase"] == "following" and node["state"] == "alive":
                 host.console.end_progress()
                 return client.call("cluster")
-            if time.monotonic() > end:
-                tried = "".join(f"\n  {address}: {why}" for address, why in facts["tried"].items())
+            if time.monotonic() > deadline:
+                attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["tried"].items())
                 raise WaitTimeoutError(
-                    f"the node runs, and has found no master within {FOLLOW_SECONDS:.0f} s{tried}", "exo node show"
+                    f"the node is running but found no master within {FOLLOW_SECONDS:.0f} s{attempts}", "exo node show"
                 )
-            host.console.progress(f"joining: the node is {facts['phase']}")
+            host.console.progress(f"joining: the node is {node['phase']}")
             time.sleep(0.1)
 
 
 app = typer.Typer(
-    help="Bring machines into one cluster, and look after it.",
+    help="Create, join and manage a cluster.",
     rich_markup_mode=None,
     add_completion=False,
     no_args_is_help=True,
@@ -468,10 +455,11 @@ app.command()(join)
 
 @app.command()
 def invite(ctx: typer.Context, output: OutputOption = None) -> None:
-    """Let one more machine into the cluster.
+    """Create a join code for one machine.
 
-    It prints what to type there. The code works once, for ten minutes, and bears three tries. A new one ends the one
-    before. The machine that joins has to reach this one on port 7100, or on the port that is printed.
+    Prints the command to run on that machine. The code is single-use and expires after 10 minutes, three failed
+    attempts or a new invitation. The joining machine must be able to reach this one on port 7100, or on the printed
+    port.
     """
     host = Host.of(ctx)
     with host.connect() as client:
@@ -480,9 +468,9 @@ def invite(ctx: typer.Context, output: OutputOption = None) -> None:
 
 @app.command()
 def show(ctx: typer.Context, output: OutputOption = None, endpoint: EndpointOption = None) -> None:
-    """Show the cluster, its nodes, and who may join.
+    """Show the cluster, its nodes and any open invitation.
 
-    The fingerprint says whether two machines have the same secret, and nothing about it.
+    Compare fingerprints to check that two machines have the same secret without revealing it.
     """
     host = Host.of(ctx)
     with host.connect() as client:
@@ -504,10 +492,12 @@ def _rows(item: Message) -> Iterator[tuple[str, str]]:
     yield "fingerprint", views.said(item.get("fingerprint"))
     yield "master", views.said(item.get("master"))
     nodes: list[Message] = item.get("nodes") or []
-    for each in nodes:
-        yield "node", " ".join(views.said(each.get(key)) for key in ("node_id", "name", "state", "addresses"))
+    for node in nodes:
+        yield "node", " ".join(views.said(node.get(key)) for key in ("node_id", "name", "state", "addresses"))
     invitation: Message | None = item.get("invitation")
     if invitation is not None:
-        left = f"{views.said(invitation.get('seconds_left'))} s and {views.said(invitation.get('tries_left'))} tries"
-        yield "invitation", f"open at {views.said(invitation.get('address'))} for {left}"
+        remaining = (
+            f"{views.said(invitation.get('seconds_left'))} s and {views.said(invitation.get('tries_left'))} tries"
+        )
+        yield "invitation", f"open at {views.said(invitation.get('address'))} for {remaining}"
     yield "not let in", views.said(item.get("refused"))

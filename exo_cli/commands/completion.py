@@ -1,6 +1,6 @@
-"""`exo completion`: print a shell's completion script, or put it where that shell finds it.
+"""`exo completion`: print or install shell completion scripts.
 
-The scripts hold no knowledge of commands: they ask the program at every TAB, so they never grow old.
+The scripts query exo for every completion, so they never go stale.
 """
 
 import os
@@ -17,7 +17,7 @@ from exo_cli.api import FailedError, Host, NotFoundError, UsageError
 from exo_cli.engine.system.installation import reinstall_command
 
 app = typer.Typer(
-    help="Print the completion script of a shell, or install it.",
+    help="Print or install shell completion scripts.",
     rich_markup_mode=None,
     add_completion=False,
     no_args_is_help=True,
@@ -25,15 +25,15 @@ app = typer.Typer(
 
 
 class Shell(StrEnum):
-    """The shells that have a script."""
+    """Shells with completion support."""
 
     BASH = "bash"
     ZSH = "zsh"
     FISH = "fish"
 
 
-# The script in the checkout's completions/, where the wheel puts it below the prefix's share/ and we below the user's,
-# and the line that has a shell read it from there; fish needs none. zsh's own completion may not be on yet.
+# Per shell: the file name in completions/, the install path under share/, and the rc line that loads it. fish needs no
+# rc line; zsh may need compinit first.
 PLACES = {
     Shell.BASH: ("exo.bash", "bash-completion/completions/exo", "source {}"),
     Shell.ZSH: (
@@ -46,12 +46,12 @@ PLACES = {
 
 
 def _script(shell: Shell) -> str:
-    name, place, _ = PLACES[shell]
+    name, install_path, _ = PLACES[shell]
     checkout = Path(__file__).parents[2] / "completions"
-    for path in (checkout / name, Path(sysconfig.get_path("data")) / "share" / place):
+    for path in (checkout / name, Path(sysconfig.get_path("data")) / "share" / install_path):
         if path.is_file():
             return path.read_text()
-    raise NotFoundError(f"the script for {shell} is not installed beside this program", reinstall_command())
+    raise NotFoundError(f"the {shell} completion script is missing from this installation", reinstall_command())
 
 
 def _printing(shell: Shell) -> Callable[[typer.Context], None]:
@@ -61,40 +61,40 @@ def _printing(shell: Shell) -> Callable[[typer.Context], None]:
     return print_script
 
 
-for each in Shell:
-    app.command(each.value, help=f"Print the script for {each}.")(_printing(each))
+for _shell in Shell:
+    app.command(_shell.value, help=f"Print the {_shell} completion script.")(_printing(_shell))
 
 
 @app.command()
 def install(
     ctx: typer.Context,
-    shell: Annotated[Shell | None, typer.Option("--shell", help="For which shell.", show_default="yours")] = None,
+    shell: Annotated[Shell | None, typer.Option("--shell", help="Target shell.", show_default="$SHELL")] = None,
 ) -> None:
-    """Write the script into a folder of yours, and print the line that has your shell read it.
+    """Install the completion script for this user and print the line that loads it.
 
-    No other file is touched: the line is yours to add, as with exo completion install >> ~/.bashrc.
+    Shell startup files are not modified. Add the line yourself, e.g. exo completion install >> ~/.bashrc.
     """
     host = Host.of(ctx)
     shell = shell or _own_shell()
-    _, place, line = PLACES[shell]
-    shares = os.environ.get("XDG_DATA_HOME", "")
-    # A relative one is to be ignored, says the specification.
-    path = (Path(shares) if shares.startswith("/") else Path.home() / ".local/share") / place
+    _, install_path, line = PLACES[shell]
+    data_home = os.environ.get("XDG_DATA_HOME", "")
+    # The XDG specification says to ignore relative paths.
+    path = (Path(data_home) if data_home.startswith("/") else Path.home() / ".local/share") / install_path
     text = _script(shell)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     except OSError as error:
-        raise FailedError(f"{path} cannot be written: {error.strerror}", f"exo completion {shell}") from None
-    host.console.say(f"written: {path}")
+        raise FailedError(f"cannot write {path}: {error.strerror}", f"exo completion {shell}") from None
+    host.console.say(f"wrote {path}")
     if line:
-        host.console.say(f"this line in {'~/.zshrc' if shell is Shell.ZSH else '~/.bashrc'} has {shell} read it:")
+        host.console.say(f"add this line to {'~/.zshrc' if shell is Shell.ZSH else '~/.bashrc'}:")
         host.console.data(line.format(shlex.quote(str(path))))
 
 
 def _own_shell() -> Shell:
     name = Path(os.environ.get("SHELL", "")).name
     if name not in set(Shell):
-        what = f"{name!a} is none of {', '.join(Shell)}" if name else "SHELL does not say which shell is yours"
-        raise UsageError(what, "exo completion install --shell bash")
+        message = f"{name!a} is not one of {', '.join(Shell)}" if name else "cannot detect the shell: SHELL is not set"
+        raise UsageError(message, "exo completion install --shell bash")
     return Shell(name)

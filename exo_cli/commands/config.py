@@ -1,7 +1,4 @@
-"""`exo config`: what options are where nobody gives them, and who says so.
-
-Editing: one value in a TOML file changed, and every other line of it left as somebody wrote it.
-"""
+"""`exo config`: get and set default options."""
 
 import json
 import math
@@ -28,32 +25,32 @@ _HEADER = re.compile(r"\s*\[")
 
 
 def change(file: Path, key: str, words: Sequence[str]) -> None:
-    """Have a file say this of a key; nothing of it when there are no words.
+    """Set a key in a config file, or remove it if `values` is empty. Other lines are preserved.
 
     Raises:
-        BadDataError: it is written in a way that is not understood here.
-        FailedError, AuthError: it cannot be written.
+        BadDataError: the file's layout cannot be edited automatically.
+        FailedError, AuthError: the file cannot be written.
     """
-    real = Path(os.path.realpath(file))  # people keep such files elsewhere, and link to them
-    read(real)
-    before = real.read_bytes().decode() if real.exists() else ""
+    real_path = Path(os.path.realpath(file))  # config files are often symlinks
+    read(real_path)
+    original = real_path.read_bytes().decode() if real_path.exists() else ""
     value = _value(words)
-    text = edited(before, key, value)
+    text = edited(original, key, value)
     try:
-        is_right = inside(tomllib.loads(text), key) == (tomllib.loads(f"x = {value}")["x"] if value else None)
+        is_valid = inside(tomllib.loads(text), key) == (tomllib.loads(f"x = {value}")["x"] if value else None)
     except tomllib.TOMLDecodeError:
-        is_right = False
-    if not is_right:
-        raise BadDataError(f"{file} is written in a way that has to be changed by hand", f"cat {shown(file)}")
-    made_folder(real.parent)
-    with whole_file(real, replace=True) as stream:
+        is_valid = False
+    if not is_valid:
+        raise BadDataError(f"cannot update {file}: unsupported layout; edit it by hand", f"cat {shown(file)}")
+    made_folder(real_path.parent)
+    with whole_file(real_path, replace=True) as stream:
         stream.write(text.encode())
 
 
 def _value(words: Sequence[str]) -> str | None:
-    """As TOML has it."""
-    written = [each if re.fullmatch(r"true|false|0|[1-9][0-9]{0,17}", each) else _quoted(each) for each in words]
-    return f"[{', '.join(written)}]" if len(written) > 1 else next(iter(written), None)
+    """Format the values as a TOML scalar or array, or return None if there are none."""
+    literals = [value if re.fullmatch(r"true|false|0|[1-9][0-9]{0,17}", value) else _quoted(value) for value in words]
+    return f"[{', '.join(literals)}]" if len(literals) > 1 else next(iter(literals), None)
 
 
 def _quoted(text: str) -> str:
@@ -61,26 +58,26 @@ def _quoted(text: str) -> str:
 
 
 def edited(text: str, key: str, value: str | None) -> str:
-    """The text with the line of a key put in, replaced, or (None) taken out."""
+    """Return the TOML text with the key's line added or replaced, or removed if `value` is None."""
     section, _, name = key.rpartition(".")
-    lines = text.removesuffix("\n").split("\n") if text else []  # TOML knows no other line ends
-    begin = 0 if not section else next((n + 1 for n, line in enumerate(lines) if line.strip() == f"[{section}]"), None)
-    fresh = [] if value is None else [f"{name} = {value}"]
-    if begin is None:
-        return "\n".join([*lines, *([""] if lines else []), f"[{section}]", *fresh, ""]) if fresh else text
-    end = next((n for n in range(begin, len(lines)) if _HEADER.match(lines[n])), len(lines))
-    there = next((n for n in range(begin, end) if lines[n].partition("=")[0].strip() == name), None)
-    if there is not None:
-        lines[there : there + 1] = fresh
+    lines = text.removesuffix("\n").split("\n") if text else []  # splitlines() accepts non-TOML line breaks
+    start = 0 if not section else next((n + 1 for n, line in enumerate(lines) if line.strip() == f"[{section}]"), None)
+    new_lines = [] if value is None else [f"{name} = {value}"]
+    if start is None:
+        return "\n".join([*lines, *([""] if lines else []), f"[{section}]", *new_lines, ""]) if new_lines else text
+    end = next((n for n in range(start, len(lines)) if _HEADER.match(lines[n])), len(lines))
+    key_line = next((n for n in range(start, end) if lines[n].partition("=")[0].strip() == name), None)
+    if key_line is not None:
+        lines[key_line : key_line + 1] = new_lines
     else:
-        while end > begin and not lines[end - 1].strip():
+        while end > start and not lines[end - 1].strip():
             end -= 1
-        lines[end:end] = fresh if end or not lines else [*fresh, ""]
+        lines[end:end] = new_lines if end or not lines else [*new_lines, ""]
     return "\n".join([*lines, ""]) if lines else ""
 
 
 app = typer.Typer(
-    help="Say what options are when they are not given.",
+    help="Get and set default options.",
     rich_markup_mode=None,
     add_completion=False,
     no_args_is_help=True,
@@ -97,18 +94,18 @@ SETTING = views.Kind(
 )
 _FORMS = {"number": re.compile(r"-?[0-9]+(\.[0-9]+)?"), "time": re.compile(r"[0-9]+(\.[0-9]+|[smhd])?")}
 KeyArgument = Annotated[
-    str, typer.Argument(metavar="KEY", help="An option, with its command before it: output, place.timeout.")
+    str, typer.Argument(metavar="KEY", help="Option name prefixed by its command, e.g. output, place.timeout.")
 ]
 
 
 @app.command()
 def get(ctx: typer.Context, key: KeyArgument) -> None:
-    """Print what an option is when it is not given; end with 3 where nobody has said."""
+    """Print the configured value of an option. Exits with 3 if it is not set."""
     _kind_of(ctx, key)
-    if (found := settings_of(ctx).find(key)) is None:
+    if (setting := settings_of(ctx).find(key)) is None:
         raise NotFoundError(f"{key} is not set", f"exo config set {key} VALUE")
-    for each in map(_plain, found.value if isinstance(found.value, list) else [found.value]):
-        Host.of(ctx).console.data(visible(each if isinstance(each, str) else json_text(each)))
+    for value in map(_plain, setting.value if isinstance(setting.value, list) else [setting.value]):
+        Host.of(ctx).console.data(visible(value if isinstance(value, str) else json_text(value)))
 
 
 @app.command("set")
@@ -116,22 +113,23 @@ def set_value(
     ctx: typer.Context,
     key: KeyArgument,
     values: Annotated[
-        list[str] | None, typer.Argument(metavar="VALUE", help="Several make a list.", show_default="as if never set")
+        list[str] | None,
+        typer.Argument(metavar="VALUE", help="Value, or several for a list.", show_default="unset the key"),
     ] = None,
 ) -> None:
-    """Keep a value in this user's file, and print where that is. An option that is given counts before it."""
+    """Save a default in the user's config file and print the file's path. Command-line options take precedence."""
     file = files()[0]
     change(file, key, _checked(ctx, key, values or []))
     host = Host.of(ctx)
     host.console.data(visible(str(file)))
-    now = Settings().find(key)
-    if now is not None and now.source != str(file):
-        host.console.say(f"{now.source} says something else, and counts before it")
+    effective = Settings().find(key)
+    if effective is not None and effective.source != str(file):
+        host.console.say(f"the effective value comes from {effective.source}")
 
 
 @app.command()
 def unset(ctx: typer.Context, key: KeyArgument) -> None:
-    """Keep nothing of an option any more; the same as set without a value."""
+    """Remove a default from the user's config file (same as set without a value)."""
     set_value(ctx, key, None)
 
 
@@ -139,28 +137,28 @@ def unset(ctx: typer.Context, key: KeyArgument) -> None:
 def explain(
     ctx: typer.Context,
     key: Annotated[
-        str | None, typer.Argument(metavar="KEY", help="An option, as of get.", show_default="all that are set")
+        str | None, typer.Argument(metavar="KEY", help="Option to explain.", show_default="all that are set")
     ] = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
-    """Say what is set, and by which variable or file."""
+    """Show configured values and the variable or file that sets each."""
     host, settings = Host.of(ctx), settings_of(ctx)
-    known = dict(options(TABLE))
+    option_kinds = dict(options(TABLE))
     if key is not None:
         _kind_of(ctx, key)
-    found = {each: settings.find(each) for each in ([key] if key else known)}
+    values = {name: settings.find(name) for name in ([key] if key else option_kinds)}
     default = Found(None, "default")
-    items = [_item(each, value or default) for each, value in found.items() if value or key]
+    items = [_item(name, value or default) for name, value in values.items() if value or key]
     host.show_list(SETTING, {"items": items}, "nothing is set")
-    for each in settings.written():
-        if each not in known and not _is_of_plugin(host, each):
-            host.console.say(f"warning: {each} in the file is no option, and says nothing")
+    for name in settings.written():
+        if name not in option_kinds and not _is_of_plugin(host, name):
+            host.console.say(f"warning: ignoring unknown option {name} in the config file")
 
 
 @app.command()
 def path(ctx: typer.Context) -> None:
-    """Print where this user's file is, or would be."""
+    """Print the path of the user's config file, even if it does not exist."""
     Host.of(ctx).console.data(visible(str(files()[0])))
 
 
@@ -169,54 +167,56 @@ def _item(key: str, found: Found) -> dict[str, Any]:
 
 
 def _plain(value: object) -> object:
-    """A value of TOML as JSON can have it: times and what is no number are text."""
+    """Convert a TOML value for JSON output. Dates, times and non-finite numbers become strings."""
     if isinstance(value, list):
-        return [_plain(each) for each in cast("list[object]", value)]
+        return [_plain(item) for item in cast("list[object]", value)]
     is_plain = value is None or isinstance(value, str | int) or (isinstance(value, float) and math.isfinite(value))
     return value if is_plain else str(value)
 
 
 def _checked(ctx: typer.Context, key: str, words: list[str]) -> list[str]:
-    """The words, which an option takes as far as that is known here. Raises UsageError."""
+    """Check the values against the option's type or choices, and return them. Raises UsageError."""
     kind = _kind_of(ctx, key)
-    for each in words:
+    for value in words:
         try:
-            each.encode()
+            value.encode()
         except UnicodeEncodeError:
-            raise UsageError(f"{each!a} is not UTF-8 text", f"exo config explain {key}") from None
-        if isinstance(kind, str) and (form := _FORMS.get(kind)) and not form.fullmatch(each):
-            raise UsageError(f"{key} is a {kind}, not {each!a}", f"exo config explain {key}")
-    fixed = ("true", "false") if kind is None else kind
-    for each in words if isinstance(fixed, tuple) else ():
-        if each not in fixed and f"{each.partition('=')[0]}=" not in fixed:
-            raise UsageError(f"{key} is one of {', '.join(fixed)}, not {each!a}", f"exo config set {key} {fixed[0]}")
+            raise UsageError(f"{value!a} is not UTF-8 text", f"exo config explain {key}") from None
+        if isinstance(kind, str) and (pattern := _FORMS.get(kind)) and not pattern.fullmatch(value):
+            raise UsageError(f"{key} must be a {kind}, not {value!a}", f"exo config explain {key}")
+    choices = ("true", "false") if kind is None else kind
+    for value in words if isinstance(choices, tuple) else ():
+        if value not in choices and f"{value.partition('=')[0]}=" not in choices:
+            raise UsageError(
+                f"{key} must be one of {', '.join(choices)}, not {value!a}", f"exo config set {key} {choices[0]}"
+            )
     return words
 
 
 def _is_of_plugin(host: Host, key: str) -> bool:
-    """Whether another package's command has it, maybe: what options that has is known when it runs."""
-    return any(key.startswith(f"{each.name}.") for each in host.plugins() if each.standing == "runs")
+    """Return whether the key is under an active plugin's name. A plugin's options are unknown until it runs."""
+    return any(key.startswith(f"{plugin.name}.") for plugin in host.plugins() if plugin.standing == "runs")
 
 
 def _kind_of(ctx: typer.Context, key: str) -> str | tuple[str, ...] | None:
-    """What an option takes, as completion knows it. Raises UsageError: there is none."""
-    known = dict(options(TABLE))
-    if key not in known and _is_of_plugin(Host.of(ctx), key):
+    """Return an option's value kind from the completion table. Raises UsageError if the key is unknown."""
+    option_kinds = dict(options(TABLE))
+    if key not in option_kinds and _is_of_plugin(Host.of(ctx), key):
         return ""
-    if key not in known:
-        near = get_close_matches(key, known, n=2)
+    if key not in option_kinds:
+        similar = get_close_matches(key, option_kinds, n=2)
         raise UsageError(
-            f"there is no option {key!a}", *([f"exo config explain {each}" for each in near] or ["exo config --help"])
+            f"unknown option {key!a}", *([f"exo config explain {name}" for name in similar] or ["exo config --help"])
         )
-    return known[key]
+    return option_kinds[key]
 
 
 def options(node: dict[str, Any], before: str = "") -> Iterator[tuple[str, str | tuple[str, ...] | None]]:
-    """The keys of all options, and what each takes."""
+    """Yield the dotted key and value kind of every configurable option in a command tree."""
     for option, (_, kind) in node["options"].items():
         name = option.removeprefix("--")
-        is_opposite = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
-        if option.startswith("--") and name not in NEVER and not is_opposite:
+        is_negation = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
+        if option.startswith("--") and name not in NEVER and not is_negation:
             yield f"{before}{name}", kind
     for name, child in node["commands"].items():
         yield from options(child, f"{before}{name}.")

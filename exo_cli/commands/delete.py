@@ -1,4 +1,4 @@
-"""`exo delete ID...`: take instances off; done when their runners are gone."""
+"""`exo delete`: delete instances and wait for their runners to exit."""
 
 import sys
 import time
@@ -17,10 +17,10 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
 class Target:
-    """One id on its way out: the node's last answer, whether it is gone or was not there, or why not."""
+    """Progress and outcome of deleting one instance."""
 
     def __init__(self, wish: str) -> None:
-        """Start with what was asked for."""
+        """Track the instance selected by an ID, ID prefix or model name."""
         self.item: Message = {"instance_id": wish}
         self.wish = wish
         self.gone = self.absent = False
@@ -28,18 +28,18 @@ class Target:
 
     @property
     def instance_id(self) -> str:
-        """Its whole id."""
+        """The full instance ID, once the node has resolved the selector."""
         return str(self.item["instance_id"])
 
     def begin(self, host: Host, client: Client, *, absent_is_fine: bool) -> None:
-        """Ask for it."""
+        """Send the delete command and record any error."""
         try:
             self.item |= client.call("delete", instance_id=self.wish, **host.command())["item"]
             host.console.say(f"deleting {self.instance_id}")
         except NotFoundError as error:
             if absent_is_fine:
                 self.absent = True
-                host.console.say(f"{visible(self.wish)} is not there")
+                host.console.say(f"{visible(self.wish)} not found")
             else:
                 self.error = error
         except ExoError as error:
@@ -48,7 +48,7 @@ class Target:
             self.error = error
 
     def finish(self, host: Host, client: Client, end: float) -> None:
-        """Wait until its runners are gone, at most until `end` (monotonic)."""
+        """Wait for the instance's runners to exit, until the monotonic `deadline`."""
         try:
             host.wait_instance(client, self.instance_id, "deleted", max(0.0, end - time.monotonic()))
             self.gone = True
@@ -58,7 +58,7 @@ class Target:
             self.error = error
 
     def document(self) -> Message:
-        """As scripts get it."""
+        """Return the outcome for JSON output."""
         error = None if self.error is None else described(self.error)
         return {**self.item, "deleted": self.gone, "error": error}
 
@@ -69,33 +69,33 @@ def delete(
     instances: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="INSTANCE", help="Ids, beginnings of them, or models; - reads them from stdin.", show_default="none"
+            metavar="INSTANCE", help="Instance IDs, ID prefixes or models; - reads stdin.", show_default="none"
         ),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="All that are placed.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="With --all: do not ask first.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Delete all instances.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt for --all.")] = False,
     ignore_not_found: Annotated[
-        bool, typer.Option("--ignore-not-found", help="An instance that is gone already is no failure.")
+        bool, typer.Option("--ignore-not-found", help="Treat a missing instance as success.")
     ] = False,
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Whether to wait until its runners are gone.")] = True,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the runners to exit.")] = True,
     timeout: Annotated[
-        float, typer.Option(metavar="TIME", help="How long to wait, for all together.", show_default="1m")
+        float, typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="1m")
     ] = 60.0,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Take instances off their machines; their open chats end."""
+    """Delete model instances and cancel their running requests."""
     host = Host.of(ctx)
-    wishes = _ids(instances or [], every=every)
+    selectors = _ids(instances or [], every=every)
     with host.connect() as client:
-        targets = [Target(wish) for wish in (_all(host, client, yes=yes) if every else wishes)]
-        # All are told first: they end side by side, and one deadline holds for all.
+        targets = [Target(selector) for selector in (_all(host, client, yes=yes) if every else selectors)]
+        # Submit all deletions first so that they run concurrently under one deadline.
         for target in targets:
             target.begin(host, client, absent_is_fine=ignore_not_found or every)
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         for target in targets:
             if wait and not target.absent and target.error is None:
-                target.finish(host, client, end)
+                target.finish(host, client, deadline)
             if target.gone and host.format not in MACHINE:
                 _say_gone(host, target)
     if host.format in MACHINE:
@@ -110,29 +110,29 @@ def _say_gone(host: Host, target: Target) -> None:
 
 
 def _all(host: Host, client: Client, *, yes: bool) -> list[str]:
-    """The ids of all that are placed, if they may all go."""
+    """Return the IDs of all instances, asking for confirmation unless `yes` is set."""
     items: list[Message] = client.call("instances")["items"]
     if not items:
         host.console.say("no instances")
     elif not yes:
-        names = ", ".join(f"{each['instance_id']} ({views.said(each.get('model'))})" for each in items)
-        about, unasked = "all instances are to be deleted", "exo delete --all --yes"
-        question = f"This takes off {names}, and their chats end. Go on?"
-        confirm.ask(host.console, question, about=about, unasked=unasked)
-    return [str(each["instance_id"]) for each in items]
+        names = ", ".join(f"{item['instance_id']} ({views.said(item.get('model'))})" for item in items)
+        action, hint = "all instances will be deleted", "exo delete --all --yes"
+        question = f"This deletes {names} and cancels their requests. Continue?"
+        confirm.ask(host.console, question, about=action, unasked=hint)
+    return [str(item["instance_id"]) for item in items]
 
 
 def _ids(given: list[str], *, every: bool) -> list[str]:
     if every == bool(given):
-        fault = "INSTANCE cannot be given with --all" if every else "missing argument 'INSTANCE'"
-        raise UsageError(fault, "exo delete --help")
-    words: list[str] = []
-    for word in given:
-        words += sys.stdin.read().split() if word == "-" else [word]
-    for word in words:
-        if word.startswith(("runner/", "node/", "task/")):
-            raise UsageError(f"{word!a} is no instance", "exo runners -o value=.instance_id | exo delete -")
-    ids = list(dict.fromkeys(word.removeprefix("instance/").removeprefix("model/") for word in words))
+        message = "INSTANCE cannot be used with --all" if every else "missing argument 'INSTANCE'"
+        raise UsageError(message, "exo delete --help")
+    selectors: list[str] = []
+    for arg in given:
+        selectors += sys.stdin.read().split() if arg == "-" else [arg]
+    for arg in selectors:
+        if arg.startswith(("runner/", "node/", "task/")):
+            raise UsageError(f"{arg!a} is not an instance", "exo runners -o value=.instance_id | exo delete -")
+    ids = list(dict.fromkeys(arg.removeprefix("instance/").removeprefix("model/") for arg in selectors))
     if not all(ids):
-        raise UsageError("an instance id is empty", "exo runners")
+        raise UsageError("instance ID is empty", "exo runners")
     return ids

@@ -1,4 +1,4 @@
-"""`exo diff -f FILE`: what `exo apply` would change."""
+"""`exo diff`: preview the changes of `exo apply`."""
 
 import typer
 
@@ -17,10 +17,10 @@ def diff(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Show what exo apply would change, and change nothing. Ends with 10 when there is something."""
-    host, wanted = Host.of(ctx), declared_in(file)
+    """Show what exo apply would change. Exits with 10 if there are differences."""
+    host, specs = Host.of(ctx), declared_in(file)
     with host.connect() as client:
-        changes = [each for each in differences(client, wanted, prune=prune) if each.action != "unchanged"]
-    host.show_list(CHANGE, {"items": [each.item for each in changes]}, "nothing would change")
+        changes = [change for change in differences(client, specs, prune=prune) if change.action != "unchanged"]
+    host.show_list(CHANGE, {"items": [change.item for change in changes]}, "no changes")
     if changes:
         raise typer.Exit(ExitCode.DIFFERS)

@@ -1,18 +1,4 @@
-"""`exo doctor`: find out why something does not work.
-
-What `exo doctor` asks this machine's node about: itself, the others, and what does not go on.
-
-`exo doctor --report FILE`: what somebody who is to help needs to know, and nothing that is nobody's business.
-
-No prompt, answer, secret or key is in it: logs have no prompts, and names that people gave are replaced as `exo replay
---redact` does it.
-
-What `exo doctor` looks at on this machine, whether or not a node runs: programs, engines, memory, disk, ports.
-
-`exo doctor network`: which nodes can be reached from here, at which ports, and whether the beacon is heard.
-
-A finding: one thing that was looked at, how it is, and what to do about it.
-"""
+"""`exo doctor`: diagnostic checks for this machine, its node and the network, and redacted support reports."""
 
 import fcntl
 import json
@@ -45,7 +31,10 @@ WELL, NOTE, WRONG = "well", "note", "wrong"
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`well`, `note` (it may matter) or `wrong`. `remedy` is a command that can be run."""
+    """Result of a diagnostic check. The fields are serialized.
+
+    `state` is `well` (passed), `note` (warning) or `wrong` (failed). `remedy` is a suggested shell command.
+    """
 
     check: str
     state: str
@@ -54,11 +43,11 @@ class Finding:
 
     @property
     def item(self) -> Message:
-        """As scripts get it."""
+        """The JSON representation of this result."""
         return asdict(self)
 
 
-# Nothing gives way here: what is cut off would be what one came for.
+# No column is elastic, because truncation would hide the diagnosis.
 FINDING = views.Kind(
     "Finding",
     "finding",
@@ -71,7 +60,7 @@ FINDING = views.Kind(
 
 
 def found(check: str, look: Callable[[], Iterable[Finding]]) -> Iterator[Finding]:
-    """What a look finds. An error is a finding as well, and keeps nobody from looking at the rest."""
+    """Yield a check's results. An ExoError becomes a failed result, so that the remaining checks still run."""
     try:
         yield from look()
     except ExoError as error:
@@ -79,7 +68,7 @@ def found(check: str, look: Callable[[], Iterable[Finding]]) -> Iterator[Finding
 
 
 def of_error(check: str, error: ExoError, state: str = WRONG) -> Finding:
-    """An error as a finding: what it says in one line, and its first hint."""
+    """Convert an error to a check result, with its message on one line and its first hint as the remedy."""
     return Finding(check, state, re.sub(r"\n\s*", "; ", error.message), next(iter(error.hints), None))
 
 
@@ -110,77 +99,76 @@ def network(
     ctx: typer.Context,
     peer: Annotated[
         list[str] | None,
-        typer.Argument(metavar="HOST[:PORT]", help="Where a node should be.", show_default="all that are known here"),
+        typer.Argument(metavar="HOST[:PORT]", help="Node addresses to check.", show_default="all known nodes"),
     ] = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
-    """Check whether other nodes can be reached, at each of their ports, and what is wrong if not.
+    """Check connectivity to each port of the other nodes.
 
-    The beacon, by which nodes with one secret find each other, is heard by this machine itself where it works.
+    Also tests multicast discovery by checking that this machine receives its own beacon.
     """
-    from exo_cli.engine.client.remote import WELL
     from exo_cli.engine.system.cluster_files import read_secret
 
     host = Host.of(ctx)
-    addresses = [_address(each) for each in peer] if peer else known(host)
+    addresses = [_address(address) for address in peer] if peer else known(host)
     items = [*looked_at(host, addresses), *_beacon(read_secret(host.config.secret) is not None)]
     host.show_list(REACHED, {"items": items})
     if not addresses:
-        host.console.say("no other node is known here: exo doctor network HOST:PORT asks one")
-    if bad := [item for item in items if item["state"] not in {WELL, "off"}]:
-        wrong = dict.fromkeys(f"{item['peer']} is {item['state']}" for item in bad)
-        raise FailedError("not all is well: " + ", ".join(wrong), "exo doctor network -o wide", code="network")
+        host.console.say("no known peers; check one with: exo doctor network HOST:PORT")
+    if failures := [item for item in items if item["state"] not in {WELL, "off"}]:
+        problems = dict.fromkeys(f"{item['peer']} is {item['state']}" for item in failures)
+        raise FailedError("network checks failed: " + ", ".join(problems), "exo doctor network -o wide", code="network")
 
 
 def looked_at(host: Host, addresses: list[str]) -> list[Message]:
-    """What is at each port of the nodes that should be there. Raises ExoError: the secret cannot be read."""
+    """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
     from exo_cli.engine.client.remote import reached
     from exo_cli.engine.system.cluster_files import read_secret
 
     secret = read_secret(host.config.secret)
-    with ThreadPoolExecutor(AT_ONCE) as threads:
-        return [item for found in threads.map(partial(reached, secret=secret), addresses) for item in found]
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        return [item for results in pool.map(partial(reached, secret=secret), addresses) for item in results]
 
 
 def _address(given: str) -> str:
-    """What a person typed, with the port that a node takes first. Raises UsageError."""
+    """Normalize HOST[:PORT], adding the default node port if it is missing. Raises UsageError."""
     from exo_cli.engine.net.addresses import join_address, split_address
 
     for address in (given, f"{given}:{FIRST_PORT}", f"[{given}]:{FIRST_PORT}"):
         with suppress(ValueError):
             return join_address(*split_address(address))
-    raise UsageError(f"{given!a} is neither HOST nor HOST:PORT", "exo doctor network 192.168.1.5:7101")
+    raise UsageError(f"invalid address {given!a}: expected HOST or HOST:PORT", "exo doctor network 192.168.1.5:7101")
 
 
 def known(host: Host) -> list[str]:
-    """Where other nodes should be: of the node of this home, or else of what its last one kept on disk."""
+    """Return the node addresses known to the local node, or those in the peers file if it is unreachable."""
     from exo_cli.engine.system.known_peers import peers_file, read_peers
 
     try:
         with host.connect() as client:
-            own = client.call("node")["item"]
-            others = [each for node in client.call("nodes")["items"] for each in node["addresses"][:1]]
+            local_node = client.call("node")["item"]
+            members = [address for node in client.call("nodes")["items"] for address in node["addresses"][:1]]
     except ExoError:
         return _sound(read_peers(peers_file(host.config)).addresses.values())
-    heard = (own.get("beacon") or {}).get("heard") or []
-    return _sound([own["listen"], *others, *own["tried"], *own["unmet"], *heard])
+    discovered = (local_node.get("beacon") or {}).get("heard") or []
+    return _sound([local_node["listen"], *members, *local_node["tried"], *local_node["unmet"], *discovered])
 
 
 def _sound(addresses: Iterable[str | None]) -> list[str]:
-    """Each once; what other machines said may be anything."""
+    """Drop duplicate and malformed addresses; those reported by peers are untrusted."""
     from exo_cli.engine.net.addresses import split_address
 
-    found = list[str]()
-    for each in dict.fromkeys(each for each in addresses if each):
+    valid = list[str]()
+    for address in dict.fromkeys(address for address in addresses if address):
         with suppress(ValueError):
-            split_address(each)
-            found.append(each)
-    return found
+            split_address(address)
+            valid.append(address)
+    return valid
 
 
 def _beacon(has_secret: bool) -> list[Message]:
-    """An item an interface."""
+    """Check that each interface receives its own discovery beacon, and return one item per interface."""
     import trio
 
     from exo_cli.engine.net.interfaces import interfaces
@@ -193,16 +181,16 @@ def _beacon(has_secret: bool) -> list[Message]:
         finally:
             beacon.close()
 
-    plain: Message = {"port": PORT, "part": "beacon", "round_trip_ms": None}
+    base: Message = {"port": PORT, "part": "beacon", "round_trip_ms": None}
     if not has_secret:
-        return [{"peer": "beacon", **plain, "state": "off", "detail": "this home has no secret"}]
+        return [{"peer": "beacon", **base, "state": "off", "detail": "no cluster secret"}]
     try:
-        faults = trio.run(heard)
+        errors = trio.run(heard)
     except OSError as error:
-        return [{"peer": "beacon", **plain, "state": "off", "detail": f"UDP {PORT}: {error.strerror}"}]
+        return [{"peer": "beacon", **base, "state": "off", "detail": f"UDP {PORT}: {error.strerror}"}]
     return [
-        {"peer": name, **plain, "state": "not heard" if fault else "well", "detail": fault or None}
-        for name, fault in faults.items()
+        {"peer": name, **base, "state": "not heard" if error else "well", "detail": error or None}
+        for name, error in errors.items()
     ]
 
 
@@ -211,73 +199,84 @@ _HEAD_BYTES = 4096
 
 
 def programs(environment: Mapping[str, str]) -> Iterator[Finding]:
-    """Every `exo` on PATH: programs of others have this name too, and the first one is what runs."""
-    folders = dict.fromkeys(Path(each) for each in environment.get("PATH", "").split(os.pathsep) if each)
-    there = [file for folder in folders if os.access(file := folder / "exo", os.X_OK) and file.is_file()]
-    own = Path(sys.executable).with_name("exo")
-    if not there:
+    """Check that the first `exo` on PATH is exo-cli, and report any others with that name."""
+    directories = dict.fromkeys(Path(entry) for entry in environment.get("PATH", "").split(os.pathsep) if entry)
+    executables = [
+        file for directory in directories if os.access(file := directory / "exo", os.X_OK) and file.is_file()
+    ]
+    current = Path(sys.executable).with_name("exo")
+    if not executables:
         yield Finding(
-            "program", NOTE, f"exo is not on PATH; this one is {own}", f"export PATH={quote(str(own.parent))}:$PATH"
+            "program",
+            NOTE,
+            f"exo is not on PATH; this one is {current}",
+            f"export PATH={quote(str(current.parent))}:$PATH",
         )
         return
-    for place, file in enumerate(there):
-        is_ours = _is_ours(file)
-        what = f"exo-cli {__version__}" if file == own else "another exo-cli" if is_ours else "another program"
-        if place == 0:
-            state, remedy = (WELL, None) if is_ours else (WRONG, f"alias exo={quote(str(own))}")
-            yield Finding("program", state, f"exo is {file}, {what}", remedy)
-        elif file.resolve() != there[0].resolve():
-            yield Finding("program", NOTE, f"{file}, {what}, comes later on PATH", "type -a exo")
+    for index, file in enumerate(executables):
+        is_exo_cli = _is_ours(file)
+        description = (
+            f"exo-cli {__version__}" if file == current else "another exo-cli" if is_exo_cli else "another program"
+        )
+        if index == 0:
+            state, remedy = (WELL, None) if is_exo_cli else (WRONG, f"alias exo={quote(str(current))}")
+            yield Finding("program", state, f"exo is {file}, {description}", remedy)
+        elif file.resolve() != executables[0].resolve():
+            yield Finding("program", NOTE, f"{file}, {description}, comes later on PATH", "type -a exo")
 
 
 def _is_ours(file: Path) -> bool:
     try:
-        with file.open("rb") as opened:
-            return b"exo_cli" in opened.read(_HEAD_BYTES)
+        with file.open("rb") as stream:
+            return b"exo_cli" in stream.read(_HEAD_BYTES)
     except OSError:
         return False
 
 
 def engines(host: Host) -> Iterator[Finding]:
-    """What models can run on here."""
+    """Report the available inference engines and backends."""
     from exo_cli.engine.core.placement.engines import ENGINES
     from exo_cli.engine.probe import backends
 
-    has = backends(host.config.cache)
-    if has.fault:
-        yield Finding("engine", WRONG, has.fault, backend_install_command())
+    available = backends(host.config.cache)
+    if available.fault:
+        yield Finding("engine", WRONG, available.fault, backend_install_command())
     else:
-        # What runs on no backend plays a script, for tests.
-        real = [each for each in has.engines if each not in ENGINES or ENGINES[each].backends or ENGINES[each].is_extra]
-        yield Finding("engine", WELL, f"{', '.join(real)} on {', '.join(has.names)}")
-        if "mlx" not in has.engines:
+        # Omit the scripted test engine, which has no backend.
+        names = [
+            name
+            for name in available.engines
+            if name not in ENGINES or ENGINES[name].backends or ENGINES[name].is_extra
+        ]
+        yield Finding("engine", WELL, f"{', '.join(names)} on {', '.join(available.names)}")
+        if "mlx" not in available.engines:
             detail = "mlx is unavailable, so only GGUF models run, each on one node"
             yield Finding("engine", NOTE, detail, backend_install_command())
 
 
 def memory() -> Iterator[Finding]:
-    """Whether a model would have room."""
+    """Report available memory, with a warning if it is low."""
     from exo_cli.engine.system.resources import memory_bytes
 
     total, available = memory_bytes()
-    free = f"{bytes_said(available)} of {bytes_said(total)} are free"
-    is_scarce = available < SCARCE_BYTES
-    yield Finding("memory", NOTE if is_scarce else WELL, free, "exo models fit" if is_scarce else None)
+    detail = f"{bytes_said(available)} of {bytes_said(total)} free"
+    is_low = available < SCARCE_BYTES
+    yield Finding("memory", NOTE if is_low else WELL, detail, "exo models fit" if is_low else None)
 
 
 def disk(host: Host) -> Iterator[Finding]:
-    """Room for models, and for the log."""
+    """Check that the model and event log directories are writable and have free space."""
     from exo_cli.engine.probe import free_disk_bytes
 
-    for name, folder in (("models", host.config.models), ("log", host.config.log)):
-        there = next(each for each in (folder, *folder.parents) if each.exists())
-        free = free_disk_bytes(folder)
+    for name, directory in (("models", host.config.models), ("log", host.config.log)):
+        existing = next(path for path in (directory, *directory.parents) if path.exists())
+        free = free_disk_bytes(directory)
         state = WRONG if free < SCARCE_BYTES else NOTE if free < FEW_BYTES else WELL
-        if os.access(there, os.W_OK | os.X_OK):
-            remedy = None if state == WELL else "exo models" if name == "models" else f"df -h {quote(str(there))}"
-            yield Finding("disk", state, f"{bytes_said(free)} are free for the {name} in {folder}", remedy)
+        if os.access(existing, os.W_OK | os.X_OK):
+            remedy = None if state == WELL else "exo models" if name == "models" else f"df -h {quote(str(existing))}"
+            yield Finding("disk", state, f"{bytes_said(free)} free for the {name} in {directory}", remedy)
         else:
-            yield Finding("disk", WRONG, f"the {name} cannot be written in {there}", f"ls -ld {quote(str(there))}")
+            yield Finding("disk", WRONG, f"cannot write the {name} to {existing}", f"ls -ld {quote(str(existing))}")
 
 
 def models(host: Host) -> Iterator[Finding]:
@@ -294,23 +293,23 @@ def models(host: Host) -> Iterator[Finding]:
 
 
 def ports(*, node_runs: bool) -> Iterator[Finding]:
-    """Whether a node would find ports, and the ranks of a split model theirs. Raises ConflictError: it would not."""
+    """Check that the node and ring ports are free. Raises ConflictError if a new node would find no ports."""
     from exo_cli.engine.core.errors import ConflictError
     from exo_cli.engine.net.addresses import BLOCK, first_free_block
     from exo_cli.engine.node.node import RING_PORTS
 
     if not node_runs:
         first = first_free_block()
-        yield Finding("ports", WELL, f"a node would take {first} to {first + BLOCK - 1}")
+        yield Finding("ports", WELL, f"a node would use ports {first} to {first + BLOCK - 1}")
     try:
         first_free_block(starts=tuple(RING_PORTS)[: 1 - BLOCK])
     except ConflictError:
-        taken = f"ports {RING_PORTS[0]} to {RING_PORTS[-1]} are in use, and split models need some"
-        yield Finding("ports", WRONG, taken, "exo runners")
+        detail = f"ports {RING_PORTS[0]} to {RING_PORTS[-1]} are in use; sharded models need free ports in this range"
+        yield Finding("ports", WRONG, detail, "exo runners")
 
 
 def locks(host: Host, *, node_answers: bool) -> Iterator[Finding]:
-    """What a process holds that does not answer, or left behind."""
+    """Detect a hung process that holds the node lock, or a stale control socket."""
     socket = host.config.control_socket
     if node_answers:
         yield Finding("socket", WELL, str(socket))
@@ -318,13 +317,13 @@ def locks(host: Host, *, node_answers: bool) -> Iterator[Finding]:
     if (pid := _holder(host.config.lock)) is not None:
         from exo_cli.engine.client.endpoint import how_to_end
 
-        yield Finding("lock", WRONG, f"pid {pid} holds {host.config.lock} and does not answer", how_to_end(pid))
+        yield Finding("lock", WRONG, f"pid {pid} holds {host.config.lock} and is not responding", how_to_end(pid))
     elif socket.exists():
         yield Finding("socket", NOTE, f"{socket} was left by a node that was killed", "exo node start --detach")
 
 
 def _holder(lock: Path) -> int | None:
-    """Who holds it; a file that nobody holds says nothing."""
+    """Return the PID of the process holding a lock file, or None if it is not locked."""
     try:
         with lock.open("rb") as file:
             try:
@@ -341,7 +340,10 @@ LINES = 300
 
 
 def write_report(host: Host, file: str, findings: Sequence[Finding]) -> None:
-    """Into a new file, or to stdout (`-`). Raises UsageError, FailedError: see `whole_file`."""
+    """Write a support report to a new file, or to stdout for `-`. Raises UsageError or FailedError.
+
+    The report has no prompts, responses, secrets or keys. User-chosen names are redacted as by `exo replay --redact`.
+    """
     from exo_cli.engine.system.files import refuse_existing, shown, whole_file
 
     if file == "-":
@@ -349,9 +351,9 @@ def write_report(host: Host, file: str, findings: Sequence[Finding]) -> None:
         return
     path = Path(file)
     refuse_existing(path, f"ls -l {shown(path)}")
-    with whole_file(path) as opened:
-        opened.write(json.dumps(_report(host, findings), indent=2, ensure_ascii=False).encode() + b"\n")
-    host.console.say("read it before you send it")
+    with whole_file(path) as stream:
+        stream.write(json.dumps(_report(host, findings), indent=2, ensure_ascii=False).encode() + b"\n")
+    host.console.say("review the report before sharing it")
     host.console.data(shown(path))
 
 
@@ -361,7 +363,7 @@ def _report(host: Host, findings: Sequence[Finding]) -> Message:
     from exo_cli.engine.probe import installed
 
     redaction, state = Redaction(), _state(host)
-    shown = None if state is None else redaction.state(load(state)).dump()
+    redacted_state = None if state is None else redaction.state(load(state)).dump()
     return {
         "kind": "Report",
         "schema": 1,
@@ -369,14 +371,16 @@ def _report(host: Host, findings: Sequence[Finding]) -> Message:
         "python": sys.version.split()[0],
         "platform": platform.platform(),
         "installed": installed().split(),
-        "findings": [{key: each and redaction.prose(each) for key, each in one.item.items()} for one in findings],
-        "state": shown,
+        "findings": [
+            {key: value and redaction.prose(value) for key, value in result.item.items()} for result in findings
+        ],
+        "state": redacted_state,
         "log": [redaction.prose(line) for line in _last_lines(host)],
     }
 
 
 def _state(host: Host) -> object:
-    """The committed one, or what the log on this disk adds up to; None where neither is to be had."""
+    """Return the node's committed state, falling back to replaying the local log, or None if both fail."""
     try:
         with host.connect() as client:
             return client.call("state")["item"]
@@ -396,56 +400,56 @@ def _last_lines(host: Host) -> list[str]:
     try:
         return lines_behind(host.config.output(), None, whole=True)[0][-LINES:]
     except OSError as error:
-        return [f"cannot be read: {error.strerror}"]
+        return [f"cannot read the node log: {error.strerror}"]
 
 
 def node(client: Client) -> Iterator[Finding]:
-    """The node that answers here."""
+    """Check the connected node's version, event log, connection to the master and fault injection."""
     item: Message = client.call("node")["item"]
     hello = client.hello
-    yield Finding("node", WELL, f"{item['node_id']} ({item['name']}) runs, pid {hello.get('pid')}")
+    yield Finding("node", WELL, f"{item['node_id']} ({item['name']}) is running, pid {hello.get('pid')}")
     if hello.get("version") != __version__:
-        older = f"it runs exo {hello.get('version')}, and this is {__version__}"
-        yield Finding("node", WRONG, older, "exo node stop && exo node start --detach")
+        detail = f"node runs exo {hello.get('version')}, but the CLI is {__version__}"
+        yield Finding("node", WRONG, detail, "exo node stop && exo node start --detach")
     if item.get("read_only"):
-        yield Finding("node", WRONG, f"its log cannot be written: {item['read_only']}", f"df -h {item.get('log_dir')}")
+        yield Finding("node", WRONG, f"cannot write the event log: {item['read_only']}", f"df -h {item.get('log_dir')}")
     if item.get("phase") == "seeking":
-        tried = "; ".join(f"{address}: {why}" for address, why in item["tried"].items())
-        yield Finding("node", WRONG, f"it has found no master yet ({tried or 'nobody answers'})", "exo doctor network")
+        attempts = "; ".join(f"{address}: {reason}" for address, reason in item["tried"].items())
+        yield Finding("node", WRONG, f"no master found yet ({attempts or 'no peer responded'})", "exo doctor network")
     if item.get("chaos"):
-        yield Finding("node", NOTE, f"--chaos {item['chaos']} is on: it loses or delays messages", "exo node stop")
+        yield Finding("node", NOTE, f"--chaos {item['chaos']} is on: messages are dropped or delayed", "exo node stop")
 
 
 def versions(client: Client) -> Iterator[Finding]:
-    """Nodes of several versions may misunderstand each other."""
+    """Check that all nodes run the same exo version."""
     nodes: list[Message] = client.call("nodes")["items"]
-    there = {str(each["version"]) for each in nodes}
-    if len(there) > 1:
-        which = ", ".join(f"{each['name']} {each['version']}" for each in nodes)
-        yield Finding("versions", WRONG, f"the nodes differ: {which}", upgrade_command())
+    distinct = {str(member["version"]) for member in nodes}
+    if len(distinct) > 1:
+        listing = ", ".join(f"{member['name']} {member['version']}" for member in nodes)
+        yield Finding("versions", WRONG, f"version mismatch: {listing}", upgrade_command())
     else:
-        yield Finding("versions", WELL, f"{len(nodes)} node{'s' * (len(nodes) != 1)}, exo {', '.join(there)}")
+        yield Finding("versions", WELL, f"{len(nodes)} node{'s' * (len(nodes) != 1)}, exo {', '.join(distinct)}")
 
 
 def faults(client: Client) -> Iterator[Finding]:
-    """What the cluster itself says is not as it should be."""
-    told: list[Message] = client.call("status")["item"].get("faults") or []
-    for each in told:
-        state = WRONG if each.get("fatal") else NOTE
-        yield Finding("cluster", state, f"{each.get('id')} {each.get('what')}", "exo runners why")
-    if not told:
-        yield Finding("cluster", WELL, "nothing is waited for")
+    """Report the problems listed in the cluster status."""
+    problems: list[Message] = client.call("status")["item"].get("faults") or []
+    for problem in problems:
+        state = WRONG if problem.get("fatal") else NOTE
+        yield Finding("cluster", state, f"{problem.get('id')} {problem.get('what')}", "exo runners why")
+    if not problems:
+        yield Finding("cluster", WELL, "no pending operations")
 
 
 def others(host: Host) -> Iterator[Finding]:
-    """Whether the other nodes can be reached from here."""
+    """Check that the known nodes are reachable from this machine."""
     if not (addresses := known(host)):
         return
-    bad = [item for item in looked_at(host, addresses) if item["state"] != WELL]
-    for peer, what in dict.fromkeys((item["peer"], item["state"]) for item in bad):
-        yield Finding("network", WRONG, f"{peer} is {what}", f"exo doctor network {peer}")
-    if not bad:
-        yield Finding("network", WELL, f"{', '.join(addresses)} can be reached")
+    failures = [item for item in looked_at(host, addresses) if item["state"] != WELL]
+    for peer, state in dict.fromkeys((item["peer"], item["state"]) for item in failures):
+        yield Finding("network", WRONG, f"{peer} is {state}", f"exo doctor network {peer}")
+    if not failures:
+        yield Finding("network", WELL, f"{', '.join(addresses)} reachable")
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -457,35 +461,35 @@ def doctor(
     ctx: typer.Context,
     report: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="Write what somebody who is to help needs to know; - is stdout."),
+        typer.Option(metavar="FILE", help="Write a redacted support report; - writes to stdout."),
     ] = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
-    """Find out why something does not work.
+    """Diagnose problems with this machine and the cluster.
 
-    It looks at the programs called exo, the engines, memory, disk, ports, locks, this machine's node and the others,
-    and says what to do. It ends with 1 when something is wrong.
+    Checks the exo executables on PATH, engines, memory, disk, ports, locks, the local node and its peers, and suggests
+    fixes. Exits with 1 if any check fails.
 
-    A report has versions, these findings, the state of the cluster with short names for all that people named, and
-    the last lines that the node has said. No prompt, answer, secret or key is in it.
+    A report contains versions, check results, the cluster state with names redacted, and recent node logs. It contains
+    no prompts, responses, secrets or keys.
     """
     host = Host.of(ctx)
     if ctx.invoked_subcommand is not None:
         if report is not None:
-            raise UsageError(f"--report does not belong to {ctx.invoked_subcommand}", "exo doctor --report FILE")
+            raise UsageError(f"--report cannot be used with {ctx.invoked_subcommand}", "exo doctor --report FILE")
         return
-    findings = list(_findings(host))
-    if (fault := settings_of(ctx).fault) is not None:
-        findings.insert(0, of_error("config", fault, WRONG))
+    results = list(_findings(host))
+    if (error := settings_of(ctx).fault) is not None:
+        results.insert(0, of_error("config", error, WRONG))
     if report is not None:
-        write_report(host, report, findings)
+        write_report(host, report, results)
         return
-    host.show_list(FINDING, {"items": [each.item for each in findings]})
-    if wrong := [each for each in findings if each.state == WRONG]:
-        hints = dict.fromkeys(each.remedy for each in wrong if each.remedy)
-        names = ", ".join(dict.fromkeys(each.check for each in wrong))
-        raise FailedError(f"not all is well: {names}", *hints, code="unwell")
+    host.show_list(FINDING, {"items": [result.item for result in results]})
+    if failures := [result for result in results if result.state == WRONG]:
+        hints = dict.fromkeys(result.remedy for result in failures if result.remedy)
+        names = ", ".join(dict.fromkeys(result.check for result in failures))
+        raise FailedError(f"checks failed: {names}", *hints, code="unwell")
 
 
 def _findings(host: Host) -> Iterator[Finding]:
@@ -502,8 +506,9 @@ def _findings(host: Host) -> Iterator[Finding]:
         yield from found("ports", partial(ports, node_runs=False))
     else:
         with client:
-            for check in (node, versions, faults):
-                yield from found(check.__name__, partial(check, client))
+            yield from found("node", partial(node, client))
+            yield from found("versions", partial(versions, client))
+            yield from found("faults", partial(faults, client))
         yield from found("socket", partial(locks, host, node_answers=True))
         yield from found("ports", partial(ports, node_runs=True))
     yield from found("network", partial(others, host))

@@ -1,4 +1,4 @@
-"""`exo events`: the log of the cluster as lines of JSON, and a command that is run for each event."""
+"""`exo events`: print the event log as JSON lines, or run a command for each event."""
 
 import json
 import shlex
@@ -19,92 +19,92 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 @app.command()
 def events(
     ctx: typer.Context,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Those to come, until interrupted.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events until interrupted.")] = False,
     types: Annotated[
-        list[str] | None, typer.Option("--type", metavar="TYPE", help="Only events of this type; may be repeated.")
+        list[str] | None, typer.Option("--type", metavar="TYPE", help="Filter by event type; repeatable.")
     ] = None,
     after: Annotated[
         int | None,
         typer.Option(
             min=-1,
             metavar="INDEX",
-            help="Only those behind this record.",
-            show_default="all that the node has; with --follow, none",
+            help="Start after this log index.",
+            show_default="the oldest record; with --follow, now",
         ),
     ] = None,
     command: Annotated[
         str | None,
-        typer.Option("--exec", metavar="COMMAND", help="Run this for each, with the event on its stdin; print none."),
+        typer.Option("--exec", metavar="COMMAND", help="Pipe each event to COMMAND instead of printing it."),
     ] = None,
     reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
     output: Annotated[
-        Literal["json", "jsonl"], typer.Option("--output", "-o", help="It is always a line of JSON for each.")
+        Literal["json", "jsonl"], typer.Option("--output", "-o", help="Output format (always JSON lines).")
     ] = "jsonl",
     endpoint: EndpointOption = None,
 ) -> None:
-    """Print the events of the cluster, one line of JSON each.
+    """Print cluster events as JSON lines.
 
-    They are the records of its log, without prompts and answers: those are in no log. The words of --exec are taken
-    as a shell takes them, but no shell runs them, and nothing of an event is ever among them.
+    Events are the records of the event log, which never contains prompts or responses. The --exec command is split by
+    shell rules but runs without a shell, and receives event data only on stdin.
     """
     host = Host.of(ctx)
     _check_types(types or [])
-    words = None if command is None else _words(command)
-    asked: Message = {"follow": follow, **({} if after is None else {"after": after})}
+    argv = None if command is None else _words(command)
+    params: Message = {"follow": follow, **({} if after is None else {"after": after})}
     if not follow and after is None:
-        asked["whole"] = True
+        params["whole"] = True
     n_failed = 0
     with host.connect() as client:
-        for told in Keeping(client, host.console.say, reconnect_timeout).stream("events", **asked):
-            if told.get("type") != "record" or (types and told["record"]["event"]["type"] not in types):
+        for message in Keeping(client, host.console.say, reconnect_timeout).stream("events", **params):
+            if message.get("type") != "record" or (types and message["record"]["event"]["type"] not in types):
                 continue
-            if words is None:
-                host.console.json_line(told["record"])
+            if argv is None:
+                host.console.json_line(message["record"])
             else:
-                n_failed += not _ran(host, words, told["record"])
+                n_failed += not _ran(host, argv, message["record"])
     if n_failed:
-        raise FailedError(f"{words[0] if words else ''} failed for {n_failed} events", "exo events --help")
+        raise FailedError(f"{argv[0] if argv else ''} failed for {n_failed} events", "exo events --help")
 
 
 def event_types() -> list[str]:
-    """What an event can be."""
+    """Return the names of all event types."""
     from exo_cli.engine.core.events import Event
 
-    return [each.__name__ for each in get_args(get_args(Event)[0])]
+    return [event_class.__name__ for event_class in get_args(get_args(Event)[0])]
 
 
 def _check_types(types: list[str]) -> None:
-    """Raises UsageError: a type that no event has would be waited for in vain."""
+    """Raise UsageError for an unknown event type, which would never match."""
     if not types:
         return
     from difflib import get_close_matches
 
-    known = event_types()
+    valid_types = event_types()
     for name in types:
-        if name not in known:
-            near = get_close_matches(name, known, n=1) or ["RunnerStatusUpdated"]
-            raise UsageError(f"no event is of type {name!a}", f"exo events --type {near[0]}")
+        if name not in valid_types:
+            similar = get_close_matches(name, valid_types, n=1) or ["RunnerStatusUpdated"]
+            raise UsageError(f"unknown event type {name!a}", f"exo events --type {similar[0]}")
 
 
 def _words(command: str) -> list[str]:
-    """Raises UsageError, NotFoundError: it is no command, or there is none like it."""
+    """Split the --exec command into argv. Raises UsageError if malformed, NotFoundError if the program is missing."""
     try:
-        words = shlex.split(command)
+        argv = shlex.split(command)
     except ValueError as error:
-        raise UsageError(f"--exec: {command!a} is no command: {str(error).lower()}", "exo events --help") from None
-    if not words:
-        raise UsageError("--exec: there is no command in it", "exo events --exec 'jq .event'")
-    if shutil.which(words[0]) is None:
-        raise NotFoundError(f"--exec: there is no program {words[0]!a}", f"command -v {shlex.quote(words[0])}")
-    return words
+        raise UsageError(f"--exec: cannot parse {command!a}: {str(error).lower()}", "exo events --help") from None
+    if not argv:
+        raise UsageError("--exec: command is empty", "exo events --exec 'jq .event'")
+    if shutil.which(argv[0]) is None:
+        raise NotFoundError(f"--exec: command not found: {argv[0]!a}", f"command -v {shlex.quote(argv[0])}")
+    return argv
 
 
 def _ran(host: Host, words: list[str], record: Message) -> bool:
-    """Whether the command took the event well; if not, that is said, and the next one is not held up."""
+    """Run the --exec command with a record on stdin and return whether it succeeded. Report a nonzero exit."""
     try:
-        done = subprocess.run(words, input=json.dumps(record).encode() + b"\n", check=False)
-    except OSError as error:  # a script that does not say what runs it, say
-        raise FailedError(f"--exec: {words[0]} cannot be run: {error.strerror}", f"head -1 {words[0]}") from None
-    if done.returncode:
-        host.console.say(f"{words[0]} ended with {done.returncode} for record {record['index']}")
-    return done.returncode == 0
+        process = subprocess.run(words, input=json.dumps(record).encode() + b"\n", check=False)
+    except OSError as error:  # e.g. a script without a shebang
+        raise FailedError(f"--exec: cannot run {words[0]}: {error.strerror}", f"head -1 {words[0]}") from None
+    if process.returncode:
+        host.console.say(f"{words[0]} exited with {process.returncode} for record {record['index']}")
+    return process.returncode == 0

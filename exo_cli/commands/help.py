@@ -1,4 +1,4 @@
-"""`exo help [TOPIC|COMMAND]`: the page about it, by `man` on a terminal, else as text."""
+"""`exo help`: show a manual page, through `man` on a terminal and as plain text otherwise."""
 
 import shutil
 import subprocess
@@ -14,7 +14,7 @@ from exo_cli.engine.system.installation import reinstall_command
 from exo_cli.ui.roff import plain
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-# In a checkout, and where the wheel puts them.
+# The source checkout, then the wheel's install location.
 FOLDERS = (Path(__file__).parents[2] / "man", Path(sysconfig.get_path("data")) / "share/man")
 
 
@@ -25,12 +25,12 @@ def show_help(
         list[str] | None,
         typer.Argument(
             metavar="TOPIC|COMMAND",
-            help="output, config, node start, ...",
+            help="Topic or command, e.g. output or node start.",
             show_default="a list of commands and topics",
         ),
     ] = None,
 ) -> None:
-    """Show the page about a command, or about what all commands have in common."""
+    """Show the manual page for a command or topic."""
     host, pages = Host.of(ctx), _pages()
     if not about:
         topics = sorted(name for name, page in pages.items() if page.suffix != ".1")
@@ -38,17 +38,17 @@ def show_help(
         return
     name = "-".join(about).removeprefix("exo-")
     if (page := pages.get(name)) is None:
-        near = [f"exo help {each}" for each in get_close_matches(name, pages, n=2)]
-        itself = [f"exo {each.name} --help" for each in host.plugins() if each.name == name]
-        raise NotFoundError(f"there is no page about {name!a}", *(itself or near or ["exo help"]))
+        similar = [f"exo help {candidate}" for candidate in get_close_matches(name, pages, n=2)]
+        plugin_hints = [f"exo {candidate.name} --help" for candidate in host.plugins() if candidate.name == name]
+        raise NotFoundError(f"no manual page for {name!a}", *(plugin_hints or similar or ["exo help"]))
     if host.console.on_terminal and (man := shutil.which("man")):
         raise typer.Exit(subprocess.run([man, str(page)], check=False).returncode)
     host.console.text(plain(page.read_text(encoding="utf-8")))
 
 
 def _pages() -> dict[str, Path]:
-    """Every page of this program, by its name without `exo-`."""
-    folder = next((each for each in FOLDERS if (each / "man1/exo.1").is_file()), None)
-    if folder is None:
-        raise NotFoundError("the pages are not installed beside this program", reinstall_command())
-    return {page.stem.removeprefix("exo-"): page for page in sorted(folder.glob("man[157]/exo*.[157]"))}
+    """Return exo's man pages, keyed by name without the `exo-` prefix."""
+    directory = next((path for path in FOLDERS if (path / "man1/exo.1").is_file()), None)
+    if directory is None:
+        raise NotFoundError("the manual pages are missing from this installation", reinstall_command())
+    return {page.stem.removeprefix("exo-"): page for page in sorted(directory.glob("man[157]/exo*.[157]"))}

@@ -1,11 +1,4 @@
-"""`exo models`: the model files on a machine: which there are, where they lie, whether they are intact; fetching more.
-
-A running node is asked. Without one the same questions are answered from this machine's folders.
-
-`exo models add`: a name of one's own for a model, with settings of its own, from options or a document.
-
-Who answers questions about models: the node, else this machine's folders.
-"""
+"""`exo models`: find, download, convert, verify and remove models, and define presets."""
 
 import os
 from collections.abc import Mapping
@@ -34,13 +27,13 @@ from exo_cli.ui.console import visible
 
 
 def ask(host: Host, method: str, **params: Any) -> Message:
-    """What the node answers; where none runs and none was named, what one would say of this machine's folders."""
+    """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
     try:
         client = host.connect()
     except UnavailableError as error:
         if host.chosen is not None or error.details.get("reason") != "absent":
             raise
-        # Takes a second to import, which whoever has a node need not wait for.
+        # Lazy: this import takes a second and is unnecessary when a node is running.
         from exo_cli.engine.rpc.handlers import models as handlers_models
 
         try:
@@ -59,46 +52,40 @@ _SAMPLING = (
     "frequency_penalty",
 )  # fmt: skip
 
-NewName = Annotated[
-    str | None, typer.Argument(metavar="NAME", help="What you call it.", show_default="that in the file of -f")
-]
+NewName = Annotated[str | None, typer.Argument(metavar="NAME", help="Preset name.", show_default="the name in --file")]
 Source = Annotated[
     str | None,
-    typer.Option("--from", metavar="MODEL", help="The model: a name, a folder, a GGUF file, or a name of your own."),
+    typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset."),
 ]
-Context = Annotated[
-    int | None, typer.Option(min=1, metavar="TOKENS", help="Room for a conversation, in tokens, at least.")
-]
-System = Annotated[str | None, typer.Option(metavar="TEXT", help="Instructions before each conversation.")]
-Temperature = Annotated[float | None, typer.Option(min=0, max=10, metavar="T", help="How freely to choose.")]
-TopP = Annotated[
-    float | None, typer.Option(min=0.001, max=1, metavar="P", help="Choose from the likeliest that add up to this.")
-]
-TopK = Annotated[int | None, typer.Option(min=0, metavar="N", help="Choose from this many of the likeliest.")]
+Context = Annotated[int | None, typer.Option(min=1, metavar="TOKENS", help="Minimum context length in tokens.")]
+System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
+Temperature = Annotated[float | None, typer.Option(min=0, max=10, metavar="T", help="Sampling temperature.")]
+TopP = Annotated[float | None, typer.Option(min=0.001, max=1, metavar="P", help="Nucleus sampling probability mass.")]
+TopK = Annotated[int | None, typer.Option(min=0, metavar="N", help="Sample from the N most likely tokens.")]
 MinP = Annotated[
     float | None,
-    typer.Option(min=0, max=1, metavar="P", help="Leave out what is rarer, relative to the likeliest."),
+    typer.Option(min=0, max=1, metavar="P", help="Minimum token probability, relative to the top token."),
 ]
 RepetitionPenalty = Annotated[
     float | None,
-    typer.Option(min=0.01, max=10, metavar="P", help="Above 1: choose less of what stood before, in the prompt too."),
+    typer.Option(min=0.01, max=10, metavar="P", help="Above 1, penalize tokens already in the prompt or output."),
 ]
-RepetitionContext = Annotated[int | None, typer.Option(min=1, metavar="N", help="How many tokens back that looks.")]
+RepetitionContext = Annotated[int | None, typer.Option(min=1, metavar="N", help="Repetition penalty window in tokens.")]
 PresencePenalty = Annotated[
-    float | None, typer.Option(min=-2, max=2, metavar="P", help="Choose less of what the answer has said.")
+    float | None, typer.Option(min=-2, max=2, metavar="P", help="Penalize tokens already in the output.")
 ]
 FrequencyPenalty = Annotated[
-    float | None, typer.Option(min=-2, max=2, metavar="P", help="The same, for each time that it was said.")
+    float | None, typer.Option(min=-2, max=2, metavar="P", help="Penalize tokens by their count in the output.")
 ]
 LogitBias = Annotated[
     list[str] | None,
-    typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to the odds of a token; repeatable."),
+    typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable."),
 ]
 Document = Annotated[
     str | None,
-    typer.Option("--file", "-f", metavar="FILE", help="Take what exo models show NAME -o json wrote; - is stdin."),
+    typer.Option("--file", "-f", metavar="FILE", help="Preset from exo models show NAME -o json; - reads stdin."),
 ]
-Replace = Annotated[bool, typer.Option("--replace", help="In place of the one that has this name.")]
+Replace = Annotated[bool, typer.Option("--replace", help="Overwrite an existing preset with this name.")]
 
 
 def add(
@@ -121,36 +108,36 @@ def add(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Give a model a name of your own, with settings of its own, and print that name.
+    """Create a preset (a model alias with its own settings) and print its name.
 
-    exo place, exo chat and exo serve take it where it was added; the model itself may run on other machines. What a
-    chat asks for counts before these settings, and they count before what the model's makers advise. Options count
-    before a file, and both before what --from has, if that is a name of your own.
+    exo place, exo chat and exo serve accept the preset on the node where it was added; the model may run elsewhere.
+    Request parameters override the preset, which overrides the model's defaults. Options override --file, and both
+    override a preset named by --from.
 
-    For another node: exo models show NAME -o json | exo models add -f - --endpoint HOST:PORT
+    To copy a preset to another node: exo models show NAME -o json | exo models add -f - --endpoint HOST:PORT
     """
     host = Host.of(ctx)
-    asked = {} if file is None else _in_document(document_in(file, "--file", _WRITE_ONE))
-    given = {"name": name, "from": source and model_name(source), "context_tokens": context, "system": system}
-    asked |= {key: value for key, value in given.items() if value is not None}
+    params = {} if file is None else _in_document(document_in(file, "--file", _WRITE_ONE))
+    overrides = {"name": name, "from": source and model_name(source), "context_tokens": context, "system": system}
+    params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
-        asked["logit_bias"] = [_bias(each) for each in logit_bias]
+        params["logit_bias"] = [_bias(bias) for bias in logit_bias]
     if sampling := {key: ctx.params[key] for key in _SAMPLING if ctx.params[key] is not None}:
-        asked["sampling"] = {**(asked.get("sampling") or {}), **sampling}
+        params["sampling"] = {**(params.get("sampling") or {}), **sampling}
     for key, option in (("name", "NAME"), ("from", "--from")):
-        if asked.get(key) is None:
+        if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    host.show_word(views.MODEL, ask(host, "add_preset", **asked, replace=replace), "model")
+    host.show_word(views.MODEL, ask(host, "add_preset", **params, replace=replace), "model")
 
 
 def _bias(given: str) -> tuple[int, float]:
-    if (found := bias_of(given)) is None:
-        raise UsageError(f"--logit-bias: {given!a} is no TOKEN=B", "exo models add NAME --logit-bias 198=-100")
-    return found
+    if (bias := bias_of(given)) is None:
+        raise UsageError(f"--logit-bias: expected TOKEN=B, got {given!a}", "exo models add NAME --logit-bias 198=-100")
+    return bias
 
 
 def _in_document(document: object) -> Message:
-    """The settings in what `show` wrote."""
+    """Extract the preset parameters from `exo models show -o json` output. Raises BadDataError."""
     match document:
         case {"item": {"model": str(name), "from": str(source)} as item}:
             fields = cast("Mapping[str, Any]", item)
@@ -159,34 +146,32 @@ def _in_document(document: object) -> Message:
                 return {"name": name, "from": source, **settings}
         case _:
             pass
-    raise BadDataError("--file: it holds no name that somebody gave to a model", _WRITE_ONE)
+    raise BadDataError("--file: not a model preset", _WRITE_ONE)
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
 ModelArgument = Annotated[
-    str, typer.Argument(metavar="MODEL", help="A short name (qwen3-4b), or a Hugging Face id (org/name).")
+    str, typer.Argument(metavar="MODEL", help="Short name (qwen3-4b) or Hugging Face ID (org/name).")
 ]
-WordsArgument = Annotated[list[str] | None, typer.Argument(metavar="WORDS", help="All have to be in its name.")]
-SourceArgument = Annotated[
-    str, typer.Argument(metavar="FILE", help="A folder in the layout of mlx-lm, or a GGUF file.")
+WordsArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="WORDS", help="Keywords that must all appear in the name.")
 ]
+SourceArgument = Annotated[str, typer.Argument(metavar="FILE", help="mlx-lm model directory or GGUF file.")]
 NameArgument = Annotated[
-    str | None, typer.Argument(metavar="NAME", show_default="that of the file", help="Its new name.")
+    str | None, typer.Argument(metavar="NAME", show_default="the file name", help="Name for the imported model.")
 ]
-BitsOption = Annotated[int, typer.Option("--bits", metavar="BITS", help="4 or 8.")]
+BitsOption = Annotated[int, typer.Option("--bits", metavar="BITS", help="Bits per weight: 4 or 8.")]
 ToOption = Annotated[
     str | None,
-    typer.Option(
-        "--to", metavar="NAME", help="The name of the new one.", show_default="the old one with -4bit after it"
-    ),
+    typer.Option("--to", metavar="NAME", help="Name for the quantized model.", show_default="MODEL-4bit or MODEL-8bit"),
 ]
 ClusterOption = Annotated[
-    bool, typer.Option("--cluster", help="Those of all nodes, and the downloads there; needs a running node.")
+    bool, typer.Option("--cluster", help="List models and downloads on all nodes; requires a running node.")
 ]
 RevisionOption = Annotated[
     str | None,
-    typer.Option("--revision", metavar="REVISION", help="A branch, a tag or a commit, as in MODEL@REVISION."),
+    typer.Option("--revision", metavar="REVISION", help="Branch, tag or commit, as in MODEL@REVISION."),
 ]
 
 
@@ -194,9 +179,9 @@ RevisionOption = Annotated[
 def models(
     ctx: typer.Context, output: OutputOption = None, headers: HeadersOption = True, endpoint: EndpointOption = None
 ) -> None:
-    """Look at the model files on a machine, and fetch more.
+    """Find, download and manage models.
 
-    Asks the node; without one, this machine's folders are looked at.
+    Queries the node, or reads the local model directories if no node is running.
     """
     if ctx.invoked_subcommand is None:
         _list(Host.of(ctx))
@@ -210,7 +195,7 @@ def list_models(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List them; the same as exo models alone."""
+    """List the models on a machine (same as exo models)."""
     host = Host.of(ctx)
     if not cluster:
         _list(host)
@@ -219,7 +204,7 @@ def list_models(
         reply = client.call("cluster_models", deadline_seconds=60)
     host.show_list(views.ON_NODE, reply, "no models")
     for name in reply.get("silent") or ():
-        host.console.say(f"{name} has not said what it has")
+        host.console.say(f"no response from {name}")
 
 
 def _list(host: Host) -> None:
@@ -238,30 +223,30 @@ def _warn(host: Host, item: Message) -> None:
 def show(
     ctx: typer.Context, model: ModelArgument, output: OutputOption = None, endpoint: EndpointOption = None
 ) -> None:
-    """Show one: how much of it is here, what is missing, and which instances run it."""
+    """Show a model's download status, missing files and instances."""
     host = Host.of(ctx)
     host.show_item(views.MODEL, _found(host, model))
 
 
 @app.command()
 def path(ctx: typer.Context, model: ModelArgument, endpoint: EndpointOption = None) -> None:
-    """Print where a whole model lies."""
+    """Print the path of a fully downloaded model."""
     host = Host.of(ctx)
     item = _found(host, model)["item"]
     if item.get("status") == "absent":
-        raise NotFoundError(f"{item.get('from')} is not on the machine", f"exo models pull {item.get('model')}")
+        raise NotFoundError(f"{item.get('from')} is not downloaded", f"exo models pull {item.get('model')}")
     if item.get("missing"):
-        lacking = ", ".join(map(str, item["missing"][:3]))
-        raise NotFoundError(f"{item.get('path')} lacks {lacking}", f"exo models pull {item.get('model')}")
+        missing_files = ", ".join(map(str, item["missing"][:3]))
+        raise NotFoundError(f"{item.get('path')} is missing {missing_files}", f"exo models pull {item.get('model')}")
     host.console.data(visible(str(item.get("path"))))
 
 
 def _found(host: Host, model: str) -> Message:
-    """The copy that would be run: whole ones come first."""
+    """Return the stored copy of a model that would be loaded, preferring complete ones. Raises NotFoundError."""
     reply = ask(host, "models", model=model_name(model))
     if not reply["items"]:
         name = model_name(model)
-        raise NotFoundError(f"{name!a} is not on the machine", f"exo models pull {name}", "exo models")
+        raise NotFoundError(f"{name!a} is not downloaded", f"exo models pull {name}", "exo models")
     return {"revision": reply.get("revision"), "item": reply["items"][0]}
 
 
@@ -273,16 +258,16 @@ def pull(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Fetch a model without placing it, and print where it lies.
+    """Download a model without placing it, and print its path.
 
-    After an interrupt the next one goes on where that was. What is whole already is not asked for again.
+    Interrupted downloads resume, and complete files are skipped.
     """
     host, name = Host.of(ctx), model_name(model)
     if revision is not None:
         if "@" in name:
-            raise UsageError(f"{name!a} has a revision already", f"exo models pull {name}")
+            raise UsageError(f"{name!a} already specifies a revision", f"exo models pull {name}")
         name = f"{name}@{revision}"
-    host.interrupted = f"interrupted; what has come is kept, and gone on with by: exo models pull {name}"
+    host.interrupted = f"interrupted; resume the download with: exo models pull {name}"
     host.show_word(views.MODEL, ask(host, "pull_model", model=name), "path")
 
 
@@ -294,9 +279,9 @@ def search(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Search for models: in the built-in catalogue, and on the hub among those in the format of mlx.
+    """Search the built-in catalog and the MLX models on Hugging Face.
 
-    Without words the whole catalogue is listed. Each name can be given to exo place and exo models pull.
+    Without keywords, lists the whole catalog. Pass any result to exo place or exo models pull.
     """
     host = Host.of(ctx)
     reply = ask(host, "search_models", words=" ".join(words or ()))
@@ -313,11 +298,11 @@ def fit(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List what the cluster can run now, the largest first; without a node, what this machine can.
+    """List the catalog models that fit the cluster now, largest first.
 
-    Models are those of the built-in catalogue, and memory is counted as exo place does. With words also what does not
-    fit is listed, and why. TOKENS/S is a guess: how fast the nodes read their memory, divided by the weights that a
-    token needs.
+    Without a running node, checks this machine only. Memory is estimated as in exo place. With keywords, also lists the
+    models that do not fit, and why. TOKENS/S is an estimate: memory bandwidth divided by the size of the weights read
+    per token.
     """
     host = Host.of(ctx)
     host.show_list(views.MODEL_FIT, ask(host, "fit_models", words=" ".join(words or ())), "no models fit")
@@ -331,34 +316,34 @@ def import_model(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Take a model folder or a GGUF file into exo's own folder, and print where it lies then.
+    """Import a model directory or GGUF file and print its new path.
 
-    The files are linked where the disk can, else copied, and stay where they are; a GGUF file is kept unchanged.
-    The model can be placed by its name on each machine that has it.
+    Files are linked where the filesystem allows it and copied otherwise. The originals stay in place, and GGUF files
+    are not converted. The model can then be placed by name on any machine that has it.
     """
     host = Host.of(ctx)
-    asked = {"path": source and os.path.abspath(Path(source).expanduser())}  # noqa: PTH100 - links stay as they were typed
-    named = {} if name is None else {"model": model_name(name)}
-    host.show_word(views.MODEL, ask(host, "import_model", **asked, **named), "path")
+    params = {"path": source and os.path.abspath(Path(source).expanduser())}  # noqa: PTH100 - do not resolve symlinks
+    name_param = {} if name is None else {"model": model_name(name)}
+    host.show_word(views.MODEL, ask(host, "import_model", **params, **name_param), "path")
 
 
 @app.command()
 def convert(
     ctx: typer.Context,
-    model: Annotated[str, typer.Argument(metavar="MODEL", help="A model name, a ./folder or a ./file.gguf.")],
+    model: Annotated[str, typer.Argument(metavar="MODEL", help="Model name, ./directory or ./file.gguf.")],
     bits: BitsOption = 4,
     to: ToOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Pack a model of 16 bits a weight into 4 or 8, and print where the new one lies.
+    """Quantize a 16-bit model to 4 or 8 bits and print its path.
 
-    It is fetched first if it is not here. It takes the memory of the largest file of the model, and some minutes.
+    Downloads the model first if needed. Takes a few minutes and as much memory as the model's largest file.
     """
     host, name = Host.of(ctx), model_name(model)
-    host.interrupted = f"interrupted; nothing was made of {name}"
-    named = {} if to is None else {"name": model_name(to)}
-    reply = ask(host, "convert_model", model=name, bits=bits, **named)
+    host.interrupted = f"interrupted; {name} was not converted"
+    name_param = {} if to is None else {"name": model_name(to)}
+    reply = ask(host, "convert_model", model=name, bits=bits, **name_param)
     host.show_word(views.MODEL, reply, "path")
     _warn(host, reply["item"])
 
@@ -367,33 +352,33 @@ def convert(
 def verify(
     ctx: typer.Context, model: ModelArgument, output: OutputOption = None, endpoint: EndpointOption = None
 ) -> None:
-    """Read all files of a model and compare them with their hashes."""
+    """Verify the checksums of a model's files."""
     host = Host.of(ctx)
     reply = ask(host, "verify_model", model=model_name(model))
     host.show_item(views.MODEL, reply)
     item = reply["item"]
     if damaged := item.get("damaged"):
-        raise BadDataError(f"{damaged[0]} in {item.get('path')} is damaged", f"exo models rm {item.get('model')}")
+        raise BadDataError(f"{damaged[0]} in {item.get('path')} is corrupt", f"exo models rm {item.get('model')}")
     if missing := item.get("missing"):
         if not item.get("layers"):
-            raise BadDataError(f"{item.get('path')} lacks {missing[0]}", f"exo models pull {item.get('model')}")
-        # What a shard needs is here, as it was wanted.
-        host.console.say(f"only some of its layers are here; all others come with: exo models pull {item.get('model')}")
+            raise BadDataError(f"{item.get('path')} is missing {missing[0]}", f"exo models pull {item.get('model')}")
+        # Not an error: only one shard's layers were requested.
+        host.console.say(f"only some layers are downloaded; get the rest with: exo models pull {item.get('model')}")
     if unknown := item.get("unknown"):
-        host.console.say(f"no hash is known of {len(unknown)} files, so nothing proves those")
+        host.console.say(f"{len(unknown)} files have no known checksum and were not verified")
 
 
 @app.command()
 def rm(ctx: typer.Context, model: ModelArgument, output: OutputOption = None, endpoint: EndpointOption = None) -> None:
-    """Delete a model's files, or the part that has come; those of other programs stay.
+    """Delete a model's files, including partial downloads.
 
-    Of a name that exo models add gave, only the name goes.
+    Files that belong to other programs are kept. For a preset, only the preset is deleted.
     """
     host = Host.of(ctx)
     reply = ask(host, "remove_model", model=model_name(model))
     host.show_item(views.MODEL, reply)
-    if kept := reply["item"].get("kept"):
-        host.console.say(f"the files of {kept} stay")
+    if base_model := reply["item"].get("kept"):
+        host.console.say(f"kept the files of {base_model}")
 
 
 app.command()(add)

@@ -1,13 +1,4 @@
-"""`exo node`: start, stop, list and show; the other commands of the group have modules of their own.
-
-`exo node service`: have the system start this machine's node, and start it again when it fails.
-
-What `exo node start` can be told, and what of it is refused before a node is begun.
-
-`exo node logs`: what a node has said, and what it says.
-
-`exo node drain`, `exo node uncordon`: have a node emptied, in order, and take it into use again.
-"""
+"""`exo node`: start, stop, list, show, logs, drain, uncordon and service."""
 
 import inspect
 import os
@@ -46,7 +37,7 @@ from exo_cli.ui import views
 from exo_cli.ui.console import visible
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
-NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Its id, the beginning of it, or its name.")]
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.")]
 
 
 def drain(
@@ -54,27 +45,25 @@ def drain(
     node: NodeArgument,
     timeout: Annotated[
         float,
-        typer.Option(
-            metavar="TIME", help="How long its models may take to move, and open chats to end.", show_default="10m"
-        ),
+        typer.Option(metavar="TIME", help="Time allowed for migration and for requests to finish.", show_default="10m"),
     ] = 600.0,
     force: Annotated[
-        bool, typer.Option("--force", help="End what is still there after that time, also where there is no room.")
+        bool, typer.Option("--force", help="Delete instances left at the timeout, even if they fit nowhere else.")
     ] = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Move everything off a node, and place nothing new there.
+    """Cordon a node and migrate its instances to other nodes.
 
-    Each of its models is ready on other nodes before it ends here, and open chats go on to their end. The cluster does
-    it by itself: who breaks this off leaves the node cordoned, and what is there goes on moving.
+    Each instance stops only after its replacement is ready and its running requests finish. If you interrupt this
+    command, the node stays cordoned and the migration continues.
     """
     host = Host.of(ctx)
     with host.connect() as client:
-        told = client.stream(
+        stream = client.stream(
             "drain", node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command()
         )
-        reply = host.follow(told, partial(_hear, host))
+        reply = host.follow(stream, partial(_hear, host))
     _show(host, reply, "drained")
 
 
@@ -82,17 +71,17 @@ def _hear(host: Host, event: Message) -> None:
     if event.get("type") == "cordoned":
         name = visible(str((event.get("item") or {}).get("node_id")))
         host.interrupted = (
-            f"interrupted; node {name} stays cordoned, and what is there goes on moving"
-            f" (exo node drain {name} waits for it, exo node uncordon {name} ends it)"
+            f"interrupted; node {name} stays cordoned and keeps draining"
+            f" (exo node drain {name} waits for it, exo node uncordon {name} cancels it)"
         )
-        host.console.say(f"node {name} is cordoned: nothing new is placed there")
+        host.console.say(f"node {name} is cordoned: it accepts no new instances")
     host.hear(event)
 
 
 def uncordon(
     ctx: typer.Context, node: NodeArgument, output: OutputOption = None, endpoint: EndpointOption = None
 ) -> None:
-    """Place models on a node again. What has moved away stays where it is."""
+    """Allow placement on a node again. Migrated instances do not move back."""
     host = Host.of(ctx)
     with host.connect() as client:
         _show(host, client.call("uncordon", node_id=node.removeprefix("node/"), **host.command()), "uncordoned")
@@ -119,26 +108,27 @@ def logs(
     ctx: typer.Context,
     node: Annotated[
         str | None,
-        typer.Argument(metavar="NODE", help="Its id, the beginning of it, or its name.", show_default="this machine's"),
+        typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.", show_default="the local node"),
     ] = None,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="How many of the last lines.")] = 50,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes.")] = False,
+    lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of recent lines to show.")] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines.")] = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Print what a node has said: this machine's, whether or not it runs, or any other of the cluster.
+    """Print the logs of any node in the cluster.
 
-    As JSON a line has its time, level and source; those of a traceback have only their text.
+    The local node's logs are available even when it is stopped. In JSON output each line has a time, level and source,
+    except traceback lines, which have only text.
     """
     host = Host.of(ctx)
-    told = _told(host, node, lines, follow) if node or host.chosen else _here(host, lines, follow)
+    log_lines = _told(host, node, lines, follow) if node or host.chosen else _here(host, lines, follow)
     if not (host.takes_summary or follow):
-        host.show_list(LINE, {"items": [_item(line) for line in told]})
+        host.show_list(LINE, {"items": [_item(line) for line in log_lines]})
         return
-    for line in told:
+    for line in log_lines:
         if host.takes_summary:
             host.console.text(f"{line}\n")
-        elif host.format is Format.JSON:  # a document would never end
+        elif host.format is Format.JSON:  # a single JSON document cannot be streamed
             host.lines([_item(line)])
         else:
             host.show_list(LINE, {"items": [_item(line)]})
@@ -146,14 +136,14 @@ def logs(
 
 
 def _item(line: str) -> Message:
-    """A line as scripts get it."""
-    found = _LOGGED.fullmatch(line)
-    at, level, source, text = found.groups() if found else (None, None, None, line)
+    """Split a log line into time, level, source and text. Unstructured lines have only text."""
+    match = _LOGGED.fullmatch(line)
+    at, level, source, text = match.groups() if match else (None, None, None, line)
     return {"at": at, "level": level, "source": source, "text": text}
 
 
 def _told(host: Host, node: str | None, count: int, follow: bool) -> Iterator[str]:
-    """Of the node that is asked, or of another one that it asks."""
+    """Yield log lines over RPC from the connected node, or through it from another node."""
     node_id = node and node.removeprefix("node/")
     with host.connect() as client:
         for event in client.stream("node_logs", node_id=node_id, lines=count, follow=follow):
@@ -162,102 +152,100 @@ def _told(host: Host, node: str | None, count: int, follow: bool) -> Iterator[st
 
 
 def _here(host: Host, count: int, follow: bool) -> Iterator[str]:
-    """Of this machine: its file says most when the node does not run any more."""
+    """Yield lines from the local log file, which works even if the node is stopped."""
     path = host.config.output()
     try:
-        found, place = lines_behind(path, None, whole=not follow)
-        if place is None:
-            raise NotFoundError(f"no node was started here yet ({path})", "exo node start --detach")
-        yield from found[-count:] if count else ()
+        lines, position = lines_behind(path, None, whole=not follow)
+        if position is None:
+            raise NotFoundError(f"no node has run on this machine yet ({path})", "exo node start --detach")
+        yield from lines[-count:] if count else ()
         while follow:
             time.sleep(_LOOK_SECONDS)
-            found, place = lines_behind(path, place)
-            yield from found
+            lines, position = lines_behind(path, position)
+            yield from lines
     except OSError as error:
         raise unusable(path, error, "cannot read") from None
 
 
 NAME_CHARACTERS = 128
 KeepAliveOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help="Unload what is placed here after so long without a chat: 10m, 1h.")
+    str | None, typer.Option(metavar="TIME", help="Default idle time before a model is unloaded (e.g. 10m).")
 ]
 EngineOption = Annotated[
     str | None,
     typer.Option(
         metavar="NAME", envvar="EXO_ENGINE", show_envvar=False, show_default="auto",
-        help="The engine of what is placed here: auto, mlx or llamacpp.",
+        help="Default inference engine: auto, mlx or llamacpp.",
     ),
 ]  # fmt: skip
 ListenOption = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Where other nodes reach this one; PORT, PORT+1 and PORT+2 are used."),
+    typer.Option(metavar="HOST:PORT", help="Address to listen on for peers; uses PORT, PORT+1 and PORT+2."),
 ]
 AdvertiseOption = Annotated[
     str | None,
-    typer.Option(metavar="HOST[:PORT]", help="What others are told instead, as behind NAT or in a container."),
+    typer.Option(metavar="HOST[:PORT]", help="Address to advertise to peers, e.g. behind NAT or in a container."),
 ]
 PeerOption = Annotated[
-    list[str] | None, typer.Option(metavar="HOST:PORT", help="A node to join; may be given several times.")
+    list[str] | None, typer.Option(metavar="HOST:PORT", help="Address of a node to join; repeatable.")
 ]
 NameOption = Annotated[
-    str | None, typer.Option(metavar="NAME", help="A name for people.", show_default="the machine's")
+    str | None, typer.Option(metavar="NAME", help="Display name of the node.", show_default="the hostname")
 ]
 FsyncOption = Annotated[
-    bool, typer.Option("--fsync/--no-fsync", help="Whether records are forced to disk before they count.")
+    bool, typer.Option("--fsync/--no-fsync", help="Sync log records to disk before committing them.")
 ]
 RecordOption = Annotated[
     Path | None,
-    typer.Option(metavar="FILE", help="Record what this node is told and what it does, for 'exo replay FILE --rerun'."),
+    typer.Option(metavar="FILE", help="Record the node's inputs and effects for 'exo replay FILE --rerun'."),
 ]
 ChaosOption = Annotated[
     str | None,
     typer.Option(
         metavar="FAULTS",
-        help="Lose and delay messages on purpose, for tests: drop=5%,lose=1%,delay=10ms-200ms,seed=7.",
+        help="Inject network faults for testing, e.g. drop=5%,lose=1%,delay=10ms-200ms,seed=7.",
     ),
 ]
 PrefixesOption = Annotated[
     str | None,
-    typer.Option(metavar="SIZE", help="Keep on disk what models have read of conversations, up to 2GB, say."),
+    typer.Option(metavar="SIZE", help="Persist the prefix cache to disk, up to SIZE (e.g. 2GB)."),
 ]
 TrustOption = Annotated[
     bool,
-    typer.Option("--trust-remote-code", help="Run program code that comes with a model. It can do all that you can."),
+    typer.Option("--trust-remote-code", help="Run code shipped with a model, with your full privileges."),
 ]
 VoteOption = Annotated[
     bool,
-    typer.Option("--vote/--no-vote", help="Whether it has a say in who is master; not for one that comes and goes."),
+    typer.Option("--vote/--no-vote", help="Vote in master elections; disable on nodes that are often offline."),
 ]
 StrictOption = Annotated[
     bool,
-    typer.Option("--strict", help="Found a cluster that never goes on without a majority of its voters."),
+    typer.Option("--strict", help="Create a cluster that requires a quorum of voters to make progress."),
 ]
 CpuDtypeOption = Annotated[
     str | None,
     typer.Option(
         metavar="DTYPE", show_default="stored",
-        help="How MLX holds weights on a CPU: as stored, or float32 (more memory, and slower).",
+        help="MLX weight dtype on CPU: stored, or float32 (slower, uses more memory).",
     ),
 ]  # fmt: skip
 
 ShareOption = Annotated[
     bool,
-    typer.Option("--share/--no-share", help="Whether model files are taken from other nodes, and given to them."),
+    typer.Option("--share/--no-share", help="Download model files from peers and serve files to them."),
 ]
 BeaconOption = Annotated[
     bool,
-    typer.Option("--beacon/--no-beacon", help="Whether near nodes with the same secret are looked for (UDP 7100)."),
+    typer.Option("--beacon/--no-beacon", help="Discover cluster peers on the local network (UDP 7100)."),
 ]
 InterfaceOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME|ADDRESS", help="Where to look for them; may be given several times.", show_default="everywhere"
-    ),
+    typer.Option(metavar="NAME|ADDRESS", help="Network interface for discovery; repeatable.", show_default="all"),
 ]
 
 
 def given(params: Mapping[str, Any]) -> NodeOptions:
-    """What was chosen, by the names of the parameters of `exo node start`. Raises UsageError."""
+    """Build validated node options from the parameters of `exo node start`. Raises UsageError."""
     options = NodeOptions(
         listen=params["listen"],
         advertise=params["advertise"],
@@ -283,17 +271,17 @@ def given(params: Mapping[str, Any]) -> NodeOptions:
 
 
 def prefixes_bytes(given: str | None) -> int:
-    """`--save-prefixes` in bytes. Raises UsageError."""
+    """Parse `--save-prefixes` into bytes, or 0 if unset. Raises UsageError."""
     size = 0 if given is None else bytes_of(given)
     if size is None:
         raise UsageError(
-            f"--save-prefixes: {given!a} is no size like 500MB or 2GB", "exo node start --save-prefixes 2GB"
+            f"--save-prefixes: invalid size {given!a} (e.g. 500MB or 2GB)", "exo node start --save-prefixes 2GB"
         )
     return size
 
 
 def check(options: NodeOptions) -> None:
-    """Refuse what no node can be started with, before one is begun. Raises UsageError."""
+    """Raise UsageError if a node cannot start with these options."""
     from exo_cli.engine.net.addresses import FIRST_PORTS, advertised_address, checked_address
     from exo_cli.engine.net.faults import faults_of
     from exo_cli.engine.plugins import engine_fault
@@ -305,30 +293,28 @@ def check(options: NodeOptions) -> None:
     for peer in options.peers:
         checked_address(peer, "--peer")
     if options.strict and options.peers:
-        raise UsageError(
-            "--strict is for the node that founds a cluster, and --peer joins one", "exo node start --strict"
-        )
+        raise UsageError("--strict creates a cluster and cannot be used with --peer", "exo node start --strict")
     if options.chaos is not None:
         faults_of(options.chaos)
-    for each in options.interfaces:
-        _check_interface(each)
-    if options.name is not None and (fault := _name_fault(options.name)):
-        raise UsageError(f"--name {fault}", "exo node start --name desk")
+    for interface in options.interfaces:
+        _check_interface(interface)
+    if options.name is not None and (error := _name_fault(options.name)):
+        raise UsageError(f"--name {error}", "exo node start --name desk")
     if options.record is not None:
         from exo_cli.engine.node.recorder import check_target
 
         check_target(options.record)
-    if options.engine is not None and (fault := engine_fault(options.engine)):
-        raise UsageError(fault, "exo node start --engine auto")
+    if options.engine is not None and (error := engine_fault(options.engine)):
+        raise UsageError(error, "exo node start --engine auto")
     if options.cpu_dtype not in (None, *CPU_DTYPES):
         raise UsageError(
-            f"--cpu-dtype: {options.cpu_dtype!a} is none of {', '.join(CPU_DTYPES)}",
+            f"--cpu-dtype: {options.cpu_dtype!a} is not one of {', '.join(CPU_DTYPES)}",
             "exo node start --cpu-dtype stored",
         )
 
 
 def _check_interface(wanted: str) -> None:
-    """An address may come later, as with a cable; a name that the system does not know is a slip. Raises UsageError."""
+    """Raise UsageError for an unknown interface name. Accept any IP address, since it may be assigned later."""
     import ipaddress
     import socket
 
@@ -337,9 +323,10 @@ def _check_interface(wanted: str) -> None:
         ipaddress.ip_address(wanted)
         return
     if wanted not in names:
-        there = ", ".join(names)
+        available = ", ".join(names)
         raise UsageError(
-            f"--interface: there is no {wanted!a} here, but {there}", f"exo node start --interface {names[-1]}"
+            f"--interface: unknown interface {wanted!a}; available: {available}",
+            f"exo node start --interface {names[-1]}",
         )
 
 
@@ -348,61 +335,61 @@ def _name_fault(name: str) -> str | None:
         return "is empty"
     if len(name) > NAME_CHARACTERS:
         return f"has {len(name)} characters, at most {NAME_CHARACTERS} are allowed"
-    return f"has characters that cannot be shown: {name!a}" if visible(name) != name else None
+    return f"contains unprintable characters: {name!a}" if visible(name) != name else None
 
 
-PrintOption = Annotated[bool, typer.Option("--print", help="Print the file that would be written, and do nothing.")]
-_OTHERS = {"ctx", "detach", "solo", "output", "chaos"}  # faults are for an hour, a service is for good
+PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
+_OTHERS = {"ctx", "detach", "solo", "output", "chaos"}  # fault injection must not persist
 
 
 def group(start: Callable[..., None]) -> typer.Typer:
-    """The commands. `start`: whose options a service takes too."""
+    """Build the `exo node service` group. Its install command inherits the options of `start`."""
     app = typer.Typer(
-        help="Have the system run this machine's node.",
+        help="Run the local node as a systemd or launchd service.",
         rich_markup_mode=None,
         add_completion=False,
         no_args_is_help=True,
     )
-    own, theirs = inspect.signature(_install).parameters, inspect.signature(start).parameters
-    shared = [each for name, each in theirs.items() if name not in _OTHERS]
+    install_params, start_params = inspect.signature(_install).parameters, inspect.signature(start).parameters
+    node_params = [param for name, param in start_params.items() if name not in _OTHERS]
 
     def command(ctx: typer.Context, show: PrintOption = False, **_: object) -> None:
         _install(ctx, show)
 
     command.__doc__ = _install.__doc__
-    command.__signature__ = inspect.Signature([*own.values(), *shared])  # type: ignore[attr-defined]
+    command.__signature__ = inspect.Signature([*install_params.values(), *node_params])  # type: ignore[attr-defined]
     app.command("install")(command)
     app.command("uninstall")(_uninstall)
     return app
 
 
 def _install(ctx: typer.Context, show: PrintOption = False) -> None:
-    """Have the system start the node, now and at each login, with the options of exo node start.
+    """Install a service that starts the node now and at every login.
 
-    Given again it changes the options. No root is needed.
+    Accepts the options of exo node start; run it again to change them. Does not require root.
     """
     host, options = Host.of(ctx), given(ctx.params)
-    if options.record is not None:  # the system starts it in another folder
+    if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
     service = _service(host, options.words)
     if show:
         host.console.text(service.text.decode())
         return
     if not service.file.exists():
-        check_none_runs()  # one that was started by hand has the folders
+        check_none_runs()  # a manually started node would hold the lock
     is_new = install(service)
-    host.console.say(f"the node {'runs' if is_new else 'ran already'} as a service; its file is {service.file}")
+    host.console.say(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
     for hint in service.hints:
         host.console.say(f"hint: {hint}")
     host.console.data(service.wanted.name)
 
 
 def _uninstall(ctx: typer.Context) -> None:
-    """End the node, and have the system start it no more."""
+    """Stop the node and remove its service."""
     host = Host.of(ctx)
     service = _service(host, ())
-    was_there = uninstall(service)
-    host.console.say(f"{service.file} is gone" if was_there else "no service is installed")
+    was_installed = uninstall(service)
+    host.console.say(f"removed {service.file}" if was_installed else "no service is installed")
 
 
 def _service(host: Host, words: Sequence[str]) -> Service:
@@ -410,7 +397,7 @@ def _service(host: Host, words: Sequence[str]) -> Service:
 
 
 app = typer.Typer(
-    help="Start, stop and look at nodes.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
+    help="Start, stop and inspect nodes.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
 )
 _STARTED = ("node_id", "name", "pid", "listen", "output")
 
@@ -419,7 +406,7 @@ _STARTED = ("node_id", "name", "pid", "listen", "output")
 def start(
     ctx: typer.Context,
     detach: Annotated[
-        bool, typer.Option("--detach", "-d", help="Run in the background; print node id and pid.")
+        bool, typer.Option("--detach", "-d", help="Run in the background; print the node ID and PID.")
     ] = False,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
@@ -443,11 +430,11 @@ def start(
 ) -> None:
     """Start a node on this machine.
 
-    It runs in the foreground until it is stopped (Ctrl-C, or exo node stop), or in the background with --detach.
+    The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
 
-    With the secret of a cluster (exo cluster init) other machines reach it, and all that nodes say to each other is
-    encrypted. The numbers that the ranks of a split model exchange are not: they are neither encrypted nor
-    authenticated. Without a secret only this machine reaches it.
+    With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
+    Activations exchanged between the ranks of a sharded model are neither encrypted nor authenticated. Without a
+    secret, the node accepts only local connections.
     """
     host, options = Host.of(ctx), given(ctx.params)
     if detach:
@@ -456,24 +443,24 @@ def start(
     from exo_cli.engine.node.node import run
 
     host.interrupted = "stopped"
-    run(options, on_ready=lambda facts: _say_ready(host, facts))
+    run(options, on_ready=lambda info: _say_ready(host, info))
 
 
 def _say_ready(host: Host, facts: dict[str, Any]) -> None:
-    listens = f" listens on {facts['listen']}," if facts.get("listen") else ""
-    host.console.say(f"node {facts.get('node_id')} ({facts.get('name')}){listens} pid {facts.get('pid')}")
+    listening = f" listening on {facts['listen']}," if facts.get("listen") else ""
+    host.console.say(f"node {facts.get('node_id')} ({facts.get('name')}){listening} pid {facts.get('pid')}")
     if facts.get("log_dir"):
-        host.console.say(f"its event log is in {facts['log_dir']}")
+        host.console.say(f"event log: {facts['log_dir']}")
 
 
 def _start_detached(host: Host, arguments: list[str]) -> None:
     check_none_runs()
-    # All that files and variables say is among these words: what is not, was turned off.
+    # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
     item = node_started(host.config.output(), *arguments, **{OFF: "1"})
-    for address, why in item["tried"].items():
-        host.console.say(f"warning: peer {address}: {why} (it is tried again)")
+    for address, reason in item["tried"].items():
+        host.console.say(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):
-        host.console.say(f"warning: --chaos {item['chaos']} is on: this node loses or delays messages on purpose")
+        host.console.say(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
     if not host.takes_summary:
         host.show_item(views.NODE, {"item": {key: item.get(key) for key in _STARTED}})
     else:
@@ -485,11 +472,11 @@ def _start_detached(host: Host, arguments: list[str]) -> None:
 def stop(
     ctx: typer.Context,
     timeout: Annotated[
-        float, typer.Option(metavar="TIME", help="How long to wait until it is gone.", show_default="30s")
+        float, typer.Option(metavar="TIME", help="Maximum time to wait for the node to exit.", show_default="30s")
     ] = 30.0,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Stop the node, and wait until it is gone."""
+    """Stop the node and wait for it to exit."""
     host = Host.of(ctx)
     with host.connect() as client:
         stop_node(client, timeout, host.console.progress)
@@ -518,14 +505,12 @@ def show(
     ctx: typer.Context,
     node: Annotated[
         str | None,
-        typer.Argument(
-            metavar="NODE", help="Its id, the beginning of it, or its name.", show_default="the one that is asked"
-        ),
+        typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.", show_default="the connected node"),
     ] = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Show one node."""
+    """Show the details of a node."""
     host = Host.of(ctx)
     with host.connect() as client:
         host.show_item(views.NODE, client.call("node", node_id=node and node.removeprefix("node/")))

@@ -1,9 +1,4 @@
-"""`exo place MODEL`: put a model on machines; done when every runner is ready.
-
-The options of `exo place`: what each is called, and what its help says.
-
-What `exo place` was told, as a request to the node: each option judged as far as that can be done without one.
-"""
+"""`exo place`: place a model on the cluster and wait until every runner is ready."""
 
 import re
 from collections.abc import Collection, Mapping
@@ -34,29 +29,29 @@ _HELP = "exo place --help"
 
 
 def request(options: Mapping[str, Any], untyped: Collection[str] = ()) -> Message:
-    """The params of `place`, from the options by the names that people know them by.
+    """Validate the options, keyed by flag, and build the parameters of the `place` RPC.
 
-    `untyped`: those that come from settings, and say nothing beside one that knows better.
+    `implicit` lists flags that were not on the command line. In a conflict they are ignored instead of rejected.
 
     Raises:
-        UsageError: one makes no sense, or not beside another.
-        NotFoundError: there is no such file with a plan.
-        BadDataError: it holds none.
+        UsageError: an option is invalid or conflicts with another.
+        NotFoundError: the plan file does not exist.
+        BadDataError: the plan file is invalid.
     """
-    for option, others in _ALONE.items():
+    for option, excluded in _ALONE.items():
         if not options[option]:
             continue
-        if beside := [name for name in others if options[name] and name not in untyped]:
-            raise UsageError(f"{beside[0]} cannot be given with {option}, which says it already", _HELP)
-        options = {**options, **dict.fromkeys(others)}
+        if conflicts := [name for name in excluded if options[name] and name not in untyped]:
+            raise UsageError(f"{conflicts[0]} cannot be used with {option}", _HELP)
+        options = {**options, **dict.fromkeys(excluded)}
     if options["--all"] and not options["--dry-run"]:
-        raise UsageError("--all goes with --dry-run", "exo place smollm2 --dry-run --all")
-    asked: Message = {"dry_run": options["--dry-run"], **({"all": True} if options["--all"] else {})}
+        raise UsageError("--all requires --dry-run", "exo place smollm2 --dry-run --all")
+    params: Message = {"dry_run": options["--dry-run"], **({"all": True} if options["--all"] else {})}
     if options["--plan"]:
-        return plan_of(options["--plan"]) | asked
+        return plan_of(options["--plan"]) | params
     if not options["MODEL"]:
         raise UsageError("MODEL is missing", "exo place smollm2")
-    asked |= {
+    params |= {
         "model": model_name(options["MODEL"]),
         "strategy": options["--strategy"],
         "min_nodes": options["--min-nodes"] or 1,
@@ -65,11 +60,11 @@ def request(options: Mapping[str, Any], untyped: Collection[str] = ()) -> Messag
         "new": options["--new"],
         "force": options["--force"],
     }
-    asked |= {"evict": True} if options["--evict"] else {}
-    asked |= {"engine": options["--engine"]} if options["--engine"] else {}
-    kept_seconds = keep_alive_seconds(options["--keep-alive"])
-    asked |= {} if kept_seconds is None else {"keep_alive_seconds": kept_seconds}
-    return asked | (shares_of(options["--layers"]) if options["--layers"] is not None else {})
+    params |= {"evict": True} if options["--evict"] else {}
+    params |= {"engine": options["--engine"]} if options["--engine"] else {}
+    keep_alive = keep_alive_seconds(options["--keep-alive"])
+    params |= {} if keep_alive is None else {"keep_alive_seconds": keep_alive}
+    return params | (shares_of(options["--layers"]) if options["--layers"] is not None else {})
 
 
 _ALONE = {
@@ -82,98 +77,94 @@ _ALONE = {
 
 
 def names_of(nodes: str) -> list[str]:
-    """`a,node/b` as names or ids of nodes. Raises UsageError."""
-    names = [each.strip().removeprefix("node/") for each in nodes.split(",")]
+    """Parse a list such as `a,node/b` into node names or IDs. Raises UsageError."""
+    names = [entry.strip().removeprefix("node/") for entry in nodes.split(",")]
     if not all(names):
         raise UsageError(f"--nodes: {nodes!a} has an empty name", _HELP)
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise UsageError(f"--nodes: {twice[0]!a} is named twice", _HELP)
+    if duplicates := [name for name in names if names.count(name) > 1]:
+        raise UsageError(f"--nodes: {duplicates[0]!a} is listed twice", _HELP)
     return names
 
 
 def shares_of(layers: str) -> Message:
-    """`a=2,b=38` as nodes and the layers of each. Raises UsageError."""
-    shares: dict[str, int] = {}
-    for each in layers.split(","):
-        name, _, count = each.strip().removeprefix("node/").partition("=")
+    """Parse a split such as `a=2,b=38` into the `nodes` and `layers` RPC parameters. Raises UsageError."""
+    layer_counts: dict[str, int] = {}
+    for entry in layers.split(","):
+        name, _, count = entry.strip().removeprefix("node/").partition("=")
         if not name or not re.fullmatch(r"0*[1-9][0-9]{0,3}", count):
-            raise UsageError(f"--layers: {each!a} is not NODE=LAYERS with at least one layer", _HELP)
-        if name in shares:
-            raise UsageError(f"--layers: {name!a} is named twice", _HELP)
-        shares[name] = int(count)
-    return {"nodes": list(shares), "layers": list(shares.values())}
+            raise UsageError(f"--layers: {entry!a} is not NODE=LAYERS with at least one layer", _HELP)
+        if name in layer_counts:
+            raise UsageError(f"--layers: {name!a} is listed twice", _HELP)
+        layer_counts[name] = int(count)
+    return {"nodes": list(layer_counts), "layers": list(layer_counts.values())}
 
 
 def plan_of(file: str) -> Message:
-    """What carries out the plan in a file (`-`: stdin), as `exo place --dry-run -o json` wrote it.
+    """Load `place` parameters from saved `exo place --dry-run -o json` output (`-` for stdin).
 
     Raises:
-        NotFoundError: there is no such file.
-        BadDataError: it cannot be read, or holds no plan.
+        NotFoundError: the file does not exist.
+        BadDataError: the file is unreadable or is not a plan.
     """
-    write_one = "exo place MODEL --dry-run -o json > plan.json"
-    match document_in(file, "--plan", write_one):
-        case {"revision": int(revision), "item": {"wish": {"model": str()} as wish}}:
-            return {**cast("Mapping[str, object]", wish), "planned_at": revision}
+    hint = "exo place MODEL --dry-run -o json > plan.json"
+    match document_in(file, "--plan", hint):
+        case {"revision": int(revision), "item": {"wish": {"model": str()} as params}}:
+            return {**cast("Mapping[str, object]", params), "planned_at": revision}
         case _:
-            raise BadDataError(f"--plan: {file} holds no plan", write_one)
+            raise BadDataError(f"--plan: {file} is not a placement plan", hint)
 
 
-Strategy = StrEnum("Strategy", [(name.upper(), name) for name in STRATEGIES])  # type: ignore[misc]  # from the table
+Strategy = StrEnum("Strategy", [(name.upper(), name) for name in STRATEGIES])  # type: ignore[misc]  # dynamic enum
 
 
 Model = Annotated[
     str | None,
     typer.Argument(
         metavar="MODEL",
-        help="A short name (smollm2, qwen3-4b), a folder, a GGUF file, or a Hugging Face id (org/name).",
-        show_default="that of --plan",
+        help="Short name (smollm2, qwen3-4b), directory, GGUF file or Hugging Face ID (org/name).",
+        show_default="the model in --plan",
     ),
 ]
-MinNodes = Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="The least number of nodes to use.")]
-How = Annotated[Strategy | None, typer.Option("--strategy", help="How the model is cut.", show_default="pipeline")]
+MinNodes = Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Minimum number of nodes to use.")]
+How = Annotated[Strategy | None, typer.Option("--strategy", help="Sharding strategy.", show_default="pipeline")]
 Engine = Annotated[
     str | None,
     typer.Option(
         "--engine",
         metavar="NAME",
-        help="What runs it: mlx, or llamacpp for a GGUF file on one node.",
-        show_default="the node's, else auto",
+        help="Inference engine: mlx, or llamacpp for a GGUF file on one node.",
+        show_default="the node's setting, else auto",
     ),
 ]
-Nodes = Annotated[str | None, typer.Option(metavar="NODE,NODE", help="Only these nodes, in this order of preference.")]
-Layers = Annotated[
-    str | None, typer.Option(metavar="NODE=N,...", help="Exactly these nodes, each with so many layers.")
-]
+Nodes = Annotated[str | None, typer.Option(metavar="NODE,NODE", help="Candidate nodes, in order of preference.")]
+Layers = Annotated[str | None, typer.Option(metavar="NODE=N,...", help="Exact nodes and the number of layers on each.")]
 Context = Annotated[
     int | None,
     typer.Option(
-        min=1, metavar="TOKENS", help="Room for a conversation, in tokens.", show_default="what fits, up to 8192"
+        min=1, metavar="TOKENS", help="Context length in tokens.", show_default="the largest that fits, up to 8192"
     ),
 ]
-New = Annotated[bool, typer.Option("--new", help="Another instance, even where one is placed already.")]
-Force = Annotated[bool, typer.Option("--force", help="Place even where memory is too small, with a warning.")]
-Evict = Annotated[
-    bool, typer.Option("--evict", help="Delete idle instances for it where memory is short, the least used first.")
-]
+New = Annotated[bool, typer.Option("--new", help="Create another instance even if one exists.")]
+Force = Annotated[bool, typer.Option("--force", help="Place even if memory is insufficient, with a warning.")]
+Evict = Annotated[bool, typer.Option("--evict", help="Evict idle instances if memory is short, least used first.")]
 KeepAlive = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
-        help="Unload it after so long without a chat: 90s, 10m, 1h or forever.",
-        show_default="the node's, else forever",
+        help="Idle time before the model is unloaded, e.g. 90s, 10m, 1h or forever.",
+        show_default="the node's setting, else forever",
     ),
 ]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be placed; change nothing.")]
-Every = Annotated[bool, typer.Option("--all", help="Of --dry-run: every kind of plan, and why not.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the placement plan without applying it.")]
+Every = Annotated[bool, typer.Option("--all", help="With --dry-run, list all plans, including infeasible ones.")]
 PlanFile = Annotated[
     str | None,
-    typer.Option(
-        "--plan", metavar="FILE", help="Carry out what --dry-run -o json wrote, if it still holds; - is stdin."
-    ),
+    typer.Option("--plan", metavar="FILE", help="Apply a plan from --dry-run -o json if still valid; - reads stdin."),
 ]
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Whether to wait until it is ready.")]
-Timeout = Annotated[float, typer.Option(metavar="TIME", help="How long to wait, as 90s, 5m or 1h.", show_default="10m")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")]
+Timeout = Annotated[
+    float, typer.Option(metavar="TIME", help="Maximum time to wait (e.g. 90s, 5m, 1h).", show_default="10m")
+]
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -201,13 +192,13 @@ def place(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Put a model on machines and wait until it is ready.
+    """Place a model on the cluster and wait until it is ready.
 
-    Prints the id of the instance. Asking twice for the same is one instance, unless --new is given. What does not fit
-    is refused with the figures, and with the nearest thing that would work.
+    Prints the instance ID. A matching instance is reused unless --new is set. If the model does not fit, the error
+    shows the memory required and the closest feasible alternative.
     """
     host = Host.of(ctx)
-    asked = request(
+    params = request(
         {
             "MODEL": model,
             "--min-nodes": min_nodes if min_nodes > 1 else None,
@@ -224,21 +215,21 @@ def place(
             "--all": every,
             "--plan": plan,
         },
-        [each for words in untyped(ctx).values() for each in words],
+        [flag for flags in untyped(ctx).values() for flag in flags],
     )
     with host.connect() as client:
         if dry_run:
-            _show_plans(host, client.call("place", deadline_seconds=60, **asked))
+            _show_plans(host, client.call("place", deadline_seconds=60, **params))
         else:
-            reply = client.call("place", deadline_seconds=60, **asked, **host.command())
+            reply = client.call("place", deadline_seconds=60, **params, **host.command())
             _see_through(host, client, reply, timeout if wait else None)
 
 
 def _show_plans(host: Host, reply: Message) -> None:
-    """A plan as its nodes, or every kind of plan; documents have all figures."""
+    """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
         host.show_list(views.KIND_OF_PLAN, reply)
-        if not any(each.get("why_not") is None for each in items):
+        if not any(entry.get("why_not") is None for entry in items):
             raise typer.Exit(ExitCode.INFEASIBLE)
         return
     item: Message = reply["item"]
@@ -251,7 +242,7 @@ def _show_plans(host: Host, reply: Message) -> None:
 
 
 def _see_through(host: Host, client: Client, reply: Message, timeout: float | None) -> None:
-    """Name the instance, and wait until it is ready unless there is no `timeout`."""
+    """Print the instance ID and wait until the instance is ready, unless `timeout` is None."""
     item: Message = reply["item"]
     if host.format not in MACHINE:
         host.show_word(views.INSTANCE, reply, "instance_id")
@@ -266,6 +257,6 @@ def _see_through(host: Host, client: Client, reply: Message, timeout: float | No
 
 def _warn(host: Host, item: Message) -> None:
     for instance_id in item.get("evicted") or ():
-        host.console.say(f"{instance_id} is idle, and goes for it")
+        host.console.say(f"evicting idle instance {instance_id}")
     if item.get("missing_bytes"):
         host.console.say(views.force_line(item))

@@ -1,4 +1,4 @@
-"""`exo plugin`: the commands that other packages add: which are there, whether they work, and a way to each."""
+"""`exo plugin`: list, check and run command plugins."""
 
 import json
 import subprocess
@@ -13,7 +13,7 @@ from exo_cli.engine.core.errors import InternalError, NotFoundError
 from exo_cli.ui import views
 
 app = typer.Typer(
-    help="Look at the commands that other packages add.",
+    help="List, check and run plugins.",
     rich_markup_mode=None,
     add_completion=False,
     no_args_is_help=True,
@@ -43,7 +43,7 @@ EXAMINED = views.Kind(
 
 @app.command("list")
 def list_plugins(ctx: typer.Context, output: OutputOption = None, headers: HeadersOption = True) -> None:
-    """List them, those that another one shadows too."""
+    """List installed plugins, including shadowed ones."""
     host = Host.of(ctx)
     host.show_list(PLUGIN, {"items": [_facts(plugin) for plugin in host.plugins()]}, "no plugins")
 
@@ -51,11 +51,14 @@ def list_plugins(ctx: typer.Context, output: OutputOption = None, headers: Heade
 @app.command()
 def doctor(
     ctx: typer.Context,
-    name: Annotated[str | None, typer.Argument(metavar="PLUGIN", help="One of them.", show_default="all")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="PLUGIN", help="Plugin to check.", show_default="all")] = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
-    """Import each in a process of its own, and say how that went; of a single one, where it failed too."""
+    """Check that each plugin can be imported.
+
+    Each import runs in a separate process. Name a plugin to see its traceback.
+    """
     host = Host.of(ctx)
     plugins = [plugin for plugin in host.plugins() if name in {None, plugin.name}]
     if name is not None and not plugins:
@@ -65,29 +68,31 @@ def doctor(
     for line in "".join(traces).splitlines() if name else ():
         host.console.say(line)
     host.show_list(EXAMINED, {"items": items}, "no plugins")
-    if sick := [item["name"] for item in items if item["error"]]:
-        raise InternalError(f"cannot be loaded: {', '.join(sick)}", "exo plugin list -o wide", code="plugin")
+    if failed := [item["name"] for item in items if item["error"]]:
+        raise InternalError(f"cannot load plugins: {', '.join(failed)}", "exo plugin list -o wide", code="plugin")
 
 
 @app.command("exec", context_settings={"allow_interspersed_args": False})
 def execute(
     ctx: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="PLUGIN", help="Its name, as exo plugin list has it.")],
-    words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help="What it is told.")] = None,
+    name: Annotated[str, typer.Argument(metavar="PLUGIN", help="Plugin name, as shown by exo plugin list.")],
+    words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help="Arguments for the plugin.")] = None,
 ) -> None:
-    """Run a plugin by its name, also where another command has that name.
+    """Run a plugin, even if another command shadows it.
 
-    Of several with one name it is the first that exo NAME does not reach.
+    If several plugins share the name, runs the first shadowed one.
     """
     host = Host.of(ctx)
-    found = sorted((each for each in host.plugins() if each.name == name), key=lambda each: each.standing == "runs")
-    if not found:
+    matches = sorted(
+        (plugin for plugin in host.plugins() if plugin.name == name), key=lambda plugin: plugin.standing == "runs"
+    )
+    if not matches:
         raise _unknown(name)
-    raise typer.Exit(found[0].run(host, words or []))
+    raise typer.Exit(matches[0].run(host, words or []))
 
 
 def _unknown(name: str) -> NotFoundError:
-    return NotFoundError(f"there is no plugin {name!a}", "exo plugin list")
+    return NotFoundError(f"unknown plugin {name!a}", "exo plugin list")
 
 
 def _facts(plugin: PluginFacts) -> Message:
@@ -96,31 +101,31 @@ def _facts(plugin: PluginFacts) -> Message:
 
 
 def _examined(plugin: PluginFacts) -> Message:
-    found: Message = {"import_ms": None, "error": None}
+    result: Message = {"import_ms": None, "error": None}
     if plugin.source == "entry point":
-        found |= _probe(plugin)
-    milliseconds, error = found["import_ms"], found["error"]
-    well = "not looked into" if milliseconds is None else "slow to import" if milliseconds > SLOW_MS else "well"
+        result |= _probe(plugin)
+    milliseconds, error = result["import_ms"], result["error"]
+    health = "not looked into" if milliseconds is None else "slow to import" if milliseconds > SLOW_MS else "well"
     return {
         **_facts(plugin),
-        **found,
+        **result,
         "import_said": "-" if milliseconds is None else f"{milliseconds:.0f} ms",
-        "health": error or well,
+        "health": error or health,
     }
 
 
 def _probe(plugin: PluginFacts) -> Message:
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],
             capture_output=True,
             stdin=subprocess.DEVNULL,
             timeout=LOAD_SECONDS,
             check=False,
         )
-        found: Message = json.loads(done.stdout.splitlines()[-1])
+        result: Message = json.loads(process.stdout.splitlines()[-1])
     except subprocess.TimeoutExpired:
-        return {"error": f"its import did not end within {LOAD_SECONDS:.0f} s"}
+        return {"error": f"import timed out after {LOAD_SECONDS:.0f} s"}
     except (ValueError, IndexError):
-        return {"error": f"its import ended the process with {done.returncode}"}
-    return found
+        return {"error": f"import exited with code {process.returncode}"}
+    return result

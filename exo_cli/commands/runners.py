@@ -1,4 +1,4 @@
-"""`exo runners`: the runner processes and their states; their logs, a restart, and forgetting a lost one."""
+"""`exo runners`: list, diagnose, restart and forget runner processes, and print their logs."""
 
 import re
 from typing import Annotated
@@ -14,8 +14,8 @@ from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
-WhyOption = Annotated[bool, typer.Option("--why", help="Say why nothing happens to them, as exo runners why does.")]
-RunnerArgument = Annotated[str, typer.Argument(metavar="RUNNER", help="Its id, or the beginning of it.")]
+WhyOption = Annotated[bool, typer.Option("--why", help="Explain what blocks each runner (same as exo runners why).")]
+RunnerArgument = Annotated[str, typer.Argument(metavar="RUNNER", help="Runner ID or ID prefix.")]
 
 
 @app.callback()
@@ -35,7 +35,7 @@ def runners(
         _list(Host.of(ctx), watch, reconnect_timeout)
     elif watch or reasons:
         option = "--watch" if watch else "--why"
-        raise UsageError(f"{option} belongs to the list, not to {ctx.invoked_subcommand}", f"exo runners {option}")
+        raise UsageError(f"{option} cannot be used with {ctx.invoked_subcommand}", f"exo runners {option}")
 
 
 @app.command("list")
@@ -47,7 +47,7 @@ def list_runners(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List them; the same as exo runners alone."""
+    """List runners (same as exo runners)."""
     _list(Host.of(ctx), watch, reconnect_timeout)
 
 
@@ -62,12 +62,12 @@ def _list(host: Host, is_watched: bool, reconnect_seconds: float) -> None:
 def why(
     ctx: typer.Context,
     subject: Annotated[
-        str, typer.Argument(metavar="ID", help="A runner, instance, model or node.", show_default="all of them")
+        str, typer.Argument(metavar="ID", help="A runner, instance, model or node.", show_default="all")
     ] = "",
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Say why nothing happens to runners: the planner's rules, and the one fact that stops each."""
+    """Explain what blocks runners: each planner rule and the condition that prevents it."""
     host = Host.of(ctx)
     with host.connect() as client:
         reply = client.call("why", id=_named(subject))
@@ -81,7 +81,7 @@ def why(
 
 
 def _named(subject: str) -> str:
-    """A thing without what kind it is: names of models have a / themselves."""
+    """Strip a resource prefix such as `runner/`, leaving the slash in model names intact."""
     return re.sub("^(runner|instance|node|model)/", "", subject)
 
 
@@ -89,43 +89,43 @@ def _named(subject: str) -> str:
 def logs(
     ctx: typer.Context,
     runner: RunnerArgument,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="How many of the last lines.")] = 50,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes.")] = False,
+    lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of recent lines to show.")] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines.")] = False,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Print what a runner's process has printed."""
+    """Print a runner's logs."""
     host = Host.of(ctx)
     with host.connect() as client:
-        runner_id, has_said = runner.removeprefix("runner/"), False
+        runner_id, has_output = runner.removeprefix("runner/"), False
         for event in client.stream("runner_logs", runner_id=runner_id, lines=lines, follow=follow):
             if event.get("type") == "line":
-                has_said = True
+                has_output = True
                 host.console.text(f"{event.get('text', '')}\n")
-    if not has_said:
-        host.console.say("it has printed nothing")
+    if not has_output:
+        host.console.say("no log output")
 
 
 @app.command()
 def restart(
     ctx: typer.Context,
-    runner: Annotated[str, typer.Argument(metavar="RUNNER", help="The id of a runner or of its instance, or a model.")],
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Whether to wait until it is ready again.")] = True,
-    timeout: Annotated[float, typer.Option(metavar="TIME", help="How long to wait.", show_default="10m")] = 600.0,
+    runner: Annotated[str, typer.Argument(metavar="RUNNER", help="Runner ID, instance ID or model.")],
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")] = True,
+    timeout: Annotated[float, typer.Option(metavar="TIME", help="Maximum time to wait.", show_default="10m")] = 600.0,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Start the runners of an instance afresh.
+    """Restart the runners of an instance.
 
-    The ranks of an instance work as one group, so all of them restart.
+    The ranks of an instance form one group, so they all restart.
     """
     host = Host.of(ctx)
     with host.connect() as client:
         try:
             reply = client.call("restart", runner_id=_named(runner), **host.command())
         except ExoError as error:
-            # One after another, so that somebody answers meanwhile.
+            # Suggest one restart at a time so that a replica stays available.
             if isinstance(candidates := error.details.get("candidates"), list):
-                error.hints = tuple(f"exo runners restart {each}" for each in candidates)
+                error.hints = tuple(f"exo runners restart {candidate}" for candidate in candidates)
             raise
         if wait:
             instance_id = str(reply["item"].get("instance_id"))
@@ -140,7 +140,7 @@ def restart(
 def forget(
     ctx: typer.Context, runner: RunnerArgument, output: OutputOption = None, endpoint: EndpointOption = None
 ) -> None:
-    """Strike a runner whose node is gone or silent from the list."""
+    """Remove a runner whose node is lost or unresponsive."""
     host = Host.of(ctx)
     with host.connect() as client:
         reply = client.call("forget", runner_id=runner.removeprefix("runner/"), **host.command())

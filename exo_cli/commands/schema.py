@@ -1,4 +1,4 @@
-"""`exo schema [KIND]`: what a document of `-o json` holds, as JSON Schema."""
+"""`exo schema`: print the JSON Schema of `-o json` output."""
 
 from difflib import get_close_matches
 from typing import Annotated
@@ -16,16 +16,16 @@ def schema(
     ctx: typer.Context,
     kind: Annotated[
         str | None,
-        typer.Argument(metavar="KIND", help="What a document has as its kind.", show_default="a list of them"),
+        typer.Argument(metavar="KIND", help="Value of the document's kind field.", show_default="list all kinds"),
     ] = None,
 ) -> None:
-    """Print the JSON Schema of a kind of document, or which kinds there are."""
-    host, known = Host.of(ctx), {each.lower(): each for each in schemas.kinds()}
+    """Print the JSON Schema of an output document, or list the document kinds."""
+    host, kinds = Host.of(ctx), {candidate.lower(): candidate for candidate in schemas.kinds()}
     if kind is None:
-        for each in known.values():
-            host.console.data(each)
-    elif (name := known.get(kind.lower())) is not None:
+        for candidate in kinds.values():
+            host.console.data(candidate)
+    elif (name := kinds.get(kind.lower())) is not None:
         host.console.text(schemas.text_of(name))
     else:
-        near = [f"exo schema {known[each]}" for each in get_close_matches(kind.lower(), known, n=2)]
-        raise NotFoundError(f"there is no kind {kind!a}", *(near or ["exo schema"]))
+        similar = [f"exo schema {kinds[candidate]}" for candidate in get_close_matches(kind.lower(), kinds, n=2)]
+        raise NotFoundError(f"unknown kind {kind!a}", *(similar or ["exo schema"]))

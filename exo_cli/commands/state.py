@@ -1,4 +1,4 @@
-"""`exo state`: the state of the cluster as it is kept, now or at an earlier record."""
+"""`exo state`: print the cluster state, now or at an earlier log index."""
 
 from typing import Annotated, Literal
 
@@ -14,40 +14,40 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 def state(
     ctx: typer.Context,
     path: Annotated[
-        str, typer.Argument(metavar="PATH", help="Only what stands there, as .instances.", show_default="all of it")
+        str, typer.Argument(metavar="PATH", help="Path to print, e.g. .instances.", show_default="the whole state")
     ] = "",
     index: Annotated[
         int | None,
         typer.Option(
-            "--at", metavar="INDEX", help="As it was at this record; negative: from the end.", show_default="now"
+            "--at", metavar="INDEX", help="Log index; negative values count from the end.", show_default="now"
         ),
     ] = None,
-    output: Annotated[Literal["json"], typer.Option("--output", "-o", help="It is always JSON.")] = "json",
+    output: Annotated[Literal["json"], typer.Option("--output", "-o", help="Output format (always JSON).")] = "json",
     endpoint: EndpointOption = None,
 ) -> None:
-    """Print the state of the cluster as JSON, as its events add up to it.
+    """Print the cluster state as JSON.
 
-    An earlier one is folded from the log on this machine, for which no node has to run.
+    With --at, the state is rebuilt from the local event log, which does not require a running node.
     """
     host = Host.of(ctx)
     if index is None:
         with host.connect() as client:
-            whole = client.call("state")["item"]
+            document = client.call("state")["item"]
     else:
-        whole = _state_at(host, index)
-    part = at(whole, path)
-    if part is None:
-        raise NotFoundError(f"nothing stands at {path!a} in the state", "exo state")
-    host.console.document(part)
+        document = _state_at(host, index)
+    value = at(document, path)
+    if value is None:
+        raise NotFoundError(f"path {path!a} not found in the state", "exo state")
+    host.console.document(value)
 
 
 def _state_at(host: Host, index: int) -> object:
-    """Raises UsageError, NotFoundError: the log is elsewhere, or does not have it."""
+    """Replay the local log up to `index`. Raises UsageError for another node, NotFoundError for a missing record."""
     from exo_cli.engine.replay import replay
 
     if host.endpoint.socket_path != str(host.config.control_socket):
-        raise UsageError("--at reads the log of this machine, not of another node", "exo state --at INDEX")
+        raise UsageError("--at reads the local event log and cannot target another node", "exo state --at INDEX")
     log = host.config.log
     if not log.exists():
-        raise NotFoundError(f"there is no log on this machine yet ({log})", "exo node start --detach")
+        raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
     return at(replay(str(log), at=index, cache=host.config.sidecars), "item.state")

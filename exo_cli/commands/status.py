@@ -1,4 +1,4 @@
-"""`exo status`: the cluster at a glance, and with `--check` an exit code that says whether all is well."""
+"""`exo status`: summarize the cluster, and with `--check` report its health in the exit code."""
 
 from collections.abc import Iterator
 from typing import Annotated
@@ -21,12 +21,12 @@ def status(
     ctx: typer.Context,
     check: Annotated[
         bool,
-        typer.Option("--check", help="End with 8 while something is not ready or silent, with 7 if it has failed."),
+        typer.Option("--check", help="Exit with 8 if anything is pending or unresponsive, 7 if failed."),
     ] = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Show the cluster at a glance: its nodes, master, instances, chats and downloads."""
+    """Show a summary of the cluster: nodes, master, instances, requests and downloads."""
     host = Host.of(ctx)
     with host.connect() as client:
         reply = client.call("status")
@@ -45,17 +45,17 @@ def _rows(item: Message) -> Iterator[tuple[str, str]]:
     term = item.get("term")
     yield "master", f"{views.said(item.get('master'))}, term {term_said(term) if isinstance(term, int) else '-'}"
     if item.get("strict"):
-        yield "strict", "it goes on with most of its voters, or waits"
+        yield "strict", "requires a quorum of voters"
     yield "nodes", _counted(item, "nodes", "node_states")
     yield "instances", _counted(item, "instances", "instance_states")
     yield "chats", views.said(item.get("chats"))
     downloads: list[Message] = item.get("downloads") or []
     yield "downloads", str(len(downloads))
-    for each in downloads:
-        far = f"{bytes_said(each.get('downloaded_bytes'))} of {bytes_said(each.get('total_bytes'))}"
-        yield "download", f"{views.said(each.get('model'))} on {views.said(each.get('node_id'))}: {far}"
+    for download in downloads:
+        progress = f"{bytes_said(download.get('downloaded_bytes'))} of {bytes_said(download.get('total_bytes'))}"
+        yield "download", f"{views.said(download.get('model'))} on {views.said(download.get('node_id'))}: {progress}"
     if dropped := item.get("dropped"):
-        yield "dropped", ", ".join(f"{count} {views.said(why)}" for why, count in dropped.items())
+        yield "dropped", ", ".join(f"{count} {views.said(reason)}" for reason, count in dropped.items())
     for line in _faults(item):
         yield "fault", line
 
@@ -66,13 +66,13 @@ def _counted(item: Message, total: str, states: str) -> str:
 
 
 def _faults(item: Message) -> list[str]:
-    faults: list[Message] = item.get("faults") or []
-    return [f"{views.said(each.get('id'))} {views.said(each.get('what'))}" for each in faults]
+    problems: list[Message] = item.get("faults") or []
+    return [f"{views.said(problem.get('id'))} {views.said(problem.get('what'))}" for problem in problems]
 
 
 def _fail(item: Message) -> None:
-    """End with the code of the worst fault."""
-    what = "\n  ".join(["not all is well:", *_faults(item)])
+    """Raise an error that lists the cluster's problems, with the exit code of the most severe."""
+    message = "\n  ".join(["cluster is not healthy:", *_faults(item)])
     if item.get("health") == "failed":
-        raise BadStateError(what, "exo runners why")
-    raise FailedError(what, "exo runners why", code="pending", exit_code=ExitCode.PENDING)
+        raise BadStateError(message, "exo runners why")
+    raise FailedError(message, "exo runners why", code="pending", exit_code=ExitCode.PENDING)

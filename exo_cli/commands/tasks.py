@@ -1,4 +1,4 @@
-"""`exo tasks`: what the cluster works on for somebody, and calling it off."""
+"""`exo tasks`: list, show and cancel running requests."""
 
 from typing import Annotated
 
@@ -12,7 +12,7 @@ from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
-TaskArgument = Annotated[str, typer.Argument(metavar="TASK", help="Its id, or the beginning of it.")]
+TaskArgument = Annotated[str, typer.Argument(metavar="TASK", help="Task ID or ID prefix.")]
 
 
 @app.callback()
@@ -24,11 +24,11 @@ def tasks(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List the chats and other requests that are at work, on all nodes."""
+    """List the running requests on all nodes."""
     if ctx.invoked_subcommand is None:
         _list(Host.of(ctx), watch, reconnect_timeout)
     elif watch:
-        raise UsageError(f"--watch belongs to the list, not to {ctx.invoked_subcommand}", "exo tasks --watch")
+        raise UsageError(f"--watch cannot be used with {ctx.invoked_subcommand}", "exo tasks --watch")
 
 
 @app.command("list")
@@ -40,7 +40,7 @@ def list_tasks(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List them; the same as exo tasks alone."""
+    """List running requests (same as exo tasks)."""
     _list(Host.of(ctx), watch, reconnect_timeout)
 
 
@@ -50,13 +50,13 @@ def _list(host: Host, is_watched: bool, reconnect_seconds: float) -> None:
     with host.connect() as client:
         reply = client.call("tasks")
     if reply["silent"]:
-        host.console.say(f"no answer from {', '.join(map(str, reply['silent']))}")
+        host.console.say(f"no response from {', '.join(map(str, reply['silent']))}")
     host.show_list(views.TASK, reply, "no tasks")
 
 
 @app.command()
 def show(ctx: typer.Context, task: TaskArgument, output: OutputOption = None, endpoint: EndpointOption = None) -> None:
-    """Show one of them."""
+    """Show the details of a task."""
     host = Host.of(ctx)
     with host.connect() as client:
         host.show_item(views.TASK, client.call("task", task_id=task.removeprefix("task/")))
@@ -66,7 +66,7 @@ def show(ctx: typer.Context, task: TaskArgument, output: OutputOption = None, en
 def cancel(
     ctx: typer.Context, task: TaskArgument, output: OutputOption = None, endpoint: EndpointOption = None
 ) -> None:
-    """End a task; whoever waits for its answer is told."""
+    """Cancel a task and notify its client."""
     host = Host.of(ctx)
     with host.connect() as client:
         reply = client.call("cancel_task", task_id=task.removeprefix("task/"))

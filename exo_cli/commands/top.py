@@ -1,9 +1,4 @@
-"""The live picture: what is drawn, and what each key does.
-
-`exo top`: nodes, runners and requests as they are, again and again.
-
-Looking: the cluster, once a second, beside the keys: a node that hangs must not hold them up.
-"""
+"""`exo top`: a live dashboard of nodes, runners and requests."""
 
 import subprocess
 import sys
@@ -25,7 +20,7 @@ LINES = 200
 
 
 def look(client: Client) -> Picture:
-    """The cluster at this moment."""
+    """Fetch the cluster's current status, nodes, runners and tasks."""
     runners = client.call("runners")
     return Picture(
         cluster=client.call("status")["item"],
@@ -37,19 +32,19 @@ def look(client: Client) -> Picture:
 
 
 def page(client: Client, what: str, subject: Subject) -> Sequence[str]:
-    """The `logs` of a thing, or `why` nothing happens to it."""
+    """Fetch the lines of the `logs` or `why` page for a node or runner."""
     if what == "why":
         return reason_lines(client.call("why", id=subject.name)["items"])
     method, key = ("node_logs", "node_id") if subject.kind == "node" else ("runner_logs", "runner_id")
-    told = client.stream(method, deadline_seconds=10, **{key: subject.name}, lines=LINES)
-    return [str(event.get("text")) for event in told if event.get("type") == "line"]
+    stream = client.stream(method, deadline_seconds=10, **{key: subject.name}, lines=LINES)
+    return [str(event.get("text")) for event in stream if event.get("type") == "line"]
 
 
 class Looking:
-    """Keeps `picture` new, in a thread of its own with a connection of its own, until `stop`."""
+    """Refreshes `snapshot` on its own thread and connection, so that a hung node cannot block key handling."""
 
     def __init__(self, endpoint: Endpoint, first: Picture) -> None:
-        """Begin with a picture that was taken already."""
+        """Start polling, beginning with an initial snapshot."""
         self.picture = first
         self._endpoint = endpoint
         self._asked: tuple[str, Subject] | None = None
@@ -57,13 +52,13 @@ class Looking:
         threading.Thread(target=self._run, daemon=True).start()
 
     def ask(self, what: str | None, subject: Subject | None) -> None:
-        """Have a page instead of the list from now on, or the list again."""
+        """Poll a detail page from now on, or the overview if either argument is None."""
         self._asked = None if what is None or subject is None else (what, subject)
         self.picture = replace(self.picture, page=(), fault="")
         self._wakes.set()
 
     def stop(self) -> None:
-        """Look no more."""
+        """Signal the polling thread to exit."""
         self._is_over = True
         self._wakes.set()
 
@@ -72,10 +67,12 @@ class Looking:
         while not self._is_over:
             try:
                 client = client or Client(self._endpoint)
-                asked = self._asked
-                seen = look(client) if asked is None else replace(self.picture, page=page(client, *asked), fault="")
-                if asked == self._asked:
-                    self.picture = seen
+                request = self._asked
+                snapshot = (
+                    look(client) if request is None else replace(self.picture, page=page(client, *request), fault="")
+                )
+                if request == self._asked:
+                    self.picture = snapshot
             except ExoError as error:
                 self.picture = replace(self.picture, fault=error.message.partition("\n")[0])
                 if client is not None and isinstance(error, UnavailableError):
@@ -93,20 +90,20 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 @app.command()
 def top(ctx: typer.Context, endpoint: EndpointOption = None) -> None:
-    """Watch the nodes, their memory, the runners and the requests at work.
+    """Monitor nodes, memory, runners and running requests.
 
-    On a terminal it is a picture that moves, with keys: up and down choose, l shows the logs of what is chosen, w why
-    nothing happens to it, d deletes its instance or ends the request, r walks through the log from this moment
-    backwards, q leaves. In a pipe it is one picture, and the end.
+    On a terminal, shows a live dashboard. Keys: up and down select a row, l shows its logs, w explains what blocks it,
+    d deletes its instance or cancels the request, r steps back through the event log, q quits. In a pipe, prints one
+    snapshot and exits.
     """
     host = Host.of(ctx)
     with host.connect() as client:
         if Screen.is_there():
             Live(host, client).run()
             return
-        picture = look(client)
-    host.console.data(head(picture))
-    for kind, items in picture.lists:
+        snapshot = look(client)
+    host.console.data(head(snapshot))
+    for kind, items in snapshot.lists:
         if items:
             host.console.data("")
             host.console.table(views.table(kind, items), plain=True)
@@ -117,19 +114,19 @@ _STEPS = {"down": 1, "j": 1, "up": -1, "k": -1, "page down": 10, "page up": -10}
 
 
 class Live:
-    """See the module. What changes something is asked for here, and is answered before the next key."""
+    """Interactive dashboard. Deletions and cancellations are sent synchronously, before the next key is read."""
 
     def __init__(self, host: Host, client: Client) -> None:
-        """Take a first picture. Raises ExoError: there is nothing to be seen."""
+        """Fetch the first snapshot and start polling. Raises ExoError if the node does not respond."""
         self._host, self._client = host, client
         self._looking = Looking(host.endpoint, look(client))
         self._chosen: Subject | None = None
         self._page, self._note = "", ""
-        # What is to go if the answer is yes, be something else chosen by then or not.
+        # Target of the open confirmation prompt, which stays fixed even if the selection changes.
         self._doomed: Subject | None = None
 
     def run(self) -> None:
-        """Draw, and do what the keys say, until somebody leaves."""
+        """Redraw the screen and handle keys until the user quits."""
         try:
             with Screen() as screen:
                 while True:
@@ -145,21 +142,21 @@ class Live:
 
     def _draw(self, screen: Screen) -> None:
         columns, lines = screen.measure()
-        picture = self._looking.picture
+        snapshot = self._looking.picture
         if self._page and self._chosen is not None:
-            title = f"{self._page} of {self._chosen.kind} {self._chosen.name}"
-            screen.draw(page_lines(picture, title, columns, lines))
+            title = f"{self._page}: {self._chosen.kind} {self._chosen.name}"
+            screen.draw(page_lines(snapshot, title, columns, lines))
         else:
-            screen.draw(top_lines(picture, self._chosen, columns, lines, self._note or KEYS))
+            screen.draw(top_lines(snapshot, self._chosen, columns, lines, self._note or KEYS))
 
     def _choose(self, step: int) -> None:
-        """Go so many rows on. What is chosen stays so wherever it moves; when it is gone, the first is."""
+        """Move the selection by `step` rows. It follows its item across refreshes, or resets to the first row."""
         subjects = self._looking.picture.subjects
-        names = [each[:2] for each in subjects]
-        here = names.index(self._chosen[:2]) if self._chosen and self._chosen[:2] in names else None
+        names = [subject[:2] for subject in subjects]
+        current = names.index(self._chosen[:2]) if self._chosen and self._chosen[:2] in names else None
         if not self._page:
-            place = 0 if here is None else min(max(here + step, 0), len(subjects) - 1)
-            self._chosen = subjects[place] if subjects else None
+            index = 0 if current is None else min(max(current + step, 0), len(subjects) - 1)
+            self._chosen = subjects[index] if subjects else None
 
     def _press(self, screen: Screen, key: str) -> None:
         if self._doomed is not None:
@@ -180,7 +177,7 @@ class Live:
 
     def _open(self, what: str, subject: Subject) -> None:
         if subject.kind == "task":
-            self._note = f"a task has no {what}; choose a runner"
+            self._note = f"tasks have no {what} page; select a runner"
         else:
             self._show(what)
 
@@ -191,11 +188,11 @@ class Live:
 
     def _ask(self, subject: Subject) -> None:
         if subject.kind == "node":
-            self._note = f"a node is not deleted; exo node drain {subject.name} empties it"
+            self._note = f"cannot delete a node; use exo node drain {subject.name}"
             return
         self._doomed = subject
-        instance = f"delete {subject.item.get('instance_id')} ({subject.item.get('model')})? Its chats end"
-        self._note = f"{instance if subject.kind == 'runner' else f'end {subject.name}?'} [y/N]"
+        instance = f"delete {subject.item.get('instance_id')} ({subject.item.get('model')}) and cancel its requests?"
+        self._note = f"{instance if subject.kind == 'runner' else f'cancel {subject.name}?'} [y/N]"
 
     def _answer(self, key: str, doomed: Subject) -> None:
         self._doomed, self._note = None, ""
@@ -207,14 +204,14 @@ class Live:
                 self._client.call("cancel_task", task_id=name)
             else:
                 self._client.call("delete", instance_id=item.get("instance_id"), **self._host.command())
-            self._note = f"{name} ends"
+            self._note = f"stopping {name}"
         except ExoError as error:
             self._note = error.message.partition("\n")[0]
 
     def _replay(self, screen: Screen) -> None:
-        """Hand the terminal to `exo replay`, at the record that this picture shows."""
+        """Run `exo replay --step` in the terminal, starting at the displayed revision."""
         if self._host.endpoint.socket_path is None:
-            self._note = "the log is on the machine of the node that is asked: exo replay goes there"
+            self._note = "the event log is remote; run exo replay on that node's machine"
             return
         try:
             log = self._client.call("node")["item"].get("log_dir")
@@ -222,8 +219,8 @@ class Live:
             self._note = error.message.partition("\n")[0]
             return
         revision = str(self._looking.picture.revision)
-        # -P: as where a node is started in the background.
-        words = [sys.executable, "-P", "-m", "exo_cli", "replay", str(log), "--step", "--at", revision]
+        # -P keeps the working directory off sys.path.
+        argv = [sys.executable, "-P", "-m", "exo_cli", "replay", str(log), "--step", "--at", revision]
         with screen.lent():
-            ended = subprocess.run(words, check=False)
-        self._note = "" if ended.returncode == 0 else f"exo replay ended with {ended.returncode}"
+            process = subprocess.run(argv, check=False)
+        self._note = "" if process.returncode == 0 else f"exo replay exited with {process.returncode}"

@@ -1,4 +1,4 @@
-"""`exo version`: which program this is."""
+"""`exo version`: print version information."""
 
 import platform
 import sys
@@ -15,7 +15,7 @@ VERSION = views.Kind("Version", "version", "version", ())
 
 @app.command()
 def version(ctx: typer.Context, output: OutputOption = None) -> None:
-    """Print the version; with -o json also those of Python and of the system."""
+    """Print the version. JSON output adds the Python version and platform."""
     host = Host.of(ctx)
     if host.takes_summary:
         host.console.data(f"exo {__version__}")

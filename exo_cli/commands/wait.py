@@ -1,4 +1,4 @@
-"""`exo wait TARGET...`: until instances, runners, nodes or tasks are as they should be, or never will be."""
+"""`exo wait`: wait for instances, runners, nodes or tasks to reach a condition."""
 
 from typing import Annotated
 
@@ -31,19 +31,19 @@ def wait(
         list[str],
         typer.Argument(
             metavar="TARGET",
-            help="instance/ID, runner/ID, task/ID, node/NAME, the beginning of an id, or a model's name.",
+            help="instance/ID, runner/ID, task/ID, node/NAME, an ID prefix or a model name.",
         ),
     ],
     goal: Annotated[
-        str, typer.Option("--for", metavar="WHAT", help="ready, running, created, deleted, or PATH=VALUE.")
+        str, typer.Option("--for", metavar="WHAT", help="Condition: ready, running, created, deleted, or PATH=VALUE.")
     ] = "ready",
-    every: Annotated[bool, typer.Option("--all/--any", help="Whether all of them have to be so, or one.")] = True,
-    must_exist: Annotated[bool, typer.Option("--must-exist", help="What is not there is an error, with 3.")] = False,
+    every: Annotated[bool, typer.Option("--all/--any", help="Wait for all targets, or for any one.")] = True,
+    must_exist: Annotated[bool, typer.Option("--must-exist", help="Exit with 3 if a target does not exist.")] = False,
     timeout: Annotated[
         float,
         typer.Option(
             metavar="TIME",
-            help="How long, as 90s, 5m or 1h; 0 looks once, and ends with 8 if it is not so.",
+            help="Maximum time to wait (e.g. 90s, 5m); 0 checks once and exits with 8 if unmet.",
             show_default="5m",
         ),
     ] = 300.0,
@@ -52,20 +52,20 @@ def wait(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Wait until things are as they should be.
+    """Wait for resources to reach a condition.
 
-    An instance is ready when every one of its runners answers, a node when it takes new work. PATH=VALUE is compared
-    with what -o json shows of the thing, as in status=loading. What is not there yet is waited for. What was so for a
-    moment counts.
+    An instance is ready when all its runners are serving, and a node when it accepts new work. PATH=VALUE matches a
+    field of the target's JSON output, e.g. status=loading. Targets need not exist yet, and a condition counts even if
+    it holds only briefly.
 
-    Ends with 7 and the reason as soon as a target cannot become so any more, and with 6 when the time is over.
+    Exits with 7 and the reason as soon as a target can no longer reach the condition, or with 6 on timeout.
     """
     host = Host.of(ctx)
-    goal = goal.removeprefix("condition=")  # --for=condition=Ready, as kubectl has it
+    goal = goal.removeprefix("condition=")  # --for=condition=Ready, as in kubectl
     goal = goal if "=" in goal else goal.lower()
     _check_paths([goal.partition("=")[0].removeprefix(".")] if "=" in goal else [], targets)
     _check_paths([host.path] if host.path else [], targets)
-    asked = {
+    params = {
         "targets": list(dict.fromkeys(targets)),
         "for": goal,
         "any": not every,
@@ -73,7 +73,7 @@ def wait(
         "timeout_seconds": timeout,
     }
     with host.connect() as client:
-        reply = host.follow(Keeping(client, host.console.say, reconnect_timeout).stream("wait", **asked))
+        reply = host.follow(Keeping(client, host.console.say, reconnect_timeout).stream("wait", **params))
     if host.format is Format.NAME:
         for item in reply["items"]:
             host.console.data(visible(str(item["target"])))
@@ -82,13 +82,15 @@ def wait(
 
 
 def _check_paths(paths: list[str], targets: list[str]) -> None:
-    """Raises UsageError: nothing that is waited for has such a field, so that it would be waited for in vain."""
+    """Raise UsageError for a field path that no target has, since it could never match."""
     if not paths:
         return
     from exo_cli.schemas import fields_in
     from exo_cli.ui.output import check
 
-    kinds = {each.partition("/")[0].capitalize() for each in targets}
-    some = [kind for kind in FIELDS if kind in kinds] if kinds <= {*FIELDS} else FIELDS  # a model's name says no kind
-    known = {field: None for kind in some for field in fields_in(kind)}
-    check(paths, ["target", "status", *known], "exo wait --help")
+    kinds = {target.partition("/")[0].capitalize() for target in targets}
+    candidate_kinds = (
+        [kind for kind in FIELDS if kind in kinds] if kinds <= {*FIELDS} else FIELDS
+    )  # bare names have no kind
+    fields = {field: None for kind in candidate_kinds for field in fields_in(kind)}
+    check(paths, ["target", "status", *fields], "exo wait --help")
