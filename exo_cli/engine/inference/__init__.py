@@ -1,7 +1,6 @@
-"""Engines: what runs a shard, behind one seam.
+"""The interface between a runner and an inference engine, and the engine registry.
 
-It knows what a runner asks of an engine and where each engine is; it imports none of them before it is asked for
-(mlx takes a while), and it knows nothing of pipes, frames and statuses: those are the runner's.
+Engines are imported on demand because importing MLX is slow.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,57 +19,53 @@ from exo_cli.engine.plugins import plugged_engines
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]
-"""Called with (layers loaded, layers of the shard)."""
+"""Load progress callback, called with (layers loaded, layers in the shard)."""
 
 
 class EngineError(Exception):
-    """Why an engine cannot do what it was asked: one sentence for people and a stable code for scripts."""
+    """An engine failure, with a one-line message and a stable error code."""
 
     def __init__(self, message: str, code: str = "generation_failed") -> None:
-        """Keep the sentence and the code."""
         super().__init__(message)
         self.code = code
 
 
 class GroupLostError(EngineError):
-    """A rank of the group is gone: no task can be worked on any more, this one and those that wait."""
+    """A rank was lost, which fails all running and queued tasks."""
 
     def __init__(self, message: str) -> None:
-        """Keep the sentence."""
         super().__init__(message, "group_lost")
 
 
 class ContextOverflowError(EngineError):
-    """A prompt that leaves no room for an answer."""
+    """The prompt leaves no room in the context for output."""
 
     def __init__(self, prompt_tokens: int, context_tokens: int) -> None:
-        """Say both numbers."""
         super().__init__(
-            f"the prompt has {prompt_tokens} tokens; the context holds {context_tokens}, one of them for the answer",
+            f"the prompt has {prompt_tokens} tokens; the context length is {context_tokens}, including the output",
             "context_overflow",
         )
 
 
 def check_tokens(where: str, tokens: Iterable[int], size: int) -> None:
-    """See that a model of `size` tokens has all of these: to look up another one would read what is no part of it.
-
-    Raises:
-        EngineError: it lacks one.
-    """
+    """Raise EngineError if a token ID exceeds the vocabulary `size`, which would cause an out-of-bounds read."""
     if (highest := max(tokens, default=0)) >= size:
-        raise EngineError(f"{where}: this model has {size} tokens, and none is {highest}", "bad_request")
+        raise EngineError(f"{where}: token ID {highest} is out of range (vocabulary size {size})", "bad_request")
 
 
 class CalledOffError(Exception):
-    """A load or a warm-up ended early because it is no longer wanted."""
+    """Loading or warm-up was cancelled."""
 
 
 class Own(NamedTuple):
-    """What the command line of a node says of its runners, and no order can change.
+    """Runner options from the node's command line, which runner commands cannot override.
 
-    `cache_folder`: of converted models. `trusts_code`: code that comes with a model may be run. `prefixes_bytes`: so
-    much of what was read of conversations may be left on disk, in `prefixes_folder`. `cpu_dtype`: how weights are held
-    on a processor, see `precision`; None: as it suits.
+    Attributes:
+        cache_folder: Directory for converted models.
+        trusts_code: Whether a model's remote code may run.
+        prefixes_folder: Directory for the on-disk prefix cache.
+        prefixes_bytes: Size limit of the on-disk prefix cache.
+        cpu_dtype: Weight dtype on CPU; None selects it automatically.
     """
 
     cache_folder: Path
@@ -82,10 +77,7 @@ class Own(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What an engine is told about its place before anything else. `threads` are those for matrix products.
-
-    The last ones are as `Own` says.
-    """
+    """Engine configuration. `threads` is the matmul thread count; `RunnerOptions` documents the last five fields."""
 
     instance: Instance
     shard: Shard
@@ -100,7 +92,7 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What a load came to: bytes of weights held, and a sentence on how they are held."""
+    """The size of the loaded weights and a human-readable note on their precision."""
 
     model_bytes: int
     note: str | None = None
@@ -108,9 +100,9 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A step of one task: text that it set free (may be empty), and tokens that it made (0: a chunk of prompt).
+    """One step's incremental text (possibly empty) and generated token count (0 for a prefill chunk).
 
-    `logprobs`, if they were asked for, are of the tokens whose text ends in this one.
+    `logprobs`, if requested, covers the tokens whose text ends in this delta.
     """
 
     text: str
@@ -121,8 +113,9 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a task ended; always the last thing an engine gives for it. `error` and `code` go with the reason error,
-    `stopped_by` is the stop string that was found.
+    """The final output of a task.
+
+    `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched.
     """
 
     reason: FinishReason
@@ -134,47 +127,47 @@ class Result:
 
 
 Made = Piece | ToolCall | Image | Result | Exception
-"""What a step gives for a task. After a result, or what it failed with, nothing more comes for it."""
+"""One output of a step. A result or an exception is the task's last output."""
 
 
 class Engine(Protocol):
-    """One shard of one model. Calls come from one thread, in the order of this list.
+    """Runs one shard of a model. Methods are called from one thread, in the order listed.
 
-    On rank 0 a task begins beside those at work, up to `seats` of them; `step` goes on with all.
+    On rank 0, `begin` adds up to `seats` concurrent tasks and `step` advances all of them.
     """
 
     @property
     def seats(self) -> int:
-        """How many tasks may be at work."""
+        """Maximum number of concurrent tasks."""
 
     @property
     def cache_bytes(self) -> int:
-        """What is held of requests, also of those that are over."""
+        """KV cache size, including prefixes cached from finished requests."""
         ...
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Join the group whose ranks listen at `ring`, in order."""
+        """Join the distributed group. `ring` lists the addresses in rank order."""
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
-        """Read the weights of the shard. Raises CalledOffError."""
+        """Load the shard's weights. Raises OperationCancelledError if cancelled."""
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Run the path of a request once, on every rank of a group: prefill in chunks, decoding. As `load` raises."""
+        """Run chunked prefill and decode once, on every rank. Raises OperationCancelledError if cancelled."""
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Take a task up (rank 0 only). What it raises is why it is refused, and then nothing comes for it."""
+        """Add a task (rank 0 only). Raising rejects the task, which then produces no output."""
 
     def step(self) -> Iterable[tuple[str, Made]]:
-        """Go on with the tasks at work (rank 0 only): what came of it, by task. What it raises ends them all."""
+        """Advance running tasks and yield (task ID, output) pairs (rank 0 only). Raising fails every task."""
 
     def skip(self) -> None:
-        """A task is not worked on (rank 0 only): let the other ranks, which were given it too, go on."""
+        """Skip a task and release the other ranks, which also received it (rank 0 only)."""
 
     def follow(self) -> None:
-        """Do this rank's part of the next task that it was given (other ranks only). Returns when it is over."""
+        """Compute this rank's part of its next task, returning when the task ends (ranks other than 0)."""
 
     def close(self) -> None:
-        """Let go of everything."""
+        """Release all resources."""
 
 
 Factory = Callable[[Setting, str], Engine]
@@ -185,28 +178,28 @@ ENGINES: Mapping[str, tuple[str, str]] = {
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
 _LIBRARIES = {"llamacpp": "xllamacpp"}
-"""What an engine needs that only an extra brings."""
+"""The module each engine needs from an optional extra."""
 
 
 def engines_here() -> list[str]:
-    """The engines that a runner on this machine can have: ours first, then those of other packages."""
-    own = [name for name in ENGINES if name not in _LIBRARIES or find_spec(_LIBRARIES[name])]
-    return [*own, *(name for name in plugged_engines() if name not in ENGINES)]
+    """List the engines installed on this machine, built-in ones before plugins."""
+    builtin = [name for name in ENGINES if name not in _LIBRARIES or find_spec(_LIBRARIES[name])]
+    return [*builtin, *(name for name in plugged_engines() if name not in ENGINES)]
 
 
 def engine_for(setting: Setting) -> Engine:
-    """The engine that the instance names: `name`, or `name:argument`. Ours come before those of other packages.
+    """Create the instance's engine, given as `name` or `name:argument`. Built-in engines override plugins.
 
     Raises:
-        EngineError: there is no engine of that name, or its argument is wrong.
+        EngineError: The engine is unknown or its argument is invalid.
     """
     name, _, argument = setting.instance.engine.partition(":")
     factory: Factory
     if name in ENGINES:
         module, attribute = ENGINES[name]
         factory = getattr(import_module(module), attribute)
-    elif (plugged := plugged_engines().get(name)) is not None:
-        factory = plugged.load()
+    elif (plugin := plugged_engines().get(name)) is not None:
+        factory = plugin.load()
     else:
-        raise EngineError(f"there is no engine {name!a} (known: {', '.join(engines_here())})", "no_engine")
+        raise EngineError(f"unknown engine {name!a} (available: {', '.join(engines_here())})", "no_engine")
     return factory(setting, argument)

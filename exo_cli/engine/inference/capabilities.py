@@ -7,28 +7,28 @@ from exo_cli.engine.system.resources import memory_bytes
 
 
 def facts() -> dict[str, object]:
-    """What `--probe` prints.
+    """Return the backends, engines and memory figures that `--probe` prints.
 
     Raises:
-        EngineError: no backend works; one line says why and what to install.
+        EngineError: No backend works. The message says what to install.
     """
     engines = engines_here()
     try:
-        names = backends()
+        backend_names = backends()
     except EngineError:
         if "llamacpp" not in engines:
             raise
-        names = []
+        backend_names = []
         engines.remove("mlx")
     total, available = memory_bytes()
     memory: dict[str, int] = {"total_bytes": total, "available_bytes": available}
-    if "mlx_metal" in names:
+    if "mlx_metal" in backend_names:
         memory["working_set_bytes"] = working_set_bytes()
-    if names:
+    if backend_names:
         memory["bytes_per_second"] = bytes_per_second()
     if "llamacpp" in engines:
         from exo_cli.engine.inference.llamacpp.engine import has_gpu_device
 
         # Listing a Metal device may compile its shaders, which can outlast the probe's timeout.
-        names.append(LLAMACPP_GPU if "mlx_metal" in names or has_gpu_device() else LLAMACPP_CPU)
-    return {"backends": names, "engines": engines, "memory": memory}
+        backend_names.append(LLAMACPP_GPU if "mlx_metal" in backend_names or has_gpu_device() else LLAMACPP_CPU)
+    return {"backends": backend_names, "engines": engines, "memory": memory}

@@ -1,10 +1,6 @@
-"""mlx_lm's model classes, reached without the rest of mlx_lm.
+"""Import mlx-lm submodules without running the package's `__init__`.
 
-mlx_lm's own `__init__` imports transformers, which takes longer than reading a small model. So the package is put in
-place without being run, and only its modules with models are imported; `whole_mlx_lm` runs it when that is not enough.
-
-Models of the families in `core.families` have the parts that are named here, so that they can be split over ranks and
-loaded the quick way.
+That file imports transformers, which takes longer than loading a small model.
 """
 
 import sys
@@ -20,34 +16,34 @@ from exo_cli.engine.inference import EngineError
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Where things are in a model of a known family: `text` applies the head to what `inner` gives."""
+    """The submodules every natively supported architecture has. `language_model` is `backbone` plus the LM head."""
 
     text: Any
     inner: Any
 
 
 def new_model(config: Mapping[str, Any]) -> Any:
-    """A model of a known family as `config` says, its weights not yet evaluated (and not the right ones)."""
-    family = str(config.get("model_type"))
-    if family not in FAMILIES:
-        raise EngineError(f"models of the family {family!a} cannot be split", "unsupported_model")
-    module = model_module(FAMILIES[family].module)
+    """Build a natively supported model from `config`, with lazy placeholder weights."""
+    architecture = str(config.get("model_type"))
+    if architecture not in FAMILIES:
+        raise EngineError(f"architecture {architecture!a} does not support sharding", "unsupported_model")
+    module = model_module(FAMILIES[architecture].module)
     return module.Model(module.ModelArgs.from_dict(dict(config)))
 
 
 def parts_of(model: Any) -> Parts:
-    """The parts of a model of a known family."""
-    text = getattr(model, "language_model", model)
-    return Parts(text=text, inner=text.model)
+    """Locate the language model and backbone of a natively supported model."""
+    language_model = getattr(model, "language_model", model)
+    return Parts(text=language_model, inner=language_model.model)
 
 
 def model_module(name: str) -> Any:
-    """`mlx_lm.models.<name>`, without the rest of mlx_lm."""
+    """Import `mlx_lm.models.<name>` without initializing mlx_lm."""
     return part_of_mlx_lm(f"models.{name}")
 
 
 def part_of_mlx_lm(name: str) -> Any:
-    """`mlx_lm.<name>`, which needs nothing of the rest of mlx_lm."""
+    """Import a self-contained `mlx_lm.<name>` without initializing mlx_lm."""
     if "mlx_lm" not in sys.modules:
         spec = find_spec("mlx_lm")
         if spec is None:
@@ -57,11 +53,11 @@ def part_of_mlx_lm(name: str) -> Any:
 
 
 def whole_mlx_lm(name: str) -> Any:
-    """`mlx_lm.<name>`, with all of mlx_lm."""
+    """Import `mlx_lm.<name>`, first running the package's `__init__` if it was skipped."""
     package = sys.modules.get("mlx_lm")
     if package is not None and not hasattr(package, "load"):
         spec = package.__spec__
-        assert spec is not None, "put in place from its spec"
-        assert spec.loader is not None, "found in a file"
+        assert spec is not None, "the package was created from a spec"
+        assert spec.loader is not None, "a file-based spec has a loader"
         spec.loader.exec_module(package)
     return import_module(f"mlx_lm.{name}")

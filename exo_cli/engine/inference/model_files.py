@@ -1,10 +1,4 @@
-"""Code that comes with a model: it runs only where the node trusts it, and only if it is the model's own.
-
-A name that leads out of the model's folder, to another repository above all, is refused whoever is trusted: what is
-there was neither fetched nor proved with the model.
-
-The JSON files of a model folder. They come from anybody.
-"""
+"""Read and validate untrusted model files: JSON configs, GGUF headers and remote code references."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,21 +12,17 @@ from exo_cli.engine.system.files import read_json
 
 
 def json_of(folder: Path, name: str) -> dict[str, Any]:
-    """What a file says.
-
-    Raises:
-        EngineError: it cannot be read, or is no JSON object.
-    """
+    """Load a JSON object from a model directory. Raises EngineError if it is unreadable or invalid."""
     try:
         return read_json(folder / name)
     except OSError as error:
-        raise EngineError(f"{folder} has no {name} that can be read", "bad_model") from error
+        raise EngineError(f"cannot read {name} in {folder}", "bad_model") from error
     except ValueError as error:
         raise EngineError(f"{folder}/{error}", "bad_model") from error
 
 
 def json_if_any(folder: Path, name: str) -> dict[str, Any]:
-    """The same of a file that need not be there."""
+    """Load a JSON object from a model directory, or return {} if the file is missing."""
     return json_of(folder, name) if (folder / name).is_file() else {}
 
 
@@ -44,17 +34,19 @@ def model_headers(source: Path) -> dict[Path, Header]:
         raise EngineError(f"{source} cannot be read as GGUF: {error}", "bad_model") from error
 
 
-def check(folder: Path, *named: object, trusts_code: bool) -> None:
-    """Let the code pass that a model's files name, as `model_file` or `auto_map` do.
+def check(folder: Path, *references: object, trusts_code: bool) -> None:
+    """Check that the code referenced by `model_file` or `auto_map` may run.
+
+    References outside the model directory are always rejected: that code was not downloaded or verified with the model.
 
     Raises:
-        EngineError: the node does not trust it, or it is elsewhere.
+        EngineError: The node does not trust remote code, or a reference is external.
     """
     if not trusts_code:
         raise EngineError(own_code_refused(folder.name), "foreign_code")
-    for name in _names(named):
+    for name in _names(references):
         if "/" in name or "--" in name or name.startswith("."):
-            raise EngineError(f"{folder.name} wants code run that is not its own: {name!a}", "foreign_code")
+            raise EngineError(f"{folder.name} references code outside its directory: {name!a}", "foreign_code")
 
 
 def _names(named: object) -> Iterator[str]:
@@ -64,7 +56,7 @@ def _names(named: object) -> Iterator[str]:
         case dict():
             yield from _names(list(named.values()))
         case list() | tuple():
-            for each in named:
-                yield from _names(each)
+            for item in named:
+                yield from _names(item)
         case _:
             pass

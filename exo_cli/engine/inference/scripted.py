@@ -1,44 +1,32 @@
-"""The scripted engine: does on cue what a real one does by accident. The instance says `scripted:FILE`.
+"""A test engine that follows a script, selected with `scripted:FILE`. It needs neither a model nor MLX.
 
-The format of the file is described in `exo_cli.engine.inference.scripted`. Tokens go through the same stop strings and
-the same limit on their number as those of a model, and no more images come than were asked for; a cancel is obeyed at
-every step except in `block hard`. It needs no model and no mlx.
+Stop strings, token limits and image counts apply as with a real model. Cancellation is checked at every step except
+in `block hard`. A script has one directive per line; blank lines and lines starting with `#` are ignored:
 
-Tasks that each are a generator of their own, going on in turn: for engines that have no batch.
-
-It knows what a step gives, and nothing of what the generators do. One that has nothing to give yet gives the seconds
-for which that will be so at least; it must not wait by itself, or all the others wait with it.
-
-Reading the script of the scripted engine: text to directives, with the number of the line at fault.
-
-The format, one directive a line; blank lines and lines that begin with `#` are ignored:
-
-    token TEXT          one token of output; `"..."` is a JSON string (for blanks at the ends and for line ends);
-                        {n} in it is the number of tokens before it in this request
-    image DATA          one image, as base64; for image requests: they pass over tokens, as chats pass over images
-    partial DATA        the same, of an image that is not finished
-    echo                the last user message, one token a word; of an edit the image that was given
+    token TEXT          emit a token; `"..."` is a JSON string (for surrounding spaces and newlines);
+                        {n} expands to the number of tokens the request has emitted
+    image DATA          emit a base64 image; image requests ignore tokens, and chats ignore images
+    partial DATA        emit a partial image
+    echo                emit the last user message, one token per word, or the input image of an edit
     sleep SECONDS       wait
-    rate TOKENS         from here on at most so many tokens a second (0: as fast as they come)
-    repeat N DIRECTIVE  do it N times; `repeat forever DIRECTIVE` until the request is cancelled or full
-    block               never go on; a cancel (or the order to stop) ends it
-    block hard          never go on, whatever happens
-    raise MESSAGE       fail here
-    abort               the process aborts (a real SIGABRT)
-    exit CODE           the process exits
-    print TEXT          print on standard output, as a library might
-    finish REASON       the request ends here: stop (also the end of the script) or length
-    layers N            while loading: report N layers as loaded
-    once FILE DIRECTIVE only if FILE is not there yet; it is made (so that a restarted process gets past it)
+    rate TOKENS         limit later output to TOKENS per second (0: unlimited)
+    repeat N DIRECTIVE  run DIRECTIVE N times; `repeat forever` runs until cancellation or the token limit
+    block               block until cancellation or shutdown
+    block hard          block forever, ignoring cancellation
+    raise MESSAGE       raise an exception
+    abort               abort the process with SIGABRT
+    exit CODE           exit the process
+    print TEXT          write to stdout, as a library might
+    finish REASON       finish the request with stop (the default at the end of the script) or length
+    layers N            report N layers as loaded (load phase only)
+    once FILE DIRECTIVE create FILE and run DIRECTIVE unless FILE exists, so that a restarted process skips it
 
-    seats N             so many requests are at work at once (1 unless it is said)
-    on PHASE DIRECTIVE  do it in that phase, not in a request; PHASE is connect, load, warmup, follow or stop
+    seats N             set the maximum number of concurrent requests (default 1)
+    on PHASE DIRECTIVE  run DIRECTIVE during connect, load, warmup, follow or stop
 
-    request N:          the lines below are the body of the Nth request of this process (counted from 1)
-    rank N:             the lines below hold on that rank only
-    always:             the lines below are for requests without a body of their own, on every rank (as at the top)
-
-How the ranks of a group find each other when no library does that. It knows addresses, and nothing of work.
+    request N:          start a section for the process's Nth request (from 1)
+    rank N:             start a section for rank N only
+    always:             return to the default section: all ranks, and requests without their own section
 """
 
 import base64
@@ -77,30 +65,28 @@ _POLL_SECONDS = 0.005
 
 
 def meet(ring: Sequence[str], rank: int) -> None:
-    """Return when all ranks are in here: each listens at its own endpoint and reaches all others.
-
-    Raises:
-        EngineError: somebody did not come within `_MEET_SECONDS`.
-    """
-    addresses = [(host.strip("[]"), int(port)) for host, _, port in (each.rpartition(":") for each in ring)]
-    end = time.monotonic() + _MEET_SECONDS
+    """Block until every rank has connected to all others. Raises EngineError on timeout."""
+    addresses = [(host.strip("[]"), int(port)) for host, _, port in (endpoint.rpartition(":") for endpoint in ring)]
+    deadline = time.monotonic() + _MEET_SECONDS
     family = socket.AF_INET6 if ":" in addresses[rank][0] else socket.AF_INET
     with socket.create_server(addresses[rank], family=family, backlog=len(ring)) as server:
-        for other in (address for at, address in enumerate(addresses) if at != rank):
+        for peer in (address for index, address in enumerate(addresses) if index != rank):
             while True:
                 try:
-                    socket.create_connection(other, timeout=1.0).close()
+                    socket.create_connection(peer, timeout=1.0).close()
                     break
                 except OSError as error:
-                    if time.monotonic() > end:
-                        raise EngineError(f"no rank at {other[0]}:{other[1]}: {error}", "no_group") from None
+                    if time.monotonic() > deadline:
+                        raise EngineError(
+                            f"cannot reach the rank at {peer[0]}:{peer[1]}: {error}", "no_group"
+                        ) from None
                     time.sleep(_POLL_SECONDS)
         for _ in ring[1:]:
-            server.settimeout(max(0.001, end - time.monotonic()))
+            server.settimeout(max(0.001, deadline - time.monotonic()))
             try:
                 server.accept()[0].close()
             except TimeoutError:
-                raise EngineError("not all ranks came", "no_group") from None
+                raise EngineError("timed out waiting for all ranks to connect", "no_group") from None
 
 
 PHASES = ("connect", "load", "warmup", "follow", "stop")
@@ -109,7 +95,7 @@ REASONS = ("stop", "length")
 
 @dataclass(frozen=True, slots=True)
 class Directive:
-    """One thing to do. `count` is None for ever; `inner` is what `repeat` and `once` do."""
+    """One script instruction. `repeat` and `once` run `inner`; a `count` of None repeats forever."""
 
     verb: str
     text: str = ""
@@ -120,31 +106,27 @@ class Directive:
 
 @dataclass(slots=True)
 class Script:
-    """What a rank does: bodies of requests by their number (0: any other), and directives by phase."""
+    """One rank's directives, by request number (0 is the default) and by phase."""
 
     seats: int = 1
     requests: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
     def body(self, number: int) -> list[Directive]:
-        """What the request of that number does."""
+        """Return the directives for request `number`, or the default ones."""
         return self.requests.get(number, self.requests.get(0, []))
 
 
 def read_script(lines: Iterable[str], rank: int) -> Script:
-    """The script as it holds for one rank.
-
-    Raises:
-        EngineError: a line is wrong; the message has its number.
-    """
-    script, request, here = Script(), 0, True
+    """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
+    script, request, applies_to_rank = Script(), 0, True
     for number, raw in enumerate(lines, 1):
         line = raw.strip()
         if not line or line.startswith("#"):
             continue
         try:
             if section := re.fullmatch(r"(request|rank|always)(?:\s+(\d+))?\s*:", line):
-                request, here = _section(section[1], section[2], rank)
+                request, applies_to_rank = _section(section[1], section[2], rank)
             elif line.startswith("seats "):
                 script.seats = max(1, int(_number("seats", line.removeprefix("seats ").strip())))
             elif line.startswith("on "):
@@ -152,11 +134,11 @@ def read_script(lines: Iterable[str], rank: int) -> Script:
                 if phase not in PHASES:
                     raise ValueError(f"unknown phase {phase!r} (known: {', '.join(PHASES)})")
                 directive = _directive(rest)
-                if here:
+                if applies_to_rank:
                     script.phases.setdefault(phase, []).append(directive)
             else:
                 directive = _directive(line)
-                if here:
+                if applies_to_rank:
                     script.requests.setdefault(request, []).append(directive)
         except ValueError as error:
             raise EngineError(f"script line {number}: {error}", "bad_script") from error
@@ -182,7 +164,7 @@ def _directive(line: str) -> Directive:
         return Directive(verb, number=_number(verb, rest))
     if verb in ("abort", "echo"):
         if rest:
-            raise ValueError(f"{verb} takes nothing, got {rest!r}")
+            raise ValueError(f"{verb} takes no argument, got {rest!r}")
         return Directive(verb)
     if verb == "block" and rest in ("", "hard"):
         return Directive(verb, text=rest)
@@ -196,7 +178,7 @@ def _directive(line: str) -> Directive:
             return Directive(verb, text=argument, inner=_directive(inner))
         count = None if argument == "forever" else int(_number(verb, argument))
         return Directive(verb, count=count, inner=_directive(inner))
-    raise ValueError(f"cannot read {line!r}")
+    raise ValueError(f"invalid directive {line!r}")
 
 
 def _text(rest: str) -> str:
@@ -204,7 +186,7 @@ def _text(rest: str) -> str:
         return rest
     value: object = json.loads(rest)
     if not isinstance(value, str):
-        raise ValueError(f"{rest} is no JSON string")
+        raise ValueError(f"{rest} is not a JSON string")
     return value
 
 
@@ -223,40 +205,42 @@ def _number(verb: str, rest: str) -> float:
     except ValueError:
         raise ValueError(f"{verb} needs a number, got {rest!r}") from None
     if not 0 <= value < 1e9:
-        raise ValueError(f"{verb} needs a number from 0, got {rest!r}")
+        raise ValueError(f"{verb} needs a non-negative number below 1e9, got {rest!r}")
     return value
 
 
 Work = Iterator[Piece | ToolCall | Image | Result | float]
 _LONGEST_WAIT_SECONDS = 0.005
-"""How soon a cancel is noticed."""
+"""Bounds cancellation latency."""
 
 
 class Turns:
-    """The tasks at work."""
+    """Interleaves one generator per task.
+
+    A generator must not block. When it has no output ready, it yields the minimum number of seconds to wait.
+    """
 
     def __init__(self) -> None:
-        """Nobody is at work."""
         self._work: dict[str, Work] = {}
 
     def begin(self, task_id: str, work: Work) -> None:
-        """Take one up."""
+        """Schedule a task's generator."""
         self._work[task_id] = work
 
     def step(self) -> Iterator[tuple[str, Made]]:
-        """Go on with each of them once; waits a moment when nobody has anything."""
+        """Advance every task once, sleeping briefly if none produced output."""
         waits = [_LONGEST_WAIT_SECONDS]
-        has_made = False
-        for task_id, work in list(self._work.items()):
-            made = _next(work)
-            if isinstance(made, float):
-                waits.append(made)
+        has_output = False
+        for task_id, generator in list(self._work.items()):
+            output = _next(generator)
+            if isinstance(output, float):
+                waits.append(output)
                 continue
-            has_made = True
-            if isinstance(made, Result | Exception):
+            has_output = True
+            if isinstance(output, Result | Exception):
                 del self._work[task_id]
-            yield task_id, made
-        if not has_made:
+            yield task_id, output
+        if not has_output:
             time.sleep(max(0.0, min(waits)))
 
 
@@ -265,18 +249,18 @@ def _next(work: Work) -> Made | float:
         return next(work)
     except StopIteration:
         return EngineError("the engine ended without a result")
-    except Exception as error:  # Whatever it is, it is this task's alone.
+    except Exception as error:  # Fail only this task.
         return error
 
 
 _FOR_EVER = float("inf")
 
 Played = str | Image | float
-"""What comes of a script: a token, an image, or for how many seconds there is nothing yet."""
+"""A token, an image, or the number of seconds until the next output."""
 
 
 class _FinishedError(Exception):
-    """The request ends here, with a reason."""
+    """Raised to finish the request with `reason`."""
 
     def __init__(self, reason: FinishReason) -> None:
         super().__init__(reason)
@@ -284,29 +268,29 @@ class _FinishedError(Exception):
 
 
 class ScriptedEngine:
-    """Follows a script. Requests are counted from 1 for the life of the process."""
+    """An `Engine` driven by a script. Requests are numbered from 1 in each process."""
 
     cache_bytes = 0
 
     def __init__(self, setting: Setting, argument: str) -> None:
-        """Read the script named by `argument`."""
+        """Load the script at the path `argument`."""
         self._setting = setting
         path = Path(argument)
         if not argument or not path.is_file():
-            raise EngineError(f"the script {argument!a} is not there", "bad_script")
+            raise EngineError(f"script {argument!a} not found", "bad_script")
         self._script = read_script(path.read_text().splitlines(), setting.shard.rank)
         self.seats = self._script.seats
         self._turns = Turns()
         self._served = 0
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Wait until every rank of the group is there, after what the script does."""
+        """Run the connect phase, then wait for all ranks."""
         self._phase("connect", _never)
         if len(ring) > 1:
             meet(ring, rank)
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
-        """Read nothing; layers count up after what the script does."""
+        """Run the load phase, then report each layer as loaded."""
         total = len(self._setting.shard.layers)
         self._phase("load", cancelled, lambda loaded: on_progress(min(loaded, total), total))
         for loaded in range(1, total + 1):
@@ -314,52 +298,52 @@ class ScriptedEngine:
         return Loaded(model_bytes=0, note="scripted: no weights")
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Do what the script says for it."""
+        """Run the warmup phase."""
         self._phase("warmup", cancelled)
 
     def skip(self) -> None:
-        """Nobody waits."""
+        """Do nothing: scripted ranks do not wait for rank 0."""
 
     def follow(self) -> None:
-        """Return at once; the script may say more."""
+        """Run the follow phase."""
         self._phase("follow", _never)
 
     def close(self) -> None:
-        """Do what the script says for it."""
+        """Run the stop phase."""
         self._phase("stop", _never)
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """As the seam says."""
+        """Schedule the directives for the next request."""
         self._served += 1
         self._turns.begin(task_id, self._work(task_id, params, cancelled, self._script.body(self._served)))
 
     def step(self) -> Iterator[tuple[str, Made]]:
-        """As the seam says."""
+        """Advance every running task once."""
         return self._turns.step()
 
     def _work(self, task_id: str, params: GenerationParams, cancelled: Cancelled, body: Sequence[Directive]) -> Work:
-        """Follow the body of this request."""
-        play = _Play(_asked(params), cancelled, _no_layers)
-        speech = _speech(task_id, params)
+        """Run a request's directives and yield the parsed output, then the result."""
+        interpreter = _Play(_asked(params), cancelled, _no_layers)
+        parser = _speech(task_id, params)
         reason: FinishReason = "stop"
         try:
-            for made in play.run(body):
-                yield from speech.take(made) if isinstance(made, str) else [made]
-                play.count(made)
-                if speech.is_over:
+            for output in interpreter.run(body):
+                yield from parser.take(output) if isinstance(output, str) else [output]
+                interpreter.count(output)
+                if parser.is_over:
                     break
         except _FinishedError as finished:
             reason = finished.reason
-        yield from speech.close(is_whole=reason == "stop")
-        reason = "stop" if speech.is_over else reason
-        yield Result(reason, play.usage(), play.asked.seed, stopped_by=speech.stopped_by)
+        yield from parser.close(is_whole=reason == "stop")
+        reason = "stop" if parser.is_over else reason
+        yield Result(reason, interpreter.usage(), interpreter.asked.seed, stopped_by=parser.stopped_by)
 
     def _phase(self, phase: str, cancelled: Cancelled, layers: Callable[[int], None] | None = None) -> None:
-        play = _Play(_Asked(), cancelled, layers or _no_layers)
+        interpreter = _Play(_Asked(), cancelled, layers or _no_layers)
         try:
-            for made in play.run(self._script.phases.get(phase, [])):
-                if isinstance(made, float):
-                    time.sleep(min(made, _POLL_SECONDS))
+            for output in interpreter.run(self._script.phases.get(phase, [])):
+                if isinstance(output, float):
+                    time.sleep(min(output, _POLL_SECONDS))
         except _FinishedError as finished:
             if finished.reason == "cancelled":
                 raise CalledOffError(phase) from None
@@ -370,11 +354,11 @@ def _never() -> bool:
 
 
 def _no_layers(_loaded: int) -> None:
-    """Layers are counted only while loading."""
+    """Discard layer progress outside the load phase."""
 
 
 def _speech(task_id: str, params: GenerationParams) -> Speech:
-    """Scripts think, and write their calls, as most models do."""
+    """Create a parser for the most common format: `<think>` tags and JSON tool calls."""
     if isinstance(params, ImageParams):
         return Speech(())
     calls = CallReader(task_id, writing("json_tools"), params.offered) if params.offered else None
@@ -383,10 +367,9 @@ def _speech(task_id: str, params: GenerationParams) -> Speech:
 
 @dataclass(frozen=True, slots=True)
 class _Asked:
-    """What a script has to know of a request, whatever it is for. A phase asks for nothing.
+    """The parts of a chat or image request that a script uses. Phases use the defaults.
 
-    `words` and `image` are what it echoes, `at_limit` is how it ends with the last of `limit` tokens or images, and
-    `passes_over` has the directives that are for the others.
+    `echo` emits `words` or `image`. The request finishes with `limit_reason` after `limit` tokens or images.
     """
 
     prompt: str = ""
@@ -401,11 +384,11 @@ class _Asked:
 def _asked(params: GenerationParams) -> _Asked:
     if isinstance(params, ImageParams):
         return _Asked(params.prompt, (), params.image, params.n, "stop", ("token",), seed=params.seed)
-    users = [message.content for message in params.messages if message.role == "user"]
-    words = users[-1].split() if users else []
+    user_messages = [message.content for message in params.messages if message.role == "user"]
+    words = user_messages[-1].split() if user_messages else []
     return _Asked(
         prompt=" ".join(message.content for message in params.messages),
-        words=tuple(word if at == 0 else " " + word for at, word in enumerate(words)),
+        words=tuple(word if index == 0 else " " + word for index, word in enumerate(words)),
         limit=params.sampling.max_tokens,
         passes_over=("image", "partial"),
         seed=params.sampling.seed,
@@ -413,7 +396,7 @@ def _asked(params: GenerationParams) -> _Asked:
 
 
 class _Play:
-    """One run through directives: a request, or a phase."""
+    """Executes the directives of one request or phase."""
 
     def __init__(self, asked: _Asked, cancelled: Cancelled, layers: Callable[[int], None]) -> None:
         self.asked = asked
@@ -426,13 +409,13 @@ class _Play:
         self._next = self._began
 
     def run(self, directives: Sequence[Directive]) -> Iterator[Played]:
-        """The tokens or images that come of it; raises what the script says."""
+        """Execute `directives` and yield their output."""
         for directive in directives:
             self._check()
             yield from self._do(directive)
 
     def count(self, made: Played) -> None:
-        """The limits that any engine obeys."""
+        """Count an output, and raise _FinishedError at the request's limit."""
         self._first = self._first or time.perf_counter() - self._began
         self._tokens += isinstance(made, str)
         self._images += isinstance(made, Image) and not made.partial
@@ -440,7 +423,7 @@ class _Play:
             raise _FinishedError(self.asked.at_limit)
 
     def usage(self) -> Usage:
-        """Counts and times so far; a prompt has as many tokens as words."""
+        """Return the usage so far, counting one prompt token per word."""
         words = len(self.asked.prompt.split())
         seconds = time.perf_counter() - self._began
         return Usage(prompt_tokens=words, tokens=self._tokens, first_token_seconds=self._first, seconds=seconds)
@@ -461,7 +444,7 @@ class _Play:
                     yield from self._paced(word)
             case "rate":
                 self._rate = directive.number
-                # Requests with the same rate write in the same steps, as those of a batch do.
+                # Align to a common clock so that requests with equal rates emit in the same step, like a batch.
                 self._next = time.perf_counter() // (1 / self._rate) / self._rate if self._rate else 0.0
             case "repeat" if directive.inner:
                 for _ in repeat(None) if directive.count is None else range(directive.count):
@@ -518,4 +501,4 @@ def _leave_or_print(directive: Directive) -> None:
             sys.stdout.write(directive.text + "\n")
             sys.stdout.flush()
         case verb:
-            raise AssertionError(f"the script reader let {verb} through")
+            raise AssertionError(f"unhandled directive {verb}")
