@@ -1,7 +1,6 @@
-"""Chat templates: messages to the text of a prompt, as the model's own Jinja template says.
+"""Render a model's Jinja chat template with the globals that transformers provides.
 
-It knows what templates may use (the names that the transformers library gives them) and runs them in Jinja's sandbox,
-because a template comes with the model, from anybody. It knows no tokens.
+Templates are untrusted, so they run in Jinja's sandbox.
 """
 
 import json
@@ -27,14 +26,10 @@ _LARGEST = 1 << 20
 
 
 class ChatTemplate:
-    """One template with the names of special tokens that it may use."""
+    """A compiled chat template and its default variables, such as special tokens."""
 
     def __init__(self, source: str, names: Mapping[str, object]) -> None:
-        """Compile `source`; `names` are there for each prompt.
-
-        Raises:
-            EngineError: it is no template.
-        """
+        """Compile `source`. Raises EngineError if the template is invalid."""
         environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _Generation])
         environment.filters["tojson"] = _tojson
         environment.globals["raise_exception"] = _refuse
@@ -43,50 +38,46 @@ class ChatTemplate:
         try:
             self._template = environment.from_string(source)
         except jinja2.TemplateError as error:
-            raise EngineError(f"the chat template of this model cannot be read: {error}", "bad_model") from error
+            raise EngineError(f"invalid chat template: {error}", "bad_model") from error
 
     def render(self, messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> str:
-        """The text of the prompt, up to where the model is to go on.
-
-        Raises:
-            EngineError: the template refuses these messages.
-        """
-        # Some families have the one name for it, some the other.
-        names = self._names if think is None else {**self._names, "enable_thinking": think, "thinking": think}
-        words = words_of(messages)
+        """Render the messages and the generation prompt. Raises EngineError if the template rejects them."""
+        # The variable's name differs between architectures.
+        variables = self._names if think is None else {**self._names, "enable_thinking": think, "thinking": think}
+        template_messages = words_of(messages)
         with refusing():
             return self._template.render(
-                messages=words, tools=described(tools) or None, documents=None, add_generation_prompt=True, **names
+                messages=template_messages,
+                tools=described(tools) or None,
+                documents=None,
+                add_generation_prompt=True,
+                **variables,
             )
 
 
 @contextmanager
 def refusing() -> Iterator[None]:
-    """Whatever a template raises inside is the refusal of a request."""
+    """Convert any exception from a template to a `bad_request` EngineError."""
     try:
         yield
-    except Exception as error:  # Templates raise what they like.
-        raise EngineError(f"the chat template of this model refuses these messages: {error}", "bad_request") from error
+    except Exception as error:  # Templates can raise any exception.
+        raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
-    """Refuses the two operations of which a single one can take Python for ever: nothing would end the process."""
+    """A sandbox that bounds `*` and `**`, either of which can block the interpreter uninterruptibly."""
 
     intercepted_binops = frozenset({"*", "**"})
 
     def call_binop(self, context: Context, operator: str, left: Any, right: Any) -> Any:
-        """Compute it if that is soon done.
-
-        Raises:
-            SecurityError: it is not.
-        """
+        """Apply the operator, or raise SecurityError if the result would be too large."""
         if _size(operator, left, right) > _LARGEST:
-            raise SecurityError(f"what {operator} makes there is too large")
+            raise SecurityError(f"the result of {operator} is too large")
         return super().call_binop(context, operator, left, right)
 
 
 def _size(operator: str, left: Any, right: Any) -> int:
-    """Bits of a number, or entries of what is repeated."""
+    """Estimate the result's size: bits for an integer, items for a repeated sequence."""
     match left, right:
         case int(), int():
             return left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
@@ -99,37 +90,37 @@ def _size(operator: str, left: Any, right: Any) -> int:
 
 
 class _Generation(Extension):
-    """{% generation %} tells a training what the model has written; in a prompt it says nothing."""
+    """Accepts `{% generation %}`, which marks assistant tokens for training and does not affect prompts."""
 
-    tags: ClassVar = {"generation"}  # type: ignore[misc]  # jinja2 reads it off the class, and says otherwise
+    tags: ClassVar = {"generation"}  # type: ignore[misc]  # jinja2 types this class attribute as an instance one
 
     def parse(self, parser: Parser) -> list[nodes.Node]:
-        """What is inside."""
+        """Return the block's body unchanged."""
         next(parser.stream)
         return parser.parse_statements(("name:endgeneration",), drop_needle=True)
 
 
 def words_of(messages: Sequence[ChatMessage]) -> list[dict[str, Any]]:
-    """Messages as templates know them, where each result of a tool has that tool's name.
+    """Convert messages to the transformers format, adding the tool name to each tool result.
 
     Raises:
-        EngineError: the arguments of a call are none.
+        EngineError: A tool call's arguments are not a JSON object.
     """
-    names = {call.id: call.name for message in messages for call in message.calls}
-    return [_words_of(message, names) for message in messages]
+    tool_names = {call.id: call.name for message in messages for call in message.calls}
+    return [_words_of(message, tool_names) for message in messages]
 
 
 def _words_of(message: ChatMessage, names: Mapping[str, str]) -> dict[str, Any]:
-    # No template has heard of developers.
+    # Templates do not support the developer role.
     role = "system" if message.role == "developer" else message.role
-    words: dict[str, Any] = {"role": role, "content": message.content}
+    fields: dict[str, Any] = {"role": role, "content": message.content}
     if message.reasoning:
-        words["reasoning_content"] = message.reasoning
+        fields["reasoning_content"] = message.reasoning
         if not message.content:
-            # What gpt-oss calls it; its template refuses a message that has both.
-            words["thinking"] = message.reasoning
+            # gpt-oss uses this key, and its template rejects messages that also have content.
+            fields["thinking"] = message.reasoning
     if message.calls:
-        words["tool_calls"] = [
+        fields["tool_calls"] = [
             {
                 "id": _id_for(call.id),
                 "type": "function",
@@ -138,12 +129,12 @@ def _words_of(message: ChatMessage, names: Mapping[str, str]) -> dict[str, Any]:
             for call in message.calls
         ]
     if message.call_id is not None:
-        words |= {"tool_call_id": _id_for(message.call_id), "name": names.get(message.call_id, "")}
-    return words
+        fields |= {"tool_call_id": _id_for(message.call_id), "name": names.get(message.call_id, "")}
+    return fields
 
 
 def _id_for(given: str) -> str:
-    """An id that any template takes: some refuse all but theirs, and a conversation may have begun elsewhere."""
+    """Return a call ID that strict templates accept, since the original may come from another model."""
     return given if ":" in given or (given.isalnum() and len(given) == ID_LETTERS) else short_id(given)
 
 

@@ -1,31 +1,6 @@
-"""How an answer begins, and who listens to it: the same for every engine that makes its own prompts.
+"""Split streamed model output into content, reasoning and tool calls, and apply stop strings.
 
-It knows prompts as text, and no tokens. Where a model has to call, or is not to think, the first words of its answer
-are written in its stead.
-
-What a model says on channels, told apart: gpt-oss writes messages, each with a header that says what it is.
-
-    <|channel|>analysis<|message|>reasoning<|end|><|start|>assistant<|channel|>final<|message|>the answer
-
-A message to `functions.NAME` is a call; one on any other channel than analysis is the answer. Headers come out as
-nothing, unless it turns out that there was none, or that a call was cut off in its header. The laws are those of
-`speech`.
-
-What a model says, told apart: its answer, its reasoning, and the calls that it wants made.
-
-It knows the marks between which they stand, and no tokens. Laws: what comes out does not depend on where the text is
-cut; blanks right behind a mark belong to the mark; stop strings are looked for in the answer alone; a call that is cut
-off or broken comes out as the text that it was.
-
-The marks with which models tell what they think from what they answer.
-
-It knows how families write them, and nothing of the text between them: that is told apart in `speech`, and where a
-model opens channels in `channels`. mlx-lm knows most of them too, but only with its tokenizers around them.
-
-Stop strings in a stream of text, however the text is cut.
-
-It knows characters, not tokens. Law: the output does not depend on where the stream is cut; it ends right before the
-first match, which is the one that is complete first (of those that end together, the longest).
+The parsers work on text, not tokens. Their output does not depend on how the stream is chunked.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -40,44 +15,46 @@ from exo_cli.engine.inference.text.tool_parser import TO_FUNCTIONS, CallReader, 
 
 
 class StopFilter:
-    """Holds back what could be the beginning of a stop string. Empty stop strings are refused before they get here."""
+    """Truncates a text stream at the first stop string, buffering partial matches.
+
+    The match that ends first wins, and the longest breaks a tie. Stop strings must not be empty.
+    """
 
     def __init__(self, stops: Sequence[str]) -> None:
-        """Watch for any of `stops`."""
         self._stops = tuple(stops)
         self._longest = max(map(len, stops), default=0)
         self._held = ""
         self.stopped = False
         self.found = self.after = ""
-        """The stop string that matched, and what had come behind it."""
+        """The stop string that matched and the text after it."""
 
     @property
     def held_characters(self) -> int:
-        """How much it holds back."""
+        """Length of the buffered partial match."""
         return len(self._held)
 
     def feed(self, text: str) -> str:
-        """The text that is free now; sets `stopped` at a match, after which nothing comes out any more."""
+        """Return the text that is safe to emit. A match sets `stopped` and suppresses all later text."""
         if self.stopped or not self._stops:
             return "" if self.stopped else text
         pending = self._held + text
-        matches = [(at + len(stop), at) for stop in self._stops if (at := pending.find(stop)) >= 0]
+        matches = [(index + len(stop), index) for stop in self._stops if (index := pending.find(stop)) >= 0]
         if matches:
             end, start = min(matches)
             self.stopped, self._held = True, ""
             self.found, self.after = pending[start:end], pending[end:]
             return pending[:start]
-        held = self._beginning(pending)
-        self._held = pending[len(pending) - held :]
-        return pending[: len(pending) - held]
+        buffered = self._beginning(pending)
+        self._held = pending[len(pending) - buffered :]
+        return pending[: len(pending) - buffered]
 
     def release(self) -> str:
-        """What was held back and is free because the stream has ended without a match."""
+        """Return and clear the buffer when the stream ends without a match."""
         text, self._held = self._held, ""
         return text
 
     def _beginning(self, text: str) -> int:
-        """How many characters at the end of `text` could begin a stop string."""
+        """Return the length of the longest suffix of `text` that is a prefix of a stop string."""
         for length in range(min(self._longest - 1, len(text)), 0, -1):
             tail = text[len(text) - length :]
             if any(stop.startswith(tail) for stop in self._stops):
@@ -87,7 +64,7 @@ class StopFilter:
 
 @dataclass(frozen=True, slots=True)
 class Thinking:
-    """The marks around a model's reasoning. `silent` ones stand around the answer; `answer`, one of them, opens it."""
+    """Delimiters of a model's reasoning. `ignored` markers wrap the content, and `content_start` opens it."""
 
     start: str = "<think>"
     end: str = "</think>"
@@ -96,7 +73,7 @@ class Thinking:
 
 
 CHANNELS = Thinking("<|channel|>analysis<|message|>", "<|end|>", "<|channel|>final<|message|>")
-"""Of gpt-oss: each message says on which channel it is."""
+"""The Harmony format of gpt-oss, in which each message names its channel."""
 _KIMI3 = Thinking(
     "<|open|>think<|sep|>",
     "<|close|>think<|sep|>",
@@ -112,13 +89,13 @@ _BY_TOKEN = {
     "<|channel>": Thinking("<|channel>thought", "<channel|>"),
     "<|end_of_msg|>": _KIMI3,
 }
-"""By a token that only the vocabularies of such models have."""
+"""Keyed by a token unique to each format. mlx-lm exposes these markers only through its tokenizers."""
 
 
 def thinking_of(has_token: Callable[[str], bool], template: str) -> Thinking | None:
-    """The marks of a model with these tokens and this template; None when it does not think."""
-    found = next((marks for token, marks in _BY_TOKEN.items() if has_token(token)), None)
-    return found or (Thinking() if Thinking().end in template else None)
+    """Detect reasoning markers from the vocabulary or chat template. Return None for non-reasoning models."""
+    detected = next((markers for token, markers in _BY_TOKEN.items() if has_token(token)), None)
+    return detected or (Thinking() if Thinking().end in template else None)
 
 
 Said = Piece | ToolCall
@@ -126,7 +103,11 @@ State = Literal["text", "reasoning", "call"]
 
 
 class Speech:
-    """The text of one answer, given in pieces. `is_over`: whatever follows does not belong to it."""
+    """Incremental parser for one response. Input is ignored once `is_finished` is set.
+
+    Whitespace after a marker is dropped. Stop strings apply only to content. A truncated or malformed tool call is
+    emitted as content.
+    """
 
     def __init__(
         self,
@@ -137,7 +118,7 @@ class Speech:
         begins: State = "text",
         several_calls: bool = True,
     ) -> None:
-        """`begins` is what the end of the prompt has opened already."""
+        """Start in `initial_state`, the section that the prompt left open."""
         self._thinking, self._calls, self._several_calls = thinking, calls, several_calls
         self._stops = StopFilter(stops)
         self.is_over = False
@@ -149,30 +130,30 @@ class Speech:
 
     @property
     def held_characters(self) -> int:
-        """How much of the text is still to come out, as whatever it may be."""
+        """Number of characters received but not yet emitted."""
         return self._watch.held_characters + self._stops.held_characters + sum(map(len, self._call))
 
     @property
     def stopped_by(self) -> str | None:
-        """The stop string that was found."""
+        """The stop string that matched, if any."""
         return self._stops.found or None
 
     def feed(self, text: str) -> Iterator[Said]:
-        """What is free now."""
+        """Consume `text` and yield the outputs it completes."""
         while not self.is_over:
             yield from self._say(self._watch.feed(text))
             if not self._watch.stopped:
                 return
-            mark, text = self._watch.found, self._watch.after
-            yield from self._turn(mark)
+            marker, text = self._watch.found, self._watch.after
+            yield from self._turn(marker)
             self._watch = self._watch_for_marks()
 
     def take(self, text: str) -> list[Said]:
-        """What is free now that one token said this; the count of it goes with the last piece."""
+        """Consume one token's text and count the token on the last delta."""
         return with_last(list(self.feed(text)), tokens=1)
 
     def close(self, *, is_whole: bool) -> Iterator[Said]:
-        """What was held back. `is_whole`: the model came to its end, and was not cut off."""
+        """Flush buffered text. `is_complete` is false if generation was truncated."""
         if self.is_over:
             return
         yield from self._say(self._watch.release())
@@ -181,16 +162,16 @@ class Speech:
         yield from self._release()
 
     def _watch_for_marks(self) -> StopFilter:
-        marks = set[str]()
+        markers = set[str]()
         if self._thinking and self._state != "call":
-            marks.add(self._thinking.start if self._state == "text" else self._thinking.end)
-            marks.update(self._thinking.silent)
+            markers.add(self._thinking.start if self._state == "text" else self._thinking.end)
+            markers.update(self._thinking.silent)
         if self._calls:
-            marks.add(self._calls.end if self._state == "call" else self._calls.start)
-        return StopFilter(sorted(marks - {""}))
+            markers.add(self._calls.end if self._state == "call" else self._calls.start)
+        return StopFilter(sorted(markers - {""}))
 
     def _turn(self, mark: str) -> Iterator[Said]:
-        """A mark stands here."""
+        """Apply the state transition for `marker`."""
         if self._state == "call":
             self._call.append(mark)
             if self._calls and mark == self._calls.end:
@@ -206,7 +187,7 @@ class Speech:
             self._state = "reasoning" if self._state == "text" else "text"
 
     def _say(self, text: str) -> Iterator[Said]:
-        """Text without marks."""
+        """Route marker-free text to the current tool call, reasoning or content."""
         if self._state == "call":
             self._call.append(text)
             return
@@ -224,31 +205,31 @@ class Speech:
 
     def _answer(self, text: str) -> Iterator[Said]:
         self._has_answered = True
-        if free := self._stops.feed(text):
-            yield Piece(free, 0)
+        if content := self._stops.feed(text):
+            yield Piece(content, 0)
         self.is_over = self._stops.stopped
 
     def _release(self) -> Iterator[Said]:
-        """No stop string reaches over what is not the answer."""
-        if held := self._stops.release():
-            yield Piece(held, 0)
+        """Emit buffered content, since a stop string cannot span reasoning or a tool call."""
+        if buffered := self._stops.release():
+            yield Piece(buffered, 0)
 
     def _end_call(self, *, is_whole: bool) -> Iterator[Said]:
         text, self._call, self._state = "".join(self._call), [], "text"
-        assert self._calls is not None, "nobody else opens a call"
-        calls = self._calls.read(text) if is_whole else []
-        self._is_behind_mark = bool(calls)
-        if not calls:
+        assert self._calls is not None, "the call state requires a tool parser"
+        tool_calls = self._calls.read(text) if is_whole else []
+        self._is_behind_mark = bool(tool_calls)
+        if not tool_calls:
             yield from self._answer(text)
         elif self._several_calls:
-            yield from calls
+            yield from tool_calls
         else:
-            yield calls[0]
+            yield tool_calls[0]
             self.is_over = True
 
 
 def with_last(said: Sequence[Said], *, tokens: int = 0, logprobs: tuple[Chosen, ...] = ()) -> list[Said]:
-    """The same, and its last piece tells this too; where a call or nothing is the last, one without text does."""
+    """Attach a token count and logprobs to the final text delta, appending an empty delta if needed."""
     if said and isinstance(last := said[-1], Piece):
         return [*said[:-1], replace(last, tokens=last.tokens + tokens, logprobs=logprobs)]
     return [*said, Piece("", tokens, logprobs=logprobs)]
@@ -260,7 +241,13 @@ _RECIPIENT = "to="
 
 
 class Channels(Speech):
-    """The text of one answer, given in pieces. It begins in a header, unless the prompt has written that."""
+    """Parser for the Harmony format of gpt-oss, in which each message has a channel header.
+
+        <|channel|>analysis<|message|>reasoning<|end|><|start|>assistant<|channel|>final<|message|>content
+
+    A message to `functions.NAME` is a tool call, and any channel other than analysis is content. A header is emitted
+    only if it turns out to be plain text or a truncated tool call.
+    """
 
     def __init__(
         self,
@@ -270,17 +257,17 @@ class Channels(Speech):
         header: str | None = "",
         several_calls: bool = True,
     ) -> None:
-        """`header`: as much of it as the prompt says already; None where it says all, and what comes is the answer."""
+        """Continue the partial `header` that ends the prompt. None means that content comes next."""
         super().__init__(stops, None, calls, several_calls=several_calls)
         self._header = header
 
     @property
     def held_characters(self) -> int:
-        """As in any speech."""
+        """Number of characters not yet emitted, including a partial header."""
         return super().held_characters + len(self._header or "")
 
     def close(self, *, is_whole: bool) -> Iterator[Said]:
-        """As in any speech."""
+        """Flush buffered text, including a partial header that is plain text or a truncated tool call."""
         yield from super().close(is_whole=is_whole)
         if self._header and not self.is_over and (self._header[0] != "<" or TO_FUNCTIONS in self._header):
             text, self._header = self._header, None
@@ -303,7 +290,7 @@ class Channels(Speech):
             self._header = mark
 
     def _open(self, header: str) -> None:
-        """A header is complete: what follows is its message."""
+        """Select the parser state from a complete header."""
         self._header, self._is_behind_mark = None, True
         if self._calls and TO_FUNCTIONS in header:
             self._state, self._call = "call", [header]
@@ -315,19 +302,19 @@ class Channels(Speech):
             yield from super()._say(text)
             return
         self._header += text
-        begun = self._header.lstrip()
-        if begun and begun[0] != "<" and not begun.startswith(_RECIPIENT[: len(begun)]):
-            # A model that has not learnt of channels, or has forgotten them.
+        stripped = self._header.lstrip()
+        if stripped and stripped[0] != "<" and not stripped.startswith(_RECIPIENT[: len(stripped)]):
+            # The model is not using the Harmony format.
             text, self._header, self._is_behind_mark = self._header, None, True
             yield from super()._say(text)
 
 
 MARK_CHARACTERS = 64
-"""A mark at the end of a prompt has no more, with the blanks behind it."""
+"""Maximum length of a marker at the end of a prompt, including trailing whitespace."""
 
 
 def may_think(params: ChatParams) -> bool | None:
-    """What the chat template is told: None leaves it to the model."""
+    """Return the chat template's `enable_thinking` value; None keeps the model's default."""
     return False if params.json_schema is not None else params.think
 
 
@@ -338,51 +325,55 @@ def listened(
     thinking: Thinking | None,
     writing: Callable[[], Writing | None],
 ) -> tuple[str, Speech]:
-    """What the prompt ends with besides, and who listens to what follows.
+    """Return a suffix to append to the prompt and the parser for the response.
+
+    The suffix starts the response in order to force a tool call or skip reasoning.
 
     Raises:
-        EngineError: the tools that are asked for cannot be offered.
+        EngineError: The requested tools cannot be used.
     """
-    calls = _reader(task_id, params, writing)
+    tool_parser = _reader(task_id, params, writing)
     if thinking == CHANNELS:
-        return _on_channels(params, prompt_end, calls)
-    begins: State = "text"
-    lead = ""
+        return _on_channels(params, prompt_end, tool_parser)
+    initial_state: State = "text"
+    prompt_suffix = ""
     if thinking:
-        # Not anywhere in the prompt: somebody may write of such marks.
+        # Check only the end of the prompt, because messages may quote the marker.
         if prompt_end.rstrip().endswith(thinking.start):
-            begins = "reasoning"
-        if begins == "reasoning" and (params.must_call or may_think(params) is False):
-            begins, lead = "text", f"\n{thinking.end}\n\n{thinking.answer}"
-    if calls is not None and params.must_call:
-        begins, lead = "call", lead + calls.opening
-    # Marks in the strings of a value are part of it.
-    marks = None if params.json_schema is not None else thinking
-    return lead, Speech(params.stop, marks, calls, begins=begins, several_calls=params.several_calls)
+            initial_state = "reasoning"
+        if initial_state == "reasoning" and (params.must_call or may_think(params) is False):
+            initial_state, prompt_suffix = "text", f"\n{thinking.end}\n\n{thinking.answer}"
+    if tool_parser is not None and params.must_call:
+        initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.opening
+    # Markers inside JSON strings are data.
+    markers = None if params.json_schema is not None else thinking
+    return prompt_suffix, Speech(
+        params.stop, markers, tool_parser, begins=initial_state, several_calls=params.several_calls
+    )
 
 
 def _reader(task_id: str, params: ChatParams, writing: Callable[[], Writing | None]) -> CallReader | None:
     if params.must_call and not params.offered:
-        raise EngineError(f"tool_choice is {params.tool_choice!a}, and there is no such tool", "bad_request")
+        raise EngineError(f"tool_choice {params.tool_choice!a} does not match any tool", "bad_request")
     if not params.offered:
         return None
     if params.json_schema is not None:
-        raise EngineError("an answer that is JSON of a schema calls no tools: leave out one of them", "bad_request")
-    if (written := writing()) is None:
-        raise EngineError("this model has not learnt to use tools: its chat template knows none", "bad_request")
-    return CallReader(task_id, written, params.offered)
+        raise EngineError("tools cannot be combined with a JSON schema", "bad_request")
+    if (tool_format := writing()) is None:
+        raise EngineError("this model's chat template does not support tools", "bad_request")
+    return CallReader(task_id, tool_format, params.offered)
 
 
 def _on_channels(params: ChatParams, prompt_end: str, calls: CallReader | None) -> tuple[str, Speech]:
-    several = params.several_calls
+    parallel_tool_calls = params.several_calls
     if calls is not None and params.must_call:
-        return calls.opening, Channels(params.stop, calls, header=calls.opening, several_calls=several)
+        return calls.opening, Channels(params.stop, calls, header=calls.opening, several_calls=parallel_tool_calls)
     if prompt_end.rstrip().endswith(CHANNELS.answer):
-        lead = ""
+        prompt_suffix = ""
     elif may_think(params) is False:
-        lead = CHANNELS.answer
+        prompt_suffix = CHANNELS.answer
     else:
-        return "", Channels(params.stop, calls, several_calls=several)
+        return "", Channels(params.stop, calls, several_calls=parallel_tool_calls)
     if params.json_schema is not None:
-        return lead, Speech(params.stop)
-    return lead, Channels(params.stop, calls, header=None, several_calls=several)
+        return prompt_suffix, Speech(params.stop)
+    return prompt_suffix, Channels(params.stop, calls, header=None, several_calls=parallel_tool_calls)

@@ -1,23 +1,7 @@
-"""Answers that are JSON of a schema: which tokens may come next, and when the value is complete.
+"""Constrain decoding to a JSON schema with llguidance, which is imported on first use.
 
-The only file that knows llguidance, which is imported when somebody asks for it. Laws: what ends by itself is valid; an
-answer may end exactly where its value is complete; blanks between the parts of a value are few, so that a model which
-likes them does not write them forever. A keyword that cannot be held to is refused, and so is a schema of nothing.
-
-Requests whose answers need something made first: they join the others when it is there, and those write on.
-
-It knows when that is, and not what is made. One thread makes them, one after another.
-
-What each token of a vocabulary is made of, for who has to follow a text byte by byte.
-
-Most vocabularies write each byte as a letter; those of others are told as their tokenizer.json. Reading that takes
-three times as long, and no other thread runs meanwhile.
-
-Formats of a JSON schema, held to more closely than a grammar library does, which lets through what looks like one.
-
-There is a 29 February in leap years alone, a minute has 60 seconds (but for one in some years, which is not known
-beforehand), what stands before the @ of an address has 64 characters at most (RFC 5321), and a part of a host's name
-that has hyphens in the third and fourth place begins with "xn" (RFC 5891).
+Output can end only where the value is complete and valid. Whitespace is bounded so that a model cannot emit it forever.
+Unsupported keywords and unsatisfiable schemas are rejected.
 """
 
 import json
@@ -53,92 +37,100 @@ _PATTERNS = {
 _STANDARD = {"date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"}
 _STANDARD |= {"idn-email", "idn-hostname", "iri", "iri-reference", "json-pointer", "regex", "relative-json-pointer"}
 _STANDARD |= {"uri-reference", "uri-template"}
-"""Others say nothing of a value: those of pydantic and OpenAPI, for instance, such as "password"."""
+"""Other formats, such as "password" from pydantic and OpenAPI, do not constrain the value."""
 _VALUES = frozenset({"const", "default", "enum", "examples"})
 _NAMED = frozenset({"$defs", "definitions", "dependentSchemas", "patternProperties", "properties"})
 
 
 def exact(schema: str) -> str:
-    """The same schema, with patterns for its formats beside all else that it says.
+    """Add patterns that enforce string formats more strictly than llguidance does.
+
+    They allow February 29 only in leap years, exclude leap seconds, limit an email's local part to 64 characters (RFC
+    5321), and require "xn" before hyphens in positions 3 and 4 of a host label (RFC 5891).
 
     Raises:
-        ValueError: it is no JSON.
-        RecursionError: too much of it is inside one another.
+        ValueError: The schema is not valid JSON.
+        RecursionError: The schema is nested too deeply.
     """
     return json.dumps(_exact(json.loads(schema)))
 
 
 def _exact(schema: Any) -> Any:
     if isinstance(schema, list):
-        return [_exact(each) for each in schema]
+        return [_exact(item) for item in schema]
     if not isinstance(schema, Mapping):
         return schema
-    made = {name: _inside(name, part) for name, part in schema.items()}
-    kind = schema.get("format")
-    if isinstance(kind, str) and kind not in _STANDARD:
-        del made["format"]
-    pattern, others = _PATTERNS.get(str(kind)), made.get("allOf", [])
-    if pattern and isinstance(others, list):  # What is no list is refused by others.
-        made["allOf"] = [*others, {"pattern": pattern}]
-    return made
+    tightened = {name: _inside(name, value) for name, value in schema.items()}
+    format_name = schema.get("format")
+    if isinstance(format_name, str) and format_name not in _STANDARD:
+        del tightened["format"]
+    pattern, all_of = _PATTERNS.get(str(format_name)), tightened.get("allOf", [])
+    if pattern and isinstance(all_of, list):  # llguidance rejects an allOf that is not a list.
+        tightened["allOf"] = [*all_of, {"pattern": pattern}]
+    return tightened
 
 
 def _inside(name: str, part: Any) -> Any:
     if name in _VALUES:
         return part
     if name in _NAMED and isinstance(part, Mapping):
-        return {each: _exact(inner) for each, inner in part.items()}
+        return {key: _exact(subschema) for key, subschema in part.items()}
     return _exact(part)
 
 
 _AS_THEY_ARE = (*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100))
 _OTHERS = [byte for byte in range(256) if byte not in _AS_THEY_ARE]
-_BYTES = {**{byte: byte for byte in _AS_THEY_ARE}, **{256 + at: byte for at, byte in enumerate(_OTHERS)}}
-"""By the letter that stands for each."""
+_BYTES = {**{byte: byte for byte in _AS_THEY_ARE}, **{256 + i: byte for i, byte in enumerate(_OTHERS)}}
+"""The inverse of GPT-2's byte-to-Unicode mapping."""
 _NO_TEXT = b"\xff"
-"""Stands before a token that no text has, and is in no text itself."""
+"""Marks special tokens for llguidance. This byte never occurs in UTF-8."""
 
 
 class Letters:
-    """The tokens of one vocabulary as bytes, under the names that llguidance has for them."""
+    """The bytes of each token in a byte-level BPE vocabulary, in the form llguidance's `TokenizerWrapper` expects."""
 
     bos_token_id = None
 
     def __init__(self, tokenizer: Any, end: int) -> None:
-        """`tokenizer` is one of the library tokenizers, `end` a token that ends a text."""
+        """Extract token bytes from a `tokenizers.Tokenizer`."""
         self._tokenizer, self.eos_token_id = tokenizer, end
         added = tokenizer.get_added_tokens_decoder()
-        # Not every file says of its marks that they are special.
-        is_mark = {number: token.special or re.fullmatch("<.*>", token.content) for number, token in added.items()}
-        self.special_token_ids = [number for number, is_one in is_mark.items() if is_one]
-        numbers = tokenizer.get_vocab(with_added_tokens=True)
-        self.tokens = [b""] * (max(numbers.values()) + 1)
-        for word, number in numbers.items():
-            if number in added:
-                self.tokens[number] = (_NO_TEXT if is_mark[number] else b"") + word.encode()
+        # Some tokenizer files do not flag their special tokens.
+        special_by_id = {
+            token_id: token.special or re.fullmatch("<.*>", token.content) for token_id, token in added.items()
+        }
+        self.special_token_ids = [token_id for token_id, is_special in special_by_id.items() if is_special]
+        vocab = tokenizer.get_vocab(with_added_tokens=True)
+        self.tokens = [b""] * (max(vocab.values()) + 1)
+        for text, token_id in vocab.items():
+            if token_id in added:
+                self.tokens[token_id] = (_NO_TEXT if special_by_id[token_id] else b"") + text.encode()
             else:
-                self.tokens[number] = word.translate(_BYTES).encode("latin-1")
+                self.tokens[token_id] = text.translate(_BYTES).encode("latin-1")
 
     def __call__(self, text: str) -> list[int]:
-        """A text as tokens."""
+        """Encode `text` without adding special tokens."""
         return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
 
 
 def letters_of(tokenizer: Any, end: int) -> Letters | str:
-    """The tokens, or the tokenizer.json of one whose tokens are written otherwise."""
+    """Export token bytes for llguidance, or tokenizer.json if the tokenizer is not byte-level.
+
+    Loading tokenizer.json takes three times as long and holds the GIL.
+    """
     from tokenizers import decoders
 
-    is_known = isinstance(tokenizer.decoder, decoders.ByteLevel)
-    return Letters(tokenizer, end) if is_known else str(tokenizer.to_str())
+    is_byte_level = isinstance(tokenizer.decoder, decoders.ByteLevel)
+    return Letters(tokenizer, end) if is_byte_level else str(tokenizer.to_str())
 
 
 _WAIT_SECONDS = 0.005
-"""How soon a request that has just come is taken up, and a cancel noticed, where nobody else is at work."""
+"""Bounds admission and cancellation latency while the engine is idle."""
 
 
 @dataclass(slots=True)
 class Waiting:
-    """One request. `is_made`: what it needs is there, or `failure` says why it never will be."""
+    """A request waiting for its grammar. `done` is set when compilation succeeds or sets `failure`."""
 
     params: ChatParams
     cancelled: Cancelled
@@ -147,48 +139,47 @@ class Waiting:
 
 
 class Joining:
-    """Those that wait, in order."""
+    """Compiles grammars one at a time in the background, so that running requests keep decoding."""
 
     def __init__(self, make: Callable[[ChatParams], object]) -> None:
-        """`make` is called in a thread of its own."""
         self._make, self._is_making = make, threading.Lock()
         self._waiting: dict[str, Waiting] = {}
 
     @property
     def count(self) -> int:
-        """How many wait."""
+        """Number of waiting requests."""
         return len(self._waiting)
 
     def add(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
-        """Begin to make what this one needs."""
+        """Queue a request and start compiling its grammar."""
         self._waiting[task_id] = Waiting(params, cancelled)
         threading.Thread(target=self._prepare, args=(task_id,), daemon=True).start()
 
     def due(self, *, is_idle: bool) -> Iterator[tuple[str, Waiting]]:
-        """Those that wait no longer: what they need is made, or nobody wants it. Who `is_idle` waits a moment."""
-        for task_id, waiting in list(self._waiting.items()):
-            if waiting.is_made.wait(_WAIT_SECONDS if is_idle else 0) or waiting.cancelled():
+        """Pop requests that finished compiling or were cancelled. Wait briefly if the engine `is_idle`."""
+        for task_id, pending in list(self._waiting.items()):
+            if pending.is_made.wait(_WAIT_SECONDS if is_idle else 0) or pending.cancelled():
                 del self._waiting[task_id]
-                yield task_id, waiting
+                yield task_id, pending
 
     def _prepare(self, task_id: str) -> None:
         with self._is_making:
-            # One that was called off may be gone by now, and then nobody knows any more that it was.
-            waiting = self._waiting.get(task_id)
-            if waiting is None or waiting.cancelled():
+            # A cancelled request may already have been popped, and its cancellation flag discarded.
+            pending = self._waiting.get(task_id)
+            if pending is None or pending.cancelled():
                 return
             try:
                 with convert_panics():
-                    self._make(waiting.params)
-            except Exception as error:  # Whatever it is, it is this request's alone.
-                waiting.failure = error
-        waiting.is_made.set()
+                    self._make(pending.params)
+            except Exception as error:  # Fail only this request.
+                pending.failure = error
+        pending.is_made.set()
 
 
 _NEVER = -float("inf")
 _KEPT = 16
-"""As many as an engine has at work: all that are made during one of its steps are there when it lets them in."""
-# They count before what a schema says of itself under "x-guidance".
+"""Equals the engine's concurrency, so that no grammar is evicted before its request is admitted."""
+# These override a schema's own "x-guidance" options.
 _OPTIONS: "JsonCompileOptions" = {
     "whitespace_flexible": True,
     "whitespace_pattern": r" |\n {0,20}",
@@ -198,36 +189,31 @@ _OPTIONS: "JsonCompileOptions" = {
 
 
 class Grammar:
-    """What one answer has to be. It reads `written`, which grows."""
+    """A logits processor that enforces a JSON schema. The caller appends to `output_tokens` while decoding."""
 
     def __init__(self, matcher: "LLMatcher", written: Sequence[int]) -> None:
-        """Nothing of it is read yet."""
         self._matcher, self._written, self._read = matcher, written, 0
 
     @property
     def is_over(self) -> bool:
-        """Whether the value is complete, and nothing may follow.
-
-        Raises:
-            EngineError: it became too much to follow.
-        """
+        """Whether the value is complete and no token may follow. Raises EngineError if the matcher fails."""
         self._follow()
         return self._matcher.is_stopped()
 
     def __call__(self, logits: "mx.array") -> "mx.array":
-        """Only the tokens that may come next: the last axis of `logits` [1, vocabulary] may be longer than theirs.
+        """Mask disallowed tokens in `logits` [1, V], where V may exceed the tokenizer's vocabulary size.
 
         Raises:
-            EngineError: as `is_over`.
+            EngineError: The matcher failed, for example by exceeding its limits.
         """
-        import mlx.core as mx  # Another engine has grammars too, and no mlx.
+        import mlx.core as mx  # The llama.cpp engine uses this class without MLX.
 
         self._follow()
-        if not (told := _allowed(self._matcher)):
+        if not (mask_bytes := _allowed(self._matcher)):
             raise self._lost()
-        allowed = mx.array(cast("Any", memoryview(told)))[: logits.shape[-1]]  # its stub knows no buffers
-        rest = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
-        return mx.where(mx.concatenate([allowed, rest])[None] > 0, logits, _NEVER)
+        allowed = mx.array(cast("Any", memoryview(mask_bytes)))[: logits.shape[-1]]  # the stub omits buffers
+        padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
+        return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEVER)
 
     def _follow(self) -> None:
         self._matcher.consume_tokens(list(self._written[self._read :]))
@@ -236,49 +222,44 @@ class Grammar:
             raise self._lost()
 
     def _lost(self) -> EngineError:
-        return EngineError(f"the answer can no longer be held to its JSON schema: {_fault(self._matcher)}")
+        return EngineError(f"cannot enforce the JSON schema: {_fault(self._matcher)}")
 
 
 class Grammars:
-    """Grammars over one vocabulary."""
+    """Compiles and caches JSON schema grammars for one vocabulary."""
 
     def __init__(self, letters: Callable[[], Letters | str], ends: Iterable[int]) -> None:
-        """`letters` tells what tokens are made of, `ends` are those that end an answer."""
         self._letters, self._ends = letters, sorted(ends)
         self._kept = lru_cache(_KEPT)(self._made)
 
     @cached_property
     def _tokenizer(self) -> "LLTokenizer":
-        """Made once, where somebody asks for a schema: no other thread runs for twice a tenth of a second."""
+        """The llguidance tokenizer, built on first use because it holds the GIL twice for about 0.1 s."""
         from llguidance import LLTokenizer, TokenizerWrapper
 
-        letters = self._letters()
-        source = letters if isinstance(letters, str) else TokenizerWrapper(letters)
-        made = LLTokenizer(source, eos_token=self._ends or None, slices=[])
-        # They make each token five times cheaper. Apart from the rest, so that others get a turn between.
-        return made.with_slices(LLTokenizer.json_slices())
+        vocabulary = self._letters()
+        source = vocabulary if isinstance(vocabulary, str) else TokenizerWrapper(vocabulary)
+        tokenizer = LLTokenizer(source, eos_token=self._ends or None, slices=[])
+        # Slices make masking five times faster. A separate call lets other threads run in between.
+        return tokenizer.with_slices(LLTokenizer.json_slices())
 
     def of(self, schema: str, written: Sequence[int]) -> Grammar:
-        """JSON of a schema. Raises as `make`."""
+        """Create one request's grammar. Raises EngineError if the schema is rejected."""
         return Grammar(self.make(schema).deep_copy(), written)
 
     def make(self, schema: str) -> "LLMatcher":
-        """Do beforehand what takes long, in any thread; the last few are kept.
-
-        Raises:
-            EngineError: the schema is refused.
-        """
+        """Compile and cache a schema, from any thread. Raises EngineError if the schema is rejected."""
         return self._kept(schema)[0]
 
     def as_made(self, schema: str) -> str:
-        """What was made of a schema, as a schema. Raises as `make`."""
+        """Return the schema as compiled, with any added format patterns. Raises EngineError if it is rejected."""
         return self._kept(schema)[1]
 
     def _made(self, schema: str) -> "tuple[LLMatcher, str]":
-        """Its formats are held to closely, unless that is too much with what else it says."""
+        """Compile the schema with tightened formats, falling back to the original if that fails."""
         try:
-            closer = exact(schema)
-            return self._matcher(closer), closer
+            tightened = exact(schema)
+            return self._matcher(tightened), tightened
         except (EngineError, ValueError, RecursionError):
             return self._matcher(schema), schema
 
@@ -289,7 +270,7 @@ class Grammars:
             grammar = LLMatcher.grammar_from_json_schema(schema, overrides=_OPTIONS)
         except ValueError as error:
             raise _refused(str(error)) from None
-        # More than a sentence would hold the whole schema, and the answer so far.
+        # Verbose errors would include the whole schema and the output so far.
         matcher = LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
         if not _allowed(matcher):
             raise _refused(_fault(matcher))
@@ -297,7 +278,7 @@ class Grammars:
 
 
 def of_letters(schema: str, written: Sequence[int]) -> Grammar:
-    """The same over bytes, for an answer that is written elsewhere and only read here. Raises as `Grammars.of`."""
+    """Create a grammar over bytes, to track output sampled elsewhere. Raises EngineError if the schema is rejected."""
     return _over_letters().of(schema, written)
 
 
@@ -307,19 +288,19 @@ def _over_letters() -> Grammars:
 
 
 def as_text(schema: str) -> str:
-    """A schema that is not refused, as llama.cpp takes it: another release of the same library is inside."""
+    """Validate a schema and convert it for llama.cpp, which bundles a different llguidance version."""
     from llguidance import LLMatcher
 
-    made = LLMatcher.grammar_from_json_schema(_over_letters().as_made(schema), overrides=_OPTIONS)
-    [found] = json.loads(made)["grammars"]
-    if _sum_array_bounds(found["json_schema"]) > MAX_LLAMACPP_ARRAY_ITEMS:
+    compiled = LLMatcher.grammar_from_json_schema(_over_letters().as_made(schema), overrides=_OPTIONS)
+    [grammar] = json.loads(compiled)["grammars"]
+    if _sum_array_bounds(grammar["json_schema"]) > MAX_LLAMACPP_ARRAY_ITEMS:
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
         raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
-    # It lets a model write blanks forever, unless their places are fixed.
-    blanks = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-    options = {name: value for name, value in _OPTIONS.items() if name != "whitespace_pattern"} | blanks
-    written = {**found["json_schema"], "x-guidance": options}
-    return f"%llguidance {{}}\nstart: %json {json.dumps(written)}"
+    # That version allows unbounded whitespace unless the separators are fixed.
+    whitespace = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+    options = {name: value for name, value in _OPTIONS.items() if name != "whitespace_pattern"} | whitespace
+    annotated_schema = {**grammar["json_schema"], "x-guidance": options}
+    return f"%llguidance {{}}\nstart: %json {json.dumps(annotated_schema)}"
 
 
 def _sum_array_bounds(schema: object) -> float:
@@ -332,15 +313,15 @@ def _sum_array_bounds(schema: object) -> float:
 
 
 def _refused(why: str) -> EngineError:
-    return EngineError(f"the JSON schema is refused: {' '.join(why.split())}", "bad_request")
+    return EngineError(f"invalid or unsupported JSON schema: {' '.join(why.split())}", "bad_request")
 
 
 def _allowed(matcher: "LLMatcher") -> bytes:
-    """A byte a token, 0 where it may not come next; nothing when none may."""
+    """Return one byte per token (0 if disallowed), or empty bytes if no token is allowed."""
     allowed = b"" if matcher.is_error() else matcher.compute_logit_bias()
     return b"" if matcher.is_error() or allowed.count(0) == len(allowed) else allowed
 
 
 def _fault(matcher: "LLMatcher") -> str:
-    said = matcher.get_error().partition("<non-verbose/>")[0].strip()
-    return "it allows no value" if not said or said.startswith("NoExtension") else said
+    message = matcher.get_error().partition("<non-verbose/>")[0].strip()
+    return "no value satisfies the schema" if not message or message.startswith("NoExtension") else message

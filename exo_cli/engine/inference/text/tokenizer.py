@@ -1,8 +1,7 @@
-"""Words to tokens and back: the vocabulary of a model folder, its prompts, and text out of a stream of tokens.
+"""Load a model's tokenizer and detokenize its output incrementally.
 
-Two ways to the same tokens. The quick one reads tokenizer.json with the library that wrote it. The other one goes
-through mlx_lm and transformers, takes over a second to import, and is for folders that have no such file or whose
-prompts are made by code of mlx_lm. Only the other one runs code that comes with a model, and only if it is trusted.
+The fast path reads tokenizer.json with `tokenizers`. Models that lack the file or need Python code use mlx-lm and
+transformers, which take over a second to import. Only that fallback runs remote code, and only if it is trusted.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,28 +26,27 @@ _LONGEST_CHARACTER_TOKENS = 16
 
 
 class Prompt(Protocol):
-    """Makes the tokens of a prompt; `think` None leaves it to the model."""
+    """Applies the chat template and tokenizes the result. `think=None` keeps the model's default."""
 
     def __call__(
         self, messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None, /
     ) -> list[int]:
-        """Raises an EngineError when the model's template refuses it."""
+        """Return the prompt's token IDs. Raises EngineError if the template rejects the messages."""
 
 
 class Encode(Protocol):
-    """Makes the tokens of a text; `begins`: with those that this model wants before everything, if it does not."""
+    """Tokenizes plain text."""
 
     def __call__(self, text: str, /, *, begins: bool = False) -> list[int]:
-        """Nothing is refused."""
+        """Return token IDs. `add_special_tokens` has no effect if the text already starts with BOS."""
 
 
 @dataclass(frozen=True, slots=True)
 class Vocabulary:
-    """What a model's tokens mean, and which text between them is no answer.
+    """A model's tokenizer, chat template and output formats.
 
-    `ends` are the tokens with which a model says that it is done, `thinking` the marks of its reasoning; `writing` says
-    how it writes calls, None when it has not learnt to. `grammars` is None where its tokenizer has no tokenizer.json.
-    `size`: so many tokens has the model, where its config says so; its tokenizer may have others.
+    `get_tool_format` returns None if the model does not support tools. `grammar_compiler` is None without a
+    tokenizer.json. `vocab_size` comes from the model config and may differ from the tokenizer's.
     """
 
     prompt: Prompt
@@ -61,85 +59,84 @@ class Vocabulary:
     size: int | None = None
 
     def endless(self) -> "Vocabulary":
-        """The same, but no token ends an answer."""
+        """Return a copy with no EOS tokens."""
         return replace(self, ends=frozenset())
 
     def saying(self, prompt: list[int]) -> "Vocabulary":
-        """The same, but every prompt is this one."""
+        """Return a copy that encodes every chat as `prompt`."""
         return replace(self, prompt=lambda _messages, _tools=(), _think=None: list(prompt))
 
     def stream(self) -> "TokenText":
-        """Text out of one task's tokens."""
+        """Create a streaming detokenizer for one request."""
         return TokenText(self.decode)
 
     def word(self, token: int) -> str:
-        """The text of one token as it stands after others: some lose a blank at the beginning of a text."""
+        """Decode a token as it appears mid-text, keeping a leading space that some tokenizers would strip."""
         return self.decode([token, token])[len(self.decode([token])) :]
 
     def grammar(self, schema: str, written: Sequence[int]) -> Grammar:
-        """What holds an answer to a JSON schema; `written` are its tokens, as they come.
+        """Create a grammar that constrains the growing `output_tokens` to `schema`.
 
         Raises:
-            EngineError: the schema is refused, or this model cannot be held to any.
+            EngineError: The schema is rejected, or the tokenizer does not support structured output.
         """
         return self._made(schema).of(schema, written)
 
     def prepare(self, params: ChatParams) -> None:
-        """Make what a request needs and takes long, in any thread. Raises as `grammar`."""
+        """Compile the request's schema ahead of time, from any thread. Raises like `create_grammar`."""
         if params.json_schema is not None:
             self._made(params.json_schema)
 
     def _made(self, schema: str) -> Grammars:
         if self.grammars is None or not self.ends:
-            raise EngineError("the tokenizer of this model cannot be held to a JSON schema", "bad_request")
+            raise EngineError("this model's tokenizer does not support JSON schemas", "bad_request")
         self.grammars.make(schema)
         return self.grammars
 
 
 class TokenText:
-    """Tokens to text, one by one. A character that needs more tokens is held back until it is whole."""
+    """Decodes tokens one at a time, buffering incomplete multi-token characters."""
 
     def __init__(self, decode: Callable[[list[int]], str]) -> None:
-        """Begin a text."""
         self._decode = decode
         self._window: list[int] = []
         self._shown = 0
 
     def add(self, token: int) -> str:
-        """The text that this token sets free."""
+        """Append a token and return the newly completed text."""
         self._window.append(token)
-        # How a token reads can depend on the one before it, so that one is decoded again each time.
-        before, now = self._decode(self._window[: self._shown]), self._decode(self._window)
-        unfinished = now.endswith(_UNFINISHED) and len(self._window) - self._shown < _LONGEST_CHARACTER_TOKENS
-        if unfinished or len(now) <= len(before):
+        # A token's text can depend on the previous token, so decode both.
+        prefix_text, full_text = self._decode(self._window[: self._shown]), self._decode(self._window)
+        unfinished = full_text.endswith(_UNFINISHED) and len(self._window) - self._shown < _LONGEST_CHARACTER_TOKENS
+        if unfinished or len(full_text) <= len(prefix_text):
             return ""
         self._window = self._window[self._shown :]
         self._shown = len(self._window)
-        return now[len(before) :]
+        return full_text[len(prefix_text) :]
 
     def rest(self) -> str:
-        """What is still held back, as well as it can be read."""
+        """Return the buffered text, even if its last character is incomplete."""
         return self._decode(self._window)[len(self._decode(self._window[: self._shown])) :]
 
 
 def open_vocabulary(folder: Path, config: dict[str, Any], *, trusts_code: bool = False) -> Vocabulary:
-    """The vocabulary of a model folder. `config` is its config.json.
+    """Load the tokenizer from a model directory whose config.json is `config`.
 
     Raises:
-        EngineError: it would need code that comes with the model and is not trusted, or it cannot be read.
+        EngineError: The tokenizer is unreadable or needs untrusted remote code.
     """
-    settings = json_if_any(folder, "tokenizer_config.json")
-    if is_own := "auto_map" in settings:
-        model_files.check(folder, settings["auto_map"], config.get("auto_map"), trusts_code=trusts_code)
-    ends = _numbers(config.get("eos_token_id"))
-    source = _template_source(folder, settings)
-    known = not is_own and "chat_template_type" not in settings and is_known(config)
-    if known and (folder / "tokenizer.json").is_file():
-        vocabulary = _quick(folder, settings, source, ends)
+    tokenizer_config = json_if_any(folder, "tokenizer_config.json")
+    if has_remote_code := "auto_map" in tokenizer_config:
+        model_files.check(folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code)
+    eos_token_ids = _numbers(config.get("eos_token_id"))
+    source = _template_source(folder, tokenizer_config)
+    is_native = not has_remote_code and "chat_template_type" not in tokenizer_config and is_known(config)
+    if is_native and (folder / "tokenizer.json").is_file():
+        tokenizer = _quick(folder, tokenizer_config, source, eos_token_ids)
     else:
-        vocabulary = _through_mlx_lm(folder, ends, runs_code=is_own)
+        tokenizer = _through_mlx_lm(folder, eos_token_ids, runs_code=has_remote_code)
     size = text_facts(config).get("vocab_size")
-    return replace(vocabulary, size=size if isinstance(size, int) else None)
+    return replace(tokenizer, size=size if isinstance(size, int) else None)
 
 
 def _quick(folder: Path, settings: dict[str, Any], source: str | None, ends: set[int]) -> Vocabulary:
@@ -147,25 +144,25 @@ def _quick(folder: Path, settings: dict[str, Any], source: str | None, ends: set
 
     try:
         tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-    except Exception as error:  # The library raises nothing more special than this.
+    except Exception as error:  # tokenizers raises plain Exception.
         raise EngineError(f"tokenizer.json of {folder.name} cannot be read: {error}", "bad_model") from error
-    # A file may carry the limits of its training, and would cut prompts silently.
+    # Settings left over from training would silently truncate prompts.
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    for facts in settings.get("added_tokens_decoder", {}).values():
-        if tokenizer.token_to_id(facts["content"]) is None:
-            tokenizer.add_tokens([AddedToken(facts["content"], special=facts.get("special", False))])
-    names = {name: _content(settings[name]) for name in _SPECIAL if settings.get(name)}
-    end = tokenizer.token_to_id(names["eos_token"]) if "eos_token" in names else None
-    if end is not None:
-        ends.add(end)
-    # As mlx_lm does: a model that can think is told to.
-    thinks = tokenizer.token_to_id("<think>") is not None and tokenizer.token_to_id("</think>") is not None
-    template = ChatTemplate(source, {**names, "enable_thinking": thinks}) if source else None
+    for added_token in settings.get("added_tokens_decoder", {}).values():
+        if tokenizer.token_to_id(added_token["content"]) is None:
+            tokenizer.add_tokens([AddedToken(added_token["content"], special=added_token.get("special", False))])
+    special_tokens = {name: _content(settings[name]) for name in _SPECIAL if settings.get(name)}
+    eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
+    if eos_token_id is not None:
+        ends.add(eos_token_id)
+    # Like mlx-lm, enable reasoning by default if the model supports it.
+    supports_reasoning = tokenizer.token_to_id("<think>") is not None and tokenizer.token_to_id("</think>") is not None
+    template = ChatTemplate(source, {**special_tokens, "enable_thinking": supports_reasoning}) if source else None
 
     def encode(text: str, *, begins: bool = False) -> list[int]:
-        has_begun = "bos_token" in names and text.startswith(names["bos_token"])
-        return list(tokenizer.encode(text, add_special_tokens=begins and not has_begun).ids)
+        has_bos = "bos_token" in special_tokens and text.startswith(special_tokens["bos_token"])
+        return list(tokenizer.encode(text, add_special_tokens=begins and not has_bos).ids)
 
     def prompt(messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> list[int]:
         if template is None:
@@ -175,53 +172,57 @@ def _quick(folder: Path, settings: dict[str, Any], source: str | None, ends: set
     def decode(tokens: list[int]) -> str:
         return str(tokenizer.decode(tokens, skip_special_tokens=False))
 
-    thinking = thinking_of(lambda token: tokenizer.token_to_id(token) is not None, source or "")
-    grammars = Grammars(lambda: letters_of(tokenizer, min(ends)), ends)
-    return Vocabulary(prompt, encode, decode, frozenset(ends), thinking, lambda: writing_in(source or ""), grammars)
+    reasoning_markers = thinking_of(lambda token: tokenizer.token_to_id(token) is not None, source or "")
+    compiler = Grammars(lambda: letters_of(tokenizer, min(ends)), ends)
+    return Vocabulary(
+        prompt, encode, decode, frozenset(ends), reasoning_markers, lambda: writing_in(source or ""), compiler
+    )
 
 
 def _through_mlx_lm(folder: Path, ends: set[int], *, runs_code: bool) -> Vocabulary:
-    # Said in any case: where it is left open, transformers asks whoever sits at the terminal.
+    # Always pass this option, or transformers prompts on the terminal.
     trust = {"trust_remote_code": runs_code}
     tokenizer = whole_mlx_lm("utils").load_tokenizer(folder, trust, eos_token_ids=list(ends) or None)
 
     def prompt(messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> list[int]:
         if not tokenizer.has_chat_template:
             return list(tokenizer.encode("\n".join(message.content for message in messages)))
-        wish = {} if think is None else {"enable_thinking": think}
-        words = words_of(messages)
+        template_kwargs = {} if think is None else {"enable_thinking": think}
+        template_messages = words_of(messages)
         with refusing():
             return list(
-                tokenizer.apply_chat_template(words, tools=described(tools) or None, add_generation_prompt=True, **wish)
+                tokenizer.apply_chat_template(
+                    template_messages, tools=described(tools) or None, add_generation_prompt=True, **template_kwargs
+                )
             )
 
     def encode(text: str, *, begins: bool = False) -> list[int]:
-        has_begun = bool(tokenizer.bos_token) and text.startswith(tokenizer.bos_token)
-        return list(tokenizer.encode(text, add_special_tokens=begins and not has_begun))
+        has_bos = bool(tokenizer.bos_token) and text.startswith(tokenizer.bos_token)
+        return list(tokenizer.encode(text, add_special_tokens=begins and not has_bos))
 
     source = tokenizer.chat_template if isinstance(tokenizer.chat_template, str) else ""
-    thinking = thinking_of(tokenizer.get_vocab().__contains__, source)
+    reasoning_markers = thinking_of(tokenizer.get_vocab().__contains__, source)
 
     def written() -> Writing | None:
         if tokenizer.has_tool_calling:
             return Writing(tokenizer.tool_call_start, tokenizer.tool_call_end, tokenizer.tool_parser)
         return writing_in(source)
 
-    ends_too = frozenset(tokenizer.eos_token_ids)
-    inner = getattr(tokenizer, "backend_tokenizer", None)
-    grammars = None if inner is None else Grammars(lambda: letters_of(inner, min(ends_too)), ends_too)
-    return Vocabulary(prompt, encode, tokenizer.decode, ends_too, thinking, written, grammars)
+    all_eos_ids = frozenset(tokenizer.eos_token_ids)
+    backend = getattr(tokenizer, "backend_tokenizer", None)
+    compiler = None if backend is None else Grammars(lambda: letters_of(backend, min(all_eos_ids)), all_eos_ids)
+    return Vocabulary(prompt, encode, tokenizer.decode, all_eos_ids, reasoning_markers, written, compiler)
 
 
 def _template_source(folder: Path, settings: dict[str, Any]) -> str | None:
-    """The template beside the tokenizer, or in its settings: one, or several with names."""
+    """Read the default chat template from its own file or from the tokenizer config."""
     if (file := folder / "chat_template.jinja").is_file():
         return file.read_text("utf-8")
-    found = settings.get("chat_template") or json_if_any(folder, "chat_template.json").get("chat_template")
-    if isinstance(found, list):
-        named = {entry["name"]: entry["template"] for entry in found}
-        return named.get("default")
-    return found
+    template = settings.get("chat_template") or json_if_any(folder, "chat_template.json").get("chat_template")
+    if isinstance(template, list):
+        templates = {entry["name"]: entry["template"] for entry in template}
+        return templates.get("default")
+    return template
 
 
 def _content(token: Any) -> str:

@@ -1,14 +1,4 @@
-"""Calls of tools in the text of an answer: how a model writes them, and what they say.
-
-Each family writes them in its own way; mlx-lm has the parsers. It knows the text of a call, and not where in an answer
-it stands (`speech`). What cannot be read as a call of a tool that was offered is none. mlx-lm's parsers are imported
-when somebody offers tools, and without the rest of mlx_lm, which takes seconds.
-
-Values as a JSON schema wants them: models write "5" for 5, and 5 for "5".
-
-It changes the kind of a value where that loses nothing, and refuses none: whether a value obeys its schema is for
-whoever takes it. A schema comes from anybody, so each part of it is looked at once, however it refers to itself.
-"""
+"""Parse tool calls with mlx-lm's parsers, imported on demand, and coerce their arguments to the tool's schema."""
 
 import hashlib
 import json
@@ -34,42 +24,45 @@ _KINDS: Mapping[str, tuple[type, ...]] = {
 
 
 def fitted(value: Any, schema: Any, whole: Any) -> Any:
-    """`value` as `schema`, a part of the schema `whole`, wants it; where nothing fits, as it is."""
+    """Losslessly coerce `value` to the type in `schema`, such as "5" to 5.
+
+    Values that cannot be coerced are returned unchanged, not rejected. `$ref` is resolved against `root_schema`.
+    """
     choices = list(_choices(schema, whole, set()))
-    for kind, choice in choices:
-        if _is(value, kind):
+    for json_type, choice in choices:
+        if _is(value, json_type):
             return _fitted_inside(value, choice, whole)
-    for kind, choice in choices:
-        if _is(turned := _turned(value, kind), kind):
-            return _fitted_inside(turned, choice, whole)
+    for json_type, choice in choices:
+        if _is(converted := _turned(value, json_type), json_type):
+            return _fitted_inside(converted, choice, whole)
     return value
 
 
 def _fitted_inside(value: Any, schema: Mapping[str, Any], whole: Any) -> Any:
-    if isinstance(value, dict) and isinstance(parts := schema.get("properties"), dict):
-        return {name: fitted(each, parts.get(name), whole) for name, each in value.items()}
+    if isinstance(value, dict) and isinstance(properties := schema.get("properties"), dict):
+        return {name: fitted(item, properties.get(name), whole) for name, item in value.items()}
     if isinstance(value, list):
-        return [fitted(each, schema.get("items"), whole) for each in value]
+        return [fitted(item, schema.get("items"), whole) for item in value]
     return value
 
 
 def _choices(schema: Any, whole: Any, seen: set[int]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """The kinds that a schema takes, each with the schema that says so."""
+    """Yield (type, subschema) for each allowed type. `visited` guards against reference cycles."""
     if not isinstance(schema, dict) or id(schema) in seen:
         return
     seen.add(id(schema))
-    kinds = schema.get("type")
-    for kind in kinds if isinstance(kinds, list) else [kinds]:
-        if isinstance(kind, str) and kind in _KINDS:
-            yield kind, schema
+    json_types = schema.get("type")
+    for json_type in json_types if isinstance(json_types, list) else [json_types]:
+        if isinstance(json_type, str) and json_type in _KINDS:
+            yield json_type, schema
     for name in ("anyOf", "oneOf", "allOf"):
-        each_of = schema.get(name)
-        for each in each_of if isinstance(each_of, list) else []:
-            yield from _choices(each, whole, seen)
+        subschemas = schema.get(name)
+        for item in subschemas if isinstance(subschemas, list) else []:
+            yield from _choices(item, whole, seen)
     if isinstance(path := schema.get("$ref"), str) and path.startswith("#/"):
         part = whole
-        for step in path.removeprefix("#/").split("/"):
-            part = part.get(step) if isinstance(part, dict) else None
+        for segment in path.removeprefix("#/").split("/"):
+            part = part.get(segment) if isinstance(part, dict) else None
         yield from _choices(part, whole, seen)
 
 
@@ -78,7 +71,7 @@ def _is(value: Any, kind: str) -> bool:
 
 
 def _turned(value: Any, kind: str) -> Any:
-    """The same said in another kind, where there is such a thing."""
+    """Convert `value` to `json_type` if possible. The caller must check the result's type."""
     if kind == "string":
         return value if value is None else json.dumps(value, ensure_ascii=False)
     if isinstance(value, str):
@@ -105,17 +98,17 @@ _SIGNS = (
     ("<atem:function_calls>", "muse_spark"),
     ("<tool_call>", "json_tools"),
 )
-"""What stands in the templates of families, and mlx-lm's parser for it; of channels it has none."""
+"""Pairs of (chat template substring, mlx-lm parser name). "channels" is our own Harmony parser."""
 TO_FUNCTIONS = "to=functions."
 ID_LETTERS = 9
-"""Of the id of a call: as many as Mistral's templates ask for. Others do not mind, but for ids that the model gave."""
+"""The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class Writing:
-    """How a model writes calls: between `start` and `end` (nothing: the end of the answer) stands what `parse` reads.
+    """A model's tool call delimiters and the parser for the text between them.
 
-    Without a `start` an answer that begins with a brace is a call.
+    An empty `end` means the end of the response. With an empty `start`, a response that begins with "{" is a call.
     """
 
     start: str
@@ -124,15 +117,15 @@ class Writing:
 
 
 def writing_in(template: str) -> Writing | None:
-    """How a model writes calls whose template is this one; None when that knows no tools."""
+    """Detect the tool call format from a chat template. Return None if it does not support tools."""
     if "tools" not in template:
         return None
-    name = next((name for sign, name in _SIGNS if sign in template), None)
+    name = next((name for signature, name in _SIGNS if signature in template), None)
     return Writing("", "", writing("json_tools").parse) if name is None else writing(name)
 
 
 def writing(parser: str) -> Writing:
-    """How calls are written that mlx-lm's parser of this name reads, or ours of `channels`."""
+    """Load the format for an mlx-lm parser name, or Harmony for "channels"."""
     if parser == "channels":
         return Writing(f"<|channel|>commentary {TO_FUNCTIONS}", "", _call_on_channel)
     module = part_of_mlx_lm(f"tool_parsers.{parser}")
@@ -140,17 +133,16 @@ def writing(parser: str) -> Writing:
 
 
 def _call_on_channel(text: str, _tools: object) -> dict[str, Any]:
-    """A message to a function: its header, perhaps without what stands before the name, and the arguments."""
+    """Parse a Harmony tool call, whose header may start directly at the function name."""
     header, _, arguments = text.partition("<|message|>")
     name = re.match(r"[^\s<]+", header.rpartition(TO_FUNCTIONS)[2])
     return {"name": name and name[0], "arguments": json.loads(arguments)}
 
 
 class CallReader:
-    """Reads the calls of one answer."""
+    """Parses the tool calls of one response, accepting only the request's tools."""
 
     def __init__(self, task_id: str, written: Writing, tools: Sequence[Tool]) -> None:
-        """`tools` are those that were offered."""
         self.start, self.end = written.start, written.end
         self.opening = written.start or "{"
         self._task_id, self._parse = task_id, written.parse
@@ -159,11 +151,11 @@ class CallReader:
         self._count = 0
 
     def read(self, text: str) -> list[ToolCall]:
-        """The calls in a text that has its marks around it; none when any of it is no call."""
+        """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""
         try:
             parsed = self._parse(text.removeprefix(self.start).removesuffix(self.end), self._described)
-            return [self._call(each) for each in (parsed if isinstance(parsed, list) else [parsed])]
-        except Exception:  # The text is whatever a model wrote, and parsers raise what they like.
+            return [self._call(item) for item in (parsed if isinstance(parsed, list) else [parsed])]
+        except Exception:  # Parsers can raise any exception on malformed model output.
             return []
 
     def _call(self, parsed: dict[str, Any]) -> ToolCall:
@@ -173,38 +165,34 @@ class CallReader:
         if isinstance(arguments, str):
             arguments = json.loads(arguments)
         arguments = fitted(arguments, {"type": "object", **schema}, schema)
-        said = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
-        said.encode()  # Half a character has no place in JSON.
+        arguments_json = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
+        arguments_json.encode()  # Reject lone surrogates.
         self._count += 1
-        # Some models name their calls, and want to find the names again.
+        # Some models generate call IDs and expect them back in later turns.
         call_id = parsed.get("id") or short_id(f"{self._task_id} {self._count}")
-        call = ToolCall(id=call_id, name=name, arguments=said)
+        call = ToolCall(id=call_id, name=name, arguments=arguments_json)
         arguments_of(call)
         return call
 
 
 def arguments_of(call: ToolCall) -> dict[str, Any]:
-    """The arguments of a call that somebody tells of.
-
-    Raises:
-        EngineError: they are no JSON object.
-    """
+    """Parse a tool call's arguments. Raises EngineError if they are not a JSON object."""
     try:
         arguments = paired(json.loads(call.arguments))
     except (ValueError, RecursionError):
         arguments = None
     if not isinstance(arguments, dict):
-        raise EngineError(f"the arguments of the call {call.id!a} are no JSON object", "bad_request")
+        raise EngineError(f"the arguments of tool call {call.id!a} are not a JSON object", "bad_request")
     return arguments
 
 
 def short_id(seed: str) -> str:
-    """An id that every template takes, always the same for the same `seed`."""
+    """Derive from `seed` a deterministic call ID that every chat template accepts."""
     return hashlib.sha256(seed.encode()).hexdigest()[:ID_LETTERS]
 
 
 def described(tools: Sequence[Tool]) -> list[dict[str, Any]]:
-    """Tools as templates and parsers know them."""
+    """Convert tools to the OpenAI format that templates and parsers expect."""
     return [
         {
             "type": "function",
