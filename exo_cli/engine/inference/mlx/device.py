@@ -1,7 +1,4 @@
-"""What mlx can run on here, and how much memory there is. It knows no model.
-
-mlx is imported inside the functions: only the runner child calls them.
-"""
+"""Detect and configure MLX backends. MLX is imported lazily, because only the runner process needs it."""
 
 import ctypes
 import platform
@@ -18,35 +15,35 @@ _READS, _READ_NUMBERS = 5, 1 << 23
 
 
 def backends() -> list[str]:
-    """The backends that work here, the one that mlx uses by itself first."""
+    """List the working MLX backends, the default first. Raises EngineError if there are none."""
     try:
         import mlx.core as mx
 
         mx.eval(mx.zeros((1,)) + 1)
     except (ImportError, RuntimeError, OSError) as error:
         raise EngineError(_why_not(error), "no_backend") from error
-    found = ["mlx_cpu"]
+    names = ["mlx_cpu"]
     if sys.platform == "darwin" and mx.metal.is_available():
-        found.insert(0, "mlx_metal")
+        names.insert(0, "mlx_metal")
     elif mx.cuda.is_available():
-        found.insert(0, "mlx_cuda")
-    return found
+        names.insert(0, "mlx_cuda")
+    return names
 
 
 def bytes_per_second() -> int:
-    """How fast mlx reads memory where it computes, which is what decides how fast it writes tokens."""
+    """Measure the default device's read bandwidth in bytes per second, which determines decode speed."""
     import mlx.core as mx
 
-    # Of a processor its own time counts: neighbours that are busy right now are no part of the machine.
+    # On CPU, use process time so that other processes do not skew the result.
     clock = time.perf_counter if on_gpu() else time.process_time
-    numbers = mx.ones(_READ_NUMBERS)
-    mx.eval(numbers)
-    taken: list[float] = []
+    x = mx.ones(_READ_NUMBERS)
+    mx.eval(x)
+    durations: list[float] = []
     for _ in range(_READS):
-        began = clock()
-        mx.eval(mx.sum(numbers))
-        taken.append(clock() - began)
-    return int(numbers.nbytes / max(min(taken), 1e-6))
+        start = clock()
+        mx.eval(mx.sum(x))
+        durations.append(clock() - start)
+    return int(x.nbytes / max(min(durations), 1e-6))
 
 
 def on_gpu() -> bool:
@@ -57,14 +54,14 @@ def on_gpu() -> bool:
 
 
 def working_set_bytes() -> int:
-    """What Metal recommends at most; 0 where there is no such figure."""
+    """Return Metal's recommended maximum working set size, or 0 on other backends."""
     import mlx.core as mx
 
     return int(mx.device_info().get("max_recommended_working_set_size", 0))
 
 
 def keep_resident() -> None:
-    """Let Metal keep weights where they are; without it macOS may page out what was not used for a moment."""
+    """Wire Metal memory so that macOS does not page out idle weights."""
     import mlx.core as mx
 
     if sys.platform == "darwin" and mx.metal.is_available() and working_set_bytes():
@@ -78,12 +75,12 @@ def openblas_preloaded() -> bool:
 
 @cache
 def has_kernels() -> bool:
-    """Whether a processor computes matrices as `products` says."""
+    """Whether the JIT-compiled kernels in `cpu.linear` can be used."""
     return not on_gpu() and openblas_preloaded() and find_spec("llvmlite") is not None
 
 
 def set_blas_threads(threads: int) -> None:
-    """Give the preloaded OpenBLAS, if there is one, so many threads; it read the environment before we could."""
+    """Set the thread count of a preloaded OpenBLAS, which has already read its environment variables."""
     if function := _openblas("openblas_set_num_threads"):
         function(ctypes.c_int(threads))
 
@@ -98,7 +95,7 @@ def _openblas(symbol: str) -> "ctypes._NamedFuncPointer | None":
 
 
 def _why_not(error: Exception) -> str:
-    """One line: what is missing, and what to do about it."""
+    """Explain in one line why MLX is unavailable and how to fix it."""
     machine, release = platform.machine(), platform.mac_ver()[0]
     if sys.platform == "darwin" and (machine != "arm64" or int(release.partition(".")[0] or 0) < 14):
         return f"mlx needs a Mac with Apple silicon and macOS 14 or newer (this is {machine}, macOS {release})"
@@ -106,5 +103,5 @@ def _why_not(error: Exception) -> str:
     if sys.platform == "linux":
         if library != "glibc" or tuple(map(int, version.split(".")[:2])) < _GLIBC_NEEDED:
             return f"mlx needs glibc 2.35 or newer (this system has {library or 'another libc'} {version})".rstrip()
-        return f"mlx has no backend here ({type(error).__name__}: {error}): {backend_install_command()}"
-    return f"mlx cannot be used here ({type(error).__name__}: {error})"
+        return f"no mlx backend is available ({type(error).__name__}: {error}): {backend_install_command()}"
+    return f"mlx is unavailable ({type(error).__name__}: {error})"

@@ -1,7 +1,6 @@
-"""The engine that runs models with mlx, alone or as one of several ranks.
+"""The MLX engine, for a whole model or one rank of a sharded model.
 
-It puts the parts together and knows the order of things; mlx itself is imported when the group is joined or the
-weights are read, because a runner may wait for a download before that, for hours.
+MLX is not imported until `connect` or `load`, because a runner may first wait hours for a download.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,16 +29,15 @@ if TYPE_CHECKING:
 
 _SMALL_CHUNK = 2
 MOST_AT_WORK = 16
-"""A step of so many takes little longer than of one; more of them make each wait."""
+"""Up to this batch size, a decode step takes little longer than for a single request."""
 
 
 class MlxEngine:
-    """An `Engine`. Imports of mlx are inside the methods, see above."""
+    """An `Engine` that runs models with MLX."""
 
     def __init__(self, setting: Setting, argument: str) -> None:
-        """Nothing is imported or read yet."""
         if argument:
-            raise EngineError(f"the engine mlx takes no argument, got {argument!a}", "no_engine")
+            raise EngineError(f"the mlx engine takes no argument, got {argument!a}", "no_engine")
         if not setting.shard.layers:
             raise EngineError(f"rank {setting.shard.rank} has no layers", "bad_shard")
         self._setting = setting
@@ -57,102 +55,102 @@ class MlxEngine:
         self._joining = Joining(lambda params: self._ready()[1].prepare(params))
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Join the ring; one rank alone needs none."""
+        """Join the ring, unless this is the only rank."""
         if len(ring) != self._setting.shard.world_size:
-            raise EngineError(f"a ring of {len(ring)} for {self._setting.shard.world_size} ranks", "no_ring")
+            raise EngineError(f"got {len(ring)} ring addresses for {self._setting.shard.world_size} ranks", "no_ring")
         if len(ring) > 1:
             from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
             self._ring = Ring(ring, rank)
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
-        """Read the layers of the shard; rank 0 reads the vocabulary too."""
+        """Load the shard's layers, and the tokenizer on rank 0."""
         from exo_cli.engine.inference.mlx import loader
         from exo_cli.engine.inference.mlx.cpu import ops
         from exo_cli.engine.inference.mlx.model_runner import Share
         from exo_cli.engine.inference.text import tokenizer
 
-        # Its threads spin: two ranks with two each on two cores were measured at a twentieth of the speed.
+        # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
         device.set_blas_threads(1 if self._ring else self._setting.threads)
         device.keep_resident()
         if not device.on_gpu():
             ops.hasten()
         shard = self._setting.shard
         if shard.world_size > 1 and self._ring is None:
-            raise EngineError("one rank of several cannot load before it has joined its group", "no_ring")
+            raise EngineError("cannot load a shard before joining the ring", "no_ring")
         trusts_code = self._setting.trusts_code
         folder = loader.open_folder(model_path, self._setting.cache_folder, trusts_code=trusts_code)
         _check_layers(folder, shard.n_layers)
         if shard.world_size > 1 and not folder.known:
             raise EngineError(
-                f"models of the family {folder.config.get('model_type')} cannot be split", "unsupported_model"
+                f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
         if shard.rank == 0:
             self._vocabulary = tokenizer.open_vocabulary(folder.path, folder.config, trusts_code=trusts_code)
-        share = Share(shard.layers, leads=shard.rank == 0)
-        chosen = self._choose()
-        model = loader.load_model(folder, share, chosen, on_progress, cancelled, self._cut)
+        stage_spec = Share(shard.layers, leads=shard.rank == 0)
+        precision = self._choose()
+        model = loader.load_model(folder, stage_spec, precision, on_progress, cancelled, self._cut)
         model_bytes = loader.model_bytes(model)
-        at_once, how = self._hasten(model, chosen)
-        self._put_together(model, folder, share, at_once=at_once)
-        self._saved = self._saved_for(folder.path, how)
+        eager, compute_mode = self._hasten(model, precision)
+        self._put_together(model, folder, stage_spec, at_once=eager)
+        self._saved = self._saved_for(folder.path, compute_mode)
         self._advice, self._has_rows = folder.sampling, folder.has_rows
-        return Loaded(model_bytes, chosen.note)
+        return Loaded(model_bytes, precision.note)
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """A chunk of prompt and a few tokens; rank 0 decides, the others follow."""
+        """Prefill one chunk and decode a few tokens, driven by rank 0, then create the scheduler."""
         if self._setting.shard.rank > 0:
             self.follow()
             return
         from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK, Batch, warm
 
-        forward, vocabulary, limits = self._ready()
+        model_runner, tokenizer, limits = self._ready()
         if self._ring is None and limits.chunk_tokens == CPU_CHUNK:
-            # Alone on a CPU sizes do not matter, only that each step of the path has been gone. On a GPU they decide
-            # what is compiled, in a group how much is on the wire at once.
+            # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
+            # kernels to compile, and in a group, where it sets the message size.
             limits = replace(limits, chunk_tokens=_SMALL_CHUNK)
         self._given += 1
         try:
-            warm(forward, vocabulary, limits, cancelled)
+            warm(model_runner, tokenizer, limits, cancelled)
         finally:
-            forward.end(self._given)
+            model_runner.end(self._given)
         if cancelled():
             raise CalledOffError("warm-up")
         self._batch = Batch(*self._ready())
         if self._saved is not None:
             self._batch.recall(self._saved)
-        if self._has_rows and forward.rows.can_join():
+        if self._has_rows and model_runner.rows.can_join():
             self.seats = MOST_AT_WORK
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """As the seam says."""
+        """Add a request to the scheduler, or to the grammar queue if it has a JSON schema."""
         self._given += 1
         try:
             if isinstance(params, ImageParams):
-                raise EngineError("the engine mlx makes no images", "unsupported")
-            advised = params.model_copy(update={"sampling": params.sampling.or_else(self._advice)})
-            if advised.json_schema is None:
-                self._at_work.begin(task_id, advised, cancelled)
+                raise EngineError("the mlx engine does not support image generation", "unsupported")
+            resolved_params = params.model_copy(update={"sampling": params.sampling.or_else(self._advice)})
+            if resolved_params.json_schema is None:
+                self._at_work.begin(task_id, resolved_params, cancelled)
             else:
-                self._joining.add(task_id, advised, cancelled)
+                self._joining.add(task_id, resolved_params, cancelled)
         finally:
             self._let_go()
 
     def step(self) -> Iterator[tuple[str, Made]]:
-        """As the seam says."""
+        """Admit requests whose grammars are ready, then run one scheduler step."""
         yield from self._join()
         yield from self._at_work.step()
         self._let_go()
 
     def skip(self) -> None:
-        """A task that is over before it began."""
+        """Count a task as finished without running it."""
         self._given += 1
         self._let_go()
 
     def follow(self) -> None:
-        """As the seam says. Rank 0 lets go when nothing is at work: perhaps after tasks not yet heard of here."""
+        """Execute rank 0's commands until it goes idle, which may cover tasks this rank has not yet received."""
         if self._follower is None:
-            raise EngineError("this rank has nothing loaded to follow with", "not_ready")
+            raise EngineError("no model is loaded on this rank", "not_ready")
         self._given += 1
         while self._over < self._given:
             self._over, failure = self._follower.follow()
@@ -161,14 +159,15 @@ class MlxEngine:
 
     @property
     def cache_bytes(self) -> int:
-        """As the seam says."""
-        holder = self._forward or self._follower
-        return 0 if holder is None else holder.rows.size_bytes
+        """Size of this rank's KV caches."""
+        if self._forward is not None:
+            return self._forward.rows.size_bytes
+        return 0 if self._follower is None else self._follower.rows.size_bytes
 
     def close(self) -> None:
-        """Let go of weights and group; the process ends right after."""
+        """Save the prefix cache and release the model and ring before the process exits."""
         if self._batch is not None and self._saved is not None:
-            with suppress(Exception):  # Whatever it is: what is not saved is read again.
+            with suppress(Exception):  # Best effort: unsaved prefixes are recomputed.
                 self._batch.save(self._saved)
         self._forward = self._follower = self._vocabulary = self._ring = self._batch = None
 
@@ -177,47 +176,47 @@ class MlxEngine:
             self._ranks.cut(model, self._ring)
 
     def _join(self) -> Iterator[tuple[str, Made]]:
-        """Let in those whose grammar is made."""
-        for task_id, waiting in self._joining.due(is_idle=not self._at_work.working):
+        """Move requests whose grammars are compiled to the scheduler."""
+        for task_id, pending in self._joining.due(is_idle=not self._at_work.working):
             try:
-                if waiting.failure is not None:
-                    raise waiting.failure
-                if waiting.is_made.is_set():
-                    self._at_work.begin(task_id, waiting.params, waiting.cancelled)
+                if pending.failure is not None:
+                    raise pending.failure
+                if pending.is_made.is_set():
+                    self._at_work.begin(task_id, pending.params, pending.cancelled)
                 else:
                     yield task_id, Result("cancelled")
-            except Exception as error:  # Whatever it is, it is this request's alone.
+            except Exception as error:  # Fail only this request.
                 yield task_id, error
 
     def _choose(self) -> "Precision":
-        """In which numbers the weights are held; all ranks take the same where they add up what they compute."""
+        """Select the weight and activation precision. Tensor-parallel ranks must agree on both."""
         from exo_cli.engine.inference.mlx.loader import Precision, choose
 
-        wish = self._setting.precision
-        if wish == "auto" and self._setting.cpu_dtype is not None and not device.on_gpu():
-            wish = self._setting.cpu_dtype
-        chosen, wide = choose(wish), not device.on_gpu()
+        requested = self._setting.precision
+        if requested == "auto" and self._setting.cpu_dtype is not None and not device.on_gpu():
+            requested = self._setting.cpu_dtype
+        precision, float32_activations = choose(requested), not device.on_gpu()
         if self._parts > 1 and self._ring is not None:
-            if not self._ring.agree(chosen.float32) and chosen.float32:
-                chosen = Precision(False, "weights as stored: another rank holds them so")
-            wide = self._ring.agree(device.has_kernels())
-        return replace(chosen, wide=wide)
+            if not self._ring.agree(precision.float32) and precision.float32:
+                precision = Precision(False, "weights as stored: to match another rank")
+            float32_activations = self._ring.agree(device.has_kernels())
+        return replace(precision, wide=float32_activations)
 
     def _hasten(self, model: object, chosen: "Precision") -> tuple[bool, str]:
-        """Have a CPU compute quickly: whether a single position is computed at once, and in what numbers, by a name."""
-        how = "float32" if chosen.float32 else "stored"
+        """Install CPU kernels if available. Return (whether decode is eager, compute mode for the disk cache key)."""
+        compute_mode = "float32" if chosen.float32 else "stored"
         if not chosen.wide or not device.has_kernels():
-            return False, how
+            return False, compute_mode
         from exo_cli.engine.inference.mlx.cpu.linear import hasten
 
         device.set_blas_threads(1)
-        return hasten(model, self._cores()), f"{how}, by kernels"
+        return hasten(model, self._cores()), f"{compute_mode}, by kernels"
 
     def _cores(self) -> int:
-        """So many share the products. Other ranks here have nodes of their own, which know nothing of this one."""
+        """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
         if self._ring is not None:
             return max(1, min(self._setting.threads, (cores() - 1) // self._ring.ranks_here))
-        # Two runners that are busy at once lose by it, but one of two cores would mostly be left to nobody.
+        # Use both cores of a two-core machine: one would usually idle, though concurrent runners will contend.
         return 2 if cores() == 2 else self._setting.threads
 
     def _put_together(self, model: object, folder: "Folder", share: "Share", *, at_once: bool) -> None:
@@ -237,9 +236,7 @@ class MlxEngine:
             self._follower = self._ranks.Follower(stage, self._ring)
 
     def _saved_for(self, model: Path, how: str) -> "Saved | None":
-        """Where conversations outlive this process, `how` they were computed. Of a model that is split no rank has the
-        whole of what was read.
-        """
+        """Return the on-disk prefix cache, or None if it is disabled or the KV cache is sharded across ranks."""
         from exo_cli.engine.inference.mlx.prefix_cache import Saved
 
         folder = self._setting.prefixes_folder
@@ -257,22 +254,22 @@ class MlxEngine:
 
     @property
     def _placed_bytes(self) -> int:
-        """What the shard was placed with for caches."""
+        """KV cache memory that placement reserved for this shard."""
         instance = self._setting.instance
-        whole = instance.model_card.kv_bytes(instance.context_tokens, len(self._setting.shard.layers))
-        return whole // self._parts
+        total_bytes = instance.model_card.kv_bytes(instance.context_tokens, len(self._setting.shard.layers))
+        return total_bytes // self._parts
 
     @property
     def _at_work(self) -> "Batch":
         if self._batch is None:
-            raise EngineError("nothing is loaded", "not_ready")
+            raise EngineError("no model is loaded", "not_ready")
         return self._batch
 
     def _ready(self) -> "tuple[Forward, Vocabulary, Limits]":
         from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK, GPU_CHUNK, Limits
 
         if self._forward is None or self._vocabulary is None:
-            raise EngineError("nothing is loaded", "not_ready")
+            raise EngineError("no model is loaded", "not_ready")
         context_tokens = self._setting.instance.context_tokens
         chunk_tokens = GPU_CHUNK if device.on_gpu() else CPU_CHUNK
         limits = Limits(context_tokens, chunk_tokens, self._placed_bytes, lambda: memory_bytes()[1])
@@ -280,6 +277,8 @@ class MlxEngine:
 
 
 def _check_layers(folder: "Folder", n_layers: int) -> None:
-    found = text_facts(folder.config).get("num_hidden_layers")
-    if folder.known and found != n_layers:
-        raise EngineError(f"{folder.path.name} has {found} layers, the instance was placed for {n_layers}", "bad_model")
+    actual_layers = text_facts(folder.config).get("num_hidden_layers")
+    if folder.known and actual_layers != n_layers:
+        raise EngineError(
+            f"{folder.path.name} has {actual_layers} layers, but the instance expects {n_layers}", "bad_model"
+        )

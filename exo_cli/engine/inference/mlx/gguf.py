@@ -1,11 +1,10 @@
-"""A GGUF file as a folder that mlx-lm reads: config.json, model.safetensors and the files of its tokenizer.
+"""Convert a GGUF file to an mlx-lm model directory.
 
-It knows the llama family with a byte-level BPE tokenizer; anything else is refused by name, because a guess would
-answer nonsense without an error. Points that cost time to find:
+Only the llama architecture with byte-level BPE is supported; guessing at others would silently produce wrong output.
 
-* the llama converter of GGUF permutes q and k, so rope runs in its interleaved form: rope_traditional.
-* tensors of one file differ in bits: those that are not 4 have a row of their own in config["quantization"].
-* "smollm" splits digits one by one before the byte-level step.
+* llama.cpp's converter permutes Q and K, so RoPE must be interleaved (`rope_traditional`).
+* Bit widths vary by tensor. Those other than 4 get an override in `config["quantization"]`.
+* The "smollm" pre-tokenizer splits individual digits before the byte-level step.
 """
 
 import ctypes
@@ -41,17 +40,17 @@ _LLAMA3 = (
 
 
 def converted_in(cache_folder: Path, source: Path) -> Path:
-    """The folder made of `source`, in the cache; made now if it is not there or any of its parts has changed."""
+    """Return the cached conversion of `source`, converting it if the entry is missing or stale."""
     # Format 1 decoded Q4_K incorrectly.
     shutil.rmtree(cache_folder / cache_name([source], 1), ignore_errors=True)
     return converted(source, cache_folder / cache_name(list(model_headers(source))))
 
 
 def converted(source: Path, target: Path) -> Path:
-    """The folder `target`, made of `source` if it is not there: whole or not at all, and by one process."""
+    """Convert `source` to the directory `target` unless it exists, atomically and under a lock."""
     if not source.is_file():
-        raise EngineError(f"{source} is no file", "bad_model")
-    made_once(target, lambda draft: _convert(source, draft))
+        raise EngineError(f"{source} is not a file", "bad_model")
+    made_once(target, lambda temp_dir: _convert(source, temp_dir))
     # glibc otherwise keeps the heap used to build the tokenizer, which is not part of the runner's reservation.
     if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         malloc_trim(ctypes.c_size_t(0))
@@ -64,10 +63,10 @@ def _convert(source: Path, draft: Path) -> None:
     headers = model_headers(source)
     if feature := unsupported_feature(list(headers.values())):
         raise _unsupported(feature)
-    facts = _Facts(read_header(source, _VOCABULARY).metadata)
+    metadata = _Facts(read_header(source, _VOCABULARY).metadata)
     draft.mkdir()
-    (draft / "config.json").write_text(json.dumps(_config(facts, headers), indent=1))
-    _write_tokenizer(draft, facts)
+    (draft / "config.json").write_text(json.dumps(_config(metadata, headers), indent=1))
+    _write_tokenizer(draft, metadata)
     write_safetensors(headers, draft / "model.safetensors")
 
 
@@ -78,7 +77,7 @@ def _unsupported(feature: str) -> EngineError:
 
 
 class _Facts:
-    """Typed reading of what a GGUF file says of itself."""
+    """Typed access to GGUF metadata."""
 
     def __init__(self, meta: Mapping[str, Any]) -> None:
         self._meta = meta
@@ -87,7 +86,7 @@ class _Facts:
         value = self._meta.get(key)
         if not isinstance(value, int | float):
             if default is None:
-                raise EngineError(f"the GGUF file does not say {key}", "bad_model")
+                raise EngineError(f"the GGUF file has no {key}", "bad_model")
             return default
         return value
 
@@ -139,9 +138,9 @@ def _config(facts: _Facts, headers: Mapping[Path, Header]) -> dict[str, Any]:
 
 def _stop_token_ids(facts: _Facts) -> list[int]:
     eos = facts.number("tokenizer.ggml.eos_token_id")
-    named = (facts.number(f"tokenizer.ggml.{name}_token_id", eos) for name in ("eot", "eom"))
+    declared_ids = (facts.number(f"tokenizer.ggml.{name}_token_id", eos) for name in ("eot", "eom"))
     by_text = (index for index, token in enumerate(facts.words("tokenizer.ggml.tokens")) if token in _STOP_TOKENS)
-    return list(dict.fromkeys((eos, *named, *by_text)))
+    return list(dict.fromkeys((eos, *declared_ids, *by_text)))
 
 
 def _rope_scaling(headers: Mapping[Path, Header], theta: float, head_dim: int) -> dict[str, Any] | None:
@@ -189,7 +188,7 @@ def _write_tokenizer(draft: Path, facts: _Facts) -> None:
     from tokenizers import AddedToken, Tokenizer, decoders, models, processors
 
     tokens = facts.words("tokenizer.ggml.tokens")
-    vocabulary = {token: number for number, token in enumerate(tokens)}
+    vocabulary = {token: token_id for token_id, token in enumerate(tokens)}
     merges: list[tuple[str, str]] = []
     for line in facts.words("tokenizer.ggml.merges"):
         left, _, right = line.partition(" ")
@@ -202,29 +201,35 @@ def _write_tokenizer(draft: Path, facts: _Facts) -> None:
         tokenizer.post_processor = processors.TemplateProcessing([tokens[bos], "$A"], special_tokens=special_tokens)
     tokenizer.pre_tokenizer = _pre_tokenizer(facts.text("tokenizer.ggml.pre") or "gpt-2")
     tokenizer.decoder = decoders.ByteLevel()
-    kinds = facts.numbers("tokenizer.ggml.token_type")
-    marked = [(token, kind) for token, kind in zip(tokens, kinds, strict=False) if kind in (CONTROL, USER_DEFINED)]
-    tokenizer.add_special_tokens([AddedToken(t, special=True, normalized=False) for t, k in marked if k == CONTROL])
-    tokenizer.add_tokens([AddedToken(t, special=False, normalized=False) for t, k in marked if k == USER_DEFINED])
+    token_types = facts.numbers("tokenizer.ggml.token_type")
+    added_tokens = [
+        (token, token_type)
+        for token, token_type in zip(tokens, token_types, strict=False)
+        if token_type in (CONTROL, USER_DEFINED)
+    ]
+    tokenizer.add_special_tokens(
+        [AddedToken(t, special=True, normalized=False) for t, k in added_tokens if k == CONTROL]
+    )
+    tokenizer.add_tokens([AddedToken(t, special=False, normalized=False) for t, k in added_tokens if k == USER_DEFINED])
     tokenizer.save(str(draft / "tokenizer.json"))
-    end = tokens[facts.number("tokenizer.ggml.eos_token_id")]
-    settings = {
+    eos_token = tokens[facts.number("tokenizer.ggml.eos_token_id")]
+    tokenizer_config = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "bos_token": tokens[facts.number("tokenizer.ggml.bos_token_id")],
-        "eos_token": end,
-        "pad_token": end,
+        "eos_token": eos_token,
+        "pad_token": eos_token,
         "chat_template": facts.text("tokenizer.chat_template"),
         "model_max_length": facts.number("llama.context_length"),
         "clean_up_tokenization_spaces": False,
     }
-    settings = {name: value for name, value in settings.items() if value is not None}
-    (draft / "tokenizer_config.json").write_text(json.dumps(settings, indent=1))
+    tokenizer_config = {name: value for name, value in tokenizer_config.items() if value is not None}
+    (draft / "tokenizer_config.json").write_text(json.dumps(tokenizer_config, indent=1))
 
 
 def _pre_tokenizer(name: str) -> Any:
     from tokenizers import Regex, pre_tokenizers
 
-    kinds: dict[str, Callable[[], list[Any]]] = {
+    factories: dict[str, Callable[[], list[Any]]] = {
         "gpt-2": lambda: [pre_tokenizers.ByteLevel(add_prefix_space=False)],
         "smollm": lambda: [
             pre_tokenizers.Digits(individual_digits=True),
@@ -235,4 +240,4 @@ def _pre_tokenizer(name: str) -> Any:
             pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
         ],
     }
-    return pre_tokenizers.Sequence(kinds[name]())
+    return pre_tokenizers.Sequence(factories[name]())

@@ -1,9 +1,7 @@
-"""The caches of one rank: what its layers remember of each request.
+"""KV cache storage for one rank.
 
-Those that write are rows of a batch, so that a step reads the weights once for all of them; there may be several
-batches. Others are at rest under a number: of prompts that are still being read, and of requests that are over, whose
-beginning the next one may share. Every rank goes through the same calls in the same order, so a number means the same
-on all of them. It knows caches of mlx_lm, and neither tokens nor layers.
+Decoding requests are rows of a batch. Prefilling requests and cached prefixes are detached caches, stored by ID. Every
+rank makes the same calls in the same order, so IDs match across ranks. ID 0 means no cache.
 """
 
 import copy
@@ -17,137 +15,136 @@ import mlx.core as mx
 from exo_cli.engine.inference.mlx_lm_imports import model_module
 
 Cache = list[Any]
-"""One entry a layer of the whole model."""
+"""One mlx-lm cache per layer of the full model."""
 
 
 @dataclass(slots=True)
 class _Batch:
-    """`count` rows in one cache."""
+    """A batched KV cache with `count` rows."""
 
     cache: Cache = field(default_factory=list)
     count: int = 0
 
 
 class Rows:
-    """The batches, each under its number, and what is at rest."""
+    """The batched and detached KV caches of one rank."""
 
     def __init__(self, new_cache: Callable[[], Cache]) -> None:
-        """`new_cache` makes an empty one for a single request."""
+        """Use `new_cache` to create an empty cache for a single request."""
         self._new_cache = new_cache
         self._resting: dict[int, Cache] = {}
         self._beginning: dict[int, list[tuple[Cache, int]]] = {}
         self._batches: defaultdict[int, _Batch] = defaultdict(_Batch)
 
     def fork(self, number: int, source: int, length: int) -> None:
-        """Begin a row of `number`, beside those that have just begun there, with the first `length` positions of
-        `source`; or, where that is 0, with nothing, and `length` positions later than the others.
+        """Add a row to the new cache `cache_id`, sharing the first `length` positions of `source` copy-on-write.
 
-        Buffers are shared until one of the two is written to.
+        If `source` is 0, the row is empty and `length` is its left padding.
         """
         if source == 0:
             self._beginning.setdefault(number, []).append((self._new_cache(), length))
             return
-        twin = copy.deepcopy(self.at_rest(source))
-        for entry in twin:
-            if entry.is_trimmable():
-                entry.trim(entry.size() - length)
-        self._beginning.setdefault(number, []).append((twin, 0))
+        clone = copy.deepcopy(self.at_rest(source))
+        for layer_cache in clone:
+            if layer_cache.is_trimmable():
+                layer_cache.trim(layer_cache.size() - length)
+        self._beginning.setdefault(number, []).append((clone, 0))
 
     def put(self, number: int, cache: Cache) -> None:
-        """Let a cache that was made elsewhere rest under a number."""
+        """Store an existing cache under `cache_id`."""
         self._resting[number] = cache
 
     def at_rest(self, number: int) -> Cache:
-        """What is there under a number."""
+        """Return a detached cache, first merging any pending forks into it."""
         if number in self._beginning:
             self._resting[number] = _side_by_side(*zip(*self._beginning.pop(number), strict=True))
         return self._resting[number]
 
     def batch(self, batch: int) -> Cache:
-        """What its rows remember."""
+        """Return the KV cache of a decode batch."""
         return self._batches[batch].cache
 
     def count(self, batch: int) -> int:
-        """So many rows has it."""
+        """Return the number of rows in a decode batch."""
         return self._batches[batch].count
 
     def join(self, number: int, count: int, batch: int) -> None:
-        """Make what is there, `count` rows, the last ones of a batch."""
-        newcomers, joined = self.at_rest(number), self._batches[batch]
+        """Move the `count` rows of a detached cache to the end of a batch."""
+        incoming, target = self.at_rest(number), self._batches[batch]
         del self._resting[number]
-        if joined.count == 0:
-            # A single row stays as it is: its steps are quicker than those of a batch of one.
-            joined.cache = newcomers
+        if target.count == 0:
+            # An unbatched cache decodes faster than a batch of one.
+            target.cache = incoming
         else:
-            joined.cache = _as_rows(joined.cache, joined.count)
-            for entry, new in zip(joined.cache, _as_rows(newcomers, count), strict=True):
-                entry.extend(new)
-        joined.count += count
+            target.cache = _as_rows(target.cache, target.count)
+            for layer_cache, new in zip(target.cache, _as_rows(incoming, count), strict=True):
+                layer_cache.extend(new)
+        target.count += count
 
     def leave(self, row: int, number: int, batch: int) -> None:
-        """Take a row out of a batch, and keep it under `number` unless that is 0."""
-        parted = self._batches[batch]
+        """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
+        source = self._batches[batch]
         if number:
-            self._resting[number] = parted.cache if parted.count == 1 else _row(parted.cache, row)
-        left = [at for at in range(parted.count) if at != row]
-        if len(left) > 1:
-            for entry in parted.cache:
-                entry.filter(left)
+            self._resting[number] = source.cache if source.count == 1 else _row(source.cache, row)
+        remaining = [index for index in range(source.count) if index != row]
+        if len(remaining) > 1:
+            for layer_cache in source.cache:
+                layer_cache.filter(remaining)
         else:
-            parted.cache = _row(parted.cache, left[0]) if left else []
-        parted.count = len(left)
+            source.cache = _row(source.cache, remaining[0]) if remaining else []
+        source.count = len(remaining)
 
     def drop(self, number: int) -> None:
-        """Forget what is at rest under a number."""
+        """Free a detached cache."""
         self._resting.pop(number, None)
         self._beginning.pop(number, None)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Free all caches."""
         self._resting, self._beginning = {}, {}
         self._batches.clear()
 
     def can_join(self) -> bool:
-        """Whether caches of this model can be rows of a batch at all."""
-        return all(hasattr(entry, "merge") for entry in self._new_cache())
+        """Whether the model's caches can be merged into a batch."""
+        return all(hasattr(layer_cache, "merge") for layer_cache in self._new_cache())
 
     def can_begin_together(self) -> bool:
-        """Whether several may begin under one number: what has a window would count those that begin later wrongly."""
-        return all(type(entry) is model_module("cache").KVCache for entry in self._new_cache())
+        """Whether prompts can be prefilled together. Sliding-window caches miscount left-padded rows."""
+        return all(type(layer_cache) is model_module("cache").KVCache for layer_cache in self._new_cache())
 
     def trims(self, number: int) -> bool:
-        """Whether a part of it can be shared, or only the whole: a window that has moved on does not come back."""
-        return all(entry.is_trimmable() for entry in self.at_rest(number))
+        """Whether the cache can be trimmed to a prefix. A sliding window that has advanced cannot."""
+        return all(layer_cache.is_trimmable() for layer_cache in self.at_rest(number))
 
     @property
     def size_bytes(self) -> int:
-        """What all of it holds; buffers that two share count twice."""
+        """Total size of all caches, counting shared buffers once per cache."""
         batches = (batch.cache for batch in self._batches.values())
-        return sum(entry.nbytes for cache in (*batches, *self._resting.values()) for entry in cache)
+        return sum(layer_cache.nbytes for cache in (*batches, *self._resting.values()) for layer_cache in cache)
 
     def bytes_of(self, number: int) -> int:
-        """What it holds."""
-        return sum(entry.nbytes for entry in self.at_rest(number))
+        """Return the size of a detached cache."""
+        return sum(layer_cache.nbytes for layer_cache in self.at_rest(number))
 
 
 def _row(cache: Cache, row: int) -> Cache:
-    """A row by itself. As long as it is not computed, it holds the buffers of the whole batch."""
-    alone = [entry.extract(row) for entry in cache]
-    mx.eval([entry.state for entry in alone])
-    return alone
+    """Extract a row and evaluate it, because a lazy slice would keep the whole batch's buffers alive."""
+    extracted = [layer_cache.extract(row) for layer_cache in cache]
+    mx.eval([layer_cache.state for layer_cache in extracted])
+    return extracted
 
 
 def _as_rows(cache: Cache, count: int) -> Cache:
-    """The cache of a single request as a batch of one."""
-    return [entry.merge([entry]) for entry in cache] if count == 1 else cache
+    """Wrap a single request's cache as a batch of one; return batched caches unchanged."""
+    return [layer_cache.merge([layer_cache]) for layer_cache in cache] if count == 1 else cache
 
 
 def _side_by_side(caches: Sequence[Cache], later: tuple[int, ...]) -> Cache:
-    """One cache of several, each of which begins so many positions later than where it ends."""
+    """Merge caches into a batch, with extra `left_padding` for each row."""
     if len(caches) == 1:
         return caches[0]
-    together = [entries[0].merge(entries) for entries in zip(*caches, strict=True)]
-    for entry in together:
-        entry.left_padding += mx.array(later)
-        entry.offset -= mx.array(later)
-    return together
+    merged = [layer_caches[0].merge(layer_caches) for layer_caches in zip(*caches, strict=True)]
+    for layer_cache in merged:
+        layer_cache.left_padding += mx.array(later)
+        layer_cache.offset -= mx.array(later)
+    return merged

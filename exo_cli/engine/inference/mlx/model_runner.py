@@ -1,15 +1,6 @@
-"""One rank's part of a model of a known family: its layers, with what comes before and after where that is its own.
+"""The scheduler's interface for forward passes, its single-rank implementation, and pipeline stages.
 
-It knows how a whole model is narrowed to a range of layers without the model noticing, and nothing of how the parts
-are joined. Law: the parts, one after another, compute bit for bit what the whole computes. That is why the list of
-layers keeps its length (some families choose masks by position) and why the caches of layers that are elsewhere still
-count positions (masks and rotations are read off them).
-
-Shapes: B = rows, L = positions of this call, D = hidden size.
-
-A model as the requests at work see it: positions in, logits out, wherever its layers are.
-
-`Forward` is what a way to split a model implements on rank 0. Here are the models that are not split.
+Shapes: B = batch size, L = sequence length of the call, D = hidden size, V = vocabulary size.
 """
 
 import copy
@@ -23,93 +14,95 @@ from exo_cli.engine.inference.mlx.kv_cache import Cache, Rows
 from exo_cli.engine.inference.mlx_lm_imports import model_module, parts_of
 
 Answer = Callable[[], mx.array]
-"""Waits for the logits of a step, [B, vocabulary]."""
+"""Blocks until a decode step's logits [B, V] are available."""
 
 
 class Forward(Protocol):
-    """A model with the caches of its requests; `rows` are those of this rank, and only `Forward` changes them."""
+    """Runs forward passes from rank 0 and keeps the KV caches of all ranks in sync.
+
+    Each parallelism strategy implements this. `kv_caches` is the local store; modify it only through these methods.
+    """
 
     rows: Rows
     batches: int
-    """So many have steps under way at once, if there are as many who write."""
+    """Maximum number of decode batches in flight."""
 
     @property
     def lazy(self) -> bool:
-        """Whether the next `step` only says what is to be computed, so that it can be queued behind the one before."""
+        """Whether the next `decode` only builds a graph, so that it can be queued behind the previous one."""
 
     def fork(self, number: int, source: int, length: int) -> None:
-        """As `Rows.fork`."""
+        """Fork a cache from a prefix of `source` on every rank; see `KVCacheStore.fork`."""
 
     def read(self, number: int, tokens: mx.array, wanted: bool) -> mx.array | None:
-        """Parts of prompts [B, L] into what rests under `number`; the logits after them, [B, vocabulary], if wanted."""
+        """Prefill a chunk [B, L] into a detached cache, optionally returning the last position's logits [B, V]."""
 
     def join(self, number: int, count: int, batch: int) -> None:
-        """As `Rows.join`, to a batch that has no step under way."""
+        """Move the `count` rows of a detached cache into a batch with no step in flight."""
 
     def step(self, tokens: mx.array, batch: int) -> Answer:
-        """One token for each row of a batch, [B, 1]."""
+        """Start a decode step with one token per row, [B, 1]."""
 
     def leave(self, row: int, number: int, batch: int) -> None:
-        """As `Rows.leave`, from a batch that has no step under way."""
+        """Detach a row as `cache_id` (0 discards it) from a batch with no step in flight."""
 
     def drop(self, number: int) -> None:
-        """As `Rows.drop`."""
+        """Free a detached cache on every rank."""
 
     def clear(self) -> None:
-        """As `Rows.clear`. It is what mends a rank that could not compute."""
+        """Free all caches on every rank, which also recovers a rank from a failed forward pass."""
 
     def end(self, tasks: int) -> None:
-        """Nothing is at work: of the tasks that the ranks were given, the first `tasks` are over."""
+        """Notify all ranks that the engine is idle and that their first `tasks` tasks have finished."""
 
 
 class Part(Protocol):
-    """What computes: a `Stage`, or a whole model of a family whose parts are not known."""
+    """The forward-pass interface shared by `Stage` and `GenericModel`."""
 
     def new_cache(self) -> Cache:
-        """For one request."""
+        """Create an empty KV cache for one request."""
 
     def cached(self, cache: Cache) -> list[mx.array]:
-        """What of a cache holds numbers here."""
+        """Return the arrays to evaluate in order to materialize `cache`."""
 
     def from_tokens(self, tokens: mx.array, cache: Cache) -> mx.array:
-        """Tokens [B, L] to something for `logits`."""
+        """Run tokens [B, L] through the model and return the input for `compute_logits`."""
 
     def logits(self, hidden: mx.array) -> mx.array:
-        """The logits at the last of the positions, [B, vocabulary]."""
+        """Return the last position's logits [B, V]."""
 
 
 class Whole:
-    """A model of any family that mlx_lm has; nothing is known of its parts."""
+    """A `ModelAdapter` for any mlx-lm architecture, treated as a black box."""
 
     def __init__(self, model: Any, new_cache: Any) -> None:
-        """`new_cache` makes the cache of a request for `model`."""
         self._model, self._new_cache = model, new_cache
 
     def new_cache(self) -> Cache:
-        """As `Part` says."""
+        """Create an empty KV cache for one request."""
         return list(self._new_cache(self._model))
 
     def cached(self, cache: Cache) -> list[mx.array]:
-        """As `Part` says."""
-        return [entry.state for entry in cache]
+        """Return the state of each layer's cache."""
+        return [layer_cache.state for layer_cache in cache]
 
     def from_tokens(self, tokens: mx.array, cache: Cache) -> mx.array:
-        """The logits of all positions."""
-        every: mx.array = self._model(tokens, cache=cache)
-        return every
+        """Return the logits of all positions, [B, L, V]."""
+        logits: mx.array = self._model(tokens, cache=cache)
+        return logits
 
     def logits(self, hidden: mx.array) -> mx.array:
-        """As `Part` says."""
+        """Select the last position's logits [B, V]."""
         return hidden[:, -1, :]
 
 
 class Alone:
-    """A model with all its layers here. Implements `Forward`."""
+    """A `ModelRunner` for an unsharded model."""
 
     batches = 1
 
     def __init__(self, part: Part, *, at_once: bool = False) -> None:
-        """Use a part that is everything. `at_once`: it computes a single position as soon as it is asked to."""
+        """Wrap a full model. `eager` means that its kernels compute single-token inputs immediately."""
         self._part, self._at_once = part, at_once
         self.rows = Rows(part.new_cache)
         self.fork, self.join, self.leave = self.rows.fork, self.rows.join, self.rows.leave
@@ -117,11 +110,11 @@ class Alone:
 
     @property
     def lazy(self) -> bool:
-        """As `Forward` says."""
+        """Whether the next decode step is evaluated lazily."""
         return not self._at_once or self.rows.count(0) > 1
 
     def read(self, number: int, tokens: mx.array, wanted: bool) -> mx.array | None:
-        """As `Forward` says."""
+        """Prefill a chunk [B, L], optionally returning the last position's logits [B, V]."""
         cache = self.rows.at_rest(number)
         hidden = self._part.from_tokens(tokens, cache)
         if wanted:
@@ -130,34 +123,37 @@ class Alone:
         return None
 
     def step(self, tokens: mx.array, batch: int) -> Answer:
-        """As `Forward` says."""
+        """Start a decode step with one token per row, [B, 1]."""
         logits = self._part.logits(self._part.from_tokens(tokens, self.rows.batch(batch)))
         return lambda: logits
 
     def end(self, tasks: int) -> None:
-        """Nobody waits; buffers that nobody uses go back to the system."""
+        """Return unused MLX buffers to the system."""
         mx.clear_cache()
 
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """What a rank has of a model: these layers; the embedding and the head too, where it `leads`."""
+    """The layers that a rank owns. The first rank also owns the embedding and LM head."""
 
     layers: range
     leads: bool = True
 
 
 class Stage:
-    """A narrowed model after its weights are in place."""
+    """One rank's layers of a natively supported model.
+
+    Running the stages in order matches the full model bit for bit. Placeholders stand in for other ranks' layers,
+    because some architectures select masks by layer index, and masks and RoPE offsets come from those layers' caches.
+    """
 
     def __init__(self, model: Any, share: Share) -> None:
-        """Take over a model that `narrow` has narrowed to `share`."""
+        """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
         self._model, self._layers = model, share.layers
         parts = parts_of(model)
         self._inner = parts.inner
         self.hidden_size = int(parts.text.args.hidden_size)
-        """D."""
-        # The final norm belongs to the head, which is rank 0's wherever the last layer is.
+        # The final norm runs with the LM head on rank 0, whichever rank has the last layer.
         self._norm = self._inner.norm if share.leads else None
         self._inner.norm = _passing
         self._head = _head_of(parts.text, self._inner) if share.leads else None
@@ -165,30 +161,30 @@ class Stage:
         self._inner.layers[share.layers.start] = self._entry
 
     def new_cache(self) -> list[Any]:
-        """The cache of one task."""
+        """Create an empty KV cache for one request."""
         return list(model_module("cache").make_prompt_cache(self._model))
 
     def cached(self, cache: list[Any]) -> list[mx.array]:
-        """What of a cache holds numbers here."""
-        return [part for entry in cache for part in (entry.keys, entry.values) if part is not None]
+        """Return the allocated key and value arrays."""
+        return [array for layer_cache in cache for array in (layer_cache.keys, layer_cache.values) if array is not None]
 
     def counted(self, cache: list[Any]) -> list[mx.array]:
-        """What of a cache only counts positions, for layers that are elsewhere: no result depends on it by itself."""
-        elsewhere = [entry for at, entry in enumerate(cache) if at not in self._layers]
-        return self.cached(elsewhere)
+        """Return the cache arrays of placeholder layers, which evaluating the output does not evaluate."""
+        placeholders = [layer_cache for index, layer_cache in enumerate(cache) if index not in self._layers]
+        return self.cached(placeholders)
 
     def from_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:
-        """Tokens [B, L] through the embedding and the layers of the first rank: [B, L, D], not normed."""
+        """Run tokens [B, L] through the embedding and local layers. Return [B, L, D] before the final norm."""
         hidden: mx.array = self._inner(tokens, cache=cache)
         return hidden
 
     def embedded(self, tokens: mx.array) -> mx.array:
-        """Tokens [B, L] as what comes into the first layer, [B, L, D]. First rank only."""
+        """Embed tokens [B, L] as [B, L, D] (first rank only)."""
         hidden: mx.array = self._inner.embed_tokens(tokens)
         return hidden
 
     def from_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
-        """What was computed elsewhere, [B, L, D], through the layers of this rank."""
+        """Run hidden states [B, L, D] from another rank through the local layers."""
         self._entry.incoming = hidden
         try:
             return self.from_tokens(mx.zeros(hidden.shape[:2], mx.int32), cache)
@@ -196,7 +192,7 @@ class Stage:
             self._entry.incoming = None
 
     def logits(self, hidden: mx.array) -> mx.array:
-        """The last of the positions [B, L, D] through norm and head: [B, vocabulary]. First rank only."""
+        """Apply the final norm and LM head to the last position: [B, L, D] to [B, V] (first rank only)."""
         assert self._norm is not None, "norm and head are on the first rank"
         assert self._head is not None, "norm and head are on the first rank"
         logits: mx.array = self._head(self._norm(hidden[:, -1:, :]))
@@ -204,13 +200,13 @@ class Stage:
 
 
 def narrow(model: Any, share: Share) -> None:
-    """Take away what is not this rank's, before or after weights are put in place, but before they are read."""
+    """Replace other ranks' modules with placeholders. Call this before evaluating the weights."""
     parts = parts_of(model)
-    inner, everything = parts.inner, parts.inner.layers
-    inner.layers = [layer if at in share.layers else _Elsewhere(layer) for at, layer in enumerate(everything)]
+    backbone, all_layers = parts.inner, parts.inner.layers
+    backbone.layers = [layer if index in share.layers else _Elsewhere(layer) for index, layer in enumerate(all_layers)]
     if not share.leads:
-        inner.embed_tokens = _Blank(int(parts.text.args.hidden_size))
-        inner.norm = _passing
+        backbone.embed_tokens = _Blank(int(parts.text.args.hidden_size))
+        backbone.norm = _passing
         parts.text.pop("lm_head", None)
 
 
@@ -219,14 +215,14 @@ def _passing(hidden: mx.array) -> mx.array:
 
 
 def _head_of(text: Any, inner: Any) -> Any:
-    """What a family does after its last norm, whatever that is: the model around an inner part that does nothing."""
+    """Return whatever the architecture applies after its final norm, by replacing the backbone with an identity."""
     head = copy.copy(text)
     head.model = _Through(inner)
     return head
 
 
 class _Through:
-    """Stands for the inner part of a model and gives back what it gets."""
+    """A backbone proxy that returns its input unchanged."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
@@ -239,7 +235,7 @@ class _Through:
 
 
 class _Blank:
-    """Stands for the embedding on a rank that gets hidden states: the right shape, no weights."""
+    """A weightless embedding that returns zeros, for ranks that receive hidden states."""
 
     def __init__(self, hidden_size: int) -> None:
         self._hidden_size = hidden_size
@@ -249,32 +245,32 @@ class _Blank:
 
 
 class _Elsewhere:
-    """Stands for a layer that another rank has. Its cache counts positions, as that of the layer does there."""
+    """Replaces another rank's layer, and only advances the cache offset."""
 
     def __init__(self, layer: Any) -> None:
-        # Families ask their layers what kind they are (sliding or not), on every rank.
-        kinds = {name: fact for name, fact in vars(layer).items() if isinstance(fact, bool | int | float | str)}
-        self.__dict__.update(kinds)
+        # Models read layer attributes, such as the sliding-window flag, on every rank.
+        attributes = {name: value for name, value in vars(layer).items() if isinstance(value, bool | int | float | str)}
+        self.__dict__.update(attributes)
 
-    def __call__(self, hidden: mx.array, *others: Any, **named: Any) -> mx.array:
-        # The cache comes last, whatever else a family gives its layers.
-        cache = named["cache"] if "cache" in named else others[-1]
+    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> mx.array:
+        # Every architecture passes the cache last.
+        cache = kwargs["cache"] if "cache" in kwargs else args[-1]
         if cache is not None:
-            # One number a position: the least with which a cache of any kind counts as it does there.
-            nothing = mx.zeros((hidden.shape[0], 1, hidden.shape[1], 1))
-            cache.update_and_fetch(nothing, nothing)
+            # One element per position is enough to advance any cache type.
+            dummy_kv = mx.zeros((hidden.shape[0], 1, hidden.shape[1], 1))
+            cache.update_and_fetch(dummy_kv, dummy_kv)
         return hidden
 
 
 class _Entry:
-    """The first layer of a rank: it goes on from what was computed elsewhere, if anything was."""
+    """Wraps a rank's first layer and substitutes the `incoming` hidden states for its input, if set."""
 
     def __init__(self, layer: Any) -> None:
         self._layer = layer
         self.incoming: mx.array | None = None
 
-    def __call__(self, hidden: mx.array, *others: Any, **named: Any) -> mx.array:
-        out: mx.array = self._layer(hidden if self.incoming is None else self.incoming, *others, **named)
+    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> mx.array:
+        out: mx.array = self._layer(hidden if self.incoming is None else self.incoming, *args, **kwargs)
         return out
 
     def __getattr__(self, name: str) -> Any:

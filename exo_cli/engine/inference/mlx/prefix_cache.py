@@ -1,19 +1,4 @@
-"""What is remembered of requests, while they are at work and after: within what memory, and who may begin with it.
-
-It knows numbers of caches (see `rows`) and how large they get; `prefixes` decides what is worth keeping. What is kept
-of requests that are over always makes way for those at work.
-
-What a model has read of conversations, on disk from the end of one runner to the start of the next.
-
-One file a conversation, named after its tokens, in a folder that only this user can enter: whoever reads such a file
-can tell what was said. Files of a model whose weights or libraries have changed are never read again; whatever was used
-last is kept, of all models together, within a limit of bytes. A file that cannot be read is nothing but missing.
-
-Which requests that are over begin like a new one, so that what is the same is not read again.
-
-It knows tokens, numbers of caches (see `rows`) and their bytes, and decides what is kept: what was used last, within
-a limit of bytes. It computes nothing; forgetting is for whoever it names the numbers to.
-"""
+"""KV cache management: the memory budget, an LRU prefix cache, and its persistence across runner restarts."""
 
 import hashlib
 import itertools
@@ -34,7 +19,7 @@ from exo_cli.engine.inference.mlx_lm_imports import model_module
 from exo_cli.engine.system.files import atomic_path
 
 LEAST_TOKENS = 8
-"""Less in common is read again sooner than it is copied."""
+"""Shorter prefixes are faster to recompute than to copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,66 +30,65 @@ class _Entry:
 
 
 class Prefixes:
-    """What is kept, the one used last at the end."""
+    """A size-limited LRU index from token prefixes to cache IDs. The caller frees evicted caches."""
 
     def __init__(self, limit_bytes: int) -> None:
-        """Keep no more than `limit_bytes`."""
         self._limit_bytes = limit_bytes
         self._entries: dict[int, _Entry] = {}
 
     @property
     def size_bytes(self) -> int:
-        """What all of it holds."""
+        """Total size of the indexed caches."""
         return sum(entry.size_bytes for entry in self._entries.values())
 
     def find(self, tokens: list[int]) -> tuple[int, int]:
-        """(number, length) of the longest beginning that is known; (0, 0) if there is none worth it.
+        """Return (cache ID, length) of the longest usable prefix, or (0, 0) on a miss.
 
-        At least one token is left to be read: without it there is nothing to tell the next one from.
+        At least one token is left to prefill, because sampling needs its logits.
         """
         best, longest = 0, LEAST_TOKENS - 1
-        for number, entry in self._entries.items():
+        for cache_id, entry in self._entries.items():
             length = min(common(entry.tokens, tokens), len(tokens) - 1)
             if length > longest and (entry.trims or length == len(entry.tokens)):
-                best, longest = number, length
+                best, longest = cache_id, length
         if best == 0:
             return 0, 0
         self._entries[best] = self._entries.pop(best)
         return best, longest
 
     def add(self, number: int, tokens: list[int], size_bytes: int, *, trims: bool) -> list[int]:
-        """Keep one more; the numbers that are to be forgotten for it, itself perhaps among them."""
-        covered = [
-            old
-            for old, entry in self._entries.items()
+        """Index a cache and return the IDs it supersedes or evicts, which may include its own."""
+        superseded = [
+            old_id
+            for old_id, entry in self._entries.items()
             if len(entry.tokens) <= len(tokens) and trims and common(entry.tokens, tokens) == len(entry.tokens)
         ]
-        for old in covered:
-            del self._entries[old]
+        for old_id in superseded:
+            del self._entries[old_id]
         self._entries[number] = _Entry(tokens, size_bytes, trims)
-        return [*covered, *self.shrink(self._limit_bytes)]
+        return [*superseded, *self.shrink(self._limit_bytes)]
 
     def shrink(self, limit_bytes: int) -> list[int]:
-        """Hold no more than so much; the numbers that are to be forgotten."""
-        gone: list[int] = []
-        held = self.size_bytes
-        while held > max(0, limit_bytes):
+        """Evict least recently used entries down to `limit_bytes` and return their IDs."""
+        evicted: list[int] = []
+        total_bytes = self.size_bytes
+        while total_bytes > max(0, limit_bytes):
             oldest = next(iter(self._entries))
-            held -= self._entries.pop(oldest).size_bytes
-            gone.append(oldest)
-        return gone
+            total_bytes -= self._entries.pop(oldest).size_bytes
+            evicted.append(oldest)
+        return evicted
 
     def latest(self) -> list[tuple[int, list[int]]]:
-        """(number, tokens) of each, what was used last first."""
-        return [(number, entry.tokens) for number, entry in reversed(self._entries.items())]
+        """List (cache ID, tokens) pairs, most recently used first."""
+        return [(cache_id, entry.tokens) for cache_id, entry in reversed(self._entries.items())]
 
     def clear(self) -> None:
-        """Know nothing any more."""
+        """Remove all entries."""
         self._entries.clear()
 
 
 def common(one: Sequence[int], other: Sequence[int]) -> int:
-    """How many tokens at the beginning are the same."""
+    """Return the number of leading tokens that two sequences share."""
     low, high = 0, min(len(one), len(other))
     # Comparing slices is far quicker than a loop over tokens.
     while low < high:
@@ -119,102 +103,105 @@ def common(one: Sequence[int], other: Sequence[int]) -> int:
 _SUFFIX = ".safetensors"
 _DRAFT = ".draft"
 _APART_NANOSECONDS = 1_000
-"""Which of two was used later shows in the times of their files: so little that none seems older than earlier ones."""
+"""File mtimes encode LRU order. The step is small so that new files never appear older than earlier saves."""
 
 
 class Saved:
-    """The files of one model in `folder`, which those of other models share."""
+    """Persists one model's prefix cache, one file per prefix, under an LRU size limit shared by all models.
+
+    The directory is private to the user because the files reveal conversations. Unreadable files count as misses.
+    """
 
     def __init__(self, folder: Path, model: Path, how: str, limit_bytes: int) -> None:
-        """`how` says in which numbers the model computes; what that or the files of `model` change is another model."""
+        """Key the cache by the model's files, the library versions and `compute_mode`."""
         self._folder, self._limit_bytes = folder, limit_bytes
         self._own = folder / _identity(model, how)
 
     def read(self) -> Iterator[tuple[list[int], Cache]]:
-        """The tokens and the cache of each, the one used last at the end. Its numbers are read when they are used."""
+        """Yield (tokens, lazily loaded cache) pairs, least recently used first."""
         for file in _by_age(self._own):
             if _DRAFT in file.name:
-                continue  # Of a runner that is just ending; one that a crash has left goes by its age.
+                continue  # Another runner is still writing it; files left by a crash are evicted by age.
             try:
-                cache, facts = model_module("cache").load_prompt_cache(str(file), return_metadata=True)
-                tokens = [int(token) for token in json.loads(facts["tokens"])]
-            except Exception:  # Whatever is wrong with it, it is of no use.
+                cache, metadata = model_module("cache").load_prompt_cache(str(file), return_metadata=True)
+                tokens = [int(token) for token in json.loads(metadata["tokens"])]
+            except Exception:  # Discard a corrupt file.
                 file.unlink(missing_ok=True)
                 continue
             yield tokens, cache
 
     def write(self, known: Iterable[tuple[list[int], Cache]]) -> None:
-        """Keep these, the one used last first: there may be little time. The oldest of all models' make way.
+        """Save `entries`, given most recently used first because shutdown may be cut short.
 
         Raises:
-            OSError: there is no room, or no right to write.
+            OSError: The disk is full or the directory is not writable.
         """
         self._own.mkdir(mode=0o700, parents=True, exist_ok=True)
         now = time.time_ns()
-        for place, (tokens, cache) in enumerate(known):
-            age = now - place * _APART_NANOSECONDS
-            os.utime(self._written(tokens, cache), ns=(age, age))
+        for index, (tokens, cache) in enumerate(known):
+            mtime = now - index * _APART_NANOSECONDS
+            os.utime(self._written(tokens, cache), ns=(mtime, mtime))
             self._shrink()
 
     def _written(self, tokens: list[int], cache: Cache) -> Path:
-        words = json.dumps(tokens)
-        target = self._own / (hashlib.sha256(words.encode()).hexdigest()[:32] + _SUFFIX)
+        tokens_json = json.dumps(tokens)
+        target = self._own / (hashlib.sha256(tokens_json.encode()).hexdigest()[:32] + _SUFFIX)
         if not target.exists():
-            draft = target.with_name(f"{os.getpid()}{_DRAFT}{_SUFFIX}")
-            with atomic_path(target, draft):
-                model_module("cache").save_prompt_cache(str(draft), list(map(_filled, cache)), {"tokens": words})
+            temp_path = target.with_name(f"{os.getpid()}{_DRAFT}{_SUFFIX}")
+            with atomic_path(target, temp_path):
+                model_module("cache").save_prompt_cache(
+                    str(temp_path), list(map(_filled, cache)), {"tokens": tokens_json}
+                )
         return target
 
     def _shrink(self) -> None:
-        left = self._limit_bytes
+        remaining_bytes = self._limit_bytes
         for file, size in reversed(_by_age(self._folder).items()):
-            if size > left:
+            if size > remaining_bytes:
                 file.unlink(missing_ok=True)
             else:
-                left -= size
+                remaining_bytes -= size
 
 
 def _filled(entry: Any) -> Any:
-    """The same without the room for hundreds of positions more that a plain cache has."""
-    plain = model_module("cache").KVCache
-    if type(entry) is not plain:
+    """Return a layer's cache without the positions that `KVCache` preallocates."""
+    kv_cache_type = model_module("cache").KVCache
+    if type(entry) is not kv_cache_type:
         return entry
-    (keys, values, length), filled = entry.state, plain()
-    filled.state = keys[..., :length, :], values[..., :length, :], length
-    return filled
+    (keys, values, length), trimmed = entry.state, kv_cache_type()
+    trimmed.state = keys[..., :length, :], values[..., :length, :], length
+    return trimmed
 
 
 def _by_age(folder: Path) -> dict[Path, int]:
-    """All files below a folder and their bytes, the one used last at the end. Others may take some away meanwhile."""
-    found = []
+    """Map cache files to their sizes, oldest first, tolerating concurrent deletion."""
+    files = []
     for file in folder.rglob(f"*{_SUFFIX}"):
         with suppress(FileNotFoundError):
-            facts = file.stat()
-            found.append((facts.st_mtime_ns, file, facts.st_size))
-    return {file: size for _, file, size in sorted(found)}
+            stat = file.stat()
+            files.append((stat.st_mtime_ns, file, stat.st_size))
+    return {file: size for _, file, size in sorted(files)}
 
 
 def _identity(model: Path, how: str) -> str:
-    """A name for what determines the numbers: weights, as their files look from outside, and libraries."""
-    facts = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(model.glob("*.*"))]
+    """Hash what determines KV values: model file metadata, library versions and the compute mode."""
+    file_stats = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(model.glob("*.*"))]
     libraries = [version(name) for name in ("mlx", "mlx-lm")]
-    return hashlib.sha256(json.dumps([facts, libraries, how]).encode()).hexdigest()[:32]
+    return hashlib.sha256(json.dumps([file_stats, libraries, how]).encode()).hexdigest()[:32]
 
 
 GROWTH_TOKENS = 256
-"""Caches grow by so many positions at a time."""
+"""The allocation step of mlx-lm's KV caches."""
 
 
 class Keeper:
-    """Numbers for caches, and what lies under them.
+    """Allocates KV caches to requests and reuses prefixes, evicting them when running requests need the memory.
 
-    `cache_bytes` is what the instance was placed with for caches: of one request that fills its context of
-    `context_tokens`, or of several shorter ones. `spare_bytes` tells what the machine has left now. `begins_together`:
-    whether several requests can begin as rows of one cache.
+    `cache_bytes` is the reserved budget, enough for `context_tokens` positions. `available_bytes` returns the machine's
+    currently available memory.
     """
 
     def __init__(self, forward: Forward, context_tokens: int, cache_bytes: int, spare_bytes: Callable[[], int]) -> None:
-        """Nothing is kept yet."""
         self._forward, self._spare_bytes = forward, spare_bytes
         self._context_tokens, self._cache_bytes = context_tokens, cache_bytes
         self._prefixes = Prefixes(cache_bytes)
@@ -222,82 +209,83 @@ class Keeper:
         self.begins_together = forward.rows.can_begin_together()
 
     def number(self) -> int:
-        """One that nothing lies under."""
+        """Return an unused cache ID."""
         return next(self._numbers)
 
     def unread(self, request: Request) -> int:
-        """How much of its prompt is not known already."""
+        """Count the request's tokens that the prefix cache does not cover."""
         return len(request.tokens) - self._prefixes.find(request.tokens)[1]
 
     def open(self, requests: list[Request]) -> None:
-        """Give new requests a cache, with as much of their prompts as is known already.
+        """Allocate one cache for a prefill batch, seeding each row from the prefix cache.
 
-        Several are rows of one, and as much of each is left to read: some read a little of what is known again, and one
-        that is shorter than that begins later.
+        All rows must prefill the same length, so some recompute cached tokens and short prompts are left-padded.
         """
-        number = self.number()
-        found = [self._prefixes.find(each.tokens) for each in requests]
-        longest = max(len(each.tokens) - known for each, (_, known) in zip(requests, found, strict=True))
-        for each, (source, _) in zip(requests, found, strict=True):
-            length = len(each.tokens)
-            each.number, each.at = number, max(0, length - longest)
-            each.cached_tokens = min(each.at, len(each.prompt))
-            self._forward.fork(number, source if each.at else 0, each.at or longest - length)
+        cache_id = self.number()
+        matches = [self._prefixes.find(request.tokens) for request in requests]
+        longest = max(
+            len(request.tokens) - prefix_length for request, (_, prefix_length) in zip(requests, matches, strict=True)
+        )
+        for request, (source, _) in zip(requests, matches, strict=True):
+            length = len(request.tokens)
+            request.number, request.at = cache_id, max(0, length - longest)
+            request.cached_tokens = min(request.at, len(request.prompt))
+            self._forward.fork(cache_id, source if request.at else 0, request.at or longest - length)
 
     def close(self, request: Request) -> None:
-        """Remember how this one went, for those that begin the same way."""
+        """Move the request's KV cache into the prefix cache."""
         if request.number:
             self._keep(request.number, request.tokens[: request.at])
             request.number = 0
 
     def gain(self, request: Request, reader: Request) -> int:
-        """How much less of a new request there is to read when `reader` has read all of its own."""
-        shared = common(request.tokens, reader.tokens)
-        return shared + self.unread(request) - len(request.tokens) if shared >= LEAST_TOKENS else 0
+        """Count the prefill tokens that `request` saves by waiting for `prefilling` to finish its prompt."""
+        prefix_length = common(request.tokens, reader.tokens)
+        return prefix_length + self.unread(request) - len(request.tokens) if prefix_length >= LEAST_TOKENS else 0
 
     def note(self, request: Request, waiting: Iterable[Request]) -> None:
-        """Remember it as it is now, if that cannot be had from what it will be, or somebody waits for it."""
-        if not self._forward.rows.trims(request.number) or any(self.gain(each, request) > 0 for each in waiting):
-            twin = self.number()
-            self._forward.fork(twin, request.number, request.at)
-            self._keep(twin, request.tokens[: request.at])
+        """Cache the prompt now if its KV cache cannot be trimmed later or a waiting request shares a prefix."""
+        if not self._forward.rows.trims(request.number) or any(self.gain(other, request) > 0 for other in waiting):
+            snapshot_id = self.number()
+            self._forward.fork(snapshot_id, request.number, request.at)
+            self._keep(snapshot_id, request.tokens[: request.at])
 
     def has_room(self, request: Request, others: Iterable[Request]) -> bool:
-        """Whether one more may begin beside `others`. One alone always may."""
-        lengths = [len(each.tokens) for each in (request, *others)]
+        """Whether `request` fits alongside `others`, after evicting prefixes. A lone request always fits."""
+        lengths = [len(candidate.tokens) for candidate in (request, *others)]
         return len(lengths) == 1 or self.fits(lengths)
 
     def fits(self, lengths: list[int]) -> bool:
-        """Whether rows of such lengths may go on growing. The longest is what each of them takes."""
+        """Evict prefixes to let rows of these lengths grow, padded to the longest. Return whether they fit."""
         positions = (max(lengths) + GROWTH_TOKENS) * len(lengths)
-        wanted = positions * self._cache_bytes // self._context_tokens
-        self._forget(self._prefixes.shrink(self._cache_bytes - wanted))
-        return wanted <= self._cache_bytes or wanted - self._cache_bytes < self._spare_bytes() // 2
+        required_bytes = positions * self._cache_bytes // self._context_tokens
+        self._forget(self._prefixes.shrink(self._cache_bytes - required_bytes))
+        return required_bytes <= self._cache_bytes or required_bytes - self._cache_bytes < self._spare_bytes() // 2
 
     def drop(self, request: Request) -> None:
-        """Forget one."""
+        """Free the request's KV cache without caching its prefix."""
         self._forget([request.number])
 
     def recall(self, saved: Saved) -> None:
-        """Know what an earlier runner knew."""
+        """Load the prefixes that an earlier runner saved."""
         for tokens, cache in saved.read():
-            number = self.number()
-            self._forward.rows.put(number, cache)
-            self._keep(number, tokens)
+            cache_id = self.number()
+            self._forward.rows.put(cache_id, cache)
+            self._keep(cache_id, tokens)
 
     def save(self, saved: Saved) -> None:
-        """Leave what is known to a later runner."""
-        saved.write((tokens, self._forward.rows.at_rest(number)) for number, tokens in self._prefixes.latest())
+        """Write the prefix cache to disk."""
+        saved.write((tokens, self._forward.rows.at_rest(cache_id)) for cache_id, tokens in self._prefixes.latest())
 
     def clear(self) -> None:
-        """Forget everything, of everybody."""
+        """Free all caches, including those of running requests."""
         self._prefixes.clear()
         self._forward.clear()
 
     def _keep(self, number: int, tokens: list[int]) -> None:
-        rows = self._forward.rows
-        self._forget(self._prefixes.add(number, tokens, rows.bytes_of(number), trims=rows.trims(number)))
+        kv_caches = self._forward.rows
+        self._forget(self._prefixes.add(number, tokens, kv_caches.bytes_of(number), trims=kv_caches.trims(number)))
 
     def _forget(self, numbers: Iterable[int]) -> None:
-        for number in numbers:
-            self._forward.drop(number)
+        for cache_id in numbers:
+            self._forward.drop(cache_id)

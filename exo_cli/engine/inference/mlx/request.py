@@ -1,8 +1,4 @@
-"""One request on rank 0: what was asked, what is written so far, and what ends it.
-
-It knows tokens and text, and the order in which endings are checked. It does not know the model, nor who else is at
-work.
-"""
+"""Per-request state on rank 0: prompt, sampler, output and stop conditions."""
 
 import json
 import time
@@ -21,15 +17,19 @@ _SLICE_CHARACTERS = 1 << 14
 
 
 class Request:
-    """From being taken up to its result. `number` is that of its cache while the prompt is read, `at` how far it is."""
+    """A generation request.
+
+    `cache_id` identifies its detached KV cache, and is 0 while it waits or decodes. `num_computed_tokens` counts the
+    positions in its KV cache.
+    """
 
     def __init__(
         self, task_id: str, params: ChatParams, cancelled: Cancelled, vocabulary: Vocabulary, context_tokens: int
     ) -> None:
-        """Make the prompt.
+        """Tokenize the prompt and set up sampling.
 
         Raises:
-            EngineError: the prompt is refused (`context_overflow`: it does not fit), or the schema of its answer.
+            EngineError: The prompt or schema is invalid, or the prompt is too long (`context_overflow`).
         """
         self._began = time.perf_counter()
         self.task_id, self.cancelled = task_id, cancelled
@@ -43,9 +43,9 @@ class Request:
         self._seed = fresh_seed() if params.sampling.seed is None else params.sampling.seed
         self._odds = None if params.top_logprobs is None else Odds(params.top_logprobs, vocabulary.word)
         self._grammar = None if params.json_schema is None else vocabulary.grammar(params.json_schema, self.written)
-        changes = changes_for(params.sampling, params.logit_bias, self.prompt, self.written)
-        changes += () if self._grammar is None else (self._grammar,)
-        self.sampler = Sampler(params.sampling, self._seed, changes, self._odds)
+        processors = changes_for(params.sampling, params.logit_bias, self.prompt, self.written)
+        processors += () if self._grammar is None else (self._grammar,)
+        self.sampler = Sampler(params.sampling, self._seed, processors, self._odds)
         self.fault: Exception | None = None
         self._ends, self._text = vocabulary.ends, vocabulary.stream()
         self._first_token_seconds: float | None = None
@@ -54,16 +54,16 @@ class Request:
 
     @property
     def tokens(self) -> list[int]:
-        """Everything that the next token depends on."""
+        """Prompt tokens followed by output tokens."""
         return self.prompt + self.written
 
     @property
     def is_last(self) -> bool:
-        """Whether the token that comes next is the last one in any case."""
+        """Whether the next token reaches the token limit."""
         return self._tokens + 1 >= self._limit
 
     def take(self, token: int) -> list[Said]:
-        """The next token; what it sets free. Sets `reason` if that was the end."""
+        """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
         self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._began
         self.written.append(token)
         if token in self._ends:
@@ -71,21 +71,21 @@ class Request:
             return []
         self._tokens += 1
         text = self._text.add(token)
-        said = self._speech.take(text)
+        outputs = self._speech.take(text)
         if self._speech.is_over or (self._grammar is not None and self._grammar.is_over):
             self.reason = "stop"
         elif self._tokens == self._limit:
             self.reason = "length"
         if self._odds is None:
-            return said
+            return outputs
         self._odds.add(token, text)
-        return with_last(said, logprobs=self._odds.free(self._speech.held_characters))
+        return with_last(outputs, logprobs=self._odds.free(self._speech.held_characters))
 
     def close(self, reason: FinishReason) -> Iterator[Said | Result]:
-        """What was held back, and the result."""
-        said = [*self._speech.feed(self._text.rest()), *self._speech.close(is_whole=reason == "stop")]
+        """Yield any buffered output, then the result."""
+        outputs = [*self._speech.feed(self._text.rest()), *self._speech.close(is_whole=reason == "stop")]
         logprobs = () if self._odds is None else self._odds.rest()
-        yield from with_last(said, logprobs=logprobs) if logprobs else said
+        yield from with_last(outputs, logprobs=logprobs) if logprobs else outputs
         usage = Usage(
             prompt_tokens=len(self.prompt),
             cached_tokens=self.cached_tokens,
@@ -113,30 +113,30 @@ def _precheck_length(params: ChatParams, vocabulary: Vocabulary, context_tokens:
     for start in range(0, len(text), _SLICE_CHARACTERS):
         tokens += len(vocabulary.encode(text[start : start + _SLICE_CHARACTERS]))
         if tokens > 2 * context_tokens:
-            reason = f"the prompt has more than {2 * context_tokens} tokens; the context holds {context_tokens}"
+            reason = f"the prompt has more than {2 * context_tokens} tokens; the context length is {context_tokens}"
             raise EngineError(reason, "context_overflow")
 
 
 def _opened(task_id: str, params: ChatParams, vocabulary: Vocabulary) -> tuple[list[int], Speech]:
-    """The prompt, which may begin the answer in the model's stead, and who listens to what follows."""
+    """Return the prompt tokens, including any forced start of the response, and the output parser."""
     prompt = vocabulary.prompt(params.messages, params.offered, may_think(params))
-    # No token is without any letter, but for some that are part of one.
-    end = vocabulary.decode(prompt[-MARK_CHARACTERS:])
-    lead, speech = listened(task_id, params, end, vocabulary.thinking, vocabulary.writing)
-    return (prompt + vocabulary.encode(lead) if lead else prompt), speech
+    # Nearly every token has at least one character, so this many tokens cover a marker.
+    prompt_end = vocabulary.decode(prompt[-MARK_CHARACTERS:])
+    prompt_suffix, parser = listened(task_id, params, prompt_end, vocabulary.thinking, vocabulary.writing)
+    return (prompt + vocabulary.encode(prompt_suffix) if prompt_suffix else prompt), parser
 
 
 def _token_limit(prompt_tokens: int, context_tokens: int, max_tokens: int | None) -> int:
-    """How many tokens may come."""
+    """Cap `max_tokens` at the remaining context. Raises EngineError if the prompt is empty or too long."""
     if prompt_tokens == 0:
         raise EngineError("the prompt is empty", "bad_request")
-    room = context_tokens - prompt_tokens
-    if room < 1:
+    remaining = context_tokens - prompt_tokens
+    if remaining < 1:
         raise ContextOverflowError(prompt_tokens, context_tokens)
-    return room if max_tokens is None else min(room, max_tokens)
+    return remaining if max_tokens is None else min(remaining, max_tokens)
 
 
 def _raw(_task_id: str, params: ChatParams, vocabulary: Vocabulary) -> tuple[list[int], Speech]:
-    """A text to go on with, in which no mark means anything."""
+    """Return the prompt tokens without a chat template, and a parser that applies only stop strings."""
     text = "".join(message.content for message in params.messages)
     return vocabulary.encode(text, begins=True), Speech(params.stop)

@@ -1,15 +1,7 @@
-"""From logits to a token: greedy, or drawn with a key that depends on the seed and the position alone.
+"""Logits processors, sampling and logprobs.
 
-Law: the token at position n of a request with seed s is drawn with the key (s, n), so neither a neighbour nor an
-earlier request changes it. It knows no text. Order: how likely each token is, the changes, the filters, the dice.
-
-How likely each token of an answer was, for a request that asks: by the model alone, before any setting counts.
-
-When each is told is in `due`.
-
-What a request adds to the logits, or takes from them, before its next token is chosen: biases and penalties.
-
-It knows tokens as numbers. What depends on earlier tokens reads the lists that it was given, which grow.
+Logprobs come from the raw logits. Sampling applies biases and penalties, then top-k, top-p and min-p, then temperature.
+The RNG key depends only on (seed, position), so other requests cannot affect the result.
 """
 
 from collections import Counter
@@ -25,34 +17,34 @@ from exo_cli.engine.inference import check_tokens
 from exo_cli.engine.inference.text.logprobs import LEAST, Due
 
 Change = Callable[[mx.array], mx.array]
-"""Of logits, or of their logarithms of chances: [1, vocabulary]."""
+"""Transforms logits or logprobs of shape [1, V]."""
 
 
 def changes_for(
     sampling: Sampling, logit_bias: Sequence[Bias], prompt: Sequence[int], written: Sequence[int]
 ) -> list[Change]:
-    """What is to be done for these settings, in order: nothing where they would change nothing."""
-    chosen, changes = sampling.or_else(PLAIN), list[Change]()
+    """Build the bias and penalty processors in order, omitting no-ops. They read `output_tokens` as it grows."""
+    resolved, processors = sampling.or_else(PLAIN), list[Change]()
     if logit_bias:
-        changes.append(lambda logits: _biased(logits, dict(logit_bias)))
-    presence, frequency = chosen.presence_penalty or 0.0, chosen.frequency_penalty or 0.0
+        processors.append(lambda logits: _biased(logits, dict(logit_bias)))
+    presence, frequency = resolved.presence_penalty or 0.0, resolved.frequency_penalty or 0.0
     if presence or frequency:
-        changes.append(
+        processors.append(
             lambda logits: _added(
                 logits, {token: -presence - frequency * count for token, count in Counter(written).items()}
             )
         )
-    # Last, as llama.cpp does it: the two engines choose alike.
-    if (penalty := max(chosen.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)) != 1:
-        context = chosen.repetition_context or 1
-        changes.append(lambda logits: _less_likely(logits, penalty, _last(context, prompt, written)))
-    return changes
+    # Applied last to match llama.cpp.
+    if (penalty := max(resolved.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)) != 1:
+        context = resolved.repetition_context or 1
+        processors.append(lambda logits: _less_likely(logits, penalty, _last(context, prompt, written)))
+    return processors
 
 
 def _last(count: int, prompt: Sequence[int], written: Sequence[int]) -> list[int]:
-    """Which tokens are among the last so many."""
-    before = max(0, count - len(written))
-    return sorted({*written[-count:], *prompt[len(prompt) - min(before, len(prompt)) :]})
+    """Return the distinct IDs among the last `count` tokens."""
+    prompt_count = max(0, count - len(written))
+    return sorted({*written[-count:], *prompt[len(prompt) - min(prompt_count, len(prompt)) :]})
 
 
 def _biased(logits: mx.array, amounts: dict[int, float]) -> mx.array:
@@ -64,52 +56,54 @@ def _added(logits: mx.array, amounts: dict[int, float]) -> mx.array:
     if not amounts:
         return logits
     tokens = mx.array([list(amounts)])
-    amount = mx.array([list(amounts.values())], logits.dtype)
-    return mx.put_along_axis(logits, tokens, mx.take_along_axis(logits, tokens, axis=-1) + amount, axis=-1)
+    bias = mx.array([list(amounts.values())], logits.dtype)
+    return mx.put_along_axis(logits, tokens, mx.take_along_axis(logits, tokens, axis=-1) + bias, axis=-1)
 
 
 def _less_likely(logits: mx.array, penalty: float, which: list[int]) -> mx.array:
-    """A logit above 0 is divided, one below is multiplied: both go down."""
+    """Divide the positive logits of `token_ids` by `penalty` and multiply the negative ones."""
     tokens = mx.array([which])
-    found = mx.take_along_axis(logits, tokens, axis=-1)
-    return mx.put_along_axis(logits, tokens, mx.where(found < 0, found * penalty, found / penalty), axis=-1)
+    selected = mx.take_along_axis(logits, tokens, axis=-1)
+    return mx.put_along_axis(logits, tokens, mx.where(selected < 0, selected * penalty, selected / penalty), axis=-1)
 
 
 class Odds(Due):
-    """The chances of one request's tokens: `look` when one is picked, `add` when it is known."""
+    """Collects one request's logprobs. Call `gather` when sampling and `add_token` once the token is evaluated."""
 
     def __init__(self, top: int, read: Callable[[int], str]) -> None:
-        """So many others are told beside each; `read` gives the text of a token."""
+        """Report `num_top` alternatives with each token."""
         super().__init__()
         self._top, self._read = top, read
         self._seen: list[mx.array] = []
 
     def look(self, logprobs: mx.array, token: mx.array) -> None:
-        """Keep what is needed of `logprobs` [1, vocabulary] for the `token` [1] that was picked."""
+        """Gather the entries of `logprobs` [1, V] for the sampled `token` [1] and the top alternatives."""
         self._seen = [mx.take_along_axis(logprobs, token[:, None], axis=-1)]
         if top := min(self._top, logprobs.shape[-1]):
-            likeliest = mx.argpartition(-logprobs, top - 1, axis=-1)[:, :top]
-            self._seen += [likeliest, mx.take_along_axis(logprobs, likeliest, axis=-1)]
-        # Begun with the token, or it would wait for the step after it.
+            top_ids = mx.argpartition(-logprobs, top - 1, axis=-1)[:, :top]
+            self._seen += [top_ids, mx.take_along_axis(logprobs, top_ids, axis=-1)]
+        # Evaluate with the token, or this would queue behind the next decode step.
         mx.async_eval(*self._seen)  # type: ignore[no-untyped-call]  # its stub has no types
 
     def add(self, token: int, text: str) -> None:
-        """The token that was picked, and the text that it set free."""
-        [own], *others = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._seen)
-        top = sorted(zip(*others, strict=True), key=lambda pair: -pair[1]) if others else []
-        chances = tuple(Chance(token=each, text=self._read(each), logprob=max(value, LEAST)) for each, value in top)
-        chosen = Chosen(token=token, text=self._read(token), logprob=max(own, LEAST), top=chances)
-        self.wait(chosen, text)
+        """Buffer the gathered logprobs for a token that decoded to `text`."""
+        [sampled_logprob], *top_columns = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._seen)
+        top = sorted(zip(*top_columns, strict=True), key=lambda pair: -pair[1]) if top_columns else []
+        top_logprobs = tuple(
+            Chance(token=token_id, text=self._read(token_id), logprob=max(value, LEAST)) for token_id, value in top
+        )
+        entry = Chosen(token=token, text=self._read(token), logprob=max(sampled_logprob, LEAST), top=top_logprobs)
+        self.wait(entry, text)
 
 
 _NEVER = -float("inf")
 
 
 class Sampler:
-    """Picks tokens for one request."""
+    """Samples tokens for one request."""
 
     def __init__(self, sampling: Sampling, seed: int, changes: Sequence[Change] = (), odds: Odds | None = None) -> None:
-        """As `sampling` says, else plainly; its seed and penalties are not looked at. `odds` sees what is picked."""
+        """Take temperature and filters from `sampling`. Its seed and penalties are ignored."""
         self._seed, self._changes, self._odds = seed, changes, odds
         sampling = sampling.or_else(PLAIN)
         temperature = sampling.temperature or 0.0
@@ -124,54 +118,54 @@ class Sampler:
 
     @property
     def is_plain(self) -> bool:
-        """Whether it picks the likeliest and no more: then it can pick for several requests at once."""
+        """Whether sampling is a bare argmax, which can be batched across requests."""
         return self._temperature == 0 and not self._changes and self._odds is None
 
     def pick(self, logits: mx.array, position: int) -> tuple[mx.array, mx.array]:
-        """The token [1] for `logits` [1, vocabulary], and a number that is finite if all of them made sense."""
+        """Sample from `logits` [1, V]. Return the token [1] and a normalizer that is finite if the logits are valid."""
         logits = logits.astype(mx.float32)
-        # The likeliest is finite when the sum of all is, and found in a tenth of the time.
-        sums_up = self._temperature > 0 or self._odds is not None
-        total = (mx.logsumexp if sums_up else mx.max)(logits, axis=-1, keepdims=True)
-        token = self._chosen(logits, total, position)
+        # max detects non-finite logits as well as logsumexp does, in a tenth of the time.
+        needs_logprobs = self._temperature > 0 or self._odds is not None
+        normalizer = (mx.logsumexp if needs_logprobs else mx.max)(logits, axis=-1, keepdims=True)
+        token = self._chosen(logits, normalizer, position)
         if self._odds is not None:
-            self._odds.look(logits - total, token)
-        return token, total
+            self._odds.look(logits - normalizer, token)
+        return token, normalizer
 
     def _chosen(self, logits: mx.array, total: mx.array, position: int) -> mx.array:
-        for changed in self._changes:
-            logits = changed(logits)
+        for processor in self._changes:
+            logits = processor(logits)
         if self._temperature == 0:
             return mx.argmax(logits, axis=-1)
-        # What is left may have been next to impossible: measured by all, it would be nothing.
+        # Renormalize after processing, or the remaining probabilities could underflow.
         logprobs = logits - (mx.logsumexp(logits, axis=-1, keepdims=True) if self._changes else total)
-        for narrowed in self._filters:
-            logprobs = narrowed(logprobs)
-        # Each token has its own luck (Gumbel). mlx's own choice is by sums over all of them: there the last bits of the
-        # logits, which differ beside other requests, give one token in a hundred another neighbour.
-        luck = mx.random.gumbel(logprobs.shape, key=mx.random.key((self._seed << 32) + position))
-        return mx.argmax(logprobs * (1 / self._temperature) + luck, axis=-1)
+        for apply_filter in self._filters:
+            logprobs = apply_filter(logprobs)
+        # Use the Gumbel-max trick. MLX's sampler uses cumulative sums, where rounding differences between batch sizes
+        # change about one token in a hundred.
+        noise = mx.random.gumbel(logprobs.shape, key=mx.random.key((self._seed << 32) + position))
+        return mx.argmax(logprobs * (1 / self._temperature) + noise, axis=-1)
 
 
 def _top_k(logprobs: mx.array, count: int) -> mx.array:
-    """Only the `count` likeliest (and those as likely as the last of them)."""
+    """Mask all but the `count` most likely tokens, keeping ties."""
     if count >= logprobs.shape[-1]:
         return logprobs
-    least = mx.min(mx.topk(logprobs, count, axis=-1), axis=-1, keepdims=True)
-    return mx.where(logprobs < least, _NEVER, logprobs)
+    threshold = mx.min(mx.topk(logprobs, count, axis=-1), axis=-1, keepdims=True)
+    return mx.where(logprobs < threshold, _NEVER, logprobs)
 
 
 def _top_p(logprobs: mx.array, mass: float) -> mx.array:
-    """Only the likeliest that together reach `mass` of what the filters before have left."""
-    ordered = mx.sort(logprobs, axis=-1)
-    chances = mx.exp(ordered)
-    above = mx.cumsum(chances, axis=-1, reverse=True, inclusive=False)
-    total = above[..., :1] + chances[..., :1]
-    dropped = mx.sum(above >= mass * total, axis=-1, keepdims=True)
-    return mx.where(logprobs < mx.take_along_axis(ordered, dropped, axis=-1), _NEVER, logprobs)
+    """Keep the most likely tokens that cover `top_p` of the mass left by earlier filters."""
+    sorted_logprobs = mx.sort(logprobs, axis=-1)
+    probs = mx.exp(sorted_logprobs)
+    mass_above = mx.cumsum(probs, axis=-1, reverse=True, inclusive=False)
+    total = mass_above[..., :1] + probs[..., :1]
+    dropped = mx.sum(mass_above >= mass * total, axis=-1, keepdims=True)
+    return mx.where(logprobs < mx.take_along_axis(sorted_logprobs, dropped, axis=-1), _NEVER, logprobs)
 
 
 def _min_p(logprobs: mx.array, share: float) -> mx.array:
-    """Only those at least `share` as likely as the likeliest."""
-    likeliest = mx.max(logprobs, axis=-1, keepdims=True)
-    return mx.where(logprobs < likeliest + mx.log(mx.array(share)), _NEVER, logprobs)
+    """Mask tokens whose probability is below `min_p` times the highest."""
+    max_logprob = mx.max(logprobs, axis=-1, keepdims=True)
+    return mx.where(logprobs < max_logprob + mx.log(mx.array(share)), _NEVER, logprobs)

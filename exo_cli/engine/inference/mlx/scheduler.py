@@ -1,19 +1,8 @@
-"""The requests at work on rank 0: prompts are read in turn, a chunk each, and answers are written together.
+"""Continuous batching with chunked prefill, on rank 0.
 
-Each step is one go through the model, of each batch where there are several: a token for everybody who writes, or a
-chunk of prompts, which is a part of a long one or some short ones beside one another. While there is both, they take
-turns. It knows who is at work; it does not know where the layers are (`Forward`), and nothing of pipes.
-
-The prompt's last chunk gives the first token, so no position is computed twice or alone. When the model fails, all that
-are in it do.
-
-Requests that write together, as the rows of one batch: a token for each of them at a time.
-
-It knows nobody who reads. A request that fails fails alone as long as its own numbers are at fault.
-
-Whose prompts are read next: what takes least time for all, with nobody left out. It reads nothing itself.
-
-The next tokens of some requests, each picked by its own rules. It knows logits and requests, and nobody's caches.
+Each step runs either one prefill chunk (part of a long prompt, or several short ones) or one decode pass per batch.
+Prefill and decode alternate while both have work. The last prefill chunk yields the first token, so no position is
+computed twice.
 """
 
 import math
@@ -33,94 +22,95 @@ from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.text.tokenizer import Vocabulary
 
 Picked = tuple[mx.array, mx.array]
-"""A token for each row [B], and for each a number that is finite if its logits made sense [B, 1]."""
+"""Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""
 
 
 def pick(rows: list[Request], logits: mx.array) -> Picked:
-    """What each request says next to its row of `logits` [B, vocabulary]; it is computed from now on."""
-    if all(each.sampler.is_plain for each in rows):
-        picked = rows[0].sampler.pick(logits, 0)
+    """Sample each request's next token from `logits` [B, V] and start evaluating asynchronously."""
+    if all(request.sampler.is_plain for request in rows):
+        sampled = rows[0].sampler.pick(logits, 0)
     else:
-        picked = beside(*(_picked(row, logits[at : at + 1]) for at, row in enumerate(rows)))
-    mx.async_eval(*picked)  # type: ignore[no-untyped-call]  # its stub has no types
-    return picked
+        sampled = beside(*(_picked(row, logits[index : index + 1]) for index, row in enumerate(rows)))
+    mx.async_eval(*sampled)  # type: ignore[no-untyped-call]  # its stub has no types
+    return sampled
 
 
-def beside(*picked: Picked) -> Picked:
-    """The rows of all."""
-    tokens, totals = zip(*picked, strict=True)
-    return mx.concatenate(list(tokens)), mx.concatenate(list(totals))
+def beside(*sampled: Picked) -> Picked:
+    """Concatenate samples along the batch axis."""
+    tokens, normalizers = zip(*sampled, strict=True)
+    return mx.concatenate(list(tokens)), mx.concatenate(list(normalizers))
 
 
 def _picked(request: Request, logits: mx.array) -> Picked:
-    """What one request picks. One that cannot has no token, keeps its row for now, and its fault for later."""
+    """Sample one request's token. On failure, store the error on the request and return a NaN normalizer."""
     try:
         return request.sampler.pick(logits, len(request.written))
-    except Exception as error:  # Whatever it is, it is this request's alone.
+    except Exception as error:  # Fail only this request.
         request.fault = error
         return mx.zeros(1, mx.uint32), mx.full((1, 1), math.nan)
 
 
 _GO_TOKENS = 10
-"""A go through the model takes as long as that of so many more positions in another one."""
+"""The fixed cost of a forward pass, in prefill tokens."""
 _CHUNKS = 2
-"""So large a go may short ones make together: they would take longer one after another, and all wait for the last."""
+"""Size limit for a batch of short prompts. Batching is faster overall, but every prompt waits for the whole batch."""
 
 
 def next_readers(
     reading: deque[Request], writing: Sequence[Request], keeper: Keeper, chunk_tokens: int
 ) -> list[Request]:
-    """One who has begun, or new ones for whom there is memory, several if that is quicker. `reading` is in turn.
+    """Select, round-robin, either one partly prefilled request or a batch of new requests that fit in memory.
 
-    A new one waits where somebody else will have read its beginning sooner than it would itself.
+    A new request waits if another request will finish computing their shared prefix sooner than it could.
     """
-    begun = [each for each in reading if each.number]
-    at_work = [*begun, *writing]
+    prefilling = [other for other in reading if other.number]
+    running = [*prefilling, *writing]
     for _ in range(len(reading)):
         request = reading[0]
         reading.rotate(-1)
         if request.number:
             return [request]
-        if any(len(each.tokens) - each.at <= keeper.gain(request, each) for each in begun):
+        if any(len(other.tokens) - other.at <= keeper.gain(request, other) for other in prefilling):
             continue
-        if keeper.has_room(request, at_work):
-            return _with_others(request, reading, at_work, keeper, chunk_tokens)
+        if keeper.has_room(request, running):
+            return _with_others(request, reading, running, keeper, chunk_tokens)
     return []
 
 
 def _with_others(
     request: Request, reading: deque[Request], at_work: list[Request], keeper: Keeper, chunk_tokens: int
 ) -> list[Request]:
-    """Other new ones too, if it takes less to read them in one go, in which all are as long as the longest."""
+    """Batch other new requests with `request` when the padding costs less than separate forward passes."""
     if not keeper.begins_together:
         return [request]
-    new = [request]
+    candidates = [request]
     for other in reading:
         if other is request or other.number or keeper.gain(other, request) > _GO_TOKENS:
             continue
-        if keeper.has_room(other, at_work + new):
-            new.append(other)
-    # Only now: what was known may have made way for them.
-    readers, lengths = [request], [keeper.unread(request)]
-    for other in new[1:]:
-        every = [*lengths, keeper.unread(other)]
-        if max(every) * len(every) <= min(_CHUNKS * chunk_tokens, sum(every) + _GO_TOKENS * len(lengths)):
-            readers, lengths = [*readers, other], every
-    return readers
+        if keeper.has_room(other, at_work + candidates):
+            candidates.append(other)
+    # Count uncached tokens only now, because admission may have evicted prefixes.
+    prefill_batch, lengths = [request], [keeper.unread(request)]
+    for other in candidates[1:]:
+        new_lengths = [*lengths, keeper.unread(other)]
+        if max(new_lengths) * len(new_lengths) <= min(
+            _CHUNKS * chunk_tokens, sum(new_lengths) + _GO_TOKENS * len(lengths)
+        ):
+            prefill_batch, lengths = [*prefill_batch, other], new_lengths
+    return prefill_batch
 
 
-_NO_NUMBERS = "the model computed numbers that are none (NaN or infinite); nothing can be told from them"
+_NO_NUMBERS = "the model produced NaN or infinite logits"
 
 
 class Writers:
-    """`requests` are in the order of their rows.
+    """Requests that decode together, in KV cache row order. A sampling error fails only its own request.
 
-    `_picked` is what each says next, `_told` of how many it is told. `_answer` is to the step that is under way, if one
-    is. `_ahead` are the logits of one that is queued while tokens are told.
+    `_sampled` holds each row's next token, and the first `_num_emitted` rows have emitted theirs. `_in_flight` is the
+    pending step of an eager runner; `_next_logits` is the step that a lazy runner queues while tokens are emitted.
     """
 
     def __init__(self, forward: Forward, keeper: Keeper, batch: int) -> None:
-        """Nobody writes in the batch of this number."""
         self._forward, self._keeper, self._batch = forward, keeper, batch
         self.requests: list[Request] = []
         self._picked: Picked | None = None
@@ -129,23 +119,23 @@ class Writers:
         self._answer: Answer | None = None
 
     def __len__(self) -> int:
-        """So many write."""
+        """Return the batch size."""
         return len(self.requests)
 
     def join(self, requests: list[Request], picked: Picked) -> None:
-        """Those whose prompts are read, under one number, and what they say first. No step may be under way."""
+        """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
         self._forward.join(requests[0].number, len(requests), self._batch)
-        for each in requests:
-            each.number = 0
+        for request in requests:
+            request.number = 0
         self.requests += requests
         self._picked = picked if self._picked is None else beside(self._picked, picked)
 
     def write(self) -> Iterator[tuple[str, Made]]:
-        """Begin a step, and tell the tokens that are known."""
+        """Start the next decode step and emit the tokens already sampled."""
         if self._forward.lazy:
-            # Queued before the tokens are waited for, so that the device never idles.
-            is_over = not self._told and all(each.is_last for each in self.requests)
-            self._ahead = None if is_over else self._feed()()
+            # Queue the next step before waiting for tokens, so that the device never idles.
+            is_last_step = not self._told and all(request.is_last for request in self.requests)
+            self._ahead = None if is_last_step else self._feed()()
             if self._ahead is not None:
                 mx.async_eval(self._ahead)  # type: ignore[no-untyped-call]  # its stub has no types
             yield from self.tell()
@@ -158,88 +148,88 @@ class Writers:
             self._answer = self._feed()
 
     def hear(self) -> Iterator[tuple[str, Made]]:
-        """Let no step be under way any more: wait for it, and tell its tokens."""
+        """Wait for the in-flight step, if any, and emit its tokens."""
         if self._answer is not None:
-            answer, self._answer = self._answer, None
-            self._picked, self._told = pick(self.requests, answer()), 0
+            logits_future, self._answer = self._answer, None
+            self._picked, self._told = pick(self.requests, logits_future()), 0
             yield from self.tell()
 
     def tell(self) -> Iterator[tuple[str, Made]]:
-        """Wait for the tokens that were not told yet, and hand out what they say."""
+        """Wait for sampled tokens not yet emitted, yield their output, and remove finished requests."""
         if self._told == len(self.requests):
             return
-        assert self._picked is not None, "somebody writes"
-        tokens, totals = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._picked)
-        gone = []
-        for at, request in enumerate(self.requests[self._told :], self._told):
+        assert self._picked is not None, "the batch is not empty"
+        tokens, normalizers = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._picked)
+        finished_rows = []
+        for index, request in enumerate(self.requests[self._told :], self._told):
             try:
-                if not math.isfinite(totals[at]):
+                if not math.isfinite(normalizers[index]):
                     raise request.fault or EngineError(_NO_NUMBERS)
-                for said in request.take(tokens[at]):
-                    yield request.task_id, said
-            except Exception as error:  # Whatever it is, it is this request's alone.
+                for output in request.take(tokens[index]):
+                    yield request.task_id, output
+            except Exception as error:  # Fail only this request.
                 yield request.task_id, error
-                # What it remembers may be as wrong as what it was about to say.
+                # Its KV cache may be corrupt, so keep it out of the prefix cache.
                 request.at = 0
-                gone.append(at)
+                finished_rows.append(index)
             else:
                 if request.reason is not None:
                     yield from closed(request, request.reason)
-                    gone.append(at)
+                    finished_rows.append(index)
         self._told = len(self.requests)
-        self._part_with(gone)
+        self._part_with(finished_rows)
 
     def call_off(self) -> Iterator[tuple[str, Made]]:
-        """End those who are cancelled."""
-        if any(each.cancelled() for each in self.requests):
+        """Finish and remove cancelled requests."""
+        if any(request.cancelled() for request in self.requests):
             yield from self.hear()
-            gone = [at for at, each in enumerate(self.requests) if each.cancelled()]
-            for at in gone:
-                yield from closed(self.requests[at], "cancelled")
-            self._part_with(gone)
+            finished_rows = [index for index, request in enumerate(self.requests) if request.cancelled()]
+            for index in finished_rows:
+                yield from closed(self.requests[index], "cancelled")
+            self._part_with(finished_rows)
 
     def put_off(self) -> Request:
-        """Forget what the last one remembers, so that it can begin anew later. No step may be under way."""
+        """Remove the newest request and discard its KV cache, to be recomputed later. No step may be in flight."""
         self.requests[-1].at = 0
         return self._let_go(len(self) - 1)
 
     def take_over(self, others: "Writers") -> None:
-        """Have the last one of others write here. No step may be under way, and all tokens are told."""
-        assert others._picked is not None, "somebody writes"
-        tokens, totals = others._picked
-        self.join([others._let_go(len(others) - 1)], (tokens[-1:], totals[-1:]))
+        """Move the last request of `source` here. Both batches must be synchronized, with all tokens emitted."""
+        assert others._picked is not None, "the batch is not empty"
+        tokens, normalizers = others._picked
+        self.join([others._let_go(len(others) - 1)], (tokens[-1:], normalizers[-1:]))
         self._told += 1
 
     def _part_with(self, gone: Sequence[int]) -> None:
-        """Take out those who are through, the last one first, and remember how they went."""
-        for at in reversed(gone):
-            self._keeper.close(self._let_go(at))
+        """Remove finished rows and move their KV caches into the prefix cache."""
+        for index in reversed(gone):
+            self._keeper.close(self._let_go(index))
 
     def _let_go(self, at: int) -> Request:
-        """Take a row out of the batch, and of what is queued; what it remembers rests under a number."""
-        left = mx.array([row for row in range(len(self)) if row != at], mx.int32)
+        """Remove a row and its queued results. Return its request, with the KV cache detached under a new ID."""
+        remaining_rows = mx.array([row for row in range(len(self)) if row != at], mx.int32)
         request = self.requests.pop(at)
         request.number = self._keeper.number() if request.at else 0
         self._forward.leave(at, request.number, self._batch)
         self._told -= at < self._told
-        self._ahead = None if self._ahead is None or not self.requests else self._ahead[left]
+        self._ahead = None if self._ahead is None or not self.requests else self._ahead[remaining_rows]
         if self._picked is not None:
-            self._picked = (self._picked[0][left], self._picked[1][left]) if self.requests else None
+            self._picked = (self._picked[0][remaining_rows], self._picked[1][remaining_rows]) if self.requests else None
         return request
 
     def _feed(self) -> Answer:
-        """What was picked goes through the model."""
-        assert self._picked is not None, "somebody writes"
-        answer = self._forward.step(self._picked[0][:, None], self._batch)
-        for each in self.requests:
-            each.at += 1
-        return answer
+        """Start a forward pass on the sampled tokens."""
+        assert self._picked is not None, "the batch is not empty"
+        logits_future = self._forward.step(self._picked[0][:, None], self._batch)
+        for request in self.requests:
+            request.at += 1
+        return logits_future
 
 
 def closed(request: Request, reason: FinishReason) -> Iterator[tuple[str, Made]]:
-    """The last words of a request."""
-    for made in request.close(reason):
-        yield request.task_id, made
+    """Yield a request's buffered output and result, paired with its task ID."""
+    for output in request.close(reason):
+        yield request.task_id, output
 
 
 CPU_CHUNK, GPU_CHUNK = 64, 512
@@ -249,7 +239,7 @@ _WARM_TOKENS = 2
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Positions that a request may use in all, and those of a chunk; for memory see `keeping`."""
+    """Context length, prefill chunk size, and the memory limits for `KVCacheManager`."""
 
     context_tokens: int
     chunk_tokens: int
@@ -258,10 +248,9 @@ class Limits:
 
 
 class Batch:
-    """Who reads and who writes; the latter in as many batches as the model has under way at once."""
+    """Schedules a prefill queue and one decode batch per microbatch of the model runner."""
 
     def __init__(self, forward: Forward, vocabulary: Vocabulary, limits: Limits) -> None:
-        """Nobody is at work."""
         self._forward, self._vocabulary, self._limits = forward, vocabulary, limits
         self._keeper = Keeper(forward, limits.context_tokens, limits.cache_bytes, limits.spare_bytes)
         self.recall, self.save = self._keeper.recall, self._keeper.save
@@ -272,99 +261,95 @@ class Batch:
 
     @property
     def working(self) -> bool:
-        """Whether anybody is at work."""
+        """Whether any request is waiting, prefilling or decoding."""
         return bool(self._reading or self._writing)
 
     def begin(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
-        """Take one up.
-
-        Raises:
-            EngineError: it is refused.
-        """
+        """Queue a request for prefill. Raises EngineError if the request is invalid."""
         self._reading.append(Request(task_id, params, cancelled, self._vocabulary, self._limits.context_tokens))
 
     def step(self) -> Iterator[tuple[str, Made]]:
-        """One go through the model; what came of it, by task.
+        """Run one prefill or decode step and yield (task ID, output) pairs.
 
         Raises:
-            GroupLostError: a rank is gone.
+            GroupLostError: A rank was lost.
         """
-        readers: list[Request] = []
+        prefill_batch: list[Request] = []
         try:
             yield from self._call_off()
-            readers = self._next_readers()
-            picked = self._read(readers) if readers else None
-            if readers and picked is None:
-                yield readers[0].task_id, Piece("", 0)
+            prefill_batch = self._next_readers()
+            sampled = self._read(prefill_batch) if prefill_batch else None
+            if prefill_batch and sampled is None:
+                yield prefill_batch[0].task_id, Piece("", 0)
                 return
-            # From here on a failure is everybody's.
-            begun, readers = readers, []
-            yield from self._write() if picked is None else self._join(begun, picked)
+            # From here on, an error fails all running requests.
+            prefilled, prefill_batch = prefill_batch, []
+            yield from self._write() if sampled is None else self._join(prefilled, sampled)
         except GroupLostError:
             raise
-        except Exception as error:  # Whatever it is, others may still come.
-            yield from self._fail(error, readers)
+        except Exception as error:  # Keep the scheduler usable for later requests.
+            yield from self._fail(error, prefill_batch)
 
     @property
     def _writing(self) -> list[Request]:
-        return [request for writers in self._writers for request in writers.requests]
+        return [request for decode_batch in self._writers for request in decode_batch.requests]
 
     def _begin_writing(self) -> None:
-        self._writers = [Writers(self._forward, self._keeper, at) for at in range(self._forward.batches)]
+        self._writers = [Writers(self._forward, self._keeper, index) for index in range(self._forward.batches)]
 
     def _call_off(self) -> Iterator[tuple[str, Made]]:
-        for request in [each for each in self._reading if each.cancelled()]:
+        for request in [queued for queued in self._reading if queued.cancelled()]:
             self._reading.remove(request)
             self._keeper.close(request)
             yield from closed(request, "cancelled")
-        for writers in self._writers:
-            yield from writers.call_off()
+        for decode_batch in self._writers:
+            yield from decode_batch.call_off()
 
     def _next_readers(self) -> list[Request]:
-        """Who writes waits for a chunk's worth of prompts: a part of a long one, or some short ones."""
-        writing, chunk_tokens = self._writing, self._limits.chunk_tokens
-        has_turn = not writing or self._read_tokens < chunk_tokens
-        readers = next_readers(self._reading, writing, self._keeper, chunk_tokens) if has_turn else []
-        self._read_tokens = self._read_tokens if readers else 0
-        return readers
+        """Select the next prefill batch, or none if decode has already waited for a chunk's worth of tokens."""
+        decoding, chunk_tokens = self._writing, self._limits.chunk_tokens
+        has_budget = not decoding or self._read_tokens < chunk_tokens
+        prefill_batch = next_readers(self._reading, decoding, self._keeper, chunk_tokens) if has_budget else []
+        self._read_tokens = self._read_tokens if prefill_batch else 0
+        return prefill_batch
 
     def _read(self, readers: list[Request]) -> Picked | None:
-        """A chunk of prompts; after the last one of them, what comes next."""
+        """Prefill one chunk. After the last chunk, sample and return the first tokens."""
         first = readers[0]
         if not first.number:
             self._keeper.open(readers)
-        chunks = [each.tokens[each.at : each.at + self._limits.chunk_tokens] for each in readers]
+        chunks = [request.tokens[request.at : request.at + self._limits.chunk_tokens] for request in readers]
         longest = max(map(len, chunks))
         is_last = first.at + len(chunks[0]) == len(first.tokens)
-        rows = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
-        logits = self._forward.read(first.number, rows, is_last)
-        for each, chunk in zip(readers, chunks, strict=True):
-            each.at += len(chunk)
-        self._read_tokens += rows.size
+        input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
+        logits = self._forward.read(first.number, input_ids, is_last)
+        for request, chunk in zip(readers, chunks, strict=True):
+            request.at += len(chunk)
+        self._read_tokens += input_ids.size
         if logits is None:
             return None
-        picked = pick(readers, logits)
+        sampled = pick(readers, logits)
         if len(readers) == 1:
-            self._keeper.note(first, [each for each in self._reading if not each.number])
-        return picked
+            self._keeper.note(first, [request for request in self._reading if not request.number])
+        return sampled
 
     def _join(self, readers: list[Request], picked: Picked) -> Iterator[tuple[str, Made]]:
-        """After its prompt a request writes, where the fewest do."""
-        writers = min(self._writers, key=len)
-        yield from writers.hear()
-        writers.join(readers, picked)
-        for each in readers:
-            self._reading.remove(each)
+        """Move prefilled requests to the smallest decode batch."""
+        decode_batch = min(self._writers, key=len)
+        yield from decode_batch.hear()
+        decode_batch.join(readers, picked)
+        for request in readers:
+            self._reading.remove(request)
         if not self._forward.lazy:
-            yield from writers.tell()
+            yield from decode_batch.tell()
 
     def _write(self) -> Iterator[tuple[str, Made]]:
-        """A token for everybody who writes. Of several batches each has a step under way while the others are told."""
+        """Decode one token per request, overlapping each batch's forward pass with the output of the others."""
         yield from self._relieve()
         yield from self._even_out()
-        busy = [each for each in self._writers if each]
-        for writers in busy:
-            yield from writers.write()
+        busy = [batch for batch in self._writers if batch]
+        for decode_batch in busy:
+            yield from decode_batch.write()
         if len(busy) == 1:
             yield from busy[0].hear()
         self._steps += 1
@@ -372,54 +357,54 @@ class Batch:
             mx.clear_cache()
 
     def _relieve(self) -> Iterator[tuple[str, Made]]:
-        """Let the last ones begin anew later, when what all remember outgrows the memory."""
+        """Preempt the newest requests while the KV caches exceed the available memory."""
         if self._steps % GROWTH_TOKENS:
             return
-        for writers in self._writers:
-            yield from writers.hear()
-        while len(writing := self._writing) > 1 and not self._keeper.fits([each.at for each in writing]):
-            # Of equally many the last ones have who came last.
+        for decode_batch in self._writers:
+            yield from decode_batch.hear()
+        while len(decoding := self._writing) > 1 and not self._keeper.fits([request.at for request in decoding]):
+            # Among batches of equal size, the last one has the newest request.
             self._reading.append(max(reversed(self._writers), key=len).put_off())
 
     def _even_out(self) -> Iterator[tuple[str, Made]]:
-        """Some end sooner than others."""
-        least, most = min(self._writers, key=len), max(self._writers, key=len)
-        if len(most) - len(least) > 1:
-            yield from most.hear()
-            yield from least.hear()
-            if len(most) - len(least) > 1:
-                least.take_over(most)
+        """Move a request from the largest batch to the smallest if their sizes differ by more than one."""
+        smallest, largest = min(self._writers, key=len), max(self._writers, key=len)
+        if len(largest) - len(smallest) > 1:
+            yield from largest.hear()
+            yield from smallest.hear()
+            if len(largest) - len(smallest) > 1:
+                smallest.take_over(largest)
 
     def _fail(self, error: Exception, readers: list[Request]) -> Iterator[tuple[str, Made]]:
-        """Who was read fails alone. When the model itself fails, nobody knows what it remembers of anybody."""
+        """Fail only the prefill batch after a prefill error; otherwise fail all running requests."""
         if readers and readers[0].number and getattr(error, "code", None) != "rank_failed":
-            for reader in readers:
-                self._reading.remove(reader)
-                self._keeper.drop(reader)
-                yield reader.task_id, error
+            for failed_request in readers:
+                self._reading.remove(failed_request)
+                self._keeper.drop(failed_request)
+                yield failed_request.task_id, error
             return
-        for each in [*self._writing, *(each for each in self._reading if each.number)]:
-            yield each.task_id, error
+        for request in [*self._writing, *(request for request in self._reading if request.number)]:
+            yield request.task_id, error
         self._begin_writing()
-        self._reading = deque(each for each in self._reading if not each.number)
+        self._reading = deque(request for request in self._reading if not request.number)
         self._keeper.clear()
 
 
 def warm(forward: Forward, vocabulary: Vocabulary, limits: Limits, cancelled: Cancelled) -> None:
-    """Go the path of a request: a chunk of prompt and one more position, if the context holds them; two tokens.
+    """Prefill one chunk plus one token, if the context allows, and decode two tokens.
 
     Raises:
-        EngineError: the model cannot compute.
+        EngineError: The forward pass failed.
     """
     hello = ChatMessage(role="user", content="hello")
     tokens = vocabulary.prompt((hello,)) or [0]
     length = max(1, min(limits.chunk_tokens + 1, limits.context_tokens - 1))
     prompt = (tokens * (length // len(tokens) + 1))[:length]
-    batch = Batch(forward, vocabulary.endless().saying(prompt), limits)
+    scheduler = Batch(forward, vocabulary.endless().saying(prompt), limits)
     sampling = Sampling(max_tokens=_WARM_TOKENS, seed=0)
-    batch.begin("warm-up", ChatParams(messages=(hello,), sampling=sampling), cancelled)
-    while batch.working:
-        for _, made in batch.step():
-            if isinstance(made, Exception):
-                raise made
+    scheduler.begin("warm-up", ChatParams(messages=(hello,), sampling=sampling), cancelled)
+    while scheduler.working:
+        for _, output in scheduler.step():
+            if isinstance(output, Exception):
+                raise output
     forward.clear()
