@@ -1,10 +1,10 @@
-"""The engine that runs one GGUF file whole, with llama.cpp's own server inside this process.
+"""Run an unsharded GGUF model on an in-process llama.cpp server.
 
-It knows how that server is set up, and not what its chunks say (`chunks`). How requests share a step is the server's
-business. Each is followed by a thread that waits for its chunks; `step` hands on what the threads have put in a line.
+The server does the batching. One thread per request queues its output, and `step` drains the queue. Admission reserves
+KV cache for each request's maximum length, so that no request fails because of another.
 
-The server insists on listening somewhere: it gets a socket in a folder that only we may enter, which is gone before
-the first request. Law: what all at work may still write fits into the cache together, so none fails because of another.
+The server must listen somewhere, so it gets a Unix socket in a private directory that is deleted before the first
+request.
 """
 
 import queue
@@ -28,27 +28,24 @@ if TYPE_CHECKING:
 
 MOST_AT_WORK = 8
 CHUNK_TOKENS = 96
-"""So many tokens of prompts are read in a CPU step: a cancel waits for no more, and neither do those that write.
+"""Prefill chunk size on CPU, which bounds cancellation latency and decode stalls.
 
-Fewer make reading slower, more keep the first of many requests waiting for the last.
+Smaller chunks slow down prefill; larger ones make the first of many requests wait for the last.
 """
 _READ_BYTES = 16 << 20
 _WAIT_SECONDS = (0.01, 0.08)
-"""How soon a request that has just come is taken up beside those at work. The longer it is silent, the longer is a step
-of the server, and looking often would take time from it.
-"""
+"""Minimum and maximum poll interval, which bounds admission latency. Backing off leaves the CPU to long steps."""
 _ERRORS_ONLY = 1
 
 
 class LlamaCppEngine:
-    """An `Engine`. llama.cpp is imported when the weights are read: a runner may wait for hours before that."""
+    """An `Engine` backed by llama.cpp, which is not imported until `load` because a download may take hours."""
 
     def __init__(self, setting: Setting, argument: str) -> None:
-        """Nothing is imported or read yet."""
         if argument:
-            raise EngineError(f"the engine llamacpp takes no argument, got {argument!a}", "no_engine")
+            raise EngineError(f"the llamacpp engine takes no argument, got {argument!a}", "no_engine")
         if setting.shard.world_size > 1:
-            raise EngineError("the engine llamacpp cannot split a model", "unsupported_strategy")
+            raise EngineError("the llamacpp engine does not support sharding", "unsupported_strategy")
         self._setting = setting
         self._context_tokens = setting.instance.context_tokens
         self._cache_tokens = (ENGINES["llamacpp"].contexts - 1) * self._context_tokens
@@ -60,23 +57,23 @@ class LlamaCppEngine:
 
     @property
     def seats(self) -> int:
-        """One more than are at work, while there is room for a whole context beside what they may still take."""
-        taken, count = sum(each.most_tokens for each in self._at_work.values()), len(self._at_work)
-        return count + (count < MOST_AT_WORK and taken + self._context_tokens <= self._cache_tokens)
+        """The number of running requests, plus one if the KV cache has room for another full context."""
+        reserved_tokens, count = sum(request.most_tokens for request in self._at_work.values()), len(self._at_work)
+        return count + (count < MOST_AT_WORK and reserved_tokens + self._context_tokens <= self._cache_tokens)
 
     @property
     def cache_bytes(self) -> int:
-        """All of the cache, which is there from the start."""
+        """Size of the preallocated KV cache."""
         layers = len(self._setting.shard.layers)
         return self._setting.instance.model_card.kv_bytes(self._cache_tokens, layers, 2) if self._server else 0
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """There is nobody to join."""
+        """Do nothing: this engine has a single rank."""
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
-        """Read the file, then start the server on what is in memory by then."""
+        """Prefetch the GGUF file into the page cache, then start the server."""
         if not model_path.is_file():
-            raise EngineError(f"the engine llamacpp reads GGUF files, and {model_path.name} is none", "bad_model")
+            raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
         parts = list(model_headers(model_path))
         _read_ahead(parts, len(self._setting.shard.layers), on_progress, cancelled)
         try:
@@ -91,71 +88,71 @@ class LlamaCppEngine:
         # a node with too little memory stays mapped, so that it can be paged.
         if not has_gpu_device() and model_bytes < memory_bytes()[1]:
             params.load_mode = xllamacpp.llama_load_mode.LLAMA_LOAD_MODE_NONE
-        # By its ending the server knows a socket, whose path has to be short, whatever TMPDIR says.
+        # The .sock suffix selects a Unix socket. Its path must be short, so ignore TMPDIR.
         with tempfile.TemporaryDirectory(prefix="exo-", dir="/tmp") as folder:
             params.hostnames = [f"{folder}/s.sock"]
             try:
                 self._server = xllamacpp.Server(params)
             except RuntimeError as error:
-                what = f"llama.cpp cannot load {model_path.name}: its reason is in the log of this runner"
-                raise EngineError(what, "bad_model") from error
+                message = f"llama.cpp cannot load {model_path.name}: see the runner log for the cause"
+                raise EngineError(message, "bad_model") from error
         return Loaded(model_bytes, "llama.cpp, weights as stored")
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Answer a request."""
+        """Run a two-token request."""
         params = ChatParams(
             messages=(ChatMessage(role="user", content="Hello"),), sampling=Sampling(temperature=0, max_tokens=2)
         )
         self.begin("warm-up", params, cancelled)
         while self._at_work:
-            for _, made in self.step():
-                if isinstance(made, Exception):
-                    raise made
+            for _, output in self.step():
+                if isinstance(output, Exception):
+                    raise output
         if cancelled():
             raise CalledOffError("warm-up")
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """As the seam says."""
+        """Validate a request and start its thread."""
         if isinstance(params, ChatParams) and params.raw:
-            raise EngineError("the engine llamacpp takes no raw text: place it with --engine mlx", "unsupported")
+            raise EngineError("the llamacpp engine does not support raw prompts: use --engine mlx", "unsupported")
         if isinstance(params, ImageParams):
-            raise EngineError("the engine llamacpp makes no images", "unsupported")
+            raise EngineError("the llamacpp engine does not support image generation", "unsupported")
         if self._server is None or self._wording is None:
-            raise EngineError("nothing is loaded", "not_ready")
+            raise EngineError("no model is loaded", "not_ready")
         request = Request(task_id, params, cancelled, self._context_tokens, self._wording)
         self._at_work[task_id], self._wait_seconds = request, _WAIT_SECONDS[0]
         threading.Thread(target=self._follow, args=(self._server, task_id, request), daemon=True).start()
 
     def step(self) -> Iterator[tuple[str, Made]]:
-        """What has come since the last time; waits a moment where nothing has."""
+        """Drain the output queue, waiting briefly if it is empty."""
         try:
-            task_id, made = self._made.get(timeout=self._wait_seconds)
+            task_id, output = self._made.get(timeout=self._wait_seconds)
         except queue.Empty:
             self._wait_seconds = min(2 * self._wait_seconds, _WAIT_SECONDS[1])
             return
         self._wait_seconds = _WAIT_SECONDS[0]
         with suppress(queue.Empty):
             while True:
-                if isinstance(made, Result | Exception):
+                if isinstance(output, Result | Exception):
                     del self._at_work[task_id]
-                yield task_id, made
-                task_id, made = self._made.get_nowait()
+                yield task_id, output
+                task_id, output = self._made.get_nowait()
 
     def skip(self) -> None:
-        """Nobody waits."""
+        """Do nothing: there are no other ranks to release."""
 
     def follow(self) -> None:
-        """There is no other rank."""
-        raise EngineError("the engine llamacpp has one rank only", "wrong_rank")
+        """Raise EngineError: this engine has no follower ranks."""
+        raise EngineError("the llamacpp engine supports only one rank", "wrong_rank")
 
     def close(self) -> None:
-        """Let go of the server, and of what it holds."""
+        """Release the server and its memory."""
         self._server = None
 
     def _describe(self, params: "xllamacpp.CommonParams", model_path: Path) -> None:
-        """What the server is to be: one cache for all, nothing said but errors.
+        """Configure a unified KV cache and error-only logging.
 
-        Prompts of idle conversations are kept beside it, a whole context of them: within it they cost every step time.
+        Idle prompts move to a separate cache of one context length, because they slow every step in the unified cache.
         """
         params.model.path = str(model_path)
         params.cpuparams.n_threads = params.cpuparams_batch.n_threads = self._setting.threads
@@ -165,35 +162,41 @@ class LlamaCppEngine:
             params.n_ubatch = ENGINES["llamacpp"].gpu_batch_tokens
         else:
             params.n_batch = params.n_ubatch = CHUNK_TOKENS
-        kept = self._setting.instance.model_card.kv_bytes(self._context_tokens, len(self._setting.shard.layers), 2)
-        params.cache_ram_mib, params.cache_idle_slots, params.n_ctx_checkpoints = 1 + (kept >> 20), True, 1
+        prompt_cache_bytes = self._setting.instance.model_card.kv_bytes(
+            self._context_tokens, len(self._setting.shard.layers), 2
+        )
+        params.cache_ram_mib, params.cache_idle_slots, params.n_ctx_checkpoints = (
+            1 + (prompt_cache_bytes >> 20),
+            True,
+            1,
+        )
         params.fit_params, params.warmup, params.ui, params.n_threads_http = False, False, False, 1
         params.verbosity = _ERRORS_ONLY
-        # Marks come as the text that they are: what stands between them is told apart here.
+        # Emit special tokens as text for the output parser.
         params.special = True
 
     def _follow(self, server: "xllamacpp.Server", task_id: str, request: Request) -> None:
-        """In a thread of its own: the whole life of a request."""
+        """Run a request to completion in its own thread, queuing its output."""
 
         def take(chunk: Chunk) -> bool:
             try:
-                for made in request.take(chunk):
-                    self._made.put((task_id, made))
-            except Exception as error:  # Nobody above the server's own code would hear of it.
+                for output in request.take(chunk):
+                    self._made.put((task_id, output))
+            except Exception as error:  # Exceptions do not propagate through the server's callback.
                 request.failure = error
             return request.is_over
 
         try:
             try:
-                asked = request.ask()
-                if PENALTIES[0] in asked:
-                    Steps(server.handle_completions, asked, take, self._context_tokens).run()
+                payload = request.ask()
+                if PENALTIES[0] in payload:
+                    Steps(server.handle_completions, payload, take, self._context_tokens).run()
                 else:
-                    server.handle_completions(asked, take)
+                    server.handle_completions(payload, take)
             except (RuntimeError, ValueError) as error:
                 raise EngineError(f"llama.cpp: {error}") from error
-            for made in request.close():
-                self._made.put((task_id, made))
+            for output in request.close():
+                self._made.put((task_id, output))
         except Exception as error:
             self._made.put((task_id, error))
 
@@ -210,12 +213,12 @@ def has_gpu_device() -> bool:
 
 
 def _read_ahead(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
-    """Bring a file into memory piece by piece: the server reads it in one go, and nobody is heard meanwhile."""
-    total, read, piece = sum(part.stat().st_size for part in parts), 0, bytearray(_READ_BYTES)
+    """Read the weights into the page cache, since the server's own load has no progress reports or cancellation."""
+    total, bytes_read, buffer = sum(part.stat().st_size for part in parts), 0, bytearray(_READ_BYTES)
     for part in parts:
         with part.open("rb", buffering=0) as source:
-            while count := source.readinto(piece):
+            while count := source.readinto(buffer):
                 if cancelled():
                     raise CalledOffError("load")
-                read += count
-                on_progress(read * layers // max(read, total), layers)
+                bytes_read += count
+                on_progress(bytes_read * layers // max(bytes_read, total), layers)
