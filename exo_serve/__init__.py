@@ -1,7 +1,6 @@
-"""Answer clients of OpenAI, Anthropic and Ollama over HTTP.
+"""Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
-The models of the cluster behind HTTP. It is the first plugin: it uses what every other package can use, `exo_cli.api`,
-and nothing else of exo.
+This package is a command plugin. Like any third-party plugin, it depends only on `exo_cli.api`.
 """
 
 from pathlib import Path
@@ -19,46 +18,48 @@ LISTEN = "127.0.0.1:8000"
 def serve(
     ctx: typer.Context,
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where to listen; port 0 takes a free one.")
+        str, typer.Option(metavar="HOST:PORT", help="Listen address; port 0 picks a free port.")
     ] = LISTEN,
     api_key_file: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Keys that clients have to send, one a line; mode 600.")
+        Path | None, typer.Option(metavar="FILE", help="Require an API key from FILE (one per line, mode 600).")
     ] = None,
     allow_origin: Annotated[
-        list[str] | None, typer.Option(metavar="URL", help="Pages of a browser that may ask; repeatable; * for all.")
+        list[str] | None, typer.Option(metavar="URL", help="Allowed CORS origin, or * for any; repeatable.")
     ] = None,
     alias: Annotated[
-        list[str] | None, typer.Option(metavar="NAME=MODEL", help="Another name for a placed model; repeatable.")
+        list[str] | None, typer.Option(metavar="NAME=MODEL", help="Define an alias for a placed model; repeatable.")
     ] = None,
-    auto_place: Annotated[bool, typer.Option("--auto-place", help="Place a model when it is first asked for.")] = False,
+    auto_place: Annotated[bool, typer.Option("--auto-place", help="Place a model on its first request.")] = False,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Answer clients of OpenAI, Anthropic and Ollama over HTTP.
+    """Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
-    They get the models that are placed; with --auto-place any other one is placed when it is first asked for, as exo
-    chat does it. It listens on this machine only, unless there are keys. It ends with Ctrl-C; answers that are open are
-    told so.
+    Clients can use any placed model. With --auto-place, other models are placed on first request, as with exo chat.
+    Listening on a non-loopback address requires API keys. Ctrl-C stops the server and ends running requests with an
+    error.
     """
     host = Host.of(ctx)
     host.interrupted = "stopped"
     try:
-        # Only to see whether they are there.
+        # Check that the optional dependencies are installed.
         import h11  # noqa: F401
         import prometheus_client  # noqa: F401
     except ImportError as error:
-        raise FailedError(f"exo serve needs {error.name}, which is not there", install_command("serve")) from None
+        raise FailedError(
+            f"exo serve requires {error.name}, which is not installed", install_command("serve")
+        ) from None
     from exo_serve.auth import Gate, read_keys
     from exo_serve.context import Desk
     from exo_serve.server import run
 
     keys = read_keys(api_key_file) if api_key_file is not None else ()
-    names = dict(_pair(each) for each in alias or ())
-    desk = Desk(host.asynchronous(), Gate(keys, frozenset(allow_origin or ())), names, places=auto_place)
-    run(host, listen, desk)
+    aliases = dict(_pair(entry) for entry in alias or ())
+    context = Desk(host.asynchronous(), Gate(keys, frozenset(allow_origin or ())), aliases, places=auto_place)
+    run(host, listen, context)
 
 
 def _pair(alias: str) -> tuple[str, str]:
     name, _, model = alias.partition("=")
     if not name or not model:
-        raise UsageError(f"--alias {alias!a} is not NAME=MODEL", "exo serve --alias gpt=smollm2")
+        raise UsageError(f"invalid --alias {alias!a}: expected NAME=MODEL", "exo serve --alias gpt=smollm2")
     return name, model

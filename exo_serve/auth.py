@@ -1,7 +1,7 @@
-"""Who may ask: whoever has a key, or, where there is none, programs of this machine but not the pages in its browser.
+"""API key authentication and browser origin checks.
 
-A server on loopback is reached by every page that a browser shows. Those name themselves (`Origin`), and a name that
-somebody points at 127.0.0.1 stands in `Host`; both are refused unless they were allowed.
+Without keys, any local program may connect. Web pages can also reach a loopback server, so the `Origin` header must be
+on the allowlist, and the `Host` header must be a loopback name to prevent DNS rebinding.
 """
 
 import hmac
@@ -18,23 +18,25 @@ MAX_KEY_FILE_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """Keys (none: everybody on this machine), and the pages of a browser that may ask."""
+    """Accepted API keys and CORS origins. With no keys, all local clients are accepted."""
 
     keys: Sequence[str] = ()
     origins: frozenset[str] = frozenset()
 
     def check_page(self, headers: Headers) -> Headers:
-        """What lets a browser hand the answer to the page that asked. Raises AuthError: `foreign_page`."""
+        """Validate the Host and Origin headers and return the CORS response headers.
+
+        Raises:
+            AuthError: with code `foreign_page`, if either header is not allowed.
+        """
         if not self.keys and not is_loopback(host := headers.get("host", "localhost")):
             raise AuthError(
-                f"{host!a} is no name of this machine", "exo serve --api-key-file FILE", code="foreign_page"
+                f"host {host!a} is not a loopback address", "exo serve --api-key-file FILE", code="foreign_page"
             )
         if (origin := headers.get("origin")) is None:
             return {}
         if self.origins.isdisjoint({origin, "*"}):
-            raise AuthError(
-                f"pages of {origin!a} may not ask here", "exo serve --allow-origin URL", code="foreign_page"
-            )
+            raise AuthError(f"origin {origin!a} is not allowed", "exo serve --allow-origin URL", code="foreign_page")
         return {
             "access-control-allow-origin": origin,
             "access-control-allow-headers": headers.get("access-control-request-headers", "*"),
@@ -43,20 +45,20 @@ class Gate:
         }
 
     def check_key(self, headers: Headers) -> None:
-        """Raises AuthError: `no_key` or `wrong_key`."""
+        """Validate the request's API key. Raises AuthError with code `no_key` or `wrong_key`."""
         if not self.keys:
             return
         scheme, _, token = headers.get("authorization", "").partition(" ")
-        given = (token if scheme.lower() == "bearer" else headers.get("x-api-key", "")).encode("latin-1").strip()
-        if not given:
-            raise AuthError("an API key is needed", code="no_key")
-        # Every key is compared: how long it takes says nothing of which one nearly fits.
-        if not sum(hmac.compare_digest(given, key.encode()) for key in self.keys):
-            raise AuthError("the API key is wrong", code="wrong_key")
+        client_key = (token if scheme.lower() == "bearer" else headers.get("x-api-key", "")).encode("latin-1").strip()
+        if not client_key:
+            raise AuthError("an API key is required", code="no_key")
+        # Compare every key, so that timing does not reveal which one matched.
+        if not sum(hmac.compare_digest(client_key, key.encode()) for key in self.keys):
+            raise AuthError("invalid API key", code="wrong_key")
 
 
 def is_loopback(address: str) -> bool:
-    """Whether `HOST` or `HOST:PORT` is this machine by a name that nobody can point elsewhere."""
+    """Return whether `HOST` or `HOST:PORT` is a loopback IP or `localhost`, without a DNS lookup."""
     host = address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
     host = host.strip("[]")
     try:
@@ -66,23 +68,23 @@ def is_loopback(address: str) -> bool:
 
 
 def read_keys(path: Path) -> tuple[str, ...]:
-    """The keys in a file, one a line.
+    """Read API keys from a file, one per line.
 
     Raises:
-        UsageError: there are none, or others can read them.
+        UsageError: the file is unreadable, has no keys, or is accessible to other users.
         BadDataError: the file is too large.
     """
     try:
         with path.open("rb") as stream:
             content = stream.read(MAX_KEY_FILE_BYTES + 1)
         if len(content) > MAX_KEY_FILE_BYTES:
-            raise BadDataError(f"{path} is longer than {MAX_KEY_FILE_BYTES >> 20} MiB", f"ls -lh {path}")
+            raise BadDataError(f"{path} is larger than {MAX_KEY_FILE_BYTES >> 20} MiB", f"ls -lh {path}")
         mode, lines = path.stat().st_mode, content.decode("utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read the keys in {path}: {error}", f"ls -l {path}") from None
+        raise UsageError(f"cannot read API key file {path}: {error}", f"ls -l {path}") from None
     if mode & 0o077:
-        raise UsageError(f"others can read the keys in {path}", f"chmod 600 {path}")
+        raise UsageError(f"API key file {path} is accessible to other users", f"chmod 600 {path}")
     keys = tuple(key for line in lines if (key := line.strip()) and not key.startswith("#"))
     if not keys:
-        raise UsageError(f"{path} holds no key", f"openssl rand -hex 24 > {path}")
+        raise UsageError(f"{path} contains no API keys", f"openssl rand -hex 24 > {path}")
     return keys

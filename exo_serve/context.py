@@ -1,4 +1,4 @@
-"""The desk: what every request has at hand. The node, who may ask, the aliases, what runs, and the counts."""
+"""State shared by all request handlers."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -15,39 +15,42 @@ if TYPE_CHECKING:
 
 
 class Generating(Protocol):
-    """The body of a request that has a model work."""
+    """The body of an inference request in any supported API."""
 
     @property
     def model(self) -> str:
-        """Its name, or an alias of it."""
+        """The model name or alias."""
 
     def asked(self, model: str | None) -> Asked:
-        """What is asked of the node."""
+        """Translate this body into an RPC request for `model`."""
 
 
 @dataclass(slots=True)
 class Desk:
-    """What every request has at hand."""
+    """The node client, configuration, running requests and metrics of one server."""
 
     node: "AsyncClient"
     gate: Gate = field(default_factory=Gate)
     aliases: Mapping[str, str] = field(default_factory=dict[str, str])
     places: bool = False
-    """Whether a model that is not placed is, when somebody asks for it."""
+    """Whether to place an unplaced model on its first request."""
     running: dict[str, Generation] = field(default_factory=dict[str, Generation])
     metrics: Metrics = field(default_factory=Metrics)
     is_stopping: bool = False
 
     def asked(self, body: "Generating") -> Asked:
-        """What a request asks of the node. A path is never placed: nobody outside is to try what this machine has."""
-        asked = body.asked(self.aliases.get(body.model, body.model))
-        if not self.places or asked.method != "chat" or body.model.startswith(("/", ".")):
-            return asked
-        return Asked(asked.method, [{**choice, "place": True} for choice in asked.choices])
+        """Translate an HTTP body into an RPC request, applying aliases and auto-placement.
+
+        Paths are never auto-placed, because that would let clients probe the local file system.
+        """
+        request = body.asked(self.aliases.get(body.model, body.model))
+        if not self.places or request.method != "chat" or body.model.startswith(("/", ".")):
+            return request
+        return Asked(request.method, [{**choice, "place": True} for choice in request.choices])
 
     @contextmanager
     def keeping(self, generation: Generation) -> Iterator[None]:
-        """It can be cancelled by its id for as long as the block lasts."""
+        """Register a generation for the duration of the block, so it can be canceled by ID."""
         self.running[generation.generation_id] = generation
         if self.is_stopping:
             self.stop()
@@ -57,7 +60,7 @@ class Desk:
             del self.running[generation.generation_id]
 
     def stop(self) -> None:
-        """End all that runs, or begins yet; each answer says so."""
+        """Abort all running and future generations with a `stopping` error."""
         self.is_stopping = True
         for generation in self.running.values():
             generation.abort(UnavailableError("the server is stopping", code="stopping"))

@@ -1,8 +1,8 @@
-"""One request's answers: n of them side by side, as one sequence of events that ends once.
+"""Merge the RPC streams of a request's `n` choices into one event stream, independently of HTTP.
 
-It knows the node's streams and nothing of HTTP. Whatever ends it early (the node's refusal, a deleted instance, a
-client that left, a cancel by id, the end of the server) is an `abort`: the node is told by the end of its connections,
-and whoever reads gets what had come, then the error.
+Every early termination (rejection, instance deletion, client disconnect, cancellation, shutdown) goes through `abort`.
+That closes the RPC connections, which cancels the work on the node. The consumer receives the buffered events and then
+the error.
 """
 
 import logging
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from exo_cli.api import AsyncClient
 
 CLIENT = "exo serve"
-# So many pieces wait for a client that reads slowly; beyond that its node holds them back.
+# Buffer size for a slow client. A full buffer applies backpressure to the node.
 HELD_PIECES = 64
 Item = dict[str, Any]
 _LOG = logging.getLogger(__name__)
@@ -28,19 +28,19 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """What is asked of the node: a method of its control surface that tells events, with the params of each choice."""
+    """A streaming RPC method, with one set of parameters per choice."""
 
     method: str
     choices: Sequence[Mapping[str, object]]
 
 
 WATCHING = "events"
-"""The one method that has no model work."""
+"""The RPC method that follows the event log; the only streaming method used here that runs no inference."""
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Something new of one of the answers, as the node told it."""
+    """An incremental RPC event for one choice."""
 
     choice: int
     event: Item
@@ -48,7 +48,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """One of the answers is whole."""
+    """The final RPC result of one choice."""
 
     choice: int
     item: Item
@@ -58,28 +58,28 @@ Event = Piece | End
 
 
 class Generation:
-    """`begin` it; then `take` until that gives None, or raises."""
+    """A running request. Call `start`, then `receive_events` until it returns None or raises."""
 
     def __init__(self, generation_id: str, node: "AsyncClient", asked: Asked) -> None:
-        """Nothing is asked yet."""
+        """Prepare the request without sending it."""
         self.generation_id = generation_id
         self._node, self.asked = node, asked
         self.ends = list[End]()
-        """What is whole."""
+        """Results of the choices that have finished."""
         self.has_begun = False
-        """Whether anything was said."""
+        """Whether any choice has produced output."""
         self._fault: ExoError | None = None
         self._scopes = [trio.CancelScope() for _ in asked.choices]
         self._send, self._events = trio.open_memory_channel[Event](HELD_PIECES)
 
     def begin(self, nursery: trio.Nursery) -> None:
-        """Ask, in tasks of their own."""
+        """Start one streaming task per choice."""
         with self._send:
             for choice in range(len(self._scopes)):
                 nursery.start_soon(self._follow, choice, self._send.clone())
 
     def abort(self, error: ExoError) -> bool:
-        """End all answers; the first error counts. False when they had all come: they stay whole."""
+        """Cancel all choices, keeping the first error. Return False, with no effect, if all have already finished."""
         if len(self.ends) == len(self._scopes):
             return False
         self._fault = self._fault or error
@@ -88,9 +88,9 @@ class Generation:
         return True
 
     async def take(self, silence_seconds: float = math.inf) -> list[Event] | None:
-        """All that has come, as soon as there is something; nothing after a silence; None when every answer is whole.
+        """Wait for an event and return all buffered events: `[]` on timeout, None once every choice has finished.
 
-        Raises the ExoError that ended it.
+        Raises the ExoError that aborted the generation.
         """
         with trio.move_on_after(silence_seconds):
             try:
@@ -114,13 +114,13 @@ class Generation:
                             continue
                         self.has_begun = True
                         try:
-                            # Without a pause for others: what came together is written together.
+                            # Avoid a checkpoint, so events that arrive together are written together.
                             send.send_nowait(Piece(choice, event))
                         except trio.WouldBlock:
                             await send.send(Piece(choice, event))
-                    end = End(choice, events.result["item"])
-                    self.ends.append(end)
-                    await send.send(end)
+                    result = End(choice, events.result["item"])
+                    self.ends.append(result)
+                    await send.send(result)
             except ExoError as error:
                 self.abort(error)
             except Exception as error:
@@ -128,6 +128,6 @@ class Generation:
 
 
 def unforeseen(error: Exception) -> ExoError:
-    """What a client is told of a fault of our own; the rest is in the log."""
-    _LOG.error("an answer failed", exc_info=error)
-    return InternalError(f"this is a bug in exo serve: {type(error).__name__}")
+    """Log an unexpected exception and return an error that is safe to send to the client."""
+    _LOG.error("request failed", exc_info=error)
+    return InternalError(f"internal error in exo serve: {type(error).__name__}")

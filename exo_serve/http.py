@@ -1,11 +1,8 @@
-"""An HTTP server: a request in, an exchange to answer it in. It knows nothing of models.
+"""A minimal HTTP/1.1 server built on h11 and trio.
 
-A handler sees the head of a request and asks for the body when it wants it: whoever is refused has not sent much. A
-client that closes its side of the connection has left, even if it would still read: nothing else tells a server so.
-
-One connection: h11's state machine on a socket, with limits and deadlines.
-
-A client that reads slowly waits for itself alone; one that takes nothing for a minute has left, as one that is gone.
+Handlers read the body on demand, so they can reject a request before it is uploaded. A half-closed connection counts as
+a disconnect, because the server cannot tell the two apart. A slow reader blocks only its own connection and is dropped
+after the write timeout.
 """
 
 import json
@@ -22,29 +19,29 @@ from exo_cli.api import UsageError
 
 HEAD_BYTES = 64 << 10
 IDLE_SECONDS, WRITE_SECONDS, LINGER_SECONDS = 75.0, 60.0, 2.0
-# A head is refused when more than its limit is there and it has no end yet: what passes is at most this much larger.
+# h11 applies the size limit only to incomplete headers, so accepted headers can exceed it by up to one chunk.
 _CHUNK_BYTES = 1 << 14
 _UNREAD = frozenset({h11.SEND_BODY, h11.ERROR})
 
 
 class LeftError(Exception):
-    """The client is gone, or takes nothing."""
+    """The client disconnected or stopped reading."""
 
 
 class Wire:
-    """Requests in, events of answers out, one exchange after the other."""
+    """An h11 state machine on a socket, with size limits and timeouts."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
-        """Nothing has come yet."""
+        """Wrap an accepted socket."""
         self._stream = stream
         self._machine = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES)
 
     async def receive(self, seconds: float) -> object:
-        """The next of h11's events.
+        """Return the next h11 event.
 
         Raises:
-            h11.RemoteProtocolError: this is no HTTP.
-            trio.TooSlowError: it did not come in time.
+            h11.RemoteProtocolError: the client sent invalid HTTP.
+            trio.TooSlowError: the timeout expired.
         """
         with trio.fail_after(seconds):
             while (event := self._machine.next_event()) is h11.NEED_DATA:
@@ -58,7 +55,7 @@ class Wire:
             raise LeftError from None
 
     async def send(self, *events: h11.Event) -> None:
-        """Write events, all at once. Raises LeftError."""
+        """Send h11 events in a single write. Raises ClientDisconnectedError."""
         data = b"".join(self._machine.send(event) or b"" for event in events)
         try:
             with trio.fail_after(WRITE_SECONDS):
@@ -67,36 +64,36 @@ class Wire:
             raise LeftError from None
 
     async def send_continue(self) -> None:
-        """Have a client go on that asked whether it may."""
+        """Send `100 Continue` if the client is waiting for it."""
         if self._machine.they_are_waiting_for_100_continue:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
 
     async def wait_left(self) -> None:
-        """Return when the client has closed its side. What it asks meanwhile is kept for its turn."""
-        ahead = 0
+        """Wait until the client closes its side of the connection, buffering any pipelined requests."""
+        buffered_bytes = 0
         with suppress(LeftError):
             while data := await self._read():
                 self._machine.receive_data(data)
-                ahead += len(data)
-                if ahead > HEAD_BYTES:
-                    await trio.sleep_forever()  # enough of it: that it is gone will show when something is written
+                buffered_bytes += len(data)
+                if buffered_bytes > HEAD_BYTES:
+                    await trio.sleep_forever()  # buffer full; the next write will detect a disconnect
 
     def has_whole_request(self) -> bool:
-        """Whether the client has said all. What came of a body that nobody asked for is passed over."""
+        """Discard unread body data that has already arrived, and return whether the request is complete."""
         with suppress(h11.RemoteProtocolError):
             while self._machine.their_state is h11.SEND_BODY and isinstance(self._machine.next_event(), h11.Data):
                 pass
         return self._machine.their_state not in _UNREAD
 
     def begin_anew(self) -> bool:
-        """Be ready for another request; False when this connection has to end."""
+        """Prepare for the next request. Return False if the connection cannot be reused."""
         if self._machine.our_state is not h11.DONE or self._machine.their_state is not h11.DONE:
             return False
         self._machine.start_next_cycle()
         return True
 
     async def linger(self) -> None:
-        """Read away what the client still sends, for a moment: closed at once, it might never see its answer."""
+        """Briefly drain unread input before closing, so that a TCP reset does not discard the response."""
         if self._machine.their_state in _UNREAD:
             with trio.move_on_after(LINGER_SECONDS), suppress(trio.BrokenResourceError):
                 await self._stream.send_eof()
@@ -104,7 +101,7 @@ class Wire:
                     pass
 
 
-# A node reads lines of 16 MiB; as JSON in ASCII a text can be three times as long.
+# The node accepts RPC lines of up to 16 MiB, and ASCII-escaped JSON can triple the size of a text.
 BODY_BYTES = 4 << 20
 BODY_SECONDS = 30.0
 Headers = Mapping[str, str]
@@ -113,7 +110,7 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The head of a request. `path` and what follows its question mark are decoded, headers have lower-case names."""
+    """The request line and headers. `path` and `query` are percent-decoded; header names are lowercase."""
 
     method: str
     path: str
@@ -122,26 +119,26 @@ class Request:
 
 
 class Exchange:
-    """One request and its one answer: `reply` at once, or `begin`, then `write` piece by piece, then `end`.
+    """A request and its response. Call `reply`, or stream with `start_response`, `write` and `end`.
 
-    What is begun in `nursery` is cancelled when the handler returns, and may raise nothing.
+    Tasks started in `nursery` are canceled when the handler returns and must not raise.
     """
 
     def __init__(self, request: Request, wire: Wire, nursery: trio.Nursery) -> None:
-        """Nothing is answered yet."""
+        """Create an exchange whose response has not started."""
         self.request, self.nursery = request, nursery
         self.headers = dict[str, str]()
-        """What goes with any answer."""
+        """Headers added to any response, including errors."""
         self.status = 0
-        """Of the answer, once it has begun."""
+        """The response status, or 0 until the response starts."""
         self._wire = wire
         self._unsent = list[h11.Event]()
 
     async def body(self) -> bytes:
-        """What follows the head. To be asked for once.
+        """Read the whole request body. Call at most once.
 
         Raises:
-            UsageError: `too_large`, `too_slow`, or `bad_body`: it is not what its headers say.
+            UsageError: with code `too_large`, `too_slow` or `bad_body` (the body does not match its headers).
         """
         if int(self.request.headers.get("content-length", 0)) > BODY_BYTES:
             raise _too_large()
@@ -153,13 +150,15 @@ class Exchange:
                 if len(data) > BODY_BYTES:
                     raise _too_large()
         except trio.TooSlowError:
-            raise UsageError(f"nothing more of the body came for {BODY_SECONDS:g} s", code="too_slow") from None
+            raise UsageError(
+                f"timed out reading the request body: no data for {BODY_SECONDS:g} s", code="too_slow"
+            ) from None
         except h11.RemoteProtocolError as error:
-            raise UsageError(f"the body cannot be read: {error}", code="bad_body") from None
+            raise UsageError(f"cannot read the request body: {error}", code="bad_body") from None
         return bytes(data)
 
     def when_left(self, tell: Callable[[], object]) -> None:
-        """Have the end of the client told, once, while the handler runs. The body was read before."""
+        """Call `callback` once if the client disconnects while the handler runs. Read the body first."""
 
         async def watch() -> None:
             await self._wire.wait_left()
@@ -168,77 +167,77 @@ class Exchange:
         self.nursery.start_soon(watch)
 
     async def reply(self, status: int, body: object, headers: Headers | None = None) -> None:
-        """Answer with a whole body, as JSON."""
+        """Send a complete JSON response."""
         data = json.dumps(body).encode()
         self.begin(status, {"content-type": "application/json", "content-length": str(len(data)), **(headers or {})})
         await self.end(data)
 
     def begin(self, status: int, headers: Headers | None = None, data: bytes = b"") -> None:
-        """Begin an answer. It leaves with the next thing that is written."""
-        named = {**self.headers, **(headers or {})}
+        """Queue the status, headers and initial data, to be sent with the next write."""
+        all_headers = {**self.headers, **(headers or {})}
         if not self._wire.has_whole_request():
-            named["connection"] = "close"
+            all_headers["connection"] = "close"
         self.status = status
-        written = [(name.encode(), value.encode("latin-1")) for name, value in named.items()]
-        self._unsent = [h11.Response(status_code=status, headers=written), *self._body(data)]
+        encoded_headers = [(name.encode(), value.encode("latin-1")) for name, value in all_headers.items()]
+        self._unsent = [h11.Response(status_code=status, headers=encoded_headers), *self._body(data)]
 
     async def write(self, data: bytes) -> None:
-        """A piece of the body."""
+        """Send a chunk of the response body."""
         await self._send(*self._body(data))
 
     async def end(self, data: bytes = b"") -> None:
-        """The last piece of the body: the answer is whole."""
+        """Send the final chunk and finish the response."""
         await self._send(*self._body(data), h11.EndOfMessage())
 
     def _body(self, data: bytes) -> list[h11.Event]:
         return [h11.Data(data=data)] if data and self.request.method != "HEAD" else []
 
     async def _send(self, *events: h11.Event) -> None:
-        begun, self._unsent = self._unsent, []
-        await self._wire.send(*begun, *events)
+        pending, self._unsent = self._unsent, []
+        await self._wire.send(*pending, *events)
 
 
 def _too_large() -> UsageError:
-    return UsageError(f"the body is larger than {BODY_BYTES} bytes", code="too_large")
+    return UsageError(f"request body exceeds {BODY_BYTES} bytes", code="too_large")
 
 
 class Server:
-    """Answers whoever comes, each connection one request after the other. A handler lets out nothing but LeftError."""
+    """Serves connections concurrently, and each connection's requests in order."""
 
     def __init__(self, handler: Callable[[Exchange], Awaitable[None]]) -> None:
-        """Nobody is there yet."""
+        """Create a server. `handler` must raise nothing except ClientDisconnectedError."""
         self._handler = handler
         self._is_stopping = False
         self._accepting = trio.CancelScope()
         self._waiting = set[trio.CancelScope]()
 
     async def run(self, listeners: list[trio.SocketListener]) -> None:
-        """Return after `stop`, when all that had been asked is answered."""
+        """Serve until `stop` is called and all in-flight requests have finished."""
         async with trio.open_nursery() as clients:
             with self._accepting:
                 await trio.serve_listeners(self._converse, listeners, handler_nursery=clients)
 
     def stop(self) -> None:
-        """Take no more requests."""
+        """Stop accepting requests and close idle connections."""
         self._is_stopping = True
         self._accepting.cancel()
-        for waiting in self._waiting:
-            waiting.cancel()
+        for idle_scope in self._waiting:
+            idle_scope.cancel()
 
     async def _converse(self, stream: trio.SocketStream) -> None:
-        wire = Wire(stream)
+        connection = Wire(stream)
         try:
             async with stream:
-                while not self._is_stopping and await self._answer(wire):
+                while not self._is_stopping and await self._answer(connection):
                     pass
-                await wire.linger()
+                await connection.linger()
         except LeftError:
             return
         except Exception:
-            _LOG.exception("a connection failed")  # and no other with it
+            _LOG.exception("connection failed")  # other connections are unaffected
 
     async def _answer(self, wire: Wire) -> bool:
-        """One request and its answer; whether another may follow."""
+        """Handle one request and return whether the connection can be reused."""
         try:
             request = await self._next_request(wire)
         except h11.RemoteProtocolError as error:
@@ -256,22 +255,22 @@ class Server:
         return wire.begin_anew()
 
     async def _next_request(self, wire: Wire) -> Request | None:
-        """None when no other comes. Raises h11.RemoteProtocolError."""
-        with trio.CancelScope() as waiting, suppress(trio.TooSlowError):
-            self._waiting.add(waiting)
+        """Read the next request head, or None on close, timeout or shutdown. Raises h11.RemoteProtocolError."""
+        with trio.CancelScope() as idle_scope, suppress(trio.TooSlowError):
+            self._waiting.add(idle_scope)
             try:
                 head = await wire.receive(IDLE_SECONDS)
             finally:
-                self._waiting.discard(waiting)
+                self._waiting.discard(idle_scope)
             return read_head(head) if isinstance(head, h11.Request) else None
         return None
 
 
 def read_head(head: h11.Request) -> Request:
-    """A request as a handler sees it. Raises h11.RemoteProtocolError: its length is told in two ways."""
+    """Convert an h11 request to a `Request`. Raises h11.RemoteProtocolError if the body length is ambiguous."""
     headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
     if headers.keys() >= {"content-length", "transfer-encoding"}:
-        # Whoever stands before us may have believed the other one.
+        # Prevent request smuggling: an upstream proxy may have honored the other header.
         raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding")
     path, _, query = head.target.decode("latin-1").partition("?")
     return Request(head.method.decode("ascii"), unquote(path), headers, dict(parse_qsl(query, keep_blank_values=True)))

@@ -1,9 +1,7 @@
-"""The table of what can be asked.
+"""The route table, request dispatch and the OpenAPI document.
 
-A row's handler answers an exchange or raises an ExoError; an error that comes before the answer is written in the words
-of that row's API.
-
-The table of routes as an OpenAPI 3.1 document, from the bodies that judge the requests.
+A handler either responds or raises an ExoError. Errors raised before the response starts use the error format of the
+route's API.
 """
 
 import os
@@ -29,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def document(routes: "Iterable[Route]") -> Item:
-    """Paths with their bodies."""
+    """Build an OpenAPI 3.1 document from the routes and their request models."""
     table = tuple(routes)
     mode: JsonSchemaMode = "validation"
     bodies = [(route.body, mode) for route in table if route.body is not None]
@@ -49,10 +47,10 @@ def document(routes: "Iterable[Route]") -> Item:
 
 
 def _operation(route: "Route") -> Item:
-    answers = {"200": "The answer", "default": "An error, in the words of this API"}
+    responses = {"200": "Successful response", "default": "Error, in this API's format"}
     operation: Item = {
         "summary": route.summary,
-        "responses": {status: {"description": text} for status, text in answers.items()},
+        "responses": {status: {"description": text} for status, text in responses.items()},
     }
     if route.path.endswith("{id}"):
         text = {"type": "string", "minLength": 1}
@@ -68,8 +66,10 @@ Handle = Callable[[Desk, Exchange, str], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """`path` may end in `{id}`, which takes the rest, slashes too. `body` and `query` are described in the OpenAPI
-    document.
+    """An HTTP endpoint.
+
+    `path` may end in `{id}`, which matches the rest of the URL path, including slashes. `body` and `query` supply the
+    schemas for the OpenAPI document.
     """
 
     method: str
@@ -81,7 +81,7 @@ class Route:
     query: type[Asking] | None = None
 
     def match(self, path: str) -> str | None:
-        """What stands for `{id}` (else nothing), or None: it is another row's."""
+        """Return the `{id}` value in `path` (empty if the route has none), or None if the path does not match."""
         fixed = self.path.removesuffix("{id}")
         if fixed == self.path:
             return "" if path == fixed else None
@@ -89,7 +89,7 @@ class Route:
 
 
 def generating(kind: type[Any], voice: Callable[[str, Any], Voice], prefix: str) -> Handle:
-    """A handler that has a model work: `kind` is the body, `voice` how its API answers."""
+    """Create a handler that parses a `body_type` request, runs inference and serializes the response."""
 
     async def handle(desk: Desk, exchange: Exchange, _id: str) -> None:
         body = read(await exchange.body(), kind, exchange.request.headers.get("content-type", ""))
@@ -107,7 +107,7 @@ async def _generate(desk: Desk, exchange: Exchange, body: Any, voice: Callable[[
 
 
 async def generate_or_load(desk: Desk, exchange: Exchange, _id: str) -> None:
-    """Ollama's way to have a model loaded is to ask it nothing."""
+    """Handle Ollama's `/api/generate`, where an empty prompt is a request to load the model."""
     body = read(await exchange.body(), ollama.GenerateRequest)
     if body.prompt:
         await _generate(desk, exchange, body, ollama.generate_voice, "ollama-")
@@ -116,15 +116,15 @@ async def generate_or_load(desk: Desk, exchange: Exchange, _id: str) -> None:
 
 
 async def cancel(desk: Desk, exchange: Exchange, generation_id: str) -> None:
-    """End a generation of this server; its answer says so."""
+    """Abort a running generation by ID. Its client receives a `cancelled` error."""
     generation = desk.running.get(generation_id)
     if generation is None or not generation.abort(BadStateError("the request was cancelled", code="cancelled")):
-        raise NotFoundError(f"nothing that runs has the id {generation_id!a}")
+        raise NotFoundError(f"no running request with ID {generation_id!a}")
     await exchange.reply(200, {"id": generation_id, "status": "cancelled"})
 
 
-async def describe(_desk: Desk, exchange: Exchange, _id: str) -> None:
-    """This table as an OpenAPI document."""
+async def describe(_context: Desk, exchange: Exchange, _id: str) -> None:
+    """Respond with the OpenAPI document."""
 
     await exchange.reply(200, document(ROUTES))
 
@@ -133,42 +133,42 @@ ROUTES = (
     Route(
         "POST",
         "/v1/chat/completions",
-        "Have a model answer a conversation",
+        "Create a chat completion",
         generating(openai.ChatRequest, openai.ChatVoice, "chatcmpl-"),
         openai.ChatRequest,
     ),
     Route(
         "POST",
         "/v1/completions",
-        "Have a model go on with a text",
+        "Create a text completion",
         generating(openai.CompletionRequest, openai.CompletionVoice, "cmpl-"),
         openai.CompletionRequest,
     ),
     Route(
         "POST",
         "/v1/responses",
-        "Have a model answer, as a response",
+        "Create a model response",
         generating(openai_responses.ResponseRequest, ResponseVoice, "resp_"),
         openai_responses.ResponseRequest,
     ),
     Route(
         "POST",
         "/v1/images/generations",
-        "Have a model make images",
+        "Generate images",
         generating(openai.ImageRequest, openai.ImageVoice, "img_"),
         openai.ImageRequest,
     ),
     Route(
         "POST",
         "/v1/images/edits",
-        "Have a model change an image",
+        "Edit an image",
         generating(openai.ImageEditRequest, openai.ImageVoice, "img_"),
         openai.ImageEditRequest,
     ),
     Route(
         "POST",
         "/v1/messages",
-        "Have a model answer a conversation, as Anthropic does",
+        "Create a message (Anthropic)",
         generating(anthropic.MessagesRequest, anthropic.MessageVoice, "msg_"),
         anthropic.MessagesRequest,
         anthropic.errors,
@@ -176,7 +176,7 @@ ROUTES = (
     Route(
         "POST",
         "/api/chat",
-        "Have a model answer a conversation, as Ollama does",
+        "Create a chat completion (Ollama)",
         generating(ollama.ChatRequest, ollama.chat_voice, "ollama-"),
         ollama.ChatRequest,
         ollama.errors,
@@ -184,47 +184,43 @@ ROUTES = (
     Route(
         "POST",
         "/api/generate",
-        "Have a model answer a prompt, as Ollama does",
+        "Create a text completion (Ollama)",
         generate_or_load,
         ollama.GenerateRequest,
         ollama.errors,
     ),
-    Route("GET", "/api/tags", "List the placed models, as Ollama does", handlers.list_tags, errors=ollama.errors),
-    Route(
-        "GET", "/api/ps", "List the models that are ready, as Ollama does", handlers.list_running, errors=ollama.errors
-    ),
-    Route(
-        "POST", "/api/show", "Show a placed model, as Ollama does", handlers.show_tag, ollama.ShowRequest, ollama.errors
-    ),
+    Route("GET", "/api/tags", "List placed models (Ollama)", handlers.list_tags, errors=ollama.errors),
+    Route("GET", "/api/ps", "List ready models (Ollama)", handlers.list_running, errors=ollama.errors),
+    Route("POST", "/api/show", "Show a placed model (Ollama)", handlers.show_tag, ollama.ShowRequest, ollama.errors),
     Route(
         "POST",
         "/api/pull",
-        "Say whether a model is placed, as Ollama fetches one",
+        "Check that a model is placed (Ollama pull)",
         handlers.pull_tag,
         ollama.ShowRequest,
         ollama.errors,
     ),
-    Route("GET", "/", "Say that somebody is there", handlers.greet),
-    Route("GET", "/api/version", "Show the version, as Ollama does", handlers.show_version, errors=ollama.errors),
-    Route("GET", "/v1/models", "List the placed models", handlers.list_models),
+    Route("GET", "/", "Check that the server is running", handlers.greet),
+    Route("GET", "/api/version", "Show the version (Ollama)", handlers.show_version, errors=ollama.errors),
+    Route("GET", "/v1/models", "List placed models", handlers.list_models),
     Route("GET", "/v1/models/{id}", "Show a placed model", handlers.show_model),
-    Route("POST", "/v1/cancel/{id}", "End an answer by its id", cancel),
-    Route("GET", "/state", "Show the state of the cluster", handlers.show_state),
+    Route("POST", "/v1/cancel/{id}", "Cancel a request by ID", cancel),
+    Route("GET", "/state", "Show the cluster state", handlers.show_state),
     Route(
         "GET",
         "/events",
-        "Follow the log of the cluster",
+        "Stream the cluster event log",
         handlers.follow_events,
         query=handlers.EventsQuery,
     ),
-    Route("GET", "/health", "Say whether a request would be answered", handlers.health),
-    Route("GET", "/metrics", "Measure what was asked and answered, for Prometheus", handlers.measure),
-    Route("GET", "/openapi.json", "Describe all of this", describe),
+    Route("GET", "/health", "Check that a model is ready", handlers.health),
+    Route("GET", "/metrics", "Get Prometheus metrics", handlers.measure),
+    Route("GET", "/openapi.json", "Get the OpenAPI document", describe),
 )
 
 
 async def handle(desk: Desk, exchange: Exchange) -> None:
-    """Answer one request. Raises LeftError."""
+    """Dispatch one request and record it in the metrics. Raises ClientDisconnectedError."""
     routes = _at(exchange.request.path)
     try:
         await _handle(desk, exchange, routes)
@@ -234,8 +230,8 @@ async def handle(desk: Desk, exchange: Exchange) -> None:
 
 async def _handle(desk: Desk, exchange: Exchange, routes: Mapping[str, Route]) -> None:
     request = exchange.request
-    elsewhere = ollama.errors if request.path.startswith("/api/") else openai.errors
-    errors = next((route.errors for route in routes.values()), elsewhere)
+    default_formatter = ollama.errors if request.path.startswith("/api/") else openai.errors
+    format_error = next((route.errors for route in routes.values()), default_formatter)
     try:
         exchange.headers.update(desk.gate.check_page(request.headers))
         if request.method == "OPTIONS":
@@ -248,24 +244,28 @@ async def _handle(desk: Desk, exchange: Exchange, routes: Mapping[str, Route]) -
             raise _nothing_there(request.method, request.path, routes)
         await route.handle(desk, exchange, route.match(request.path) or "")
     except ExoError as error:
-        await refuse(exchange, error, errors)
+        await refuse(exchange, error, format_error)
     except LeftError:
         raise
     except Exception as error:
-        fault = unforeseen(error)
+        internal_error = unforeseen(error)
         if not exchange.status:
-            await refuse(exchange, fault, errors)
+            await refuse(exchange, internal_error, format_error)
 
 
 def _at(path: str) -> dict[str, Route]:
-    """What can be asked at a path, by method."""
+    """Return the routes that match a path, keyed by HTTP method."""
     return {route.method: route for route in ROUTES if route.match(path) is not None}
 
 
 def _nothing_there(method: str, path: str, routes: Mapping[str, Route]) -> ExoError:
     if routes:
         allow = ", ".join(routes)
-        return UsageError(f"{path!a} takes {allow}, not {method}", code="method_not_allowed", details={"allow": allow})
-    # Most often it is the base URL that lacks its end.
+        return UsageError(
+            f"method {method} is not allowed for {path!a}: use {allow}",
+            code="method_not_allowed",
+            details={"allow": allow},
+        )
+    # The usual cause is a base URL without `/v1`.
     hint = f"/v1{path}" if _at(f"/v1{path}") else "/openapi.json"
-    return NotFoundError(f"there is nothing at {path!a}", hint, code="unknown_url")
+    return NotFoundError(f"unknown path {path!a}", hint, code="unknown_url")

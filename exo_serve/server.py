@@ -1,4 +1,4 @@
-"""The life of the server: a socket, whoever comes, and an end in which nobody is left without a word."""
+"""Server lifecycle: listening, signal handling and graceful shutdown."""
 
 import errno
 import os
@@ -19,22 +19,25 @@ NODE_SECONDS = 2.0
 
 
 def run(host: Host, listen: str, desk: Desk) -> None:
-    """Serve until a signal comes; a second one ends at once.
+    """Serve until a signal arrives. A second signal exits immediately.
 
     Raises:
-        UsageError, ConflictError: nothing can listen there, or nobody should.
+        UsageError: the address is invalid, or is not loopback and there are no API keys.
+        ConflictError: the address cannot be bound.
     """
     address, port = split(listen)
     if not desk.gate.keys and not is_loopback(address):
-        raise UsageError(f"on {listen} everybody could ask: that needs keys", "exo serve --api-key-file FILE")
+        raise UsageError(
+            f"listening on non-loopback address {listen} requires API keys", "exo serve --api-key-file FILE"
+        )
     trio.run(_main, host, address, port, desk)
 
 
 def split(listen: str) -> tuple[str, int]:
-    """The two parts of `HOST:PORT`. Raises UsageError."""
+    """Split `HOST:PORT` into host and port. Raises UsageError."""
     address, _, port = listen.rpartition(":")
     if not address or not (port.isascii() and port.isdecimal()) or int(port) > 65535:
-        raise UsageError(f"--listen {listen!a} is not HOST:PORT", "exo serve --listen 127.0.0.1:8000")
+        raise UsageError(f"invalid --listen {listen!a}: expected HOST:PORT", "exo serve --listen 127.0.0.1:8000")
     return address.strip("[]"), int(port)
 
 
@@ -50,7 +53,7 @@ async def _main(host: Host, address: str, port: int, desk: Desk) -> None:
 
 
 async def serve(desk: Desk, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
-    """Answer whoever comes until `stopping` is set. Then all that is open gets its last words, for two seconds."""
+    """Serve until `stopping` is set, then give open responses a grace period to send their final error."""
     server = Server(partial(handle, desk))
 
     async def stop() -> None:
@@ -67,9 +70,9 @@ async def serve(desk: Desk, listeners: list[trio.SocketListener], stopping: trio
 
 
 async def _heed(signals: AsyncIterator[int], host: Host, stopping: trio.Event) -> None:
-    async for number in signals:
+    async for signum in signals:
         if stopping.is_set():
-            os._exit(128 + number)
+            os._exit(128 + signum)
         host.console.say("stopping")
         stopping.set()
 
@@ -80,7 +83,7 @@ async def _listen(host: Host, address: str, port: int) -> list[trio.SocketListen
     except OSError as error:
         reason = error.strerror or str(error)
         if error.errno == errno.EADDRINUSE and (holder := host.port_holder(port)):
-            reason = f"it is in use by {holder}"
+            reason = f"port is in use by {holder}"
         raise ConflictError(f"cannot listen on {address}:{port}: {reason}", "exo serve --listen 127.0.0.1:0") from None
 
 
@@ -91,4 +94,4 @@ async def _say_where(host: Host, desk: Desk, listeners: list[trio.SocketListener
     try:
         await desk.node.call("instances", deadline_seconds=NODE_SECONDS)
     except ExoError as error:
-        host.console.say(f"warning: {error.message}; requests are refused until there is one")
+        host.console.say(f"warning: {error.message}; requests will fail until a node is running")

@@ -1,10 +1,8 @@
-"""Server-sent events, as the APIs of OpenAI and Anthropic stream them, and the dates that answers have.
+"""Send a generation as an HTTP response, either streamed or as one JSON document.
 
-From a generation to an HTTP answer: as a stream with one end, or as one document. The words are the API's own.
-
-The status is decided late: a request that fails before its first word (no such model, a prompt that is too long, a full
-queue) gets the status that says so, streamed or not. After ten seconds of silence a stream begins all the same, with
-keep-alives, and a failure from then on is its last event.
+The status line is deferred, so a request that fails before its first token (unknown model, prompt too long, queue full)
+gets an error status even when streaming. After `KEEP_ALIVE_SECONDS` without output, the stream starts anyway and sends
+keep-alives; a later failure becomes its final event.
 """
 
 import json
@@ -23,7 +21,7 @@ KEEP_ALIVE_SECONDS = 10.0
 RETRY_SECONDS = 1
 _TEMPORARY = frozenset({429, 503})
 _STREAM_HEADERS = {"cache-control": "no-cache", "x-accel-buffering": "no"}
-# By its code where that says more than its kind: a client tries again by itself what is 429 or from 500 on.
+# Error codes take precedence over exit codes. Clients retry 429 and 5xx automatically.
 _BY_CODE = {
     "no_key": 401,
     "wrong_key": 401,
@@ -37,7 +35,7 @@ _BY_CODE = {
 _BY_EXIT = {
     ExitCode.USAGE: 400,
     ExitCode.NOT_FOUND: 404,
-    ExitCode.INFEASIBLE: 400,  # nor will it be in a moment
+    ExitCode.INFEASIBLE: 400,  # retrying would not help
     ExitCode.UNAVAILABLE: 503,
     ExitCode.BAD_STATE: 503,
     ExitCode.TIMEOUT: 504,
@@ -45,61 +43,61 @@ _BY_EXIT = {
 
 
 class StreamVoice(Protocol):
-    """How a stream says things. One object an answer; choices are numbered from 0."""
+    """Serializes one streaming response in an API's wire format. Choices are numbered from 0."""
 
     kind: str
-    """The content type of a stream."""
+    """The Content-Type of the stream."""
 
     @property
     def silence(self) -> bytes:
-        """What says in a stream that it goes on."""
+        """The bytes sent to keep an idle stream open."""
 
     def begin(self) -> bytes:
-        """The first words of a stream."""
+        """Serialize the stream's preamble."""
 
     def piece(self, piece: Piece) -> bytes:
-        """Something new, in a stream."""
+        """Serialize incremental output for one choice."""
 
     def end(self, end: End) -> bytes:
-        """A choice is whole, in a stream."""
+        """Serialize the final result of one choice."""
 
     def over(self) -> bytes:
-        """The last words of a stream that ended well."""
+        """Serialize the terminator of a successful stream."""
 
     def broken(self, error: ExoError) -> bytes:
-        """The last words of one that did not: one error object, then the mark that ends every stream of this API."""
+        """Serialize an error object, followed by the API's stream terminator."""
 
 
 class Voice(StreamVoice, Protocol):
-    """How one API says things, streamed or whole."""
+    """Serializes both streaming and non-streaming responses for one API."""
 
     def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
-        """All of it as one document."""
+        """Build the non-streaming response body from all deltas and results."""
 
 
 Errors = Callable[[int, ExoError], Item]
-"""An error as one API writes it, by its HTTP status."""
+"""Builds an API's error body from an HTTP status and an error."""
 
 
 def status_of(error: ExoError) -> int:
-    """The HTTP status that says what an error of ours says."""
+    """Map an error to its HTTP status."""
     return _BY_CODE.get(error.code) or _BY_EXIT.get(error.exit_code, 500)
 
 
 def said(error: ExoError) -> str:
-    """An error's message with what to try, as every API has it."""
+    """Format an error's message and hints as one string."""
     return "\n".join([error.message, *(f"try: {hint}" for hint in error.hints)])
 
 
 def text_in(pieces: Sequence[Piece], choice: int = 0, kind: str = "chunk") -> str:
-    """All that one of the answers says, or its `reasoning`."""
-    return "".join(piece.event["text"] for piece in pieces if piece.choice == choice and piece.event["type"] == kind)
+    """Concatenate one choice's text deltas of the given kind (`chunk` or `reasoning`)."""
+    return "".join(delta.event["text"] for delta in pieces if delta.choice == choice and delta.event["type"] == kind)
 
 
 def blocks_in(pieces: Sequence[Piece]) -> list[Item]:
-    """What an answer consists of: its events in their order, those that go on with a text joined."""
+    """Convert deltas to ordered content blocks, merging adjacent text of the same type."""
     blocks = list[Item]()
-    for kind, events in groupby((piece.event for piece in pieces), key=lambda event: str(event["type"])):
+    for kind, events in groupby((delta.event for delta in pieces), key=lambda event: str(event["type"])):
         if kind == "call":
             blocks += events
         else:
@@ -108,7 +106,7 @@ def blocks_in(pieces: Sequence[Piece]) -> list[Item]:
 
 
 async def refuse(exchange: Exchange, error: ExoError, errors: Errors) -> None:
-    """Answer with an error."""
+    """Send an error response, with Retry-After and Allow headers where they apply."""
     status = status_of(error)
     headers = {"retry-after": str(RETRY_SECONDS)} if status in _TEMPORARY else {}
     if methods := error.details.get("allow"):
@@ -117,7 +115,7 @@ async def refuse(exchange: Exchange, error: ExoError, errors: Errors) -> None:
 
 
 async def answer(exchange: Exchange, generation: Generation, voice: Voice, *, stream: bool) -> None:
-    """Say what a generation comes to. Raises the ExoError that came before the first word."""
+    """Run a generation and send its response. Raises any ExoError that occurs before the response starts."""
     if stream:
         await tell(exchange, generation, voice)
     else:
@@ -126,21 +124,23 @@ async def answer(exchange: Exchange, generation: Generation, voice: Voice, *, st
 
 
 def _begin(exchange: Exchange, generation: Generation) -> None:
-    left = BadStateError("the client closed its side of the connection before the answer was whole", code="cancelled")
-    exchange.when_left(partial(generation.abort, left))
+    disconnect_error = BadStateError(
+        "the client closed its side of the connection before the response was complete", code="cancelled"
+    )
+    exchange.when_left(partial(generation.abort, disconnect_error))
     generation.begin(exchange.nursery)
 
 
 async def _whole(generation: Generation, voice: Voice) -> Item:
-    said = list[Event]()
+    all_events = list[Event]()
     while (events := await generation.take()) is not None:
-        said += events
-    pieces = [event for event in said if isinstance(event, Piece)]
-    return voice.whole(pieces, [event for event in said if isinstance(event, End)])
+        all_events += events
+    deltas = [event for event in all_events if isinstance(event, Piece)]
+    return voice.whole(deltas, [event for event in all_events if isinstance(event, End)])
 
 
 async def tell(exchange: Exchange, generation: Generation, voice: StreamVoice) -> None:
-    """Stream what a generation comes to. Raises the ExoError that came before the first word."""
+    """Run a generation and stream its output. Raises any ExoError that occurs before the stream starts."""
     _begin(exchange, generation)
     events = await generation.take(KEEP_ALIVE_SECONDS)
     exchange.begin(200, {"content-type": voice.kind, **_STREAM_HEADERS}, voice.begin())
@@ -148,12 +148,12 @@ async def tell(exchange: Exchange, generation: Generation, voice: StreamVoice) -
         while events is not None:
             await exchange.write(b"".join(_said(voice, event) for event in events) or voice.silence)
             events = await generation.take(KEEP_ALIVE_SECONDS)
-        last = voice.over()
+        final_frame = voice.over()
     except LeftError:
         raise
     except Exception as error:
-        last = voice.broken(error if isinstance(error, ExoError) else unforeseen(error))
-    await exchange.end(last)
+        final_frame = voice.broken(error if isinstance(error, ExoError) else unforeseen(error))
+    await exchange.end(final_frame)
 
 
 def _said(voice: StreamVoice, event: Event) -> bytes:
@@ -162,20 +162,20 @@ def _said(voice: StreamVoice, event: Event) -> bytes:
 
 KIND = "text/event-stream"
 KEEP_ALIVE = b": keep-alive\n\n"
-"""A comment: every client passes over it."""
+"""An SSE comment, which clients ignore."""
 
 
 def event(data: Item, name: str = "") -> bytes:
-    """One event; Anthropic's have a name beside what they say."""
-    named = f"event: {name}\n" if name else ""
-    return f"{named}data: {json.dumps(data, separators=(',', ':'))}\n\n".encode()
+    """Encode a server-sent event with JSON data and an optional event name."""
+    name_line = f"event: {name}\n" if name else ""
+    return f"{name_line}data: {json.dumps(data, separators=(',', ':'))}\n\n".encode()
 
 
 def now_seconds() -> int:
-    """A date as OpenAI writes it."""
-    return int(time.time())  # noqa: TID251 - a date
+    """Return the current Unix time, as used in OpenAI responses."""
+    return int(time.time())  # noqa: TID251 - wall-clock timestamp
 
 
 def now_text() -> str:
-    """A date as Ollama writes it."""
-    return datetime.fromtimestamp(time.time(), UTC).isoformat().replace("+00:00", "Z")  # noqa: TID251 - a date
+    """Return the current UTC time in RFC 3339 format, as used in Ollama responses."""
+    return datetime.fromtimestamp(time.time(), UTC).isoformat().replace("+00:00", "Z")  # noqa: TID251 - timestamp

@@ -1,8 +1,6 @@
-"""What a request asks, judged at the door: one object with the fields that its API has, no other.
+"""Strict parsing of JSON bodies, multipart forms and query strings.
 
-A field that we have no answer to is refused by name rather than passed over, unless it holds what does nothing anyway.
-
-Forms with files (multipart/form-data), as browsers and clients of image APIs send them.
+An unsupported field is rejected by name instead of ignored, unless its value would have no effect.
 """
 
 import re
@@ -18,17 +16,17 @@ from exo_cli.api import UsageError
 
 
 def fields_of(data: bytes, content_type: str) -> dict[str, str | bytes]:
-    """The fields of a form: text, or bytes where they are a file.
+    """Parse a multipart form into its fields: bytes for files, strings otherwise.
 
     Raises:
-        UsageError: it is no such form.
+        UsageError: the body is not valid multipart/form-data.
     """
     if not content_type.lower().startswith("multipart/form-data"):
-        raise UsageError("the body has to be a form (multipart/form-data)")
+        raise UsageError("request body must be multipart/form-data")
     head = f"Content-Type: {content_type}\r\n\r\n".encode("latin-1", "replace")
     form = BytesParser(policy=HTTP).parsebytes(head + data)
     if not form.is_multipart() or form.defects:
-        raise UsageError("the form cannot be read: its parts do not end where they should")
+        raise UsageError("invalid multipart form: missing or malformed boundary")
     return dict(_field(part) for part in cast("list[Message]", form.get_payload()))
 
 
@@ -36,30 +34,30 @@ def _field(part: Message) -> tuple[str, str | bytes]:
     name = part.get_param("name", header="content-disposition")
     data = part.get_payload(decode=True)
     if not isinstance(name, str) or not isinstance(data, bytes):
-        raise UsageError("the form cannot be read: a part has no name")
+        raise UsageError("invalid multipart form: a part has no name")
     try:
         return name, data if part.get_filename() is not None else data.decode()
     except UnicodeDecodeError:
-        raise UsageError(f"{name}: no UTF-8") from None
+        raise UsageError(f"{name}: invalid UTF-8") from None
 
 
 Body = TypeVar("Body", bound="Asking")
 CHOICES_AT_MOST = 8
-# What stands in the place of a fault besides names: which of several kinds was tried.
+# Matches the union branch labels that pydantic puts between field names in an error location.
 _IS_KIND = re.compile(r"str$|constrained-str$|list\[")
 SEEDS = 1 << 32
-"""Seeds are below."""
+"""Exclusive upper bound for seeds."""
 
 
 class Asking(BaseModel):
-    """The body of a request."""
+    """Base class for request models: strict types and no unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
     media_type: ClassVar[str] = "application/json"
 
 
 class TextPart(Asking):
-    """A part of a message that is text."""
+    """A text part of a message."""
 
     type: Literal["text", "input_text", "output_text"]
     text: str
@@ -84,10 +82,10 @@ Stops = Stop | Annotated[list[Stop], Field(max_length=16)]
 
 
 def read(data: bytes, kind: type[Body], content_type: str = "") -> Body:
-    """What a request asks.
+    """Parse and validate a request body.
 
     Raises:
-        UsageError: it is none of that kind; `details["param"]` is the field at fault.
+        UsageError: the body is invalid; `details["param"]` names the offending field.
     """
     try:
         if kind.media_type == "application/json":
@@ -98,7 +96,7 @@ def read(data: bytes, kind: type[Body], content_type: str = "") -> Body:
 
 
 def read_query(query: Mapping[str, str], kind: type[Body]) -> Body:
-    """What the end of a URL asks. Raises UsageError as `read` does."""
+    """Validate query parameters. Raises UsageError like `parse_body`."""
     try:
         return kind.model_validate(query, strict=False)
     except ValidationError as error:
@@ -106,33 +104,33 @@ def read_query(query: Mapping[str, str], kind: type[Body]) -> Body:
 
 
 def _refusal(error: ValidationError) -> UsageError:
-    faults = error.errors(include_url=False, include_input=False)
-    # Where a text or a list will do, a list is no text: that is not what is wrong with it.
-    first = next((fault for fault in faults if fault["type"] != "string_type"), faults[0])
+    errors = error.errors(include_url=False, include_input=False)
+    # For a `str | list` field, report the error inside the list instead of "not a string".
+    first = next((detail for detail in errors if detail["type"] != "string_type"), errors[0])
     param = ".".join(str(part) for part in first["loc"] if not _IS_KIND.match(str(part)))
-    what = "not known here" if first["type"] == "extra_forbidden" else _sentence(first["msg"])
-    return UsageError(f"{param or 'the body'}: {what}", details={"param": param or None})
+    reason = "unknown field" if first["type"] == "extra_forbidden" else _sentence(first["msg"])
+    return UsageError(f"{param or 'request body'}: {reason}", details={"param": param or None})
 
 
 def text_of(content: str | Sequence[TextPart] | None) -> str:
-    """A message's content as one text."""
+    """Join a message's content parts into one string."""
     if content is None or isinstance(content, str):
         return content or ""
     return "".join(part.text for part in content)
 
 
 def stops_of(stops: Stops | None) -> list[str]:
-    """One or several texts to stop at, as a list."""
+    """Return the stop sequences as a list."""
     return [stops] if isinstance(stops, str) else stops or []
 
 
 def without_none(**fields: Any) -> dict[str, Any]:
-    """The fields that were given: the others are the node's to choose."""
+    """Return the fields that are not None, so the node applies its defaults to the rest."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
 def choosing(temperature: float | None, top_p: float | None) -> dict[str, Any]:
-    """How tokens are drawn. `top_p` 0 leaves the likeliest alone: for the node, that is a temperature of 0."""
+    """Build the node's sampling parameters. `top_p=0` means greedy decoding and maps to temperature 0."""
     return {"temperature": 0.0} if top_p == 0 else without_none(temperature=temperature, top_p=top_p)
 
 
