@@ -1,7 +1,7 @@
-"""Schemas: what the documents of `-o json` hold, as JSON Schema; a file for each kind, with its name.
+"""JSON Schemas for `-o json` output, one file per document kind.
 
-`shapes`, `machine` and `replays` say it, `writing` makes the files. Here they are read, so that no command waits for
-pydantic.
+`models` and `replay` define the documents, and `generate` renders the files. This module only reads the files, so
+commands avoid importing pydantic.
 """
 
 import json
@@ -11,7 +11,7 @@ from typing import Any
 FOLDER = Path(__file__).parent
 SUFFIX = ".schema.json"
 ERROR = "Error"
-# What a command prints, and `--fields` and `-o value=PATH` choose from.
+# The document kinds each command prints. `--fields` and `-o value=PATH` select from their fields.
 PRINTED = {
     "apply": ("ChangeList",),
     "cluster init": ("Invitation",),
@@ -61,23 +61,23 @@ PRINTED = {
 
 
 def kinds() -> list[str]:
-    """Every kind of document, and that of errors."""
+    """Return the names of all document kinds, including `Error`."""
     return sorted(path.name.removesuffix(SUFFIX) for path in FOLDER.glob(f"*{SUFFIX}"))
 
 
 def text_of(kind: str) -> str:
-    """The schema of a kind."""
+    """Return the JSON Schema text for a document kind."""
     return (FOLDER / f"{kind}{SUFFIX}").read_text(encoding="utf-8")
 
 
 def fields_of(command: str) -> tuple[str, ...]:
-    """What the things that a command prints can have; empty where that may be anything."""
-    found = [fields_in(kind) for kind in PRINTED.get(command, ())]
-    return tuple(dict.fromkeys(name for names in found for name in names)) if all(found) else ()
+    """Return the field names of the items a command prints, or `()` if any field is allowed."""
+    fields_per_kind = [fields_in(kind) for kind in PRINTED.get(command, ())]
+    return tuple(dict.fromkeys(name for names in fields_per_kind for name in names)) if all(fields_per_kind) else ()
 
 
 def fields_in(kind: str) -> tuple[str, ...]:
-    """What the things in a kind of document can have; empty where that may be anything, as in those of plugins."""
+    """Return the item field names of a document kind, or `()` if any field is allowed (e.g. plugin kinds)."""
     if kind not in kinds():
         return ()
     properties: dict[str, Any] = json.loads(text_of(kind))["properties"]

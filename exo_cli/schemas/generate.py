@@ -1,4 +1,4 @@
-"""Writing: the JSON Schema of each kind of document, from its shape."""
+"""Generate the JSON Schema of each document kind from its pydantic model."""
 
 import json
 from typing import Any, cast
@@ -46,41 +46,43 @@ LISTED = (
     Awaited, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel, Plugin,
     Reached, Reason, Runner, Setting, Task,
 )  # fmt: skip
-# What is printed as it is, with nothing around it.
+# Kinds that are printed without an envelope.
 BARE: dict[str, tuple[TypeAdapter[Any], str]] = {
     "Delta": (TypeAdapter(Delta), "A line of --watch -o jsonl."),
     "Record": (TypeAdapter(Record), "A line of exo events."),
-    "State": (state.ADAPTER, "What exo state prints."),
+    "State": (state.ADAPTER, "Output of exo state."),
 }
 
-KINDS = (*(each.__name__ for each in SINGLE), *(f"{each.__name__}List" for each in LISTED), ERROR, *BARE)
+KINDS = (*(model.__name__ for model in SINGLE), *(f"{model.__name__}List" for model in LISTED), ERROR, *BARE)
 
 
 def texts() -> dict[str, str]:
-    """The file of every kind, by its name."""
-    single, listed = (
-        [_document(each, key) for each in shapes] for shapes, key in ((SINGLE, "item"), (LISTED, "items"))
+    """Return the contents of every schema file, keyed by file name."""
+    item_schemas, list_schemas = (
+        [_document(model, key) for model in models] for models, key in ((SINGLE, "item"), (LISTED, "items"))
     )
-    error = _around(Failure, {"error": None}, "An error, one line on stderr.")
-    bare = [_headed(about, cast("Plain", _tidy(shape.json_schema()))) for shape, about in BARE.values()]
-    documents = zip(KINDS, [*single, *listed, error, *bare], strict=True)
-    return {f"{kind}{SUFFIX}": json.dumps(each, indent=1) + "\n" for kind, each in documents}
+    error = _around(Failure, {"error": None}, "An error, printed as one line on stderr.")
+    unwrapped = [
+        _headed(description, cast("Plain", _tidy(adapter.json_schema()))) for adapter, description in BARE.values()
+    ]
+    documents = zip(KINDS, [*item_schemas, *list_schemas, error, *unwrapped], strict=True)
+    return {f"{kind}{SUFFIX}": json.dumps(schema, indent=1) + "\n" for kind, schema in documents}
 
 
 def _document(shape: type[BaseModel], key: str) -> Plain:
     name = shape.__name__ + ("List" if key == "items" else "")
     head: Plain = {"kind": {"const": name}, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
-    return _around(shape, {**head, key: None}, f"What is printed with -o json: {name}.")
+    return _around(shape, {**head, key: None}, f"Output of -o json: {name}.")
 
 
 def _around(shape: type[BaseModel], properties: Plain, description: str) -> Plain:
-    """The schema of an object whose last property holds the shape; `items` has many."""
+    """Build an object schema whose last property holds `model`, or an array of them if it is named `items`."""
     inner = cast("Plain", _tidy(shape.model_json_schema()))
-    parts = inner.pop("$defs", {})
+    definitions = inner.pop("$defs", {})
     key = next(reversed(properties))
     properties = {**properties, key: {"type": "array", "items": inner} if key == "items" else inner}
-    around: Plain = {"type": "object", "properties": properties, "required": list(properties)}
-    return _headed(description, {**around, **({"$defs": parts} if parts else {})})
+    envelope: Plain = {"type": "object", "properties": properties, "required": list(properties)}
+    return _headed(description, {**envelope, **({"$defs": definitions} if definitions else {})})
 
 
 def _headed(description: str, schema: Plain) -> Plain:
@@ -89,13 +91,16 @@ def _headed(description: str, schema: Plain) -> Plain:
 
 
 def _tidy(schema: object, *, names: bool = False) -> object:
-    """Without what repeats names, and open to fields of newer versions. `names`: the keys are those of fields."""
+    """Strip titles and defaults from a schema, and allow fields added by newer versions.
+
+    `keys_are_names` means the keys at this level are field or definition names, not schema keywords.
+    """
     if isinstance(schema, list):
-        return [_tidy(each) for each in cast("list[object]", schema)]
+        return [_tidy(value) for value in cast("list[object]", schema)]
     if not isinstance(schema, dict):
         return schema
     return {
-        key: _tidy(each, names=key in {"properties", "$defs"} and not names)
-        for key, each in cast("Plain", schema).items()
-        if names or not (key in {"title", "default"} or (key == "additionalProperties" and each is False))
+        key: _tidy(value, names=key in {"properties", "$defs"} and not names)
+        for key, value in cast("Plain", schema).items()
+        if names or not (key in {"title", "default"} or (key == "additionalProperties" and value is False))
     }

@@ -1,9 +1,7 @@
-"""Shapes: the things that commands print, field by field.
+"""Pydantic models of the commands' JSON output, imported only to generate schemas.
 
-Only who writes the schemas imports this. What is always there has no default. Fields are added, and none is renamed or
-taken away: scripts rely on them.
-
-Shapes of what is found on one machine: programs, settings, ports, and what its node has said. See `shapes`.
+Fields that are always present have no default. Scripts depend on class and field names: add fields, but never rename or
+remove them.
 """
 
 from typing import Any, Literal
@@ -11,13 +9,13 @@ from typing import Any, Literal
 from pydantic import BaseModel, Field
 
 from exo_cli.engine.core.chunks import Usage
-from exo_cli.engine.core.placement.explain import KindOfPlan as FoundKind
+from exo_cli.engine.core.placement.explain import KindOfPlan as BasePlanKind
 from exo_cli.engine.core.placement.explain import Nearest, NodeFit
 from exo_cli.engine.runner.protocol import Memory
 
 
 class Plugin(BaseModel):
-    """A command of another package."""
+    """A command plugin. `standing` is its status; `import_said` is the output it printed on import."""
 
     name: str
     standing: str
@@ -33,7 +31,7 @@ class Plugin(BaseModel):
 
 
 class Reached(BaseModel):
-    """A port of another node, or the beacon of an interface, as it is seen from here."""
+    """The result of probing a peer's port or an interface's discovery beacon from this machine."""
 
     peer: str
     port: int
@@ -44,7 +42,7 @@ class Reached(BaseModel):
 
 
 class Finding(BaseModel):
-    """Something that `exo doctor` looked at: well, note or wrong. `remedy` is a command."""
+    """The result of an `exo doctor` check. `state` is well, note or wrong; `remedy` is a suggested command."""
 
     check: str
     state: str
@@ -53,7 +51,7 @@ class Finding(BaseModel):
 
 
 class LogLine(BaseModel):
-    """A line that a node has said; of a traceback there is only the text."""
+    """A line of a node's log. Traceback lines have only `text`."""
 
     at: str | None
     level: str | None
@@ -62,7 +60,7 @@ class LogLine(BaseModel):
 
 
 class Setting(BaseModel):
-    """What an option is where it is not on the command line, and who says so."""
+    """The default value of an option and its source."""
 
     key: str
     value: Any
@@ -70,7 +68,7 @@ class Setting(BaseModel):
 
 
 class Version(BaseModel):
-    """This program."""
+    """The exo version, Python version and platform."""
 
     version: str
     python: str
@@ -82,7 +80,7 @@ Plain = dict[str, Any]
 
 
 class Node(BaseModel):
-    """A node. What stands after `version` is told by the node that is asked, and of itself alone."""
+    """A cluster node. The fields after `version` are reported only for the connected node."""
 
     node_id: str
     name: str
@@ -119,7 +117,7 @@ class Node(BaseModel):
 
 
 class Runner(BaseModel):
-    """A runner process. `layers` [start, end); `memory` is known of those of the node that is asked."""
+    """A runner process. `layers` is [start, end); `memory` is reported only for runners on the connected node."""
 
     runner_id: str
     instance_id: str | None
@@ -143,7 +141,7 @@ class Runner(BaseModel):
 
 
 class Rule(BaseModel):
-    """A rule of the planner, and what it says."""
+    """A planner rule, whether it fires (`acts`), and why."""
 
     rule: str
     acts: bool
@@ -151,7 +149,7 @@ class Rule(BaseModel):
 
 
 class Reason(BaseModel):
-    """Why nothing happens to a runner."""
+    """An explanation of why a runner is not making progress."""
 
     runner_id: str
     node_id: str
@@ -161,7 +159,7 @@ class Reason(BaseModel):
 
 
 class Shard(BaseModel):
-    """A node's part of a plan."""
+    """The part of a placement assigned to one node."""
 
     node_id: str
     layers: Layers
@@ -170,18 +168,18 @@ class Shard(BaseModel):
 
 
 class Failure(BaseModel):
-    """What went wrong. `code` is for programs and stays as it is, `exit` is what the command ends with."""
+    """An error. `code` is a stable machine-readable identifier; `exit` is the command's exit code."""
 
     code: str
     exit: int
     message: str
     hints: list[str]
     details: Plain
-    causes: list[str] = Field(default=[], description="With --verbose.")
+    causes: list[str] = Field(default=[], description="Underlying causes, included with --verbose.")
 
 
 class Instance(BaseModel):
-    """A placed model, or one that would be: then it has the figures of the plan."""
+    """A placed model, or a planned one with its placement estimates. `wish` is the placement request."""
 
     instance_id: str
     model: str | None = None
@@ -211,7 +209,7 @@ class Instance(BaseModel):
 
 
 class Change(BaseModel):
-    """What `exo apply` does to an instance: created, changed, unchanged or deleted."""
+    """The effect of `exo apply` on an instance: created, changed, unchanged or deleted."""
 
     instance_id: str | None
     model: str
@@ -219,14 +217,14 @@ class Change(BaseModel):
     why: str | None
 
 
-class KindOfPlan(FoundKind):
-    """A way to place a model, or why it is none."""
+class KindOfPlan(BasePlanKind):
+    """A placement option for a model, or the reason it is infeasible."""
 
     model: str
 
 
 class Fault(BaseModel):
-    """Something that is not as it should be; a fatal one does not mend itself."""
+    """A cluster health problem, described by `what`. A fatal problem does not resolve on its own."""
 
     id: str
     what: str
@@ -234,7 +232,7 @@ class Fault(BaseModel):
 
 
 class Download(BaseModel):
-    """A model on its way to a node."""
+    """The progress of a model download on one node."""
 
     model: str
     node_id: str
@@ -243,7 +241,7 @@ class Download(BaseModel):
 
 
 class Status(BaseModel):
-    """The cluster at a glance, as one node sees it."""
+    """A summary of the cluster, as seen by one node."""
 
     health: str
     faults: list[Fault]
@@ -269,7 +267,7 @@ class Status(BaseModel):
 
 
 class Task(BaseModel):
-    """A request at work: counts and times, and nothing of what is said."""
+    """A running request. Includes counts and timings, but no prompt or completion text."""
 
     task_id: str
     kind: str | None
@@ -285,7 +283,11 @@ class Task(BaseModel):
 
 
 class Model(BaseModel):
-    """A model on a machine, or a name that somebody gave to one."""
+    """A local model or preset.
+
+    `here_bytes` is the size present locally, `keeper` is the source of the files, and `right` lists the files that
+    passed verification.
+    """
 
     model: str
     status: str | None = None
@@ -311,7 +313,7 @@ class Model(BaseModel):
 
 
 class NodeModel(BaseModel):
-    """A model on one of the nodes."""
+    """A model stored on a cluster node. `here_bytes` is the size present there; `keeper` is the source of the files."""
 
     node_id: str
     node: str
@@ -331,7 +333,7 @@ class NodeModel(BaseModel):
 
 
 class FoundModel(BaseModel):
-    """A model that can be had."""
+    """A model search result. `here` is true if the model is available locally."""
 
     model: str
     name: str | None
@@ -344,7 +346,7 @@ class FoundModel(BaseModel):
 
 
 class ModelFit(BaseModel):
-    """A model of the catalogue, as it would be placed now."""
+    """How a catalog model would fit on the cluster now."""
 
     model: str
     name: str
@@ -358,14 +360,14 @@ class ModelFit(BaseModel):
 
 
 class Awaited(BaseModel, extra="allow"):
-    """What was waited for, with all that a thing of its kind has."""
+    """A target of `exo wait`, with all the fields of its resource type."""
 
     target: str
     status: str | None = None
 
 
 class Invitation(BaseModel):
-    """What lets one machine in. `code` and `command` are told once, to who made it."""
+    """An invitation that admits one machine. `code` and `command` are shown only once, on creation."""
 
     code: str | None = None
     address: str
@@ -375,7 +377,7 @@ class Invitation(BaseModel):
 
 
 class Cluster(BaseModel):
-    """A cluster, and who may join it."""
+    """A cluster's identity, members and open invitation."""
 
     cluster_id: str | None
     fingerprint: str | None
@@ -388,7 +390,10 @@ class Cluster(BaseModel):
 
 
 class Rotation(BaseModel):
-    """A new secret: which nodes have it, which get it when they answer again, and which are left outside."""
+    """The result of a secret rotation.
+
+    `nodes` have the new secret, `late` nodes receive it when they reconnect, and `outside` nodes are excluded.
+    """
 
     cluster_id: str | None
     fingerprint: str
@@ -398,7 +403,7 @@ class Rotation(BaseModel):
 
 
 class Delta(BaseModel):
-    """A change of a list that is watched; `object` is what came, changed or went."""
+    """A change to a watched list. `object` is the added, modified or deleted item."""
 
     type: Literal["ADDED", "MODIFIED", "DELETED", "SYNCED", "RESYNC"]
     revision: int | None
@@ -406,7 +411,7 @@ class Delta(BaseModel):
 
 
 class Chat(BaseModel):
-    """An answer of a model."""
+    """A chat completion."""
 
     text: str
     task_id: str

@@ -1,4 +1,4 @@
-"""Replays: what `exo replay -o json` prints, field by field, as `shapes` does for all else."""
+"""Pydantic models of `exo replay -o json` output. The compatibility rules in `models` apply."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from exo_cli.schemas.models import Plain, Reason
 
 
 class Finding(BaseModel):
-    """Something in a log that should not be."""
+    """An invariant violation in a log. `look` is a command for inspecting it."""
 
     kind: str
     id: str
@@ -22,7 +22,7 @@ class Finding(BaseModel):
 
 
 class Replay(BaseModel):
-    """What a log adds up to, and what was asked of it."""
+    """The state after replaying a log, with any query results. `story` is the event trace."""
 
     format: str | None
     events: int
@@ -41,7 +41,7 @@ class Replay(BaseModel):
 
 
 class Alignment(BaseModel):
-    """Several logs side by side."""
+    """A comparison of several nodes' logs."""
 
     logs: list[Plain]
     agreed_upto: int
@@ -54,7 +54,7 @@ class Alignment(BaseModel):
 
 
 class Lanes(BaseModel):
-    """What was in which state when."""
+    """A timeline of state changes, with one lane per resource."""
 
     first_index: int
     last_index: int
@@ -66,7 +66,7 @@ class Lanes(BaseModel):
 
 
 class Trial(BaseModel):
-    """What is found in an edited log."""
+    """The findings in an edited log, compared with the original. `grave` is true if any is serious."""
 
     findings: list[Finding]
     vanished: list[Finding]
@@ -75,7 +75,7 @@ class Trial(BaseModel):
 
 
 class Parting(BaseModel):
-    """Where another reducer comes to another state."""
+    """The point (`parts_at`) at which an alternative reducer's state diverges."""
 
     records: int
     parts_at: Any
@@ -85,7 +85,7 @@ class Parting(BaseModel):
 
 
 class Rerun(BaseModel):
-    """Whether a recording has the same effects today."""
+    """The result of rerunning a recording and comparing its effects with the recorded ones."""
 
     path: str
     format: str
