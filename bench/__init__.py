@@ -1,1 +1,1 @@
-"""Measurements, each as a ratio against a floor or a peer: `python -m bench [NAME...]`. Never part of a test."""
+"""Benchmarks against a baseline or a reference implementation: `python -m bench [NAME...]`."""

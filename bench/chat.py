@@ -1,5 +1,6 @@
-"""A chat with a node beside the same asked of mlx_lm in its own process: the same prompts, weights, numbers, threads
-and library for matrix products. A round of one, then a round of the other; no token ends an answer.
+"""Benchmark a chat through a node against in-process mlx_lm.
+
+Both use the same prompts, weights, dtype, thread count and BLAS. Rounds are interleaved and EOS is disabled.
 """
 
 import os
@@ -21,36 +22,36 @@ from tests.e2e.cluster import Home
 
 ROUNDS, TOKENS = 7, 96
 Timed = tuple[float, float]
-"""Seconds until the first token, and for each of the others."""
+"""(time to first token, time per subsequent token), in seconds."""
 
 
 def timed(pieces: Iterator[object]) -> Timed:
-    """An answer of so many tokens, as it comes."""
-    began = time.perf_counter()
+    """Consume a stream of `TOKENS` tokens and return its latencies."""
+    start = time.perf_counter()
     next(pieces)
-    first = time.perf_counter()
+    first_token_at = time.perf_counter()
     for _ in pieces:
         pass
-    return first - began, (time.perf_counter() - first) / (TOKENS - 1)
+    return first_token_at - start, (time.perf_counter() - first_token_at) / (TOKENS - 1)
 
 
 def ours(home: Home, model: str, text: str) -> Timed:
-    """Asked of the node as `exo chat` does."""
-    said, sampling = [{"role": "user", "content": text}], {"temperature": 0, "max_tokens": TOKENS}
+    """Time one chat request over the node's RPC socket, as `exo chat` sends it."""
+    messages, sampling = [{"role": "user", "content": text}], {"temperature": 0, "max_tokens": TOKENS}
     with home.client() as client:
-        events = client.stream("chat", model=model, messages=said, sampling=sampling)
+        events = client.stream("chat", model=model, messages=messages, sampling=sampling)
         return timed(event for event in events if event["type"] == "chunk")
 
 
 def theirs(folder: str) -> None:
-    """In a process of its own: the same of each line."""
+    """Generate with mlx_lm for each prompt on stdin and print the latencies. Runs in a subprocess."""
     import mlx_lm
 
     model, tokenizer = mlx_lm.load(folder)
     for line in sys.stdin:
-        said = [{"role": "user", "content": line.strip()}]
+        messages = [{"role": "user", "content": line.strip()}]
 
-        def answer(said: list[dict[str, str]] = said) -> Iterator[object]:
+        def answer(said: list[dict[str, str]] = messages) -> Iterator[object]:
             prompt = tokenizer.apply_chat_template(said, add_generation_prompt=True)
             yield from mlx_lm.stream_generate(model, tokenizer, prompt, max_tokens=TOKENS)
 
@@ -58,22 +59,22 @@ def theirs(folder: str) -> None:
 
 
 def run() -> list[Row]:
-    """The way through the cluster."""
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        folder = endless(Path(name))
-        home = Home(Path(name) / "home", Path(name) / "scratch")
+    """Measure the throughput and first-token overhead of chatting through a node."""
+    with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
+        model_dir = endless(Path(temp_dir))
+        home = Home(Path(temp_dir) / "home", Path(temp_dir) / "scratch")
         stack.callback(home.close)
         home.start()
-        model = placed(home, model=str(folder), engine="mlx")
-        environment = os.environ | blas_environment(Path(name), threads_for(cores(), 1))
-        _, ask = stack.enter_context(asked("bench.chat", widened(folder), environment=environment))
-        texts = [f"{number} ships and a bird: tell a long story." for number in range(ROUNDS + 1)]
-        rounds = [(*ours(home, model, text), *ask(text)) for text in texts][1:]
-    first, each, their_first, their_each = map(list, zip(*rounds, strict=True))
-    later = 1000 * statistics.median(mine - other for mine, other in zip(first, their_first, strict=True))
+        model = placed(home, model=str(model_dir), engine="mlx")
+        environment = os.environ | blas_environment(Path(temp_dir), threads_for(cores(), 1))
+        _, query_worker = stack.enter_context(asked("bench.chat", widened(model_dir), environment=environment))
+        prompts = [f"{number} ships and a bird: tell a long story." for number in range(ROUNDS + 1)]
+        rounds = [(*ours(home, model, text), *query_worker(text)) for text in prompts][1:]
+    ttft, tpot, baseline_ttft, baseline_tpot = map(list, zip(*rounds, strict=True))
+    overhead_ms = 1000 * statistics.median(exo - baseline for exo, baseline in zip(ttft, baseline_ttft, strict=True))
     return [
-        Row("tokens a second, exo chat / mlx_lm in process", ratio(their_each, each), 0.97, spread=spread(their_each)),
-        Row("its first token, later", later, 25, at_least=False, spread=spread(their_first), unit="ms"),
+        Row("tokens/s, exo chat / mlx_lm in process", ratio(baseline_tpot, tpot), 0.97, spread=spread(baseline_tpot)),
+        Row("time to first token, overhead", overhead_ms, 25, at_least=False, spread=spread(baseline_ttft), unit="ms"),
     ]
 
 

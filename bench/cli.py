@@ -1,4 +1,4 @@
-"""How soon short commands answer, beside a Python that does nothing; and how soon a shell goes on after a TAB."""
+"""Benchmark CLI startup against a bare interpreter, and shell completion latency."""
 
 import os
 import shutil
@@ -27,70 +27,76 @@ BARS = {
 
 
 def rounds(environment: dict[str, str], commands: dict[str, tuple[str, ...]]) -> dict[str, list[float]]:
-    """Seconds that each takes from its start to its end: of a few runs in turn the best, again and again."""
+    """Time the commands in interleaved rounds, keeping the best wall time of every `BEST_OF` runs."""
 
     def run(words: tuple[str, ...]) -> None:
         subprocess.run(words, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
 
-    work = {name: lambda words=words: run(words) for name, words in commands.items()}
-    taken = interleaved(work, ROUNDS, time.perf_counter)
+    work = {name: lambda argv=argv: run(argv) for name, argv in commands.items()}
+    timings = interleaved(work, ROUNDS, time.perf_counter)
     return {
-        name: [min(each[start : start + BEST_OF]) for start in range(0, ROUNDS, BEST_OF)]
-        for name, each in taken.items()
+        name: [min(samples[start : start + BEST_OF]) for start in range(0, ROUNDS, BEST_OF)]
+        for name, samples in timings.items()
     }
 
 
 def starts(home: Home) -> list[Row]:
-    """Each command over the floor."""
+    """Measure each command's run time relative to `python -c pass`."""
     home.start()
-    taken = rounds(
-        home.environment, {"floor": FLOOR, **{name: (str(PROGRAM), *words) for name, (words, _) in BARS.items()}}
+    timings = rounds(
+        home.environment, {"baseline": FLOOR, **{name: (str(PROGRAM), *argv) for name, (argv, _) in BARS.items()}}
     )
-    floor = taken["floor"]
-    rows = [Row("python -c pass", 1000 * statistics.median(floor), unit="ms")]
+    baseline = timings["baseline"]
+    rows = [Row("python -c pass", 1000 * statistics.median(baseline), unit="ms")]
     return rows + [
-        Row(f"exo {name} / python -c pass", ratio(taken[name], floor), bar, at_least=False, spread=spread(floor))
-        for name, (_, bar) in BARS.items()
+        Row(
+            f"exo {name} / python -c pass",
+            ratio(timings[name], baseline),
+            threshold,
+            at_least=False,
+            spread=spread(baseline),
+        )
+        for name, (_, threshold) in BARS.items()
     ]
 
 
 def beside_plugins(home: Home, folder: Path) -> list[Row]:
-    """`exo --help` where many packages have commands, each of which would take a second to import."""
+    """Measure `exo --help` with many installed plugins that would each take a second to import."""
     for number in range(PLUGINS):
         info = folder / f"slow{number}-1.0.dist-info"
         info.mkdir(parents=True)
         (info / "entry_points.txt").write_text(f"[exo.commands.v1]\nslow{number} = slow{number}:app\n")
-        (folder / f"slow{number}.py").write_text('"""A slow one."""\nimport time\ntime.sleep(1)\n')
-    crowded = home.environment | {"PYTHONPATH": str(folder)}
-    words = (str(PROGRAM), "--help")
-    taken = rounds(crowded, {"without": (str(PROGRAM), "--no-plugins", "--help"), "with": words})
-    without = taken["without"]
+        (folder / f"slow{number}.py").write_text('"""A slow plugin."""\nimport time\ntime.sleep(1)\n')
+    environment = home.environment | {"PYTHONPATH": str(folder)}
+    argv = (str(PROGRAM), "--help")
+    timings = rounds(environment, {"without": (str(PROGRAM), "--no-plugins", "--help"), "with": argv})
+    baseline = timings["without"]
     name = f"exo --help with {PLUGINS} plugins / without"
-    return [Row(name, ratio(taken["with"], without), 1.15, at_least=False, spread=spread(without))]
+    return [Row(name, ratio(timings["with"], baseline), 1.15, at_least=False, spread=spread(baseline))]
 
 
 def hanging(home: Home, folder: Path, noise: float) -> list[Row]:
-    """From TAB to the next key, in each shell that is there, beside a node that answered once and says nothing now."""
+    """Measure how long TAB blocks each installed shell when the node responds once and then hangs."""
     rows = list[Row]()
-    os.environ["EXO_HOME"] = str(home.path)  # shells take it from here
+    os.environ["EXO_HOME"] = str(home.path)  # inherited by the shells
     with FakeNode(home.paths.control_socket, {"complete": result({"lines": ["i-7b2e\tsmollm2"]})}) as node:
         subprocess.run((str(PROGRAM), *BARS["TAB for an instance"][0]), stdout=subprocess.DEVNULL, check=True)
         node.hello = None
         for name in filter(shutil.which, ("bash", "zsh", "fish")):
             (folder / name).mkdir()
             with closing(Shell(name, PROGRAM, folder / name)) as shell:
-                taken = [shell.tab_seconds("exo delete ") for _ in range(TABS)]
-            what = f"{name}: TAB with a node that hangs"
-            rows.append(Row(what, 1000 * min(taken), 150, at_least=False, spread=noise, unit="ms"))
+                timings = [shell.tab_seconds("exo delete ") for _ in range(TABS)]
+            label = f"{name}: TAB with a hung node"
+            rows.append(Row(label, 1000 * min(timings), 150, at_least=False, spread=noise, unit="ms"))
     return rows
 
 
 def run() -> list[Row]:
-    """With a node that runs, then with one that hangs."""
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        folder = Path(name)
-        homes = [Home(folder / each, folder / f"{each}-scratch") for each in ("a", "b")]
+    """Run the startup, plugin and completion benchmarks."""
+    with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
+        directory = Path(temp_dir)
+        homes = [Home(directory / home_name, directory / f"{home_name}-scratch") for home_name in ("a", "b")]
         for home in homes:
             stack.callback(home.close)
-        rows = starts(homes[0]) + beside_plugins(homes[0], folder / "site")
-        return rows + hanging(homes[1], folder, max(row.spread for row in rows))
+        rows = starts(homes[0]) + beside_plugins(homes[0], directory / "site")
+        return rows + hanging(homes[1], directory, max(row.spread for row in rows))

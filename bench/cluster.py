@@ -1,4 +1,4 @@
-"""What a cluster takes: until a wish is acknowledged, and until a node has joined one with a long history."""
+"""Benchmark command acknowledgment latency and the time to join a cluster with a long log."""
 
 import shutil
 import statistics
@@ -22,13 +22,13 @@ CLIENTS, ROUNDS = 8, 50
 
 
 class Homes:
-    """Homes in a folder, whose nodes end with it."""
+    """Creates node homes in a directory and stops their nodes when the exit stack closes."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._folder, self._stack, self._count = folder, stack, count()
 
     def new(self) -> Home:
-        """One more."""
+        """Create a home for one more node."""
         number = next(self._count)
         home = Home(self._folder / f"h{number}", self._folder / f"s{number}", self._folder / "cache")
         self._stack.callback(home.close)
@@ -36,26 +36,26 @@ class Homes:
 
 
 def acknowledged(home: Home, script: Path) -> tuple[list[float], list[float]]:
-    """Seconds until a node has said yes to a placement, and to the end of it, many times."""
-    placed, deleted = list[float](), list[float]()
+    """Return the acknowledgment latencies of repeated place and delete commands, in seconds."""
+    place_seconds, delete_seconds = list[float](), list[float]()
     with home.client() as client:
         for number in range(WISHES + 1):
-            began = time.perf_counter()
+            start = time.perf_counter()
             item = client.call("place", model=f"m{number}", engine=f"scripted:{script}", new=True)["item"]
-            placed.append(time.perf_counter() - began)
-            which = {"instance_id": item["instance_id"]}
-            for _ in client.stream("wait", **which, **{"for": "ready"}):
+            place_seconds.append(time.perf_counter() - start)
+            target = {"instance_id": item["instance_id"]}
+            for _ in client.stream("wait", **target, **{"for": "ready"}):
                 pass
-            began = time.perf_counter()
-            client.call("delete", **which)
-            deleted.append(time.perf_counter() - began)
-            for _ in client.stream("wait", **which, **{"for": "deleted"}):
+            start = time.perf_counter()
+            client.call("delete", **target)
+            delete_seconds.append(time.perf_counter() - start)
+            for _ in client.stream("wait", **target, **{"for": "deleted"}):
                 pass
-    return placed[1:], deleted[1:]
+    return place_seconds[1:], delete_seconds[1:]
 
 
 def wishes_a_second(home: Home) -> float:
-    """Many clients at once, each of which takes this node out of use and into use again."""
+    """Return commands per second with concurrent clients that repeatedly drain and uncordon the node."""
     node_id = home.show()["node_id"]
 
     def ask(_: int) -> None:
@@ -65,30 +65,30 @@ def wishes_a_second(home: Home) -> float:
                     pass
                 client.call("uncordon", node_id=node_id)
 
-    began = time.perf_counter()
+    start = time.perf_counter()
     with ThreadPoolExecutor(CLIENTS) as clients:
         list(clients.map(ask, range(CLIENTS)))
-    return CLIENTS * ROUNDS / (time.perf_counter() - began)
+    return CLIENTS * ROUNDS / (time.perf_counter() - start)
 
 
 def wishes(homes: Homes, script: Path) -> list[Row]:
-    """On one node, then on the same with two more."""
+    """Measure command latency and throughput with one node and then with three."""
     first, rows = homes.new(), list[Row]()
     first.start()
-    for nodes, bar in ((1, 5), (3, 15)):
+    for nodes, threshold in ((1, 5), (3, 15)):
         others = [homes.new() for _ in range(nodes - 1)]
         for home in others:
             home.start(peer=first)
         wait_until(lambda nodes=nodes: len(first.call("status")["item"]["voters"]) == nodes, "voters", 30)
-        for what, taken in zip(("place", "delete"), acknowledged(first, script), strict=True):
-            name = f"{what} acknowledged, {nodes} node{'s' if nodes > 1 else ''} (p50)"
-            rows.append(Row(name, 1e3 * statistics.median(taken), bar, at_least=False, unit="ms"))
+        for command, timings in zip(("place", "delete"), acknowledged(first, script), strict=True):
+            name = f"{command} acknowledged, {nodes} node{'s' if nodes > 1 else ''} (p50)"
+            rows.append(Row(name, 1e3 * statistics.median(timings), threshold, at_least=False, unit="ms"))
         rows.append(Row(f"acknowledged, {CLIENTS} clients, {nodes} nodes", wishes_a_second(first), unit="1/s"))
     return rows
 
 
 def a_past(node_id: str, n_events: int) -> Iterator[Event]:
-    """A cluster of one node, which has said again and again how it is."""
+    """Yield `n_events` events of a single-node cluster, mostly node info updates."""
     facts = NodeFacts(name="n", version="1", memory_bytes=1 << 34, memory_available_bytes=1 << 33, cores=8)
     yield TermStarted(master=node_id, cluster_id="c-bench")
     yield NodeJoined(node_id=node_id, facts=facts, incarnation=1)
@@ -96,7 +96,7 @@ def a_past(node_id: str, n_events: int) -> Iterator[Event]:
 
 
 def with_past(homes: Homes, n_events: int) -> Home:
-    """A node that runs, with so much behind it."""
+    """Start a node whose log already has `n_events` events."""
     home = homes.new()
     node_id = str(home.start()["node_id"])
     home.stop()
@@ -107,28 +107,28 @@ def with_past(homes: Homes, n_events: int) -> Home:
 
 
 def joining(homes: Homes, master: Home) -> float:
-    """Seconds from the start of a node until it has all that the master has."""
+    """Return the seconds a new node takes to start and catch up with the master."""
     home = homes.new()
-    began = time.perf_counter()
+    start = time.perf_counter()
     home.start(peer=master)
     head = master.call("status")["item"]["index"]
     wait_until(lambda: home.call("status")["item"]["index"] >= head, "the same state", 60)
-    taken = time.perf_counter() - began
+    elapsed = time.perf_counter() - start
     home.stop()
-    return taken
+    return elapsed
 
 
 def joins(homes: Homes) -> list[Row]:
-    """With a long history and with a short one, in turn."""
+    """Compare join times for a long and a short log, in interleaved rounds."""
     long, short = with_past(homes, LONG), with_past(homes, SHORT)
-    taken = [(joining(homes, long), joining(homes, short)) for _ in range(JOINS + 1)][1:]
-    longer, shorter = ([*each] for each in zip(*taken, strict=True))
+    timings = [(joining(homes, long), joining(homes, short)) for _ in range(JOINS + 1)][1:]
+    long_seconds, short_seconds = ([*column] for column in zip(*timings, strict=True))
     name = f"join, {LONG:,} events of history / {SHORT:,}"
-    return [Row(name, ratio(longer, shorter), 1.2, at_least=False, spread=spread(shorter))]
+    return [Row(name, ratio(long_seconds, short_seconds), 1.2, at_least=False, spread=spread(short_seconds))]
 
 
 def run() -> list[Row]:
-    """Wishes first: what a long log leaves in memory would be measured with them."""
+    """Measure commands before joins, so the long log's memory use does not skew them."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         script = folder / "script"

@@ -1,8 +1,8 @@
-"""Decoding the small model at growing contexts: our loop against mlx_lm's own, in one process on the same threads.
+"""Benchmark exo's decode loop against mlx_lm's at increasing context lengths, in one process.
 
-The cache is filled with random numbers, because what is in it does not change the time and reading 8,000 tokens of
-prompt would take most of it. Greedy on both sides; the median token of a round, a round
-of one after a round of the other.
+The KV cache is filled with random values: its contents do not affect timing, and a real 8,000-token prefill would
+dominate the run. Both sides decode greedily on the same threads. Rounds are interleaved, and each reports its median
+token latency.
 """
 
 import json
@@ -26,28 +26,31 @@ ROUNDS, TOKENS, SKIPPED = 5, 16, 4
 
 
 def token_seconds(tokens: Iterator[object]) -> float:
-    """The median time from each token to the next, without the first ones."""
-    taken, before = [], time.perf_counter()
+    """Return the median inter-token latency in seconds, excluding warmup tokens."""
+    intervals, previous = [], time.perf_counter()
     for _ in tokens:
         now = time.perf_counter()
-        taken.append(now - before)
-        before = now
-    return statistics.median(taken[SKIPPED:])
+        intervals.append(now - previous)
+        previous = now
+    return statistics.median(intervals[SKIPPED:])
 
 
 def filled(make: Callable[[], list[Any]], keys: int, width: int, length: int) -> list[Any]:
-    """A cache that has seen `length` positions."""
+    """Create a KV cache that holds `length` positions of random values."""
     import mlx.core as mx
 
-    cache, seen = make(), mx.random.normal((1, keys, length, width))
+    cache, kv = make(), mx.random.normal((1, keys, length, width))
     for entry in cache:
-        entry.update_and_fetch(seen, seen)
+        entry.update_and_fetch(kv, kv)
         mx.eval(entry.keys, entry.values)
     return cache
 
 
 def measured(cache_folder: Path, threads: int) -> None:
-    """In a process that has an OpenBLAS preloaded: lines of [context, ours, theirs], seconds a token by round."""
+    """Print one JSON line per context length: [length, exo, mlx_lm], with seconds per token for each round.
+
+    Runs in a subprocess with OpenBLAS preloaded.
+    """
     import mlx.core as mx
     from mlx_lm.generate import generate_step
 
@@ -64,55 +67,57 @@ def measured(cache_folder: Path, threads: int) -> None:
 
     device.set_blas_threads(threads)
     folder = open_folder(converted_in(cache_folder, gguf_file()), cache_folder)
-    whole = Share(range(LAYERS))
-    model = load_model(folder, whole, Precision(False, ""), lambda *_: None, lambda: False)
+    all_layers = Share(range(LAYERS))
+    model = load_model(folder, all_layers, Precision(False, ""), lambda *_: None, lambda: False)
     hasten(model, threads)
-    # Nothing ends an answer but its length.
+    # Disable EOS so every request runs to max_tokens.
     vocabulary = open_vocabulary(folder.path, folder.config).endless()
-    stage = Stage(model, whole)
+    stage = Stage(model, all_layers)
     norm, head = stage._norm, model.model.embed_tokens.as_linear
-    heads, width = model.args.num_key_value_heads, model.args.hidden_size // model.args.num_attention_heads
+    n_kv_heads, head_dim = model.args.num_key_value_heads, model.args.hidden_size // model.args.num_attention_heads
 
     def plain(tokens: mx.array, cache: list[Any]) -> mx.array:
-        """The model as mlx_lm calls it; the stage has taken its norm away."""
+        """Run a full forward pass for mlx_lm, reapplying the final norm that the stage detached."""
         return head(norm(model.model(tokens, cache=cache)))
 
     def ours(length: int) -> Iterator[object]:
-        """The tokens of a request whose cache has seen so much already."""
+        """Yield the tokens of a request whose KV cache starts with `length` positions."""
         forward = Alone(stage)
-        forward.fork = lambda number, *_: forward.rows.put(number, filled(stage.new_cache, heads, width, length))
+        forward.fork = lambda number, *_: forward.rows.put(
+            number, filled(stage.new_cache, n_kv_heads, head_dim, length)
+        )
         batch = Batch(forward, vocabulary, Limits(10**6, CPU_CHUNK, 1, lambda: 0))
-        batch.begin("t", asked, lambda: False)
+        batch.begin("t", params, lambda: False)
         while batch.working:
-            yield from (made for _, made in batch.step() if isinstance(made, Piece) and made.tokens)
+            yield from (output for _, output in batch.step() if isinstance(output, Piece) and output.tokens)
 
-    asked = ChatParams(
+    params = ChatParams(
         messages=(ChatMessage(role="user", content="hello"),),
         sampling=Sampling(temperature=0, max_tokens=TOKENS + SKIPPED),
-        stop=("never said",),
+        stop=("unused stop",),
     )
-    prompt = mx.array(vocabulary.prompt(asked.messages))
+    prompt = mx.array(vocabulary.prompt(params.messages))
     for length in CONTEXTS:
-        taken: tuple[list[float], list[float]] = ([], [])
+        timings: tuple[list[float], list[float]] = ([], [])
         for _ in range(ROUNDS):
-            taken[0].append(token_seconds(ours(length)))
-            cache = filled(stage.new_cache, heads, width, length)
+            timings[0].append(token_seconds(ours(length)))
+            cache = filled(stage.new_cache, n_kv_heads, head_dim, length)
             steps = generate_step(prompt, plain, max_tokens=TOKENS + SKIPPED, prompt_cache=cache)
-            taken[1].append(token_seconds(steps))
-        print(json.dumps([length, *taken]), flush=True)
+            timings[1].append(token_seconds(steps))
+        print(json.dumps([length, *timings]), flush=True)
 
 
 def run() -> list[Row]:
-    """In a process of its own, because the library has to be there before mlx."""
+    """Run the decode benchmark in a subprocess, because OpenBLAS must load before MLX."""
     threads = threads_for(cores(), 1)
     rows = []
-    with tempfile.TemporaryDirectory() as name:
-        environment = {**os.environ, **blas_environment(Path(name), threads)}
-        command = [sys.executable, "-m", "bench.decode", name, str(threads)]
-        told = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=environment).stdout
-    for length, ours, theirs in map(json.loads, told.splitlines()):
-        rows.append(Row(f"decode at {length}, ours / mlx_lm", ratio(theirs, ours), 0.97, spread=spread(theirs)))
-        rows.append(Row(f"decode at {length}, tokens a second", 1 / statistics.median(ours), unit="1/s"))
+    with tempfile.TemporaryDirectory() as temp_dir:
+        environment = {**os.environ, **blas_environment(Path(temp_dir), threads)}
+        command = [sys.executable, "-m", "bench.decode", temp_dir, str(threads)]
+        output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=environment).stdout
+    for length, exo, baseline in map(json.loads, output.splitlines()):
+        rows.append(Row(f"decode at {length}, exo / mlx_lm", ratio(baseline, exo), 0.97, spread=spread(baseline)))
+        rows.append(Row(f"decode at {length}, tokens/s", 1 / statistics.median(exo), unit="1/s"))
     return rows
 
 

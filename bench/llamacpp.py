@@ -1,7 +1,7 @@
-"""The engine llamacpp against llama.cpp used directly: the same file, threads, room and prompts, a round of each.
+"""Benchmark the llamacpp engine against direct use of llama.cpp, with the mlx engine for reference.
 
-Ours is a real runner process behind its pipes; theirs is the same library in a process of its own, asked as its
-documents say. Both are timed from the question to the end of the answer. The mlx engine is beside them for comparison.
+exo runs as a real runner process; the baseline calls the same library in its own process. Both use the same model file,
+threads, context size and prompts, and are timed end to end in interleaved rounds.
 """
 
 import os
@@ -28,29 +28,29 @@ from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import Child
 
 ROUNDS, TOKENS, MANY, CONTEXT = 5, 64, 8, 4096
-KINDS = {"reads": (1, 400, 1), "writes": (1, 0, TOKENS), "many": (MANY, 0, TOKENS)}
-"""How many questions at once, how many words before each, and how many tokens the answers may have."""
+KINDS = {"prefill": (1, 400, 1), "decode": (1, 0, TOKENS), "batch": (MANY, 0, TOKENS)}
+"""(concurrent requests, padding words per prompt, max tokens) for each workload."""
 
 
 def questions(kind: str, number: int) -> list[str]:
-    """Prompts that nobody has asked before, and that are answered at length."""
+    """Build unique prompts that produce long completions."""
     count, words, _ = KINDS[kind]
-    # What is told apart comes first: nothing of a prompt may be known from the one before.
-    return [f"{number} ships and {each} birds: tell a long story. {'word ' * words}" for each in range(count)]
+    # The unique part comes first, to avoid prefix cache hits.
+    return [f"{number} ships and {index} birds: tell a long story. {'word ' * words}" for index in range(count)]
 
 
 def ours(child: Child, kind: str, number: int) -> float:
-    """Seconds from the questions to the last answer."""
-    began = time.perf_counter()
-    for each, text in enumerate(questions(kind, number)):
-        child.ask(f"{kind}-{number}-{each}", text, temperature=0, max_tokens=KINDS[kind][2])
+    """Return the seconds an exo runner takes to complete one round of a workload."""
+    start = time.perf_counter()
+    for index, text in enumerate(questions(kind, number)):
+        child.ask(f"{kind}-{number}-{index}", text, temperature=0, max_tokens=KINDS[kind][2])
     for _ in range(KINDS[kind][0]):
         assert child.until(lambda report: isinstance(report, Done), 600).reason != "error"
-    return time.perf_counter() - began
+    return time.perf_counter() - start
 
 
 def a_server(threads: int) -> Any:
-    """llama.cpp's own, with the small model and as many seats as our engine gives it."""
+    """Start llama.cpp's server with the test model and the same slot count as exo's engine."""
     import xllamacpp
 
     params = xllamacpp.CommonParams()
@@ -61,7 +61,7 @@ def a_server(threads: int) -> Any:
 
 
 def theirs(threads: int) -> None:
-    """In a process of its own: the same of each line with a kind and a number."""
+    """Print llama.cpp's time for each `WORKLOAD ROUND` line on stdin. Runs in a subprocess."""
     server = a_server(threads)
 
     def ask(text: str, tokens: int) -> None:
@@ -69,48 +69,57 @@ def theirs(threads: int) -> None:
         server.handle_chat_completions({"messages": messages, "max_tokens": tokens, "temperature": 0})
 
     for line in sys.stdin:
-        kind, number = line.split()
-        began = time.perf_counter()
-        asking = [threading.Thread(target=ask, args=(text, KINDS[kind][2])) for text in questions(kind, int(number))]
-        for each in asking:
-            each.start()
-        for each in asking:
-            each.join()
-        print(time.perf_counter() - began, flush=True)
+        workload, round_index = line.split()
+        start = time.perf_counter()
+        clients = [
+            threading.Thread(target=ask, args=(text, KINDS[workload][2]))
+            for text in questions(workload, int(round_index))
+        ]
+        for client in clients:
+            client.start()
+        for client in clients:
+            client.join()
+        print(time.perf_counter() - start, flush=True)
 
 
 def run() -> list[Row]:
-    """The bars of the engine on this machine's CPU."""
+    """Measure the llamacpp engine's speed and memory use on the CPU."""
     threads = threads_for(cores(), 1)
-    taken: dict[tuple[str, str], list[float]] = {}
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        cache = Path(name)
-        with_mlx = stack.enter_context(Child(cache=cache, env=blas_environment(cache, threads)))
-        with_llamacpp = stack.enter_context(Child(cache=cache, env={"PYTHONPATH": str(FOLDER)}))
-        for engine, child in (("mlx", with_mlx), ("llamacpp", with_llamacpp)):
+    timings: dict[tuple[str, str], list[float]] = {}
+    with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
+        cache = Path(temp_dir)
+        mlx_runner = stack.enter_context(Child(cache=cache, env=blas_environment(cache, threads)))
+        llamacpp_runner = stack.enter_context(Child(cache=cache, env={"PYTHONPATH": str(FOLDER)}))
+        for engine, child in (("mlx", mlx_runner), ("llamacpp", llamacpp_runner)):
             child.make_ready(engine, model=gguf_file(), threads=threads, layers=LAYERS, context=CONTEXT)
         environment = {**os.environ, "PYTHONPATH": str(FOLDER)}
-        pid, ask = stack.enter_context(asked("bench.llamacpp", threads, environment=environment))
-        # The mlx engine by itself: what it leaves in the processor's caches would cost whoever comes after it.
-        both = {"ours": partial(ours, with_llamacpp), "theirs": lambda kind, number: ask(f"{kind} {number}")[0]}
-        for sides in (both, {"mlx": partial(ours, with_mlx)}):
-            for number, kind, who in product(range(ROUNDS + 1), KINDS, sides):
-                seconds = sides[who](kind, number)
-                if number:
-                    taken.setdefault((who, kind), []).append(seconds)
-        memory = [psutil.Process(each).memory_info().rss for each in (with_llamacpp.pid, pid)]
+        pid, query_worker = stack.enter_context(asked("bench.llamacpp", threads, environment=environment))
+        # Run the mlx engine separately: it would evict the next measurement's data from the CPU caches.
+        llamacpp_sides = {
+            "exo": partial(ours, llamacpp_runner),
+            "baseline": lambda workload, round_index: query_worker(f"{workload} {round_index}")[0],
+        }
+        for sides in (llamacpp_sides, {"mlx": partial(ours, mlx_runner)}):
+            for round_index, workload, side in product(range(ROUNDS + 1), KINDS, sides):
+                seconds = sides[side](workload, round_index)
+                if round_index:
+                    timings.setdefault((side, workload), []).append(seconds)
+        memory = [psutil.Process(process_id).memory_info().rss for process_id in (llamacpp_runner.pid, pid)]
 
     def row(what: str, kind: str, bar: float) -> Row:
-        floor = taken["theirs", kind]
-        return Row(f"{what}, ours / llama.cpp directly", ratio(floor, taken["ours", kind]), bar, spread=spread(floor))
+        baseline = timings["baseline", kind]
+        return Row(f"{what}, exo / llama.cpp", ratio(baseline, timings["exo", kind]), bar, spread=spread(baseline))
 
     return [
-        row("prompt", "reads", 0.9),
-        row("one stream", "writes", 0.9),
-        row("eight streams", "many", 0.85),
-        Row("memory, ours / llama.cpp directly", memory[0] / memory[1], 1.5, at_least=False),
-        *(Row(f"{kind}, llamacpp / mlx", ratio(taken["mlx", kind], taken["ours", kind])) for kind in KINDS),
-        Row("one stream, seconds", statistics.median(taken["ours", "writes"]), unit="s"),
+        row("prefill", "prefill", 0.9),
+        row("one stream", "decode", 0.9),
+        row("eight streams", "batch", 0.85),
+        Row("memory, exo / llama.cpp", memory[0] / memory[1], 1.5, at_least=False),
+        *(
+            Row(f"{workload}, llamacpp / mlx", ratio(timings["mlx", workload], timings["exo", workload]))
+            for workload in KINDS
+        ),
+        Row("one stream, seconds", statistics.median(timings["exo", "decode"]), unit="s"),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Measuring: things one after another, again and again, and the median of their ratios."""
+"""Benchmark helpers: interleaved timing, worker subprocesses and summary statistics."""
 
 import statistics
 import subprocess
@@ -13,7 +13,11 @@ NOISY = 0.15
 
 
 class Row(NamedTuple):
-    """A figure and the bar that it is held to. `spread` is that of the floor alone: noise that is not judged."""
+    """A benchmark result. The field names are the keys in bench/results/*.json.
+
+    `what` is the label and `bar` the pass threshold: a minimum if `at_least`, otherwise a maximum. `spread` is the
+    baseline's relative spread; above `MAX_SPREAD`, the result is reported as noisy and not checked.
+    """
 
     what: str
     value: float
@@ -34,23 +38,23 @@ class Row(NamedTuple):
 def interleaved(
     work: Mapping[str, Callable[[], object]], rounds: int = ROUNDS, clock: Callable[[], float] = time.process_time
 ) -> dict[str, list[float]]:
-    """Seconds of each (of CPU, unless a clock is given) in rounds of one after another; the first one warms up."""
-    taken: dict[str, list[float]] = {name: [] for name in work}
-    for number in range(rounds + 1):
+    """Time the workloads in alternation after one warmup round. Return seconds per round (CPU time by default)."""
+    timings: dict[str, list[float]] = {name: [] for name in work}
+    for round_index in range(rounds + 1):
         for name, run in work.items():
-            began = clock()
+            start = clock()
             run()
-            if number:
-                taken[name].append(clock() - began)
-    return taken
+            if round_index:
+                timings[name].append(clock() - start)
+    return timings
 
 
 @contextmanager
 def asked(
-    module: str, *words: object, environment: Mapping[str, str] | None = None
+    module: str, *args: object, environment: Mapping[str, str] | None = None
 ) -> Iterator[tuple[int, Callable[[str], list[float]]]]:
-    """A module in a process of its own, which answers each line with one of numbers: its pid, and what asks it."""
-    command = [sys.executable, "-m", module, *map(str, words)]
+    """Run a module as a subprocess. Yield its PID and a function that sends a line and reads back a line of numbers."""
+    command = [sys.executable, "-m", module, *map(str, args)]
     with subprocess.Popen(
         command, env=environment, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as process:
@@ -60,17 +64,17 @@ def asked(
         def ask(line: str) -> list[float]:
             process.stdin.write(f"{line}\n")
             process.stdin.flush()
-            return [float(each) for each in process.stdout.readline().split()]
+            return [float(value) for value in process.stdout.readline().split()]
 
         yield process.pid, ask
         process.stdin.close()
 
 
 def ratio(floor: list[float], other: list[float]) -> float:
-    """The median of floor / other, round by round."""
-    return statistics.median(one / two for one, two in zip(floor, other, strict=True))
+    """Return the median of the pairwise ratios of two series."""
+    return statistics.median(a / b for a, b in zip(floor, other, strict=True))
 
 
 def spread(taken: list[float]) -> float:
-    """How far apart the rounds of one thing are, as a part of their median."""
+    """Return the range of the samples as a fraction of their median."""
     return (max(taken) - min(taken)) / statistics.median(taken)

@@ -1,4 +1,4 @@
-"""Placement over clusters in which everybody reaches everybody: what fits on one node, on several, and nowhere."""
+"""Benchmark placement on full-mesh clusters, for models that fit on one node, on several, or not at all."""
 
 import statistics
 import time
@@ -18,33 +18,37 @@ NODE_BYTES, LAYERS = 16_000 * MIB, 80
 
 
 def mesh(n_nodes: int) -> State:
-    """Machines that differ a little, each with a link to each other."""
-    facts = {f"n{at}": a_node(f"n{at}", memory_bytes=NODE_BYTES + 100 * at * MIB) for at in range(n_nodes)}
+    """Build a fully connected cluster whose nodes have slightly different memory sizes."""
+    facts = {f"n{index}": a_node(f"n{index}", memory_bytes=NODE_BYTES + 100 * index * MIB) for index in range(n_nodes)}
     state = a_state(nodes=facts)
     state.edges = {f"{a} {b}": Edge(source=a, sink=b, address="x:1") for a, b in permutations(facts, 2)}
     return state
 
 
 def wish(size_bytes: float) -> PlaceInstance:
-    """A model of so many bytes."""
+    """Build a placement command for a model of the given size."""
     return a_wish(a_card(n_layers=LAYERS, layer_bytes=int(size_bytes / LAYERS), context_length=8192))
 
 
 def taking(state: State, wish: PlaceInstance) -> Callable[[], object]:
-    """Placing it, so often that a clock can tell."""
+    """Return a function that repeats a placement often enough to be timed."""
     return lambda: [plan_for(state, wish) for _ in range(TIMES)]
 
 
 def run() -> list[Row]:
     rows = []
-    for n_nodes, bar in BARS_MS.items():
+    for n_nodes, threshold in BARS_MS.items():
         state = mesh(n_nodes)
         sizes = {"fits on one": 0.5, "fits on a third": 0.3 * n_nodes, "fits nowhere": 2.0 * n_nodes}
-        wishes = {name: wish(part * NODE_BYTES) for name, part in sizes.items()}
-        for name, taken in interleaved({name: taking(state, each) for name, each in wishes.items()}).items():
-            figure = 1000 * statistics.median(taken) / TIMES
-            rows.append(Row(f"{n_nodes} nodes, {name}", figure, bar, at_least=False, spread=spread(taken), unit="ms"))
-        began = time.process_time()
-        n_kinds = len(list(kinds(state, wishes["fits on a third"])))
-        rows.append(Row(f"{n_nodes} nodes, {n_kinds} kinds of plans", 1000 * (time.process_time() - began), unit="ms"))
+        commands = {name: wish(scale * NODE_BYTES) for name, scale in sizes.items()}
+        for name, timings in interleaved({name: taking(state, command) for name, command in commands.items()}).items():
+            median_ms = 1000 * statistics.median(timings) / TIMES
+            rows.append(
+                Row(f"{n_nodes} nodes, {name}", median_ms, threshold, at_least=False, spread=spread(timings), unit="ms")
+            )
+        start = time.process_time()
+        n_kinds = len(list(kinds(state, commands["fits on a third"])))
+        rows.append(
+            Row(f"{n_nodes} nodes, {n_kinds} placement options", 1000 * (time.process_time() - start), unit="ms")
+        )
     return rows

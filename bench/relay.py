@@ -1,7 +1,7 @@
-"""Tokens on their way: many streams at once, through the node that has their runner, and through another one.
+"""Benchmark token relay for concurrent streams, through the runner's node and through a second node.
 
-The scripted engine writes by the clock, so the place of a token in its answer says when it was written; the one that
-came soonest after that took no time. What is left of the others is what they waited on their way.
+The scripted engine emits tokens at a fixed rate, so a token's position gives its emission time. Delays are relative to
+the stream's fastest token.
 """
 
 import tempfile
@@ -21,45 +21,45 @@ LATE_SECONDS = 0.05
 
 
 def waits(home: Home) -> list[float]:
-    """How long each token of an answer was on its way."""
-    taken = list[float]()
+    """Stream one completion and return each token's relay delay in seconds."""
+    offsets = list[float]()
     with home.client() as client:
         for event in client.stream("chat", model="m", messages=[{"role": "user", "content": "hi"}]):
             if event["type"] == "chunk":
                 now = time.perf_counter()
-                taken += [now - (len(taken) + at) / RATE for at in range(event["text"].count("w"))]
-    assert len(taken) == RATE * SECONDS
-    return [each - min(taken) for each in taken]
+                offsets += [now - (len(offsets) + index) / RATE for index in range(event["text"].count("w"))]
+    assert len(offsets) == RATE * SECONDS
+    return [offset - min(offsets) for offset in offsets]
 
 
 def relayed(asked: Home, nodes: list[Home], way: str) -> list[Row]:
-    """All streams at once, asked of one node."""
+    """Measure token delay and node CPU time with all streams sent to `entry_node`."""
 
     def spent() -> list[float]:
         return [sum(psutil.Process(home.pid).cpu_times()[:2]) for home in nodes]
 
     before = spent()
     with ThreadPoolExecutor(STREAMS) as clients:
-        taken = [each for stream in clients.map(waits, [asked] * STREAMS) for each in stream]
-    busiest = max(after - was for after, was in zip(spent(), before, strict=True))
-    in_time = sum(each <= LATE_SECONDS for each in taken) / len(taken)
+        delays = [delay for stream in clients.map(waits, [asked] * STREAMS) for delay in stream]
+    busiest = max(after - initial for after, initial in zip(spent(), before, strict=True))
+    on_time_fraction = sum(delay <= LATE_SECONDS for delay in delays) / len(delays)
     return [
-        Row(f"tokens within 50 ms, through {way}", in_time, 0.98),
-        Row(f"a node's CPU for a token, through {way}", 1e6 * busiest / len(taken), 100, at_least=False, unit="us"),
+        Row(f"tokens within 50 ms, through {way}", on_time_fraction, 0.98),
+        Row(f"node CPU per token, through {way}", 1e6 * busiest / len(delays), 100, at_least=False, unit="us"),
     ]
 
 
 def run() -> list[Row]:
-    """2,000 tokens a second in all."""
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        homes = Homes(Path(name), stack)
+    """Measure local and forwarded relay at a total of 2,000 tokens per second."""
+    with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
+        homes = Homes(Path(temp_dir), stack)
         first, second = nodes = [homes.new(), homes.new()]
         first.start()
         second.start(peer=first)
         wait_until(lambda: len(second.nodes()) == len(nodes), "two nodes")
-        script = Path(name) / "script"
+        script = Path(temp_dir) / "script"
         script.write_text(f'seats {STREAMS}\nrate {RATE}\nrepeat {RATE * SECONDS} token "w "\n')
         first.place("m", script)
-        has_it = first.runners()[0]["node_id"] == (first.show() or {})["node_id"]
-        near, far = (first, second) if has_it else (second, first)
-        return relayed(near, [near], "one node") + relayed(far, nodes, "two nodes")
+        first_has_runner = first.runners()[0]["node_id"] == (first.show() or {})["node_id"]
+        local, remote = (first, second) if first_has_runner else (second, first)
+        return relayed(local, [local], "one node") + relayed(remote, nodes, "two nodes")

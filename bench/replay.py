@@ -1,4 +1,4 @@
-"""Replay against decoding alone; its cost with many runners; what a log of a million events takes, and answers."""
+"""Benchmark replay: throughput, scaling with runner count, and memory and query time at a million events."""
 
 import os
 import subprocess
@@ -35,7 +35,7 @@ COMING_UP: tuple[RunnerStatus, ...] = (
     RunnerConnecting(),
     RunnerLoading(layers_loaded=5, total_layers=15),
 )
-# On Linux a child's maxrss begins with that of its parent, so the kernel's own high-water mark is read there.
+# On Linux a child inherits its parent's maxrss, so read VmHWM instead.
 SIZE = """
 import resource, sys
 from pathlib import Path
@@ -49,7 +49,7 @@ else:
 
 
 def all_up(n_runners: int) -> Iterator[Event]:
-    """Instances of two runners each come up, then work and rest for ever."""
+    """Yield events for two-runner instances that start up, then alternate between running and ready forever."""
     yield TermStarted(master="n-0", cluster_id="c-bench")
     for number in range(2):
         facts = NodeFacts(name="n", version="1", memory_bytes=1 << 34, memory_available_bytes=1 << 33, cores=8)
@@ -57,7 +57,7 @@ def all_up(n_runners: int) -> Iterator[Event]:
     instances = [instance_of(f"i-{number:012}", ["n-0", "n-1"]) for number in range(n_runners // 2)]
     for instance in instances:
         yield InstanceCreated(instance=instance)
-    runner_ids = [each for instance in instances for each in instance.runner_ids]
+    runner_ids = [runner_id for instance in instances for runner_id in instance.runner_ids]
     for step in count():
         status = COMING_UP[step] if step < len(COMING_UP) else (RunnerRunning() if step % 2 else RunnerReady())
         for runner_id in runner_ids:
@@ -65,19 +65,19 @@ def all_up(n_runners: int) -> Iterator[Event]:
 
 
 def records_of(n_runners: int, n_events: int) -> list[Record]:
-    """The same as records that were read."""
+    """Build runner status records, round-tripped through the log encoding."""
     by, records = By(node="n-0"), list[Record]()
     for index, event in zip(range(n_events), all_up(n_runners), strict=False):
         at = BEGAN + timedelta(milliseconds=50 * index)
         line = encode_record(Record(index=index, term=1, at=at, by=by, cause=index - 1 if index else None, event=event))
-        read = decode_line(line)
-        assert isinstance(read, Record)
-        records.append(read)
+        record = decode_line(line)
+        assert isinstance(record, Record)
+        records.append(record)
     return records
 
 
 def decode_alone(path: Path) -> None:
-    """The floor: each line's JSON to a record by pydantic, and nothing else."""
+    """Parse each log record with pydantic without applying it, as the baseline for replay."""
     decode = Record.model_validate_json
     with path.open("rb") as file:
         for line in file:
@@ -86,33 +86,33 @@ def decode_alone(path: Path) -> None:
 
 
 def checked(path: Path) -> None:
-    answer = replay(str(path), check=True)
-    assert answer["exit_code"] == 0, "the log that is measured is a healthy one"
+    result = replay(str(path), check=True)
+    assert result["exit_code"] == 0, "the benchmark log must pass all checks"
 
 
 def memory_bytes(path: Path) -> int:
-    """What a process that replays it takes at most."""
-    told = subprocess.run([sys.executable, "-c", SIZE, str(path)], check=True, capture_output=True, text=True)
-    return int(told.stdout) * (1 if sys.platform == "darwin" else 1024)
+    """Return the peak RSS, in bytes, of a process that replays the log."""
+    process = subprocess.run([sys.executable, "-c", SIZE, str(path)], check=True, capture_output=True, text=True)
+    return int(process.stdout) * (1 if sys.platform == "darwin" else 1024)
 
 
 def against_decoding(folder: Path) -> Iterator[Row]:
     [path] = write(folder / "one", events_of(EVENTS), ONE_FILE).iterdir()
     work = {
-        "floor": lambda: decode_alone(path),
+        "baseline": lambda: decode_alone(path),
         "plain": lambda: replay(str(path)),
         "checked": lambda: checked(path),
     }
-    taken = interleaved(work)
-    noise = spread(taken["floor"])
-    yield Row("replay / decoding alone", ratio(taken["floor"], taken["plain"]), 0.5, spread=noise)
-    yield Row("replay --check / decoding alone", ratio(taken["floor"], taken["checked"]), 0.3, spread=noise)
-    yield Row("replay, events a second", EVENTS / min(taken["plain"]), unit="1/s")
-    yield Row("replay --check, events a second", EVENTS / min(taken["checked"]), unit="1/s")
+    timings = interleaved(work)
+    noise = spread(timings["baseline"])
+    yield Row("replay / decoding alone", ratio(timings["baseline"], timings["plain"]), 0.5, spread=noise)
+    yield Row("replay --check / decoding alone", ratio(timings["baseline"], timings["checked"]), 0.3, spread=noise)
+    yield Row("replay, events/s", EVENTS / min(timings["plain"]), unit="1/s")
+    yield Row("replay --check, events/s", EVENTS / min(timings["checked"]), unit="1/s")
 
 
 def many_runners() -> Iterator[Row]:
-    """The fold alone, over records of runners that are all up; the log is decoded before."""
+    """Compare the per-event fold cost with 10 and 10,000 runners, excluding decoding."""
     for check, name in ((False, "fold an event"), (True, "fold and check an event")):
         work = {}
         for n_runners in (10, 10_000):
@@ -121,13 +121,15 @@ def many_runners() -> Iterator[Row]:
             for record in records[:-20_000]:
                 fold.feed(record)
             work[str(n_runners)] = _Again(fold, records[-20_000:])
-        taken = interleaved(work, rounds=7)
-        noise = spread(taken["10"])
-        yield Row(f"{name}, 10,000 runners / 10", ratio(taken["10000"], taken["10"]), 2, at_least=False, spread=noise)
+        timings = interleaved(work, rounds=7)
+        noise = spread(timings["10"])
+        yield Row(
+            f"{name}, 10,000 runners / 10", ratio(timings["10000"], timings["10"]), 2, at_least=False, spread=noise
+        )
 
 
 class _Again:
-    """Feeds the same records to one fold over and over: their places are all that is wound back."""
+    """Feeds the same records to a fold on each call, rewinding only the log index."""
 
     def __init__(self, fold: Fold, records: list[Record]) -> None:
         self.fold = fold
@@ -147,43 +149,43 @@ def memory(folder: Path) -> Iterator[Row]:
 
 
 def questions(folder: Path) -> Iterator[Row]:
-    """What a person waits for at 1 M events: without a sidecar, while one is made, and with it (whole processes)."""
-    long = str(folder / "long")
-    for each in (folder / "long").iterdir():
-        os.utime(each, (0, 0))  # a log that was written to a moment ago gets no sidecar
-    whole = seconds_of(lambda: replay(long, at=LONG - 1))  # to an index, the log is folded by one process
-    yield Row("whole fold of 1 M events", whole, unit="s")
-    side_by_side = seconds_of(lambda: replay(long))
-    yield Row("the same by several processes", side_by_side, unit="s")
+    """Measure query latency on a million events: without a sidecar index, while building it, and with it."""
+    log_dir = str(folder / "long")
+    for segment in (folder / "long").iterdir():
+        os.utime(segment, (0, 0))  # a recently modified log gets no sidecar
+    serial_seconds = seconds_of(lambda: replay(log_dir, at=LONG - 1))  # a target index forces a single-process fold
+    yield Row("serial fold of 1 M events", serial_seconds, unit="s")
+    parallel_seconds = seconds_of(lambda: replay(log_dir))
+    yield Row("parallel fold of 1 M events", parallel_seconds, unit="s")
     if (os.cpu_count() or 1) > 1:
-        yield Row("one process / several", whole / side_by_side, 1.5)
-    yield Row("--check of 1 M events", seconds_of(lambda: replay(long, check=True)), unit="s")
-    item = replay(long, at=LONG // 2)["item"]
+        yield Row("serial / parallel", serial_seconds / parallel_seconds, 1.5)
+    yield Row("--check of 1 M events", seconds_of(lambda: replay(log_dir, check=True)), unit="s")
+    item = replay(log_dir, at=LONG // 2)["item"]
     assert isinstance(item, dict)
     runner = next(iter(item["state"]["runners"]))
 
-    def ask(*words: str) -> float:
-        command = [sys.executable, "-m", "exo_cli", "replay", long, *words]
+    def ask(*args: str) -> float:
+        command = [sys.executable, "-m", "exo_cli", "replay", log_dir, *args]
         environment = {**os.environ, "EXO_HOME": str(folder / "home")}
         return seconds_of(lambda: subprocess.run(command, check=True, capture_output=True, env=environment))
 
-    yield Row("first question, which makes the sidecar", ask("--at", "5"), unit="s")
-    asked = {"--at": ("--at", str(LONG // 2)), "--explain": ("--explain", runner)}
-    asked["--why"] = ("--at", str(LONG // 2), "--why", runner)
-    for name, words in asked.items():
-        yield Row(f"{name} with the sidecar, whole process", min(ask(*words) for _ in range(3)), 1, False, unit="s")
+    yield Row("first query, building the sidecar", ask("--at", "5"), unit="s")
+    queries = {"--at": ("--at", str(LONG // 2)), "--explain": ("--explain", runner)}
+    queries["--why"] = ("--at", str(LONG // 2), "--why", runner)
+    for name, args in queries.items():
+        yield Row(f"{name} with the sidecar, whole process", min(ask(*args) for _ in range(3)), 1, False, unit="s")
 
 
 def seconds_of(work: Callable[[], object]) -> float:
-    """How long somebody waits for it."""
-    began = time.monotonic()
+    """Return the wall time of a call in seconds."""
+    start = time.monotonic()
     work()
-    return time.monotonic() - began
+    return time.monotonic() - start
 
 
 def run() -> list[Row]:
-    """All of it."""
+    """Run all replay benchmarks."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        write(folder / "long", events_of(LONG))
-        return [*against_decoding(folder), *many_runners(), *memory(folder), *questions(folder)]
+        directory = Path(name)
+        write(directory / "long", events_of(LONG))
+        return [*against_decoding(directory), *many_runners(), *memory(directory), *questions(directory)]

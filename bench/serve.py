@@ -1,8 +1,7 @@
-"""The way through `exo serve`: beside the same asked of the node's own socket, and beside the servers of others.
+"""Benchmark `exo serve` against the node's RPC socket and against other inference servers.
 
-The first is with the scripted engine, which says as many tokens as it can, so that what is measured is the way and not
-a model. The others have the same small model as we have beside them: `mlx_lm.server` with the same library for its
-matrix products, and that of llama.cpp. A round of one after a round of the other, under more and more clients.
+The RPC comparison uses the unthrottled scripted engine to isolate transport overhead. `mlx_lm.server` (with exo's BLAS)
+and llama.cpp's server run the same model as exo, in interleaved rounds at increasing concurrency.
 """
 
 import http.client
@@ -39,16 +38,16 @@ WAIT_SECONDS = 600
 
 
 def connected(port: int) -> http.client.HTTPConnection:
-    """A connection to a server."""
+    """Open an HTTP connection to a local port."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_SECONDS)
     connection.connect()
     return connection
 
 
-def streamed(connection: http.client.HTTPConnection, **asked: object) -> Iterator[str]:
-    """The text of a chat, as it comes."""
+def streamed(connection: http.client.HTTPConnection, **params: object) -> Iterator[str]:
+    """Send a streaming chat completion request and yield its text deltas."""
     headers = {"content-type": "application/json"}
-    connection.request("POST", "/v1/chat/completions", json.dumps({"stream": True, **asked}), headers)
+    connection.request("POST", "/v1/chat/completions", json.dumps({"stream": True, **params}), headers)
     response = connection.getresponse()
     assert response.status == 200, response.read()
     for line in response:
@@ -59,107 +58,109 @@ def streamed(connection: http.client.HTTPConnection, **asked: object) -> Iterato
 
 @contextmanager
 def serving(home: Home) -> Iterator[tuple[int, int]]:
-    """`exo serve` for a node: its port and its process."""
+    """Start `exo serve` for a node and yield its port and PID."""
     server = home.begin("serve", "--listen", "127.0.0.1:0")
     url = wait_until(lambda: server.err.partition("/v1")[0] if "/v1" in server.err else "", "its address", 30)
     yield int(url.rpartition(":")[2]), server.process.pid
 
 
-# -- the way alone ----------------------------------------------------------------------------------------------------
+# HTTP overhead.
 
 
 def through_socket(home: Home) -> Iterator[str]:
-    """A chat, asked of the node."""
+    """Send a chat request over the node's RPC socket and yield its text deltas."""
     with home.client() as client:
         for event in client.stream("chat", model="m", messages=SAID, sampling={"max_tokens": TOKENS}):
             yield event["text"] if event["type"] == "chunk" else ""
 
 
 def timed(pieces: Iterator[str]) -> tuple[float, float]:
-    """Seconds until the first token, and for each of all; several may come as one piece."""
-    began = time.perf_counter()
-    said = next(piece for piece in pieces if piece)
-    first = time.perf_counter() - began
-    said += "".join(pieces)
-    assert said == TOKEN * TOKENS
-    return first, (time.perf_counter() - began) / TOKENS
+    """Return the time to first token and the mean time per token, in seconds. A chunk may hold several tokens."""
+    start = time.perf_counter()
+    text = next(chunk for chunk in pieces if chunk)
+    ttft = time.perf_counter() - start
+    text += "".join(pieces)
+    assert text == TOKEN * TOKENS
+    return ttft, (time.perf_counter() - start) / TOKENS
 
 
 def beside_the_socket(home: Home, folder: Path) -> list[Row]:
-    """What the way through HTTP takes."""
+    """Measure the overhead of HTTP relative to the RPC socket."""
     home.start()
     script = folder / "script"
     script.write_text(f"repeat forever token {TOKEN}\n")
     home.place("m", script)
     with serving(home) as (port, _):
-        ways = (
+        transports = (
             lambda: through_socket(home),
             lambda: streamed(connected(port), model="m", messages=SAID, max_tokens=TOKENS),
         )
-        rounds = [[timed(way()) for way in ways] for _ in range(ROUNDS + 1)][1:]
-    (socket_first, socket_each), (http_first, http_each) = (
-        zip(*(each[way] for each in rounds), strict=True) for way in range(2)
+        rounds = [[timed(transport()) for transport in transports] for _ in range(ROUNDS + 1)][1:]
+    (socket_ttft, socket_tpot), (http_ttft, http_tpot) = (
+        zip(*(sample[transport] for sample in rounds), strict=True) for transport in range(2)
     )
-    faster = ratio([*socket_each], [*http_each])
+    speed_ratio = ratio([*socket_tpot], [*http_tpot])
     return [
-        Row("first token, socket", 1000 * statistics.median(socket_first), unit="ms"),
-        Row("first token, exo serve", 1000 * statistics.median(http_first), unit="ms"),
-        Row("tokens a second, socket", 1 / statistics.median(socket_each), unit="1/s"),
-        Row("tokens a second, exo serve", 1 / statistics.median(http_each), unit="1/s"),
-        Row("tokens a second, exo serve / socket", faster, 0.8, spread=spread([*socket_each])),
+        Row("first token, socket", 1000 * statistics.median(socket_ttft), unit="ms"),
+        Row("first token, exo serve", 1000 * statistics.median(http_ttft), unit="ms"),
+        Row("tokens/s, socket", 1 / statistics.median(socket_tpot), unit="1/s"),
+        Row("tokens/s, exo serve", 1 / statistics.median(http_tpot), unit="1/s"),
+        Row("tokens/s, exo serve / socket", speed_ratio, 0.8, spread=spread([*socket_tpot])),
     ]
 
 
-# -- beside another server --------------------------------------------------------------------------------------------
+# Comparison with other servers.
 
 
 class Server(NamedTuple):
-    """A server with the small model, the name that it has there, and the processes that it takes."""
+    """A server under test: its port, its name for the test model, and its processes."""
 
     port: int
     model: str
     pids: tuple[int, ...]
 
     def answers(self, count: int, number: int) -> tuple[float, list[float]]:
-        """`count` clients at once, none with a prompt of before: seconds a token, and until the first one of each."""
+        """Run `count` clients with unique prompts. Return seconds per token and each client's time to first token."""
 
         def ask(connection: http.client.HTTPConnection) -> float:
             text = f"{number} ships and {connections.index(connection)} birds: tell a long story."
-            said = [{"role": "user", "content": text}]
-            began = time.perf_counter()
-            pieces = streamed(connection, model=self.model, messages=said, max_tokens=MODEL_TOKENS, temperature=0)
-            next(piece for piece in pieces if piece)
-            first = time.perf_counter() - began
-            for _ in pieces:
+            messages = [{"role": "user", "content": text}]
+            start = time.perf_counter()
+            chunks = streamed(connection, model=self.model, messages=messages, max_tokens=MODEL_TOKENS, temperature=0)
+            next(chunk for chunk in chunks if chunk)
+            ttft = time.perf_counter() - start
+            for _ in chunks:
                 pass
-            return first
+            return ttft
 
-        # One after the other: five at once are all that mlx_lm.server lets in, and the others are lost.
+        # Connect sequentially: mlx_lm.server has a listen backlog of five and drops the rest.
         connections = [connected(self.port) for _ in range(count)]
-        began = time.perf_counter()
+        start = time.perf_counter()
         with ThreadPoolExecutor(count) as clients:
-            firsts = [*clients.map(ask, connections)]
-        return (time.perf_counter() - began) / (count * MODEL_TOKENS), firsts
+            ttfts = [*clients.map(ask, connections)]
+        return (time.perf_counter() - start) / (count * MODEL_TOKENS), ttfts
 
     @property
     def memory_bytes(self) -> int:
-        """What all its processes hold."""
+        """The total RSS of the server's processes and their descendants."""
         processes = [psutil.Process(pid) for pid in self.pids]
-        held = {each.pid: each for one in processes for each in (one, *one.children(recursive=True))}
-        return sum(each.memory_info().rss for each in held.values())
+        by_pid = {
+            process.pid: process for parent in processes for process in (parent, *parent.children(recursive=True))
+        }
+        return sum(process.memory_info().rss for process in by_pid.values())
 
 
 def widened(folder: Path) -> Path:
-    """The same weights in float32, in which our runners compute on a CPU: theirs computes in what the files have."""
-    wide = folder.with_name("wide")
-    words = ("--hf-path", folder, "--mlx-path", wide, "--dequantize", "--dtype", "float32")
-    subprocess.run([sys.executable, "-m", "mlx_lm", "convert", *words], check=True, capture_output=True)
-    return wide
+    """Convert a model to float32, exo's CPU compute dtype, because mlx_lm computes in the stored dtype."""
+    output_dir = folder.with_name("wide")
+    args = ("--hf-path", folder, "--mlx-path", output_dir, "--dequantize", "--dtype", "float32")
+    subprocess.run([sys.executable, "-m", "mlx_lm", "convert", *args], check=True, capture_output=True)
+    return output_dir
 
 
 @contextmanager
 def mlx_lm_server(folder: Path, cache: Path) -> Iterator[Server]:
-    """Theirs, with the matrix products that our runners have, on as many threads."""
+    """Run `mlx_lm.server` with the same BLAS and thread count as exo's runners."""
     port = free_port()
     command = [sys.executable, "-m", "mlx_lm", "server", "--model", str(folder), "--port", str(port)]
     environment = os.environ | blas_environment(cache, threads_for(cores(), 1))
@@ -185,7 +186,7 @@ def _answers(port: int) -> bool:
 
 @contextmanager
 def llamacpp_server(threads: int) -> Iterator[Server]:
-    """llama.cpp's, with as many seats as our engine gives it."""
+    """Run llama.cpp's server in a subprocess, with the same slot count as exo's engine."""
     command = [sys.executable, "-m", "bench.serve", str(threads)]
     environment = os.environ | {"PYTHONPATH": str(FOLDER)}
     with subprocess.Popen(
@@ -199,71 +200,72 @@ def llamacpp_server(threads: int) -> Iterator[Server]:
 
 
 def answer_with_llamacpp(threads: int) -> None:
-    """In a process of its own: serve until nobody wants it any more."""
+    """Start llama.cpp's server, print its address, and serve until stdin closes."""
     server = a_server(threads)
     print(server.listening_address, flush=True)
     sys.stdin.read()
 
 
 def beside_mlx_lm(home: Home, folder: Path) -> list[Row]:
-    """The same weights behind both."""
+    """Compare `exo serve` with `mlx_lm.server` on the same weights."""
     model = endless(folder)
     return _beside(home, "mlx_lm.server", mlx_lm_server(widened(model), folder), model=str(model), engine="mlx")
 
 
 def beside_llamacpp(home: Home, _folder: Path) -> list[Row]:
-    """The same file behind both, where the library is there."""
+    """Compare `exo serve` with llama.cpp's server on the same GGUF file, if the library is installed."""
     if not FOLDER.is_dir():
         return []
     home.environment["PYTHONPATH"] = str(FOLDER)
-    theirs = llamacpp_server(threads_for(cores(), 1))
-    return _beside(home, "llama.cpp's server", theirs, model=str(gguf_file()), engine="llamacpp")
+    baseline = llamacpp_server(threads_for(cores(), 1))
+    return _beside(home, "llama.cpp's server", baseline, model=str(gguf_file()), engine="llamacpp")
 
 
-def placed(home: Home, **wish: str) -> str:
-    """Place a model and wait until it is ready; its name."""
+def placed(home: Home, **placement: str) -> str:
+    """Place a model, wait until it is ready, and return its name."""
     with home.client() as client:
-        item = client.call("place", deadline_seconds=60, **wish)["item"]
+        item = client.call("place", deadline_seconds=60, **placement)["item"]
         for _ in client.stream("wait", instance_id=item["instance_id"], **{"for": "ready"}):
             pass
     return str(item["model"])
 
 
-def _beside(home: Home, name: str, other: AbstractContextManager[Server], **wish: str) -> list[Row]:
-    """Both under 1 to 16 clients."""
+def _beside(home: Home, name: str, other: AbstractContextManager[Server], **placement: str) -> list[Row]:
+    """Measure `exo serve` and a baseline server at each concurrency level in `CLIENTS`."""
     home.start()
-    model = placed(home, **wish)
-    with serving(home) as (port, pid), other as theirs:
-        ours = Server(port, model, (home.pid, pid))
-        taken = {
+    model = placed(home, **placement)
+    with serving(home) as (port, pid), other as baseline:
+        exo = Server(port, model, (home.pid, pid))
+        timings = {
             count: [
-                (*ours.answers(count, number), *theirs.answers(count, number)) for number in range(MODEL_ROUNDS + 1)
+                (*exo.answers(count, round_index), *baseline.answers(count, round_index))
+                for round_index in range(MODEL_ROUNDS + 1)
             ][1:]
             for count in CLIENTS
         }
-        memory = [each.memory_bytes / (1 << 20) for each in (ours, theirs)]
+        memory = [server.memory_bytes / (1 << 20) for server in (exo, baseline)]
     return [
-        *(row for count, rounds in taken.items() for row in _compared(name, count, rounds)),
-        Row(f"memory, exo beside {name}", memory[0], unit="MiB"),
+        *(row for count, rounds in timings.items() for row in _compared(name, count, rounds)),
+        Row(f"memory, exo compared with {name}", memory[0], unit="MiB"),
         Row(f"memory, {name}", memory[1], unit="MiB"),
     ]
 
 
 def _compared(name: str, count: int, rounds: list[tuple[float, list[float], float, list[float]]]) -> list[Row]:
-    each, firsts, their_each, their_firsts = zip(*rounds, strict=True)
-    # Of all rounds: who happens to come into the first go of one says little.
-    first, their_first = (statistics.median(itertools.chain(*every)) for every in (firsts, their_firsts))
-    later = 1000 * (first - their_first)
-    noise = spread([*their_each])
+    tpot, ttfts, baseline_tpot, baseline_ttfts = zip(*rounds, strict=True)
+    # Pool all rounds, because which requests land in a round's first batch is arbitrary.
+    ttft, baseline_ttft = (statistics.median(itertools.chain(*samples)) for samples in (ttfts, baseline_ttfts))
+    overhead_ms = 1000 * (ttft - baseline_ttft)
+    noise = spread([*baseline_tpot])
     return [
-        Row(f"{count} at {name}, tokens a second", 1 / statistics.median(their_each), unit="1/s"),
-        Row(f"{count} at exo serve / {name}", ratio([*their_each], [*each]), 0.97, spread=noise),
-        Row(f"{count}, first token later (p50)", later, 15, at_least=False, spread=noise, unit="ms"),
+        Row(f"{count} clients, {name}, tokens/s", 1 / statistics.median(baseline_tpot), unit="1/s"),
+        Row(f"{count} clients, exo serve / {name}", ratio([*baseline_tpot], [*tpot]), 0.97, spread=noise),
+        Row(f"{count} clients, first token overhead (p50)", overhead_ms, 15, at_least=False, spread=noise, unit="ms"),
     ]
 
 
 def run() -> list[Row]:
-    """Nodes, instances and servers for them, one comparison after the other."""
+    """Run each server comparison on a fresh node."""
     rows = list[Row]()
     for compare in (beside_the_socket, beside_mlx_lm, beside_llamacpp):
         with tempfile.TemporaryDirectory() as name, ExitStack() as stack:

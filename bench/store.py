@@ -1,6 +1,6 @@
-"""Model files on their way: from a hub through the hub process beside a plain read, and from one node to another.
+"""Benchmark model downloads: from a hub (against a plain HTTP read) and between nodes.
 
-The hub, who reads from it and the nodes are processes of their own on one machine, so that nothing but the way counts.
+The hub, downloader and nodes are separate processes on one machine, so only transfer overhead is measured.
 """
 
 import statistics
@@ -23,73 +23,75 @@ PLAIN = """
 import http.client, os, sys
 connection = http.client.HTTPConnection(sys.argv[1])
 connection.request("GET", sys.argv[2])
-answer, piece = connection.getresponse(), bytearray(1 << 20)
+response, buffer = connection.getresponse(), bytearray(1 << 20)
 with open(sys.argv[3], "wb", buffering=0) as target:
-    while count := answer.readinto(piece):
-        target.write(memoryview(piece)[:count])
+    while count := response.readinto(buffer):
+        target.write(memoryview(buffer)[:count])
     os.fsync(target)
 """
 
 
-def seconds(*words: object) -> float:
-    """How long a Python process runs that is given the end of an input only when it has ended."""
-    began = time.perf_counter()
-    with subprocess.Popen([sys.executable, *map(str, words)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as each:
-        assert each.wait() == 0
-    return time.perf_counter() - began
+def seconds(*args: object) -> float:
+    """Return the wall time of a Python subprocess, keeping its stdin open until it exits."""
+    start = time.perf_counter()
+    with subprocess.Popen(
+        [sys.executable, *map(str, args)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
+    ) as process:
+        assert process.wait() == 0
+    return time.perf_counter() - start
 
 
 def from_hub(files: dict[str, bytes], folder: Path) -> tuple[list[float], list[float]]:
-    """Seconds by round: a plain read, and the hub process."""
-    plain, ours = [], []
+    """Return seconds per round for a plain HTTP download and for exo's hub download process."""
+    baseline, exo = [], []
     with running(Hub(files=files)) as hub:
         for number in range(ROUNDS + 1):
             path = f"/org/tiny/resolve/{COMMIT}/{LARGE}"
-            plain.append(seconds("-c", PLAIN, hub.url.removeprefix("http://"), path, folder / "plain"))
+            baseline.append(seconds("-c", PLAIN, hub.url.removeprefix("http://"), path, folder / "plain"))
             command = f"import os; os.environ['HF_ENDPOINT'] = {hub.url!r}; import runpy, sys; sys.argv[0] = 'hub';"
             command += "runpy.run_module('exo_cli.engine.store.hub', run_name='__main__')"
-            ours.append(seconds("-c", command, "files", "org/tiny", Need().word, folder / f"hub-{number}"))
-    return plain[1:], ours[1:]  # the first time the hub has hashes to make
+            exo.append(seconds("-c", command, "files", "org/tiny", Need().word, folder / f"hub-{number}"))
+    return baseline[1:], exo[1:]  # the hub computes hashes during the first round
 
 
 def between_nodes(files: dict[str, bytes], folder: Path) -> tuple[float, float]:
-    """Seconds from the first byte to the name, and the processor seconds of the node that gives."""
+    """Return the wall time of a node-to-node transfer from its first byte, and the sender's CPU time, in seconds."""
     homes = [Home(folder / f"home-{name}", folder / f"scratch-{name}") for name in "ab"]
-    there, here = (home.paths.models / "org--tiny" for home in homes)
-    there.mkdir(parents=True)
-    for name, text in files.items():
-        (there / name).write_bytes(text)
-    hashes = {name: sha256(text) if name == LARGE else git_blob(text) for name, text in files.items()}
-    Manifest("org/tiny", COMMIT, {name: len(text) for name, text in files.items()}, hashes).write(there)
+    source_dir, target_dir = (home.paths.models / "org--tiny" for home in homes)
+    source_dir.mkdir(parents=True)
+    for name, content in files.items():
+        (source_dir / name).write_bytes(content)
+    hashes = {name: sha256(content) if name == LARGE else git_blob(content) for name, content in files.items()}
+    Manifest("org/tiny", COMMIT, {name: len(content) for name, content in files.items()}, hashes).write(source_dir)
     try:
         homes[0].start()
         homes[1].start(peer=homes[0])
         wait_until(lambda: len(homes[0].nodes()) == 2, "two nodes")
         homes[0].call("place", model="org/tiny", engine="mlx", nodes=[homes[1].show()["node_id"]])
-        giving = psutil.Process(homes[0].pid)
-        wait_until((here / f".{LARGE}.partial").exists, "the first byte", 30)
-        began, before = time.perf_counter(), sum(giving.cpu_times()[:2])
-        wait_until((here / LARGE).exists, "the model", 120)
-        return time.perf_counter() - began, sum(giving.cpu_times()[:2]) - before
+        sender = psutil.Process(homes[0].pid)
+        wait_until((target_dir / f".{LARGE}.partial").exists, "the first byte", 30)
+        start, cpu_before = time.perf_counter(), sum(sender.cpu_times()[:2])
+        wait_until((target_dir / LARGE).exists, "the model", 120)
+        return time.perf_counter() - start, sum(sender.cpu_times()[:2]) - cpu_before
     finally:
         for home in reversed(homes):
             home.close()
 
 
 def run() -> list[Row]:
-    """Files of some size, which stay in the memory of the machine."""
+    """Measure download throughput with files that fit in the page cache."""
     files = {**NEEDED, LARGE: WEIGHTS * MEGABYTES}
     megabytes = len(files[LARGE]) / 1e6
-    with tempfile.TemporaryDirectory() as name:
-        plain, ours = from_hub(files, Path(name))
-    shared = []
+    with tempfile.TemporaryDirectory() as temp_dir:
+        baseline, exo = from_hub(files, Path(temp_dir))
+    peer_timings = []
     for _ in range(ROUNDS):
-        with tempfile.TemporaryDirectory() as name:
-            shared.append(between_nodes(files, Path(name)))
+        with tempfile.TemporaryDirectory() as temp_dir:
+            peer_timings.append(between_nodes(files, Path(temp_dir)))
     return [
-        Row("plain read from a hub", megabytes / statistics.median(plain), unit="MB/s"),
-        Row("hub process", megabytes / statistics.median(ours), unit="MB/s"),
-        Row("hub process / plain read", ratio(plain, ours), spread=spread(plain)),
-        Row("from node to node", megabytes / statistics.median(each for each, _ in shared), unit="MB/s"),
-        Row("processor of the node that gives", statistics.median(cpu / each for each, cpu in shared), unit="cores"),
+        Row("plain read from a hub", megabytes / statistics.median(baseline), unit="MB/s"),
+        Row("hub process", megabytes / statistics.median(exo), unit="MB/s"),
+        Row("hub process / plain read", ratio(baseline, exo), spread=spread(baseline)),
+        Row("peer download", megabytes / statistics.median(elapsed for elapsed, _ in peer_timings), unit="MB/s"),
+        Row("sender CPU", statistics.median(cpu / elapsed for elapsed, cpu in peer_timings), unit="cores"),
     ]

@@ -1,6 +1,6 @@
-"""Logs that look like real ones: nodes join and are lost, models come up, answer, crash, come up again, are deleted.
+"""Generate realistic event logs with node joins and losses, placements, chats, crashes and deletions.
 
-The same seed gives the same log. Healthy by the invariants: what ends an instance also ends its runners and tasks.
+Logs are deterministic for a seed and satisfy the invariants: deleting an instance also ends its runners and tasks.
 """
 
 import random
@@ -57,12 +57,12 @@ CARD = ModelCard(
     storage_bytes=1 << 27, embedding_bytes=1 << 24, context_length=8192, family="llama",
 )  # fmt: skip
 NODES, INSTANCES = 8, 60
-# How often each thing happens, of a thousand.
-_WEIGHTS = {"chat": 955, "place": 20, "crash": 8, "delete": 10, "facts": 4, "lose": 1, "join": 2}
+# Frequency per thousand of each scenario, keyed by `SyntheticCluster` method name.
+_WEIGHTS = {"chat": 955, "place": 20, "crash": 8, "delete": 10, "report_facts": 4, "lose_node": 1, "join": 2}
 
 
 class Cluster:
-    """What exists, and the stories that go on in it. A story is a generator of events; several go on at once."""
+    """A simulated cluster that interleaves scenarios, each of which is a generator of events."""
 
     def __init__(self, seed: int) -> None:
         self.dice = random.Random(seed)
@@ -75,18 +75,18 @@ class Cluster:
         self.is_urgent = False
 
     def events(self) -> Iterator[Event]:
-        """For ever."""
+        """Yield an endless stream of events from randomly interleaved scenarios."""
         yield TermStarted(master="n-0", cluster_id="c-bench")
         for _ in range(3):
             yield from self.join()
-        story: Iterator[Event] = iter(())
+        scenario: Iterator[Event] = iter(())
         while True:
             if len(self.stories) < 6:
                 self.stories.append(getattr(self, self.dice.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0])())
             if not self.is_urgent:
-                story = self.dice.choice(self.stories)
-            if (event := next(story, None)) is None:
-                self.stories.remove(story)
+                scenario = self.dice.choice(self.stories)
+            if (event := next(scenario, None)) is None:
+                self.stories.remove(scenario)
             else:
                 yield event
 
@@ -96,7 +96,7 @@ class Cluster:
             self.nodes.append(node_id)
             yield NodeJoined(node_id=node_id, facts=self._facts(), incarnation=1)
 
-    def facts(self) -> Iterator[Event]:
+    def report_facts(self) -> Iterator[Event]:
         yield NodeGatheredInfo(node_id=self.dice.choice(self.nodes), facts=self._facts())
 
     def _facts(self) -> NodeFacts:
@@ -130,13 +130,13 @@ class Cluster:
         return {"attempt": self.attempts[instance_id]}
 
     def _chosen(self) -> str | None:
-        """An instance in which nothing else goes on; it is taken."""
-        idle = [each for each in self.instances if each not in self.busy]
+        """Mark a random idle instance as busy and return its ID, or None if there is none."""
+        idle = [candidate for candidate in self.instances if candidate not in self.busy]
         if not idle:
             return None
-        chosen = self.dice.choice(idle)
-        self.busy.add(chosen)
-        return chosen
+        instance_id = self.dice.choice(idle)
+        self.busy.add(instance_id)
+        return instance_id
 
     def place(self) -> Iterator[Event]:
         if len(self.instances) >= INSTANCES:
@@ -196,27 +196,27 @@ class Cluster:
         yield from self._all(instance, RunnerShutdown())
         self.busy.discard(instance_id)
 
-    def lose(self) -> Iterator[Event]:
-        """A node on which nothing else goes on at the moment; the master settles it at once."""
-        gone = self.dice.choice(self.nodes)
-        there = [each.instance_id for each in self.instances.values() if gone in each.node_ids]
-        if len(self.nodes) > 3 and gone != "n-0" and self.busy.isdisjoint(there):
-            self.nodes.remove(gone)
-            self.busy.update(there)
+    def lose_node(self) -> Iterator[Event]:
+        """Time out a node whose instances are idle, and delete them with no other events in between."""
+        node_id = self.dice.choice(self.nodes)
+        affected_ids = [instance.instance_id for instance in self.instances.values() if node_id in instance.node_ids]
+        if len(self.nodes) > 3 and node_id != "n-0" and self.busy.isdisjoint(affected_ids):
+            self.nodes.remove(node_id)
+            self.busy.update(affected_ids)
             self.is_urgent = True
-            yield NodeTimedOut(node_id=gone)
-            for instance_id in there:
+            yield NodeTimedOut(node_id=node_id)
+            for instance_id in affected_ids:
                 yield from self._end(instance_id, DeleteReason.NODE_LOST)
             self.is_urgent = False
 
 
 def instance_of(instance_id: str, nodes: list[str]) -> Instance:
-    """A pipeline over these nodes."""
-    borders = [30 * rank // len(nodes) for rank in range(len(nodes) + 1)]
+    """Build a pipeline-parallel instance across the given nodes."""
+    boundaries = [30 * rank // len(nodes) for rank in range(len(nodes) + 1)]
     shards = tuple(
         Shard(
             runner_id=f"{instance_id}-{rank}", node_id=node_id, rank=rank, world_size=len(nodes),
-            start_layer=borders[rank], end_layer=borders[rank + 1], n_layers=30,
+            start_layer=boundaries[rank], end_layer=boundaries[rank + 1], n_layers=30,
         )
         for rank, node_id in enumerate(nodes)
     )  # fmt: skip
@@ -224,12 +224,12 @@ def instance_of(instance_id: str, nodes: list[str]) -> Instance:
 
 
 def events_of(n_events: int, *, seed: int = 0) -> Iterator[Event]:
-    """So many events of the cluster with this seed."""
+    """Generate the first `n_events` events of the synthetic cluster with this seed."""
     return islice(Cluster(seed).events(), n_events)
 
 
 def write(folder: Path, events: Iterable[Event], limits: Limits | None = None) -> Path:
-    """Events as a folder of segments, as a node writes, packs and drops them."""
+    """Write events as log segments, with the same rotation, compression and retention as a node."""
     limits = limits or Limits()
     folder.mkdir(parents=True)
     state, by, file, size = State(), By(node="n-0"), None, 0
@@ -252,7 +252,7 @@ def write(folder: Path, events: Iterable[Event], limits: Limits | None = None) -
 
 
 def header_of(state: State) -> bytes:
-    """The first line of a segment at a state."""
+    """Encode the header line of a segment that starts at `state`."""
     return encode_header(
         Header(
             version="1", cluster_id="c-bench", node_id="n-0", base_index=state.index, base_term=state.term,
