@@ -1,8 +1,8 @@
-# "make chat" talks to a small model, "make test" runs the quick tests. Both make first what they need.
+# "make chat" prompts a small model; "make test" runs the quick tests. Both set up the environment first.
 #
-#   PYTHON=/path/to/python3.12   the Python to use (else the first on PATH from 3.11 to 3.14)
-#   BACKEND=cuda                 the CUDA build of MLX on Linux (else the CPU build; macOS always has Metal)
-#   PROMPT="..."                 what "make chat" asks
+#   PYTHON=/path/to/python3.12   the Python to use (default: the first on PATH from 3.11 to 3.14)
+#   BACKEND=cuda                 the CUDA build of MLX on Linux (default: the CPU build; macOS always has Metal)
+#   PROMPT="..."                 the prompt for "make chat"
 #   SUITE=replay                 which tests/accept/*.py "make accept" runs
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
@@ -16,10 +16,10 @@ MINUTES ?= 10
 
 export PYTHON BACKEND
 
-# Where this is set, each of the hundreds of processes of the tests would compile its libraries anew.
+# If this is set, each of the hundreds of test subprocesses recompiles its libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-# The prompt reaches the shell through the environment, as it was written: no quote, dollar or backtick in it is read
+# Pass the prompt verbatim through the environment, so that quotes, dollar signs and backticks are not interpreted
 # by make or by the shell.
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
@@ -27,19 +27,19 @@ export CHAT_PROMPT := $(value PROMPT)
 .PHONY: help env llamacpp ready chat test test-models check lock bench accept docs sim soak clean
 
 help:
-	@echo "make env      make .venv from the lock"
-	@echo "make llamacpp fetch what the tests of the engine llamacpp need"
-	@echo "make chat     ask the small model something: make chat PROMPT=\"...\""
-	@echo "make test     the quick tests"
+	@echo "make env      create .venv from the lock file"
+	@echo "make llamacpp install the library for the llamacpp engine tests"
+	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
+	@echo "make test     run the quick tests"
 	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
-	@echo "make check    all that .ci/run does, but without installing system packages"
-	@echo "make accept   the long tests: make accept SUITE=replay"
-	@echo "make sim      the cluster under faults: make sim SEEDS=200"
-	@echo "make soak     real nodes that are killed and frozen while people chat: make soak MINUTES=10"
-	@echo "make bench    measure"
-	@echo "make docs     write man pages and completions anew"
-	@echo "make lock     write requirements/ anew; UPGRADE=1 takes newer versions"
-	@echo "make clean    remove all that make made"
+	@echo "make check    run all CI checks without installing system packages"
+	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
+	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
+	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
+	@echo "make bench    run the benchmarks"
+	@echo "make docs     regenerate man pages and completions"
+	@echo "make lock     regenerate requirements/; UPGRADE=1 upgrades the pins"
+	@echo "make clean    remove the environment, build output and caches"
 
 env:
 	@sh tools/env.sh
@@ -52,9 +52,9 @@ ready:
 
 chat: ready
 	@.venv/bin/exo chat --temperature 0 --no-stdin -- "$$CHAT_PROMPT"
-	@command -v exo > /dev/null || echo "to have exo on the path: . .venv/bin/activate" >&2
+	@command -v exo > /dev/null || echo "to add exo to PATH: . .venv/bin/activate" >&2
 
-# A worker that crashes ends the run: xdist would go on without it, and wait for ever at the end.
+# Abort if a worker crashes: xdist would otherwise continue without it and hang at the end.
 test: ready
 	@.venv/bin/pytest -q -n 3 --max-worker-restart 0 --dist loadfile --no-loadscope-reorder -m "not system and not long and not accept"
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Puts the library of the engine llamacpp where the tests look for it: beside the environment, not into it, so that
-# what runs in a checkout is what runs without the extra.
+# Install the llamacpp engine's library for the tests. It goes outside site-packages, so that a checkout
+# behaves like an installation without the extra.
 set -eu
 cd "$(dirname "$0")/.."
 

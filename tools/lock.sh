@@ -1,5 +1,5 @@
 #!/bin/sh
-# Writes requirements/: exact versions with hashes, no addresses. "make lock" calls it; UPGRADE=1 takes newer versions.
+# Regenerate requirements/ with pinned versions and hashes, without registry URLs. UPGRADE=1 upgrades the pins.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -9,16 +9,16 @@ compile() {
 }
 
 compile pyproject.toml --extra cpu --extra serve --group dev --output-file requirements/lock.txt
-# The same versions, but for the backend.
+# Pin the same versions, except for the backend.
 compile pyproject.toml --extra cuda --extra serve --group dev --constraints requirements/lock.txt \
     --output-file requirements/lock-cuda.txt
-# The library of an extra that the environment does not get; it needs no other.
+# The llamacpp extra is installed separately and has no dependencies.
 sed -n 's/^llamacpp = \["\(.*\)"\]$/\1/p' pyproject.toml |
     compile - --output-file requirements/llamacpp.txt
 echo "uv==$(sh tools/uv.sh --version | cut -d ' ' -f 2)" |
     compile - --output-file requirements/uv.txt
 
 if grep -lE '[a-z]+://' requirements/*.txt; then
-    echo "error: the files above hold an address of a package registry" >&2
+    echo "error: the files above contain a package registry URL" >&2
     exit 1
 fi

@@ -1,19 +1,19 @@
 #!/bin/sh
-# Prints a Python that can run the project: $PYTHON if set, else the first on PATH that is 3.11 to 3.14, else any
-# Python at all, so that the preflight can say what is wrong with it.
+# Print the interpreter to use: $PYTHON if set, otherwise the first Python 3.11 to 3.14 on PATH. Fall back to any
+# Python, so that the preflight check can report why it is unsupported.
 set -eu
 
-fits() {
+is_supported() {
     "$1" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))' >/dev/null 2>&1
 }
 
 if [ -n "${PYTHON:-}" ]; then
     command -v "$PYTHON" && exit 0
-    echo "error: PYTHON=$PYTHON is not a program: name a Python 3.11 to 3.14" >&2
+    echo "error: PYTHON=$PYTHON is not executable: set it to a Python 3.11 to 3.14" >&2
     exit 1
 fi
 for name in python3 python3.13 python3.12 python3.14 python3.11 python; do
-    if fits "$name"; then
+    if is_supported "$name"; then
         command -v "$name"
         exit 0
     fi
@@ -24,5 +24,5 @@ for name in python3 python; do
         exit 0
     fi
 done
-echo "error: there is no Python on PATH: install Python 3.11 to 3.14, or name one with PYTHON=/path/to/python" >&2
+echo "error: no Python found on PATH: install Python 3.11 to 3.14, or set PYTHON=/path/to/python" >&2
 exit 1

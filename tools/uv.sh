@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs uv with the arguments given: the one on PATH, else one installed into .uv/ from PyPI at the version and hash
+# Run uv with the given arguments. If it is not on PATH, install it into .uv/ from PyPI at the version and hash
 # in requirements/uv.txt.
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -11,12 +11,12 @@ install_uv() {
     fi
     python=$(sh "$root/tools/python.sh")
     rm -rf "$root/.uv"
-    if ! said=$("$python" -m venv "$root/.uv" 2>&1); then
+    if ! output=$("$python" -m venv "$root/.uv" 2>&1); then
         rm -rf "$root/.uv"
         if "$python" -c 'import ensurepip' 2>/dev/null; then
-            printf '%s\n' "$said" >&2
+            printf '%s\n' "$output" >&2
         else
-            echo "error: $python cannot make a virtual environment: apt install python3-venv (or put uv on PATH)" >&2
+            echo "error: $python cannot create a virtual environment: apt install python3-venv (or put uv on PATH)" >&2
         fi
         exit 1
     fi
@@ -32,11 +32,11 @@ if [ -z "$uv" ] || ! "$uv" --version >/dev/null 2>&1; then
 fi
 
 export UV_PYTHON_DOWNLOADS=never
-# Without a home, uv has no place for its downloads.
+# Without a home directory, uv has no default cache location.
 if [ -z "${HOME:-}" ] || [ ! -d "$HOME" ]; then
     export UV_CACHE_DIR="${UV_CACHE_DIR:-$root/.uv-cache}"
 fi
-# Trust whom the machine trusts, where it says whom: a proxy may sign for the registry.
+# Use the system trust store if there is one, because a TLS proxy may sit in front of the registry.
 if [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] || [ "$(uname)" = Darwin ]; then
     export UV_SYSTEM_CERTS="${UV_SYSTEM_CERTS:-1}"
 fi
