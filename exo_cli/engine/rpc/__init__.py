@@ -1,8 +1,7 @@
-"""The control surface: what commands can ask of a node, over its socket or from another machine.
+"""The node's RPC API, served on the local control socket and relayed to remote clients.
 
-Reads are answered from the committed state at once. Wishes become commands with an id and one answer. Waiting looks at
-the state whenever it has changed: what comes and goes between two looks is not told. Every wait has a deadline.
-`methods` is the table; `alone` answers what needs no node.
+Reads are served from the committed state. Writes become commands, each with an ID and exactly one result. Every wait
+has a deadline. `methods` builds the dispatch table, and `context` declares what handlers require of the node.
 """
 
 TELLING = frozenset(
@@ -22,6 +21,6 @@ TELLING = frozenset(
         "watch",
     }
 )
-"""The methods that tell events before their result; the others have nothing to say but that."""
+"""Methods that emit events before their result."""
 HERE = frozenset({"invite"})
-"""The methods that nobody on another machine is answered: who lets somebody in sits at the node."""
+"""Methods that remote clients may not call: inviting a machine requires local access to the node."""

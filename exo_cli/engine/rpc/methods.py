@@ -1,4 +1,4 @@
-"""The table of what a node answers."""
+"""The RPC dispatch table."""
 
 import trio
 
@@ -17,31 +17,31 @@ from exo_cli.engine.rpc.server import Method
 
 
 def methods(node: RpcContext, nursery: trio.Nursery) -> dict[str, Method]:
-    """The table: every method by the name that clients ask for it. What outlives its client runs in the nursery."""
-    reads, wishes, talks, tasks = Reads(node), Wishes(node), Talks(node), Tasks(node)
+    """Map each RPC method name to its handler. Work that outlives a client runs in `nursery`."""
+    status, instances, generation, tasks = Reads(node), Wishes(node), Talks(node), Tasks(node)
     return {
-        "status": reads.status,
-        "nodes": reads.nodes,
-        "node": reads.node_item,
-        "runners": reads.runners,
-        "instances": reads.instances,
-        "why": reads.why,
-        "complete": reads.complete,
+        "status": status.status,
+        "nodes": status.nodes,
+        "node": status.node_item,
+        "runners": status.runners,
+        "instances": status.instances,
+        "why": status.why,
+        "complete": status.complete,
         **OfLog(node).methods(),
         **Logs(node).methods(),
         **of_models(node),
         **Everywhere(node).methods(),
         **tasks.methods(),
         **Watching(node, tasks.everywhere).methods(),
-        **Draining(node, wishes).methods(),
-        **Ruling(node, wishes).methods(),
-        "place": wishes.place,
-        "delete": wishes.delete,
-        "forget": wishes.forget,
-        "keep": wishes.keep,
-        "restart": wishes.restart,
-        "chat": talks.chat,
-        "image": talks.image,
-        **Joining(node, nursery, wishes).methods(),
+        **Draining(node, instances).methods(),
+        **Ruling(node, instances).methods(),
+        "place": instances.place,
+        "delete": instances.delete,
+        "forget": instances.forget,
+        "keep": instances.keep,
+        "restart": instances.restart,
+        "chat": generation.chat,
+        "image": generation.image,
+        **Joining(node, nursery, instances).methods(),
         **Rotating(node, nursery).methods(),
     }

@@ -1,4 +1,4 @@
-"""What a request asks for: judging its params, and finding the one thing that a name or a beginning of an id means."""
+"""Validation of RPC parameters, and resolution of names and ID prefixes."""
 
 import base64
 from typing import cast
@@ -10,25 +10,25 @@ from exo_cli.engine.store.catalogue import repository_of
 
 
 def text(params: Params, key: str) -> str | None:
-    """A text, or None when it is not given. Raises UsageError."""
+    """Return an optional string parameter. Raises UsageError for any other type."""
     value = params.get(key)
     if value is not None and not isinstance(value, str):
-        raise UsageError(f"{key} has to be text")
+        raise UsageError(f"{key} must be a string")
     return value
 
 
 def base64_text(params: Params, key: str) -> str | None:
-    """A text that is base64, or None when it is not given. Raises UsageError."""
+    """Return an optional base64 parameter, still encoded. Raises UsageError if it is invalid."""
     value = text(params, key)
     try:
         base64.b64decode(value or "", validate=True)
     except ValueError:
-        raise UsageError(f"{key} has to be base64") from None
+        raise UsageError(f"{key} must be valid base64") from None
     return value
 
 
 def seconds(params: Params, default: float) -> float:
-    """How long to wait."""
+    """Return the `timeout_seconds` parameter, or `default` if it is not a number."""
     value = params.get("timeout_seconds")
     return float(value) if isinstance(value, int | float) else default
 
@@ -36,45 +36,45 @@ def seconds(params: Params, default: float) -> float:
 def chosen(
     wanted: str, items: list[Item], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
 ) -> Item:
-    """The one item with this id or name, or with a beginning of it that no other has.
+    """Return the item whose value for one of `keys` equals `query` or uniquely starts with it.
 
-    `identity` (else the first of the keys) tells things apart: items that share it are one, of which the first is
-    taken. An exact match counts before a beginning, an earlier key before a later one.
+    Exact matches take precedence over prefixes, and earlier keys over later ones. Items with the same value for
+    `identity` (default: the first key) count as one match, and the first is returned.
 
     Raises:
-        NotFoundError: none is called that.
-        UsageError: several are.
+        NotFoundError: nothing matches.
+        UsageError: the query is ambiguous.
     """
-    exact = ([item for item in items if item[key] == wanted] for key in keys)
-    begun = [item for item in items if wanted and any(str(item[key]).startswith(wanted) for key in keys)]
-    found = next(filter(None, exact), begun)
-    if not found:
-        raise NotFoundError(f"no {kind} {wanted!a}", hint)
-    candidates = list(dict.fromkeys(str(item[identity or keys[0]]) for item in found))
+    exact_matches = ([item for item in items if item[key] == wanted] for key in keys)
+    prefix_matches = [item for item in items if wanted and any(str(item[key]).startswith(wanted) for key in keys)]
+    matches = next(filter(None, exact_matches), prefix_matches)
+    if not matches:
+        raise NotFoundError(f"{kind} {wanted!a} not found", hint)
+    candidates = list(dict.fromkeys(str(item[identity or keys[0]]) for item in matches))
     if len(candidates) > 1:
         lines = "".join(f"\n  {candidate}" for candidate in candidates)
         details: dict[str, object] = {"candidates": candidates}
         raise UsageError(f"{kind} {wanted!a} is ambiguous{lines}", hint, code="ambiguous", details=details)
-    return found[0]
+    return matches[0]
 
 
 def chosen_node(wanted: str, items: list[Item]) -> Item:
-    """The one node with this id or name, or a beginning of it. Raises as `chosen`."""
+    """Resolve a node by ID, name or a prefix of either. Raises like `resolve_item`."""
     return chosen(wanted, items, ("node_id", "name"), "node", "exo node list")
 
 
 def chosen_instance(wanted: str, items: list[Item]) -> Item:
-    """The one instance with this id, or a beginning of it; else the one that runs this model, by its whole name.
-
-    Raises:
-        NotFoundError, UsageError: as `chosen`.
-    """
+    """Resolve an instance by ID or ID prefix, else by full model name. Raises like `resolve_item`."""
     try:
         return chosen(wanted, items, ("instance_id",), "instance", "exo runners")
     except NotFoundError:
-        meant = repository_of(wanted)
-        runs = [each for each in items if "model" in each and repository_of(str(each["model"])) == meant]
-        if not runs:
+        repository = repository_of(wanted)
+        model_instances = [
+            item for item in items if "model" in item and repository_of(str(item["model"])) == repository
+        ]
+        if not model_instances:
             raise
-    called = [{"name": wanted, "instance_id": each["instance_id"], "item": each} for each in runs]
-    return cast("Item", chosen(wanted, called, ("name",), "instance", "exo runners", identity="instance_id")["item"])
+    candidates = [{"name": wanted, "instance_id": item["instance_id"], "item": item} for item in model_instances]
+    return cast(
+        "Item", chosen(wanted, candidates, ("name",), "instance", "exo runners", identity="instance_id")["item"]
+    )

@@ -1,13 +1,7 @@
-"""The relay: control methods for a command line on another machine, over the sockets between nodes.
+"""RPC servers: the local control socket, and the relay for remote clients.
 
-A plain method is answered at once; one that tells events becomes a stream, whose frames are kept until they are taken
-with `Next`. A stream that nobody asks for any more is cancelled, as soon as one on this machine that nobody reads: a
-command asks for nothing while its terminal is stopped.
-
-The local socket that commands talk to: newline-delimited JSON with ids, no nng, a folder that only its user enters.
-
-It knows frames, cancellation and errors; what the methods do is `surface`'s. A method is an async function of its
-params and a `tell` for events; its return value is the one result. Closing a connection cancels everything of it.
+This module handles framing, cancellation and errors. A method is an async function that takes its params and an `emit`
+callback for events, and returns one result.
 """
 
 import contextlib
@@ -42,15 +36,15 @@ _LOG = logging.getLogger(__name__)
 
 
 class GoneError(trio.BrokenResourceError):
-    """Whoever asked is gone, or does not read: there is nobody to answer."""
+    """The client disconnected or stopped reading."""
 
 
 async def tell_nobody(_event: dict[str, object]) -> None:
-    """A `tell` for methods that have nothing to say before their result."""
+    """Ignore an event; the `emit` callback for callers that need only the result."""
 
 
 def error_frame(error: ExoError) -> dict[str, object]:
-    """An error as a client gets it."""
+    """Serialize an error for the client, truncating long text."""
     return {
         "code": error.code,
         "message": error.message[: limits.MAX_ERROR_CHARACTERS],
@@ -61,7 +55,10 @@ def error_frame(error: ExoError) -> dict[str, object]:
 
 
 async def answer(method: Method, params: Params, tell: Tell) -> dict[str, object]:
-    """Run a method to its one last frame: `{"result":...}` or `{"error":...}`, whatever it raises but GoneError."""
+    """Run a method and return its final frame: `{"result": ...}` or `{"error": ...}`.
+
+    Every exception except ClientGoneError becomes an error frame.
+    """
     try:
         limits.check_structure(params)
         return {"result": await method(params, tell)}
@@ -70,12 +67,12 @@ async def answer(method: Method, params: Params, tell: Tell) -> dict[str, object
     except GoneError:
         raise
     except ValidationError as error:
-        first = error.errors(include_url=False)[0]
-        place = ".".join(str(part) for part in first["loc"])
-        return {"error": error_frame(UsageError(f"{place}: {first['msg'].lower()}"))}
+        first_error = error.errors(include_url=False)[0]
+        field_path = ".".join(str(part) for part in first_error["loc"])
+        return {"error": error_frame(UsageError(f"{field_path}: {first_error['msg'].lower()}"))}
     except (ValueError, KeyError, TypeError, OverflowError) as error:
-        why = next(iter(str(error).splitlines()), type(error).__name__)
-        return {"error": error_frame(UsageError(f"the request cannot be used: {why}"))}
+        reason = next(iter(str(error).splitlines()), type(error).__name__)
+        return {"error": error_frame(UsageError(f"invalid request: {reason}"))}
     except Exception as error:
         if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
             return {"error": error_frame(UsageError("a name or path in the request is too long", "exo models"))}
@@ -84,13 +81,14 @@ async def answer(method: Method, params: Params, tell: Tell) -> dict[str, object
 
 
 class ControlServer:
-    """Serves the methods on a unix socket.
+    """Serves RPC methods as newline-delimited JSON on a Unix socket.
 
-    `connections` counts who is connected, `first_came` is set from the first on, `all_gone` when nobody is left.
+    Closing a connection cancels its requests. `first_connected` is set by the first client, and `all_disconnected` when
+    `connections` drops to zero.
     """
 
     def __init__(self, path: Path, hello: Callable[[], dict[str, object]], methods: dict[str, Method]) -> None:
-        """`path` lies in a private folder that exists."""
+        """The parent of `path` must be an existing private directory."""
         self.path = path
         self._hello, self._methods = hello, methods
         self.connections = 0
@@ -98,11 +96,12 @@ class ControlServer:
         self.all_gone = trio.Event()
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Accept clients until cancelled; the socket's file goes with it."""
+        """Accept clients until cancelled, then remove the socket file."""
         self.path.unlink(missing_ok=True)
         listener = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
         try:
-            # Nobody else can enter the folder. A umask instead would hold for all that begins meanwhile, runners too.
+            # The private directory protects the socket until chmod. A umask would also affect runners spawned
+            # meanwhile.
             await listener.bind(os.fspath(self.path))
             self.path.chmod(0o600)
             listener.listen(128)
@@ -120,7 +119,7 @@ class ControlServer:
             async with stream:
                 await _Connection(stream, self._methods).run(self._hello())
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # It went away; what it had asked for was cancelled with it.
+            pass  # The client disconnected, which cancelled its requests.
         except* Exception:
             _LOG.exception("closed a control connection after an unexpected error")
         finally:
@@ -130,7 +129,7 @@ class ControlServer:
 
 
 class _Connection:
-    """One client: any number of requests at a time, each with its own id."""
+    """A client connection that multiplexes concurrent requests by ID."""
 
     def __init__(self, stream: trio.SocketStream, methods: dict[str, Method]) -> None:
         self._stream, self._methods = stream, methods
@@ -139,7 +138,7 @@ class _Connection:
         self._running: dict[int, trio.CancelScope] = {}
 
     async def run(self, hello: dict[str, object]) -> None:
-        """Greet, then obey until the client is gone."""
+        """Send the hello frame, then dispatch requests until the client disconnects."""
         await self._send({"hello": hello})
         async with trio.open_nursery() as nursery:
             buffer = bytearray()
@@ -175,21 +174,21 @@ class _Connection:
             nursery.cancel_scope.cancel()
             return
         fields = cast("dict[str, object]", frame)
-        number = fields.get("id")
-        if not isinstance(number, int):
+        request_id = fields.get("id")
+        if not isinstance(request_id, int):
             nursery.cancel_scope.cancel()
         elif fields.get("cancel") is True:
-            if (scope := self._running.get(number)) is not None:
+            if (scope := self._running.get(request_id)) is not None:
                 scope.cancel()
-        elif number not in self._running:
-            # Known before its task runs: a cancel may stand in the same chunk.
-            scope = self._running[number] = trio.CancelScope()
-            nursery.start_soon(self._answer, number, fields, scope)
+        elif request_id not in self._running:
+            # Register before the task starts: the same chunk may contain its cancellation.
+            scope = self._running[request_id] = trio.CancelScope()
+            nursery.start_soon(self._answer, request_id, fields, scope)
 
     def _reject(self, line: bytes, violation: str, nursery: trio.Nursery) -> None:
         """Fail a request that cannot be parsed within the limits. Without a leading id, close the connection."""
-        if found := _LEADING_ID.match(line):
-            frame: Params = {"id": int(found[1]), "error": error_frame(limits.limit_error(violation))}
+        if id_match := _LEADING_ID.match(line):
+            frame: Params = {"id": int(id_match[1]), "error": error_frame(limits.limit_error(violation))}
             nursery.start_soon(self._send, frame)
         else:
             nursery.cancel_scope.cancel()
@@ -202,8 +201,8 @@ class _Connection:
         try:
             with scope:
                 method = self._methods.get(str(fields.get("method")), _unknown_method)
-                last = await answer(method, cast("Params", params) if isinstance(params, dict) else {}, tell)
-                await self._send({"id": number, **last})
+                final_frame = await answer(method, cast("Params", params) if isinstance(params, dict) else {}, tell)
+                await self._send({"id": number, **final_frame})
         except (ValueError, TypeError, RecursionError) as error:
             _LOG.exception("cannot encode a control response")
             failure = InternalError(f"cannot encode the response: {error}", "exo node logs")
@@ -212,41 +211,41 @@ class _Connection:
             self._running.pop(number, None)
 
     async def _send(self, frame: dict[str, object]) -> None:
-        """Write one line. A client that reads nothing for a minute is gone.
+        """Send one frame. Raises ClientGoneError if the client disconnects or stalls.
 
-        Whoever sends may be out of time in the middle of a line: the rest of it goes out before the next one.
+        If the sender is cancelled mid-line, the remainder stays buffered and precedes the next frame.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         self._unsent += json.dumps(frame, separators=(",", ":"), default=str).encode() + b"\n"
         try:
-            # Nearly always all of it has room; waiting, even for nothing, takes as long as the rest of a token's way.
+            # The frame nearly always fits in the socket buffer, and an await would double the per-token overhead.
             self._write()
             if self._unsent:
                 await self._flush()
         except OSError as error:
-            raise GoneError("the client is gone") from error
+            raise GoneError("the client disconnected") from error
 
     async def _flush(self) -> None:
         async with self._sending:
-            with trio.move_on_after(SEND_SECONDS) as waiting:
+            with trio.move_on_after(SEND_SECONDS) as timeout_scope:
                 while self._unsent:
                     await trio.lowlevel.wait_writable(self._stream.socket)
                     self._write()
-            if waiting.cancelled_caught:
-                raise GoneError("the client does not read")
+            if timeout_scope.cancelled_caught:
+                raise GoneError("the client stopped reading")
 
     def _write(self) -> None:
-        """As much as there is room for."""
+        """Write as many buffered bytes as the socket accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
             del self._unsent[: os.write(self._stream.socket.fileno(), self._unsent)]
 
 
 async def _unknown_method(_params: Params, _tell: Tell) -> dict[str, object]:
-    raise UsageError("this node does not know that request: its version is older or newer", "exo node show")
+    raise UsageError("unknown method: the node runs a different version", "exo node show")
 
 
 FRAMES_MAX = 1024
-# One is as large as thousands of others, and all that is kept has to fit into one message.
+# An image is as large as thousands of other frames, and the whole buffer must fit in one message.
 IMAGES_MAX = 1
 
 Frame = dict[str, object]
@@ -268,31 +267,40 @@ class _Open:
 
 
 class Relay:
-    """See the module."""
+    """Serves RPC methods to remote clients over the peer transport.
+
+    A streaming method buffers its frames until the client polls with `Next`. Idle streams get the same timeout as
+    stalled local clients, because a suspended CLI process does not poll.
+    """
 
     def __init__(self, nursery: trio.Nursery, methods: dict[str, Method]) -> None:
-        """Streams run in the nursery."""
         self._nursery, self._methods = nursery, methods
         self._open: dict[str, _Open] = {}
 
     async def answer(self, control: Control) -> Message:
-        """Answer a request, or open a stream for it."""
+        """Return the result of a unary method, or start a streaming method and return its stream ID."""
         if control.method == "cancel":
-            if (opened := self._open.get(str(control.params.get("stream_id")))) is not None:
-                opened.scope.cancel()
+            if (stream := self._open.get(str(control.params.get("stream_id")))) is not None:
+                stream.scope.cancel()
             return ControlReply(result={})
         if control.method in HERE:
-            reason = "a node lets machines in only when it is asked on its own machine"
+            reason = "join codes can only be created on the node's own machine"
             return Refusal(code="auth", reason=reason, hint="exo cluster invite", exit_code=ExitCode.AUTH)
         method = self._methods.get(control.method)
         if method is None:
-            return Refusal(code="usage", reason=f"this node does not know {control.method!a}", exit_code=2)
+            return Refusal(
+                code="usage", reason=f"this node does not support the method {control.method!a}", exit_code=2
+            )
         if control.method not in TELLING:
-            last = await answer(method, control.params, tell_nobody)
-            return ControlReply(result=_plain(last["result"])) if "result" in last else _refusal(_plain(last["error"]))
+            final_frame = await answer(method, control.params, tell_nobody)
+            return (
+                ControlReply(result=_plain(final_frame["result"]))
+                if "result" in final_frame
+                else _refusal(_plain(final_frame["error"]))
+            )
         stream_id = fresh_id("s")
-        opened = self._open[stream_id] = _Open(trio.CancelScope())
-        self._nursery.start_soon(self._run, stream_id, opened, method, control.params)
+        stream = self._open[stream_id] = _Open(trio.CancelScope())
+        self._nursery.start_soon(self._run, stream_id, stream, method, control.params)
         return ControlReply(stream_id=stream_id)
 
     async def _run(self, stream_id: str, opened: _Open, method: Method, params: Params) -> None:
@@ -313,28 +321,27 @@ class Relay:
                 self._open.pop(stream_id, None)
 
     def knows(self, stream_id: str) -> bool:
-        """Whether the stream is kept here."""
         return stream_id in self._open
 
     async def take(self, stream_id: str, after: int, wait_seconds: float) -> tuple[Frame, ...]:
-        """Frames that follow number `after`; waits for news. Everything up to it is let go of."""
-        opened = self._open[stream_id]
-        opened.asked_at = trio.current_time()
-        while opened.frames and opened.first <= after:
-            opened.frames.popleft()
-            opened.first += 1
-        opened.room.set()
-        if not opened.frames and not opened.is_over:
+        """Discard frames up to sequence number `after` and return the rest, waiting if there are none yet."""
+        stream = self._open[stream_id]
+        stream.asked_at = trio.current_time()
+        while stream.frames and stream.first <= after:
+            stream.frames.popleft()
+            stream.first += 1
+        stream.room.set()
+        if not stream.frames and not stream.is_over:
             with trio.move_on_after(wait_seconds):
-                await opened.news.wait()
-        return tuple(opened.frames)
+                await stream.news.wait()
+        return tuple(stream.frames)
 
     def drop_left(self) -> None:
-        """Cancel streams that nobody has asked for in a while, and forget those that are over."""
-        for stream_id, opened in list(self._open.items()):
-            if trio.current_time() - opened.asked_at > SEND_SECONDS:
-                opened.scope.cancel()
-                if opened.is_over:
+        """Cancel streams that were not polled recently, and remove them once finished."""
+        for stream_id, stream in list(self._open.items()):
+            if trio.current_time() - stream.asked_at > SEND_SECONDS:
+                stream.scope.cancel()
+                if stream.is_over:
                     del self._open[stream_id]
 
 
@@ -346,11 +353,11 @@ def _plain(value: object) -> Frame:
 def _refusal(error: Frame) -> Refusal:
     hints = error.get("hints")
     hint = str(hints[0])[:HINT_CHARACTERS] if isinstance(hints, list) and hints else None
-    number = error.get("exit")
+    exit_code = error.get("exit")
     return Refusal(
         code=str(error.get("code"))[:64],
         reason=str(error.get("message"))[:2000],
         hint=hint,
-        exit_code=number if isinstance(number, int) else 1,
+        exit_code=exit_code if isinstance(exit_code, int) else 1,
         details=_plain(error.get("details") or {}),
     )

@@ -1,7 +1,4 @@
-"""The cluster at a glance, as one node sees it: how many of what, what moves, and what is not as it should be.
-
-Items of nodes: who is in the cluster and how this node stands, in the shapes that scripts rely on.
-"""
+"""JSON views of nodes and cluster health, as seen by the local node. Scripts depend on their keys."""
 
 import os
 from collections import Counter
@@ -21,49 +18,51 @@ from exo_cli.engine.rpc.context import ClusterView, NodeInfo
 
 
 def link_item(node: ClusterView) -> Item:
-    """Where a node stands towards the master."""
+    """Describe the node's link to the master. `tried` maps addresses to errors; `unmet` lists uncontacted seeds."""
     link = node.replica.follower.link
     is_master = node.replica.is_master
     return {
         "phase": "leaving" if node.fatal_error else "master" if is_master else link.phase,
         "master_address": node.replica.address if is_master else link.master_address or None,
         "tried": dict(link.tried),
-        "unmet": [each for each in link.seeds if each not in {node.replica.address, *link.met, *link.tried}],
+        "unmet": [seed for seed in link.seeds if seed not in {node.replica.address, *link.met, *link.tried}],
     }
 
 
 def no_majority(node: ClusterView) -> ExoError | None:
-    """What to say while a strict cluster waits for its voters; None when it does not."""
-    silent = node.replica.waits_for(trio.current_time()) if node.state.is_strict else None
-    return error_for(waiting(silent)) if silent else None
+    """Return an error if the cluster is strict and lacks a quorum, else None."""
+    missing_voters = node.replica.waits_for(trio.current_time()) if node.state.is_strict else None
+    return error_for(waiting(missing_voters)) if missing_voters else None
 
 
 def no_master(node: ClusterView) -> ExoError | None:
-    """What to say when something needs a master and this node has not found one; None when it has."""
-    if (fault := no_majority(node)) is not None:
-        return fault
+    """Return an error if the node lacks a quorum or is still looking for a master, else None."""
+    if (error := no_majority(node)) is not None:
+        return error
     link = node.replica.follower.link
     if node.replica.is_master or link.phase != "seeking":
         return None
-    tried = "".join(f"\n  {address}: {why}" for address, why in link.tried.items())
-    what = f"this node has found no master yet{tried or ': its peers have not answered'}"
-    return UnavailableError(what, "exo node show", code="no_master", details={"tried": dict(link.tried)})
+    attempts = "".join(f"\n  {address}: {reason}" for address, reason in link.tried.items())
+    message = f"this node has not found a master yet{attempts or ': no peer has responded'}"
+    return UnavailableError(message, "exo node show", code="no_master", details={"tried": dict(link.tried)})
 
 
 def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
-    """`exo node list`: the nodes of the cluster, or this one alone while it belongs to none; as they are, or as a state
-    has them.
-    """
+    """List the nodes in `state` (default: the current state), or only this node if it has not joined a cluster."""
     state = state or node.state
-    now, heard = trio.current_time(), node.replica.membership
+    now, membership = trio.current_time(), node.replica.membership
     items: list[Item] = []
-    for node_id, known in state.nodes.items():
-        sign = heard.heard.get(node_id)
-        suspect = node_id != node.node_id and heard.is_suspect(node_id, now)
-        item = _item(state, node_id, known.facts, "suspect" if suspect else "alive")
+    for node_id, member in state.nodes.items():
+        heartbeat = membership.heard.get(node_id)
+        suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
+        item = _item(state, node_id, member.facts, "suspect" if suspect else "alive")
         items.append(
             item
-            | ({"memory_available_bytes": sign.memory_available_bytes} if sign and sign.memory_available_bytes else {})
+            | (
+                {"memory_available_bytes": heartbeat.memory_available_bytes}
+                if heartbeat and heartbeat.memory_available_bytes
+                else {}
+            )
         )
     return items or [_item(state, node.node_id, node.replica.facts, node.replica.follower.link.phase)]
 
@@ -87,18 +86,18 @@ def _item(state: State, node_id: str, facts: NodeFacts, standing: str) -> Item:
 
 
 def _cordon(state: State, node_id: str) -> str | None:
-    """Whether a cordoned node still has something to do."""
+    """Return "draining" or "drained" for a cordoned node, else None."""
     if node_id not in state.cordons:
         return None
     return "draining" if on_node(state, node_id) else "drained"
 
 
 def own_item(node: NodeInfo) -> Item:
-    """`exo node show` of the node that is asked."""
+    """Describe the local node in detail, for `exo node show`."""
     link = link_item(node)
-    mine = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
+    member_item = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
     return {
-        **(mine or _item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
+        **(member_item or _item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
         "listen": None if node.options.solo else node.address,
         "endpoint": f"unix:{node.paths.control_socket}",
         "socket": str(node.paths.control_socket),
@@ -118,14 +117,17 @@ _UNDER_WAY = {DownloadKind.PENDING, DownloadKind.ONGOING}
 
 
 def cluster_item(node: NodeInfo) -> Item:
-    """`exo status`. `health` is that of the worst fault: `failed` mends itself no more, `pending` may; else `ok`."""
+    """Summarize the cluster for `exo status`.
+
+    `health` is `failed` if a problem needs intervention, `pending` if all problems may resolve on their own, else `ok`.
+    """
     state, link = node.state, link_item(node)
     nodes, instances = node_items(node), instance_items(state)
-    faults = [*_node_faults(node, link, nodes), *_instance_faults(instances)]
-    heard = node.replica.membership.heard
+    problems = [*_node_faults(node, link, nodes), *_instance_faults(instances)]
+    heartbeats = node.replica.membership.heard
     return {
-        "health": "failed" if any(each["fatal"] for each in faults) else "pending" if faults else "ok",
-        "faults": faults,
+        "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
+        "faults": problems,
         "cluster_id": state.cluster_id,
         "master": state.master,
         "term": state.term,
@@ -134,11 +136,12 @@ def cluster_item(node: NodeInfo) -> Item:
         "voters": list(state.voters),
         "strict": state.is_strict,
         "nodes": len(state.nodes),
-        "node_states": dict(Counter(str(each["state"]) for each in nodes)),
+        "node_states": dict(Counter(str(entry["state"]) for entry in nodes)),
         "instances": len(state.instances),
-        "instance_states": dict(Counter(str(each["status"]) for each in instances)),
+        "instance_states": dict(Counter(str(entry["status"]) for entry in instances)),
         "downloads": _downloads(node),
-        "chats": node.open_streams + sum(heard[each].open_streams for each in state.nodes if each in heard),
+        "chats": node.open_streams
+        + sum(heartbeats[entry].open_streams for entry in state.nodes if entry in heartbeats),
         "open_streams": node.open_streams,
         "dropped": dict(node.dropped),
         **link,
@@ -148,34 +151,34 @@ def cluster_item(node: NodeInfo) -> Item:
 def _downloads(node: ClusterView) -> list[Item]:
     return [
         {
-            "model": each.model_id,
+            "model": download.model_id,
             "node_id": node_id,
-            "downloaded_bytes": each.downloaded_bytes,
-            "total_bytes": each.total_bytes,
+            "downloaded_bytes": download.downloaded_bytes,
+            "total_bytes": download.total_bytes,
         }
         for node_id, models in node.state.downloads.items()
-        for each in models.values()
-        if each.kind in _UNDER_WAY
+        for download in models.values()
+        if download.kind in _UNDER_WAY
     ]
 
 
 def _node_faults(node: ClusterView, link: Item, nodes: list[Item]) -> Iterator[Item]:
     if node.log_write_error:
         yield _fault(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
-    if (waits := no_majority(node)) is not None:
-        yield _fault(node.node_id, f"can change nothing: {waits.message}")
+    if (quorum_error := no_majority(node)) is not None:
+        yield _fault(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif link["phase"] not in {"master", "following"}:
-        yield _fault(node.node_id, f"has no master: it is {link['phase']}")
-    for each in nodes:
-        if each["state"] == "suspect":
-            yield _fault(str(each["node_id"]), f"({each['name']}) is silent")
+        yield _fault(node.node_id, f"has no master ({link['phase']})")
+    for member in nodes:
+        if member["state"] == "suspect":
+            yield _fault(str(member["node_id"]), f"({member['name']}) is not responding")
 
 
 def _instance_faults(instances: list[Item]) -> Iterator[Item]:
-    for each in instances:
-        if each["status"] != "ready":
-            what = f"({each['model']}) is {each['status']}: {each['progress']}"
-            yield _fault(str(each["instance_id"]), what, fatal=each["status"] == "failed")
+    for instance in instances:
+        if instance["status"] != "ready":
+            message = f"({instance['model']}) is {instance['status']}: {instance['progress']}"
+            yield _fault(str(instance["instance_id"]), message, fatal=instance["status"] == "failed")
 
 
 def _fault(name: str, what: str, *, fatal: bool = False) -> Item:

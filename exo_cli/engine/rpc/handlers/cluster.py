@@ -1,11 +1,4 @@
-"""Ruling: who is master, where people have a say in it.
-
-Joining: what a node answers about its cluster as a whole, who is let into it, and who has left it for good.
-
-Draining: nodes that are to be left, and how far that is. The master does it; who asks only looks on.
-
-Breaking off ends nothing: the node stays cordoned, and what is there goes on moving.
-"""
+"""RPC handlers for draining, cluster membership and leadership transfer."""
 
 import os
 from typing import TYPE_CHECKING
@@ -31,84 +24,89 @@ if TYPE_CHECKING:
 
 
 ENDING_SECONDS = 30.0
-"""What was told to end has so long for it."""
+"""Extra time for runners to exit after a forced drain times out."""
 
 
 class Draining:
-    """Methods about cordons."""
+    """Handlers that drain and uncordon nodes.
+
+    The master performs the drain and the handler only observes it, so cancelling the call does not stop the drain.
+    """
 
     def __init__(self, node: ClusterView, wishes: Wishes) -> None:
-        """The wishes go the way of all others."""
         self._node, self._wishes = node, wishes
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"drain": self.drain, "uncordon": self.uncordon}
 
     async def uncordon(self, params: Params, _tell: Tell) -> Item:
-        """`node_id` (or a name); the result's item is that node, and `changed` says whether it was cordoned."""
+        """Uncordon `node_id` (ID or name) and return the node; `changed` reports whether it was cordoned."""
         node_id = self._named(params)
-        answer = await self._wishes.submit(UncordonNode(node_id=node_id), params)
-        await self._wishes.followed(answer)
-        return self._result(node_id, answer)
+        result = await self._wishes.submit(UncordonNode(node_id=node_id), params)
+        await self._wishes.followed(result)
+        return self._result(node_id, result)
 
     async def drain(self, params: Params, tell: Tell) -> Item:
-        """`node_id` (or a name), `timeout_seconds`, `force`; tells `cordoned` with the node, then `progress`.
+        """Cordon `node_id` (ID or name), wait until it has no runners, and return the node.
 
-        The result's item is that node once nothing is left there. `force`: what is there after the time ends, whoever
-        still looks on. Raises WaitTimeoutError, or InfeasibleError where waiting would not help, with what is left.
+        Emits `cordoned`, then `progress`. With `force`, instances that remain after `timeout_seconds` are deleted, even
+        if the client has disconnected.
+
+        Raises:
+            WaitTimeoutError: instances remain after the timeout.
+            InfeasibleError: no remaining instance can migrate.
         """
         node_id, timeout, force = self._named(params), seconds(params, 600.0), bool(params.get("force"))
-        wish = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
-        answer = await self._wishes.submit(wish, params)
-        await self._wishes.followed(answer)
-        await tell({"type": "cordoned", "item": self._result(node_id, answer)["item"]})
+        command = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
+        result = await self._wishes.submit(command, params)
+        await self._wishes.followed(result)
+        await tell({"type": "cordoned", "item": self._result(node_id, result)["item"]})
         with trio.move_on_after(timeout + ENDING_SECONDS * force):
             await self._emptied(node_id, tell, is_patient=force)
-            return self._result(node_id, answer)
-        left = hindrances(self._node.state, node_id)
+            return self._result(node_id, result)
+        blockers = hindrances(self._node.state, node_id)
         raise WaitTimeoutError(
-            _told(f"after {timeout:g} s node {node_id} is cordoned, and not empty yet", left),
-            f"exo node drain {node_id}  # waits on",
-            f"exo node drain {node_id} --force --timeout 0  # ends what is left",
-            details={"left": list(map(_item, left))},
+            _told(f"node {node_id} is cordoned but not drained after {timeout:g} s", blockers),
+            f"exo node drain {node_id}  # keep waiting",
+            f"exo node drain {node_id} --force --timeout 0  # delete the remaining instances",
+            details={"left": list(map(_item, blockers))},
         )
 
     async def _emptied(self, node_id: str, tell: Tell, *, is_patient: bool) -> None:
-        """Until no runner is left on a node."""
-        seen, told = set[str](), list[Item]()
+        """Emit progress until the node has no runners. Without `force`, fail if none can migrate."""
+        blocking_ids, last_progress = set[str](), list[Item]()
         index = -1
         while True:
             state = self._node.state
             if index != state.index:
-                index, left = state.index, hindrances(state, node_id)
-                seen |= {each.instance.instance_id for each in left}
-                gone = seen - state.instances.keys()
-                if not left and not any(instance_id_in(each) in gone for each in state.runners):
+                index, blockers = state.index, hindrances(state, node_id)
+                blocking_ids |= {blocker.instance.instance_id for blocker in blockers}
+                deleted_ids = blocking_ids - state.instances.keys()
+                if not blockers and not any(instance_id_in(runner_id) in deleted_ids for runner_id in state.runners):
                     return
-                if left and all(each.lasts for each in left) and not is_patient:
-                    raise _stuck(node_id, left)
-                if (items := list(map(_item, left))) != told:
-                    told = items
+                if blockers and all(blocker.lasts for blocker in blockers) and not is_patient:
+                    raise _stuck(node_id, blockers)
+                if (items := list(map(_item, blockers))) != last_progress:
+                    last_progress = items
                     for item in items:
                         await tell({"type": "progress", "item": item})
             await self._node.wait_changed(1.0)
 
     def _named(self, params: Params) -> str:
-        """The node that is meant; one that is cordoned and away has only its id."""
+        """Resolve the `node_id` parameter. A cordoned node that is offline matches only by ID."""
         items = node_items(self._node)
-        away = self._node.state.cordons.keys() - {item["node_id"] for item in items}
-        items += [{"node_id": each, "name": each} for each in sorted(away)]
-        wanted = text(params, "node_id") or ""
-        return str(chosen_node(wanted, items)["node_id"])
+        absent_ids = self._node.state.cordons.keys() - {item["node_id"] for item in items}
+        items += [{"node_id": node_id, "name": node_id} for node_id in sorted(absent_ids)]
+        query = text(params, "node_id") or ""
+        return str(chosen_node(query, items)["node_id"])
 
     def _result(self, node_id: str, answer: "Answer") -> Item:
-        known = next((item for item in node_items(self._node) if item["node_id"] == node_id), {"node_id": node_id})
-        return {"revision": self._node.state.index, "item": {**known, "changed": answer.changed}}
+        node_item = next((item for item in node_items(self._node) if item["node_id"] == node_id), {"node_id": node_id})
+        return {"revision": self._node.state.index, "item": {**node_item, "changed": answer.changed}}
 
 
 def _item(left: Hindrance) -> Item:
-    """As `progress` has it."""
+    """Describe an instance that blocks the drain, for a `progress` event."""
     instance = left.instance
     return {
         "instance_id": instance.instance_id,
@@ -120,15 +118,17 @@ def _item(left: Hindrance) -> Item:
 
 def _stuck(node_id: str, left: list[Hindrance]) -> InfeasibleError:
     return InfeasibleError(
-        _told(f"node {node_id} is cordoned, and not everything there can move", left),
-        f"exo node drain {node_id} --force --timeout 0  # ends what is left",
+        _told(f"node {node_id} is cordoned, but some of its instances cannot migrate", left),
+        f"exo node drain {node_id} --force --timeout 0  # delete the remaining instances",
         f"exo node uncordon {node_id}",
         details={"left": list(map(_item, left))},
     )
 
 
 def _told(what: str, left: list[Hindrance]) -> str:
-    lines = (f"{each.instance.instance_id} ({each.instance.model_card.model_id}) {each.why}" for each in left)
+    lines = (
+        f"{blocker.instance.instance_id} ({blocker.instance.model_card.model_id}) {blocker.why}" for blocker in left
+    )
     return "\n  ".join([what, *lines])
 
 
@@ -138,19 +138,18 @@ _BEGIN_SECONDS = 5.0
 
 
 class Joining:
-    """Methods about the cluster and who belongs to it."""
+    """Handlers that show the cluster and invite, remove or stop its nodes."""
 
     def __init__(self, node: NodeAdmin, nursery: trio.Nursery, wishes: Wishes) -> None:
-        """The door stands in the nursery, from the first invitation on."""
+        """The pairing listener starts in `nursery` with the first invitation."""
         self._node, self._nursery, self._wishes = node, nursery, wishes
         self._door: Door | None = None
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"cluster": self.cluster, "invite": self.invite, "dismiss": self.dismiss, "stop": self.stop}
 
     async def cluster(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the result's item is the cluster: its nodes, its secret's fingerprint, who may join."""
+        """Return the cluster's nodes, secret fingerprint and open invitation."""
         secret, state = self._node.secret, self._node.state
         item: Item = {
             "cluster_id": state.cluster_id or None,
@@ -164,17 +163,17 @@ class Joining:
         return {"revision": state.index, "item": item}
 
     async def invite(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the result's item has the `code` that lets one machine in, and where it is to knock."""
+        """Create a single-use join `code` and return it with the pairing address."""
         if self._node.secret is None:
             raise ConflictError(
-                "this node belongs to no cluster that a machine can join with a code",
+                "cannot create a join code: this node has no cluster secret",
                 "exo node stop && exo cluster init",
             )
         with trio.move_on_after(_BEGIN_SECONDS):
-            while not self._node.state.cluster_id:  # it began a moment ago
+            while not self._node.state.cluster_id:  # the node has only just started
                 await self._node.wait_changed(0.5)
-        if fault := no_master(self._node):
-            raise fault
+        if error := no_master(self._node):
+            raise error
         if self._door is None:
             self._door = Door(self._nursery, self._handover, self._node.count_dropped)
         invitation = await self._door.invite(self._bound)
@@ -184,31 +183,30 @@ class Joining:
         }
 
     async def dismiss(self, params: Params, _tell: Tell) -> Item:
-        """`node_id` of a node that has left for good; its instances end now, and not when its silence is noticed."""
+        """Remove the departed node `node_id` and its instances without waiting for its heartbeat to time out."""
         nodes = node_items(self._node)
         item = chosen(text(params, "node_id") or "", nodes, ("node_id",), "node", "exo node list")
         await self._wishes.submit(ReportSilence(node_id=str(item["node_id"]), reason="left"), params)
         return {"revision": self._node.state.index, "item": item}
 
     async def stop(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the node begins to stop, the result has its `pid`."""
+        """Start a graceful shutdown of this node and return its `pid`."""
         self._node.request_stop()
         return {"pid": os.getpid()}
 
     @property
     def _host(self) -> str:
-        """Where others reach this machine."""
         return split_address(self._node.address)[0]
 
     @property
     def _bound(self) -> str:
-        """Where the door listens: on the interfaces that the node does, which may be all."""
+        """The host that the pairing listener binds to: the same interfaces as the node."""
         if self._node.options.listen is not None:
             return split_address(self._node.options.listen)[0]
         return self._host if self._host in _LOOPBACK else "0.0.0.0"
 
     def _invitation(self) -> Item | None:
-        """The one that is open, without its code."""
+        """Describe the open invitation, if any, without its code."""
         if self._door is None or self._door.port is None or (invitation := self._door.invitation) is None:
             return None
         return {
@@ -219,43 +217,43 @@ class Joining:
 
     def _handover(self) -> Handover:
         secret, state = self._node.secret, self._node.state
-        assert secret is not None, "nobody is invited without one"
-        others = (node.facts.addresses[:1] for name, node in state.nodes.items() if name != self._node.node_id)
+        assert secret is not None, "an invitation requires a secret"
+        peer_addresses = (
+            node.facts.addresses[:1] for node_id, node in state.nodes.items() if node_id != self._node.node_id
+        )
         return Handover(
             secret=secret.text,
             cluster_id=state.cluster_id,
             port=split_address(self._node.address)[1],
-            addresses=tuple(address for each in others for address in each)[:_ADDRESSES],
+            addresses=tuple(address for addresses in peer_addresses for address in addresses)[:_ADDRESSES],
         )
 
 
 class Ruling:
-    """Methods about the master."""
+    """The handler for leadership transfer."""
 
     def __init__(self, node: ClusterView, wishes: Wishes) -> None:
-        """The wishes go the way of all others."""
         self._node, self._wishes = node, wishes
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"promote": self.promote}
 
     async def promote(self, params: Params, tell: Tell) -> Item:
-        """`node_id` (or a name), `timeout_seconds`; tells `progress`, results in that node, which is the master now."""
-        wanted, timeout = text(params, "node_id") or "", seconds(params, 15.0)
-        item = chosen_node(wanted, node_items(self._node))
+        """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`."""
+        query, timeout = text(params, "node_id") or "", seconds(params, 15.0)
+        item = chosen_node(query, node_items(self._node))
         node_id, changed = str(item["node_id"]), "unchanged" if item["master"] else "changed"
         await self._wishes.submit(PromoteNode(node_id=node_id), params)
         await tell({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):
             while self._node.state.master != node_id:
                 if node_id not in self._node.state.nodes:
-                    raise UnavailableError(f"node {node_id} was lost before it took over", "exo node list")
+                    raise UnavailableError(f"node {node_id} was lost before it became the master", "exo node list")
                 await self._node.wait_changed(0.5)
-            (item,) = [each for each in node_items(self._node) if each["node_id"] == node_id]
+            (item,) = [member for member in node_items(self._node) if member["node_id"] == node_id]
             return {"revision": self._node.state.index, "item": {**item, "changed": changed}}
         master = self._node.state.master
         raise WaitTimeoutError(
-            f"after {timeout:g} s node {master} is still the master; {node_id} takes over as soon as it can",
-            f"exo cluster promote {master}  # it stays the master",
+            f"node {master} is still the master after {timeout:g} s; the transfer to {node_id} remains pending",
+            f"exo cluster promote {master}  # cancel the transfer",
         )

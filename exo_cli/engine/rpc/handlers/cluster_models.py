@@ -1,4 +1,4 @@
-"""Everywhere: the models on all nodes, as each of them tells, and the downloads there, as the cluster knows them."""
+"""RPC handler that lists models and downloads across the cluster."""
 
 from collections.abc import Mapping
 from typing import cast
@@ -24,49 +24,49 @@ _STATUS = {
 
 
 class Everywhere:
-    """Methods about the machines of all nodes."""
+    """Combines each node's model inventory with the downloads in the replicated state."""
 
     def __init__(self, node: ClusterModelContext) -> None:
-        """The others are asked by this node."""
         self._node = node
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"cluster_models": self.cluster_models}
 
     async def cluster_models(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the result's items are the models of all nodes; `silent` are those that told nothing."""
+        """List the models on all nodes; `silent` names the nodes that did not respond."""
         nodes = node_items(self._node)
-        told = await told_by_all(self._node, nodes, "models", _FILES, Shelves(self._node).models, _TOLD)
+        items_by_node = await told_by_all(self._node, nodes, "models", _FILES, Shelves(self._node).models, _TOLD)
         state, items = self._node.state, list[Item]()
         for node in nodes:
             node_id = str(node["node_id"])
-            own = with_downloads(told.get(node_id, []), state.downloads.get(node_id, {}))
-            items += [{"node_id": node_id, "node": node["name"], **item} for item in own]
-        silent = [node["name"] for node in nodes if node["node_id"] not in told]
-        return {"revision": state.index, "items": items, "silent": silent}
+            node_models = with_downloads(items_by_node.get(node_id, []), state.downloads.get(node_id, {}))
+            items += [{"node_id": node_id, "node": node["name"], **item} for item in node_models]
+        unresponsive = [node["name"] for node in nodes if node["node_id"] not in items_by_node]
+        return {"revision": state.index, "items": items, "silent": unresponsive}
 
 
 def with_downloads(items: list[Item], downloads: Mapping[str, DownloadProgress]) -> list[Item]:
-    """The models of a node, and what is on its way there with how far it is."""
-    whole = {item["model"] for item in items if item["status"] == "whole"}
-    coming = {name: each for name, each in downloads.items() if each.kind in _STATUS and name not in whole}
-    begun = {str(item["model"]): item for item in items if item["model"] in coming}
-    rest = [item for item in items if item["model"] not in coming]
-    return [*rest, *(_coming(each, begun.get(name, {})) for name, each in coming.items())]
+    """Merge a node's unfinished downloads, with their progress, into its model list."""
+    complete = {item["model"] for item in items if item["status"] == "whole"}
+    unfinished = {
+        name: download for name, download in downloads.items() if download.kind in _STATUS and name not in complete
+    }
+    partial_items = {str(item["model"]): item for item in items if item["model"] in unfinished}
+    other_items = [item for item in items if item["model"] not in unfinished]
+    return [*other_items, *(_coming(download, partial_items.get(name, {})) for name, download in unfinished.items())]
 
 
 def _coming(download: DownloadProgress, begun: Item) -> Item:
-    """A download; where the node itself told of its bytes, that is newer."""
-    here = max(download.downloaded_bytes, cast("int", begun.get("here_bytes") or 0))
+    """Describe a download. The node's own byte count may be newer than the replicated one, so the larger wins."""
+    downloaded = max(download.downloaded_bytes, cast("int", begun.get("here_bytes") or 0))
     total = download.total_bytes or cast("int | None", begun.get("total_bytes"))
     return {
         **dict.fromkeys(_TOLD),
         **begun,
         "model": download.model_id,
         "status": _STATUS[download.kind],
-        "here_bytes": here,
+        "here_bytes": downloaded,
         "total_bytes": total,
-        "progress": f"{100 * here // total} %" if total else None,
+        "progress": f"{100 * downloaded // total} %" if total else None,
         "error": download.error_message,
     }

@@ -1,7 +1,4 @@
-"""Wishes: what people want changed, as commands with an id and one answer each.
-
-Placing: a request to place a model as a wish, and what a dry run answers. Whatever is wrong names its option.
-"""
+"""RPC handlers that place, delete and restart instances, and placement dry runs."""
 
 import shlex
 from pathlib import Path
@@ -68,28 +65,31 @@ _OPTIONS = {
 def wish_of(
     params: Params, card: ModelCard, engine: str, nodes: list[Item], keep_alive_seconds: int | None = None
 ) -> PlaceInstance:
-    """What is asked for, with the ids of the nodes that were named. `keep_alive_seconds`: where nothing is said of it.
+    """Build a placement command from RPC params, resolving node names to IDs.
+
+    `keep_alive_seconds` is the default for params that omit it.
 
     Raises:
-        UsageError: an option makes no sense, which the message names.
-        ConflictError: a node of a plan that was made earlier is gone.
+        UsageError: an option is invalid; the message names its flag.
+        ConflictError: a node in a saved plan no longer exists.
     """
-    asked = {name: params[name] for name in (*_OPTIONS, "new", "force", "evict") if params.get(name) is not None}
-    asked["keep_alive_seconds"] = asked.get("keep_alive_seconds", keep_alive_seconds) or None
-    if isinstance(named := asked.get("nodes"), list):
-        asked["nodes"] = [_node(str(name), nodes, asked) for name in cast("list[object]", named)]
-    context = asked.get("context_tokens")
+    fields = {name: params[name] for name in (*_OPTIONS, "new", "force", "evict") if params.get(name) is not None}
+    fields["keep_alive_seconds"] = fields.get("keep_alive_seconds", keep_alive_seconds) or None
+    if isinstance(node_names := fields.get("nodes"), list):
+        fields["nodes"] = [_node(str(name), nodes, fields) for name in cast("list[object]", node_names)]
+    context = fields.get("context_tokens")
     if isinstance(context, int) and context > card.context_length:
         raise UsageError(
-            f"--context: {card.model_id} takes {card.context_length} tokens at most, not {context}", "exo place --help"
+            f"--context: {card.model_id} supports at most {card.context_length} tokens, got {context}",
+            "exo place --help",
         )
     try:
-        return PlaceInstance.model_validate({**asked, "model_card": card, "engine": engine})
+        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine})
     except ValidationError as error:
         problem = error.errors()[0]
         option = _OPTIONS.get(str(problem["loc"][0]), str(problem["loc"][0]))
         raise UsageError(
-            f"{option}: {problem['msg'].removeprefix('Value error, ')} (given: {problem['input']!a:.60})",
+            f"{option}: {problem['msg'].removeprefix('Value error, ')} (got {problem['input']!a:.60})",
             "exo place --help",
         ) from None
 
@@ -112,26 +112,26 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
         request = with_engine(state, request, mlx_supported=feature is None)
     refuse_unknown(request)
     if request.engine == "llamacpp" and card.source != "gguf":
-        why = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
+        reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
         hint = f"{command_of(PlaceInstance(model_card=card))} --engine mlx"
-        raise InfeasibleError(why, hint, code="unsupported_model")
+        raise InfeasibleError(reason, hint, code="unsupported_model")
     if request.engine != "mlx" or not headers:
         return request
     if feature:
         hints = [f"exo place {shlex.quote(card.path or card.model_id)} --engine llamacpp  # runs on one node"]
         if not any(runs_on("llamacpp", node.facts) for node in state.nodes.values()):
             hints.insert(0, install_command("llamacpp"))
-        why = f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}"
-        raise InfeasibleError(why, *hints, code="unsupported_model")
+        reason = f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}"
+        raise InfeasibleError(reason, *hints, code="unsupported_model")
     return request.model_copy(update={"model_card": converted_card(card, headers)})
 
 
 def refuse_unknown(wish: PlaceInstance) -> None:
-    """Nobody need fetch what no node can load. Raises InfeasibleError."""
+    """Raise InfeasibleError if mlx-lm cannot load the model's architecture, before anything is downloaded."""
     card = wish.model_card
     if wish.engine == "mlx" and card.source != "gguf" and not card.own_code and not runs_family(card.family):
-        why = f"{card.model_id} is of the family {card.family!a}, and mlx-lm has no models of it"
-        raise InfeasibleError(why, "exo models search", code="unsupported_model")
+        reason = f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support"
+        raise InfeasibleError(reason, "exo models search", code="unsupported_model")
 
 
 def _node(name: str, nodes: list[Item], asked: dict[str, object]) -> str:
@@ -139,32 +139,32 @@ def _node(name: str, nodes: list[Item], asked: dict[str, object]) -> str:
         return str(chosen_node(name, nodes)["node_id"])
     except ExoError as error:
         if (revision := asked.get("planned_at")) is not None:
-            why = f"the plan of revision {revision} no longer holds: {error.message}"
-            raise ConflictError(why, *error.hints) from None
+            reason = f"the plan from revision {revision} is stale: {error.message}"
+            raise ConflictError(reason, *error.hints) from None
         option = "--layers" if "layers" in asked else "--nodes"
         code = error.code if isinstance(error, UsageError) else None
         raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
 
 
 def plan_item(state: State, wish: PlaceInstance, name: str) -> Item:
-    """What a dry run answers: the instance as it would be, its figures, and what carries it out.
+    """Describe a dry run: the planned instance, its memory figures, and the params that apply it (`wish`).
 
     Raises:
-        InfeasibleError: nothing fits, with the same figures.
+        InfeasibleError: the model does not fit; the details carry the same figures.
     """
-    gone: tuple[Instance, ...] = ()
-    if there := unchanged(state, wish):
-        instance, fit = there, fit_of_placed(state, there)
+    evicted: tuple[Instance, ...] = ()
+    if existing := unchanged(state, wish):
+        instance, fit = existing, fit_of_placed(state, existing)
     else:
-        gone, plan = planned(state, wish)
+        evicted, plan = planned(state, wish)
         if isinstance(plan, Refused):
             raise error_for(plan)
         instance, fit = plan.instance("dry-run"), fit_of(plan)
     return {
         **instance_item(state, instance),
         "status": "planned",
-        "changed": "unchanged" if there else "created",
-        "fitting": [each.instance_id for each in fitting(state, wish)],
+        "changed": "unchanged" if existing else "created",
+        "fitting": [other.instance_id for other in fitting(state, wish)],
         "shards": [
             {
                 "node_id": shard.node_id,
@@ -176,20 +176,20 @@ def plan_item(state: State, wish: PlaceInstance, name: str) -> Item:
         ],
         **fit.figures,
         "wish": _wish_item(instance, wish, name),
-        **({"evicted": [each.instance_id for each in gone]} if gone else {}),
+        **({"evicted": [other.instance_id for other in evicted]} if evicted else {}),
     }
 
 
 def _wish_item(planned: Instance, wish: PlaceInstance, name: str) -> Item:
-    """The params that place exactly this."""
-    whole = rules_of(planned.strategy).parts(len(planned.shards)) == 1
+    """Return the `place` params that reproduce a planned instance exactly."""
+    splits_by_layer = rules_of(planned.strategy).parts(len(planned.shards)) == 1
     return {
         "model": name,
         "engine": planned.engine,
         "strategy": planned.strategy,
         "nodes": list(planned.node_ids),
         "min_nodes": len(planned.shards),
-        "layers": [len(shard.layers) for shard in planned.shards] if whole else None,
+        "layers": [len(shard.layers) for shard in planned.shards] if splits_by_layer else None,
         "context_tokens": planned.context_tokens,
         "new": wish.new,
         "force": wish.force,
@@ -199,59 +199,59 @@ def _wish_item(planned: Instance, wish: PlaceInstance, name: str) -> Item:
 
 
 def kind_items(state: State, wish: PlaceInstance) -> list[Item]:
-    """`--dry-run --all`: every kind of plan, and why not."""
+    """List each placement alternative and why it is infeasible, if so (`--dry-run --all`)."""
     return [{"model": wish.model_card.model_id, **kind.model_dump(mode="json")} for kind in kinds(state, wish)]
 
 
 def missing_bytes(state: State, wish: PlaceInstance) -> int:
-    """By how much a wish that is forced asks for more memory than there is."""
+    """Return the bytes by which a forced placement overcommits memory, or 0."""
     plan = choose(state, wish) if wish.force else None
     return plan.missing_bytes if isinstance(plan, Plan) else 0
 
 
 class Wishes:
-    """Methods that ask the cluster for something."""
+    """Handlers that change instances by submitting commands to the master."""
 
     def __init__(self, node: CommandSubmitter) -> None:
-        """Everything is asked of the node and its state."""
         self._node = node
 
     def _single(self, item: Item) -> Item:
         return {"revision": self._node.state.index, "item": item}
 
     async def submit(self, command: Command, params: Params) -> Answer:
-        """The answer of the master. Raises an ExoError when it refuses, or none comes."""
-        by = By(
+        """Submit a command and return the master's result. Raises ExoError on rejection or timeout."""
+        origin = By(
             node=self._node.node_id,
             client=(text(params, "client") or "unknown")[:64],
             user=(text(params, "user") or "")[:64] or None,
         )
-        if (fault := no_majority(self._node)) is not None:
-            raise fault
+        if (error := no_majority(self._node)) is not None:
+            raise error
         command_id = text(params, "command_id") or fresh_id("x")
-        answer = await self._node.submit(Submission(command_id=command_id, by=by, command=command))
-        if answer.status == "refused" and answer.refusal is not None:
-            raise error_for(answer.refusal)
-        if answer.status == "unknown":
-            if (fault := no_master(self._node)) is not None:
-                raise fault
-            where = link_item(self._node).get("master_address") or "nobody"
+        result = await self._node.submit(Submission(command_id=command_id, by=origin, command=command))
+        if result.status == "refused" and result.refusal is not None:
+            raise error_for(result.refusal)
+        if result.status == "unknown":
+            if (error := no_master(self._node)) is not None:
+                raise error
+            master_address = link_item(self._node).get("master_address") or "address unknown"
             raise UnavailableError(
-                f"no master answered (this node follows {where}): the command may still happen",
+                f"no response from the master ({master_address}): the command may still be applied",
                 "exo node list",
                 code="unknown",
                 details={"command_id": command_id},
             )
-        return answer
+        return result
 
     async def place(self, params: Params, _tell: Tell) -> Item:
-        """`model` and how; the result's item is the instance, and `changed` says whether it is new.
+        """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
 
-        `keep_alive_seconds` (0: for ever) is changed of one that is there already. `evicted`: what went for it.
-        `again`: where nothing is said of it, that is as long as the model's last instance was kept, if that went by
-        itself.
-        `dry_run`: the item is the plan with its figures; with `all`, items are every kind of plan. A `preset` is placed
-        as the model that it names, with room for its context: the cluster, and other nodes, need not know it.
+        A preset is resolved locally to its model and context size, so peers need not know it.
+
+        Params:
+            keep_alive_seconds: idle timeout (0: none); also updates an existing instance.
+            again: default to the keep-alive of the model's last instance, unless a user deleted it.
+            dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
         name = text(params, "model") or ""
         if preset := await preset_of(self._node, name):
@@ -260,35 +260,35 @@ class Wishes:
         engine = self._node.engine_name(text(params, "engine"))
         card = await self._card(name, engine)
         headers = await gguf_headers(card)
-        state, kept_seconds = self._node.state, self._node.options.keep_alive_seconds
-        before = state.last_ending(card.model_id) if params.get("again") else None
-        if before is not None and before.reason is not DeleteReason.REQUESTED:
-            kept_seconds = before.keep_alive_seconds
-        wish = wish_of(params, card, engine, node_items(self._node), kept_seconds)
-        wish = resolve_engine(state, wish, headers)
+        state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
+        last_deletion = state.last_ending(card.model_id) if params.get("again") else None
+        if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
+            default_keep_alive = last_deletion.keep_alive_seconds
+        command = wish_of(params, card, engine, node_items(self._node), default_keep_alive)
+        command = resolve_engine(state, command, headers)
         if params.get("dry_run"):
             if params.get("all"):
-                return {"revision": state.index, "items": kind_items(state, wish)}
-            return self._single(plan_item(state, wish, name))
-        missing, gone = missing_bytes(state, wish), planned(state, wish)[0] if wish.evict else ()
-        answer = await self.submit(wish, params)
-        await self.followed(answer)
-        instance = self._placed(answer)
-        item = {**instance_item(self._node.state, instance), "changed": answer.changed, "replicated": answer.replicated}
+                return {"revision": state.index, "items": kind_items(state, command)}
+            return self._single(plan_item(state, command, name))
+        shortfall, evicted = missing_bytes(state, command), planned(state, command)[0] if command.evict else ()
+        result = await self.submit(command, params)
+        await self.followed(result)
+        instance = self._placed(result)
+        item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}
         item |= {"preset": preset.name} if preset else {}
-        if answer.changed == "created":
-            item |= {"missing_bytes": missing} if missing else {}
-            item |= {"evicted": [each.instance_id for each in gone]} if gone else {}
+        if result.changed == "created":
+            item |= {"missing_bytes": shortfall} if shortfall else {}
+            item |= {"evicted": [other.instance_id for other in evicted]} if evicted else {}
         elif params.get("keep_alive_seconds") is not None:
-            kept = await self.submit(
-                KeepInstance(instance_id=instance.instance_id, keep_alive_seconds=wish.keep_alive_seconds),
+            keep_alive_result = await self.submit(
+                KeepInstance(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),
                 {**params, "command_id": None},
             )
-            item |= {"keep_alive_seconds": wish.keep_alive_seconds, "changed": kept.changed}
+            item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._single(item)
 
     async def followed(self, answer: Answer) -> None:
-        """Wait a moment until this node has what the master has committed for an answer."""
+        """Wait up to 5 seconds for the local state to reach a command's commit index."""
         with trio.move_on_after(5.0):
             while self._node.state.index < (answer.index or 0):
                 await self._node.wait_changed(0.5)
@@ -298,58 +298,60 @@ class Wishes:
         if (instance := state.instances.get(instance_id)) is not None:
             return instance
         if state.index < (answer.index or 0):
-            why = self._node.log_write_error
-            behind = f"this node has not heard of it yet{why and f': it cannot write its log ({why})'}"
-            raise UnavailableError(f"instance {instance_id} was placed, but {behind}", "exo status", code="behind")
-        raise BadStateError(f"instance {instance_id} was placed, and is gone again", "exo runners")
+            reason = self._node.log_write_error
+            lag_reason = f"this node has not replicated it yet{reason and f': it cannot write its log ({reason})'}"
+            raise UnavailableError(f"instance {instance_id} was placed, but {lag_reason}", "exo status", code="behind")
+        raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
 
     async def _card(self, name: str, engine: str) -> ModelCard:
         if engine.startswith("scripted:"):
-            if fault := model_name_fault(name):
-                raise UsageError(fault, "exo place smollm2")
+            if error := model_name_fault(name):
+                raise UsageError(error, "exo place smollm2")
             return scripted_card(name)
         return await self._node.store.resolve(name)
 
     async def delete(self, params: Params, _tell: Tell) -> Item:
-        """`instance_id`; the result's item is the instance, deleting."""
-        wanted = await meant(self._node, text(params, "instance_id") or "")
+        """Delete `instance_id` and return the instance with status `deleting`."""
+        query = await meant(self._node, text(params, "instance_id") or "")
         items = [*instance_items(self._node.state), *going_items(self._node.state)]
-        item = chosen_instance(wanted, items)
+        item = chosen_instance(query, items)
         instance_id = str(item["instance_id"])
-        answer = await self.submit(DeleteInstance(instance_id=instance_id), params)
-        return self._single({**item, "status": "deleting", "changed": answer.changed, "replicated": answer.replicated})
+        result = await self.submit(DeleteInstance(instance_id=instance_id), params)
+        return self._single({**item, "status": "deleting", "changed": result.changed, "replicated": result.replicated})
 
     async def keep(self, params: Params, _tell: Tell) -> Item:
-        """`instance_id`, `keep_alive_seconds` (0: for ever); the result's item is the instance."""
-        wanted, seconds = text(params, "instance_id") or "", params.get("keep_alive_seconds")
-        item = chosen(wanted, instance_items(self._node.state), ("instance_id",), "instance", "exo runners")
-        wish = KeepInstance.model_validate({"instance_id": item["instance_id"], "keep_alive_seconds": seconds or None})
-        answer = await self.submit(wish, params)
-        kept: Item = {"keep_alive_seconds": wish.keep_alive_seconds, "changed": answer.changed}
-        return self._single({**item, **kept, "replicated": answer.replicated})
+        """Set the idle timeout of `instance_id` to `keep_alive_seconds` (0: none) and return the instance."""
+        query, seconds = text(params, "instance_id") or "", params.get("keep_alive_seconds")
+        item = chosen(query, instance_items(self._node.state), ("instance_id",), "instance", "exo runners")
+        command = KeepInstance.model_validate(
+            {"instance_id": item["instance_id"], "keep_alive_seconds": seconds or None}
+        )
+        result = await self.submit(command, params)
+        updates: Item = {"keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
+        return self._single({**item, **updates, "replicated": result.replicated})
 
     async def forget(self, params: Params, _tell: Tell) -> Item:
-        """`runner_id`; the result's item is the runner as it was."""
+        """Remove `runner_id` from the state and return its last known item."""
         items = runner_items(self._node.state)
         item = chosen(text(params, "runner_id") or "", items, ("runner_id",), "runner", "exo runners")
-        answer = await self.submit(ForgetRunner(runner_id=str(item["runner_id"])), params)
-        return self._single({**item, "changed": answer.changed, "replicated": answer.replicated})
+        result = await self.submit(ForgetRunner(runner_id=str(item["runner_id"])), params)
+        return self._single({**item, "changed": result.changed, "replicated": result.replicated})
 
     async def restart(self, params: Params, _tell: Tell) -> Item:
-        """`instance_id` or `runner_id`; the result's item is the instance that is restarted, or a runner of it."""
-        wanted = await meant(self._node, text(params, "instance_id") or text(params, "runner_id") or "")
+        """Restart the instance selected by `instance_id` or `runner_id`; return it or one of its runners."""
+        query = await meant(self._node, text(params, "instance_id") or text(params, "runner_id") or "")
         items = runner_items(self._node.state)
         keys = ("runner_id", "instance_id")
         try:
-            item = chosen(wanted, items, keys, "runner", "exo runners", identity="instance_id")
+            item = chosen(query, items, keys, "runner", "exo runners", identity="instance_id")
         except NotFoundError:
-            item = chosen_instance(wanted, instance_items(self._node.state))
-        answer = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
-        return self._single({**item, "changed": answer.changed, "replicated": answer.replicated})
+            item = chosen_instance(query, instance_items(self._node.state))
+        result = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
+        return self._single({**item, "changed": result.changed, "replicated": result.replicated})
 
 
 def scripted_card(name: str) -> ModelCard:
-    """The card of a model that only a script plays: small, four layers, no files."""
+    """Build a card for the scripted test engine: a small four-layer model without files."""
     return ModelCard(
         model_id=name,
         n_layers=4,

@@ -1,6 +1,6 @@
-"""Presets as a node sees them: making one, which instances answer under its name, and how a list shows it.
+"""Preset creation, lookup and listing.
 
-A preset belongs to the machine on which it was made, and is resolved there: the cluster hears of the model alone.
+A preset is local to the machine that created it. The cluster sees only the model it resolves to.
 """
 
 from typing import TYPE_CHECKING
@@ -25,59 +25,58 @@ _SETTINGS = ("context_tokens", "sampling", "logit_bias", "system")
 
 
 async def preset_of(node: ModelHost, name: str | None) -> Preset | None:
-    """The preset that somebody means by a name; None where it is that of a model."""
+    """Return the preset called `name`, or None if there is none."""
     return await trio.to_thread.run_sync(node.store.presets.get, name) if name else None
 
 
 async def meant(node: ModelHost, name: str) -> str:
-    """The model that a preset is of; every other name as it is."""
+    """Return a preset's base model, or `name` unchanged if it is not a preset."""
     preset = await preset_of(node, name)
     return preset.model if preset else name
 
 
 def answers_for(instance: Instance, model: str | None, context_tokens: int | None = None) -> bool:
-    """Whether an instance runs what a name or a path means (None: any model), with room for so much."""
+    """Return whether an instance runs `model` (name or path; None: any) with at least `context_tokens` of context."""
     card = instance.model_card
-    is_meant = model is None or model == card.path or repository_of(model) == repository_of(card.model_id)
-    return is_meant and instance.context_tokens >= (context_tokens or 1)
+    matches = model is None or model == card.path or repository_of(model) == repository_of(card.model_id)
+    return matches and instance.context_tokens >= (context_tokens or 1)
 
 
 class Presets:
-    """Methods about presets."""
+    """The handler that creates presets."""
 
     def __init__(self, node: ModelHost) -> None:
-        """They are kept in the node's store."""
         self._node = node
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"add_preset": self.add_preset}
 
     async def add_preset(self, params: Params, _tell: Tell) -> Item:
-        """`name`, `from` (a model, or a preset, whose settings go on), and what the preset is to have of its settings.
+        """Create the preset `name` from the settings in `params` and return its model list item.
 
-        `replace`: there may be one of that name. The result's item is that of `models`.
+        `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
         """
         name, source, store = text(params, "name") or "", text(params, "from") or "", self._node.store
-        if fault := plain_name_fault(name):
-            raise UsageError(fault, _HELP)
-        there, parent = await preset_of(self._node, name), await preset_of(self._node, source)
-        if there is None:
+        if name_error := plain_name_fault(name):
+            raise UsageError(name_error, _HELP)
+        existing, parent = await preset_of(self._node, name), await preset_of(self._node, source)
+        if existing is None:
             await trio.to_thread.run_sync(store.check_new, name)
         elif not params.get("replace"):
             raise ConflictError(
-                f"{name} is a name for {there.model} already", f"exo models add {name} --from {there.model} --replace"
+                f"preset {name} already exists (for {existing.model})",
+                f"exo models add {name} --from {existing.model} --replace",
             )
         card = await store.resolve(source)
-        # What the cluster calls it, so that the preset means the same on another machine.
+        # Store the name the cluster uses, so that the preset means the same model on another machine.
         model = parent.model if parent else source if source == card.model_id else card.path or card.model_id
         try:
-            asked = Preset.model_validate({"name": name, "model": model, **_given(params)})
+            requested = Preset.model_validate({"name": name, "model": model, **_given(params)})
         except ValidationError as error:
             raise UsageError(first_problem(error), _HELP) from None
-        preset = _inherited(asked, parent) if parent else asked
+        preset = _inherited(requested, parent) if parent else requested
         if (context := preset.context_tokens or 1) > card.context_length:
-            raise UsageError(f"--context: {model} takes {card.context_length} tokens at most, not {context}", _HELP)
+            raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
         await trio.to_thread.run_sync(store.presets.keep, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
@@ -88,13 +87,13 @@ def _given(params: Params) -> Params:
 
 
 def _inherited(preset: Preset, parent: Preset) -> Preset:
-    """A preset with what it says nothing of as its parent has it."""
-    said = parent.model_dump(exclude_none=True) | preset.model_dump(exclude_none=True)
-    return Preset.model_validate(said | {"sampling": preset.sampling.or_else(parent.sampling)})
+    """Fill a preset's unset fields from its parent."""
+    settings = parent.model_dump(exclude_none=True) | preset.model_dump(exclude_none=True)
+    return Preset.model_validate(settings | {"sampling": preset.sampling.or_else(parent.sampling)})
 
 
 async def preset_items(node: ModelHost, name: str | None) -> list[Item]:
-    """The preset of a name, or all: the copy of the model that would be run, and the settings."""
+    """List the named preset (None: all), with its settings and the model copy it would run."""
 
     def found() -> "list[tuple[Preset, list[StoredModel]]]":
         presets = node.store.presets.all() if name is None else [node.store.presets.get(name)]
@@ -104,10 +103,10 @@ async def preset_items(node: ModelHost, name: str | None) -> list[Item]:
 
 
 def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
-    users = [
-        each.instance_id
-        for each in node.state.instances.values()
-        if each.shard_on(node.node_id) and answers_for(each, preset.model, preset.context_tokens)
+    instance_ids = [
+        instance.instance_id
+        for instance in node.state.instances.values()
+        if instance.shard_on(node.node_id) and answers_for(instance, preset.model, preset.context_tokens)
     ]
     absent: Item = {
         "status": "absent",
@@ -121,7 +120,7 @@ def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
         **(stored_item(copies[0]) if copies else absent),
         "model": preset.name,
         "keeper": "preset",
-        "instances": users,
+        "instances": instance_ids,
         "from": preset.model,
         "context_tokens": preset.context_tokens,
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
@@ -131,11 +130,11 @@ def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
 
 
 def stored_item(stored: "StoredModel") -> Item:
-    """A copy of a model on this machine."""
+    """Describe a local model copy. `keeper` is the kind of store that holds it, and `whole` means complete."""
     return {
         "model": stored.name,
         "status": "whole" if stored.is_whole else "partial",
-        "layers": [list(each) for each in stored.layers],
+        "layers": [list(layer_range) for layer_range in stored.layers],
         "here_bytes": stored.here_bytes,
         "total_bytes": stored.total_bytes,
         "keeper": stored.place.kind,

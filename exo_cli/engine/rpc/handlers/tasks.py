@@ -1,7 +1,6 @@
-"""Tasks: what the nodes work on for somebody, and calling one of it off from anywhere.
+"""RPC handlers that list and cancel running requests across the cluster.
 
-Prompts and answers stay where they are: a list has counts and times. Each node knows the tasks that it admitted, so all
-are asked; what they tell is judged as in `others`.
+Each node knows only the tasks it admitted, so listings query all nodes. They contain counts and timings, never text.
 """
 
 from collections.abc import Mapping
@@ -25,42 +24,40 @@ _TOLD: Mapping[str, type] = {
 
 
 class Tasks:
-    """Methods about tasks at work."""
+    """Handlers for running generation tasks."""
 
     def __init__(self, node: RequestHost) -> None:
-        """The others are asked by this node."""
         self._node = node
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"own_tasks": self.own, "tasks": self.everywhere, "task": self.one, "cancel_task": self.cancel}
 
     async def own(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the result's items are the tasks that this node admitted."""
+        """List the tasks this node admitted. `phase` is `reading` during prefill and `writing` during decode."""
         now = trio.current_time()
         return {"items": [self._item(task, stream, now) for task, stream in self._node.requests.open]}
 
     async def everywhere(self, _params: Params, _tell: Tell) -> Item:
-        """Nothing asked for; the result's items are the tasks of all nodes; `silent` are those that told nothing."""
+        """List the tasks on all nodes; `silent` names the nodes that did not respond."""
         nodes = node_items(self._node)
-        told = await told_by_all(self._node, nodes, "own_tasks", {}, self.own, _TOLD)
-        places = ((each["node_id"], each["name"]) for each in nodes)
+        items_by_node = await told_by_all(self._node, nodes, "own_tasks", {}, self.own, _TOLD)
+        node_names = ((node["node_id"], node["name"]) for node in nodes)
         items = [
             {**item, "node_id": node_id, "node": name}
-            for node_id, name in places
-            for item in told.get(str(node_id), [])
+            for node_id, name in node_names
+            for item in items_by_node.get(str(node_id), [])
         ]
-        silent = [each["name"] for each in nodes if each["node_id"] not in told]
-        return {"revision": self._node.state.index, "items": items, "silent": silent}
+        unresponsive = [node["name"] for node in nodes if node["node_id"] not in items_by_node]
+        return {"revision": self._node.state.index, "items": items, "silent": unresponsive}
 
     async def one(self, params: Params, _tell: Tell) -> Item:
-        """`task_id`, or a beginning of it that no other has."""
-        told = await self.everywhere({}, _tell)
-        items = cast("list[Item]", told["items"])
-        return {**told, "item": chosen(text(params, "task_id") or "", items, ("task_id",), "task", "exo tasks")}
+        """Return the task whose ID equals or uniquely starts with `task_id`."""
+        listing = await self.everywhere({}, _tell)
+        items = cast("list[Item]", listing["items"])
+        return {**listing, "item": chosen(text(params, "task_id") or "", items, ("task_id",), "task", "exo tasks")}
 
     async def cancel(self, params: Params, _tell: Tell) -> Item:
-        """As `one`; the result's item is the task as it was."""
+        """Cancel `task_id` (ID or unique prefix) and return the task as it was before."""
         item = cast("Item", (await self.one(params, _tell))["item"])
         task_id = str(item["task_id"])
         if item["node_id"] == self._node.node_id:
@@ -71,7 +68,7 @@ class Tasks:
 
     def _item(self, task: GenerationTask, stream: Stream, now: float) -> Item:
         instance = self._node.state.instances.get(task.instance_id)
-        wrote_for = now - stream.wrote_at if stream.wrote_at is not None else 0.0
+        decode_seconds = now - stream.wrote_at if stream.wrote_at is not None else 0.0
         return {
             "task_id": task.task_id,
             "kind": task.type,
@@ -79,7 +76,7 @@ class Tasks:
             "model": instance.model_card.model_id if instance else None,
             "instance_id": task.instance_id,
             "tokens": stream.tokens,
-            "tokens_per_second": round((stream.tokens - 1) / wrote_for, 1) if wrote_for > 0 else None,
+            "tokens_per_second": round((stream.tokens - 1) / decode_seconds, 1) if decode_seconds > 0 else None,
             "age_seconds": round(now - stream.began_at, 1),
             "client": task.client,
         }

@@ -1,19 +1,7 @@
-"""Watching: what changes in a list, and waiting until something is as it should be. Both follow every record.
+"""RPC handlers that watch resource lists and wait for conditions.
 
-Who lost the connection, or its node, says behind which record he was, and misses nothing as long as the log has it.
-
-Awaited: one thing that somebody waits for, judged by each state that passes.
-
-It is bound to an id when it is first seen: what has its name later is another thing. It is to be `created`, `running`
-(the processes, or the chat, are at work), `ready` (every runner answers; a node takes new work), `deleted`, or
-`PATH=VALUE`: what stands at a path in its item. Once it was so, in whichever state, it is done.
-
-Passing: the committed state as it was after each record, for who must miss nothing between two looks.
-
-A node's state changes in place, often by many records at a time. This folds the same records once more on a copy, one
-by one. It can also begin where somebody left off, as long as the log still says what came since.
-
-Kinds of things that can be waited for: what each is called by, when it is ready, and what it never recovers from.
+Both evaluate the state after every record. A client that reconnects passes its last index and term, and misses nothing
+that the log still retains.
 """
 
 import json
@@ -54,8 +42,10 @@ _AT_WORK = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
 
 
 class Kind(NamedTuple):
-    """A kind: the keys that name a thing of it (its id first), where to look for more, its items (each with a `status`)
-    in a state, and what they say. `fault` is given the id, and the item if it is still there.
+    """How to list and evaluate one kind of resource that clients can wait for.
+
+    `keys` are the identifying fields, ID first. Every item has a `status`. `terminal_error` takes the ID and the item
+    (None if deleted) and returns an error if the resource cannot recover.
     """
 
     keys: tuple[str, ...]
@@ -73,7 +63,7 @@ def _runs(runner_id: str, state: State) -> bool:
 
 def _is_running_whole(item: Item, state: State) -> bool:
     runner_ids = cast("list[str]", item["runners"])
-    return item["instance_id"] in state.instances and all(_runs(each, state) for each in runner_ids)
+    return item["instance_id"] in state.instances and all(_runs(runner_id, state) for runner_id in runner_ids)
 
 
 def _fault_of_instance(instance_id: str, _item: Item | None, state: State) -> ExoError | None:
@@ -84,11 +74,11 @@ def _fault_of_instance(instance_id: str, _item: Item | None, state: State) -> Ex
     if item["status"] != "failed":
         return None
     failures = state.failures.get(instance_id)
-    look = f"exo runners logs {failures.runner_id if failures else instance.runner_ids[0]}"
-    mend = f"exo runners restart {instance_id}"
+    logs_hint = f"exo runners logs {failures.runner_id if failures else instance.runner_ids[0]}"
+    restart_hint = f"exo runners restart {instance_id}"
     return BadStateError(
         f"instance {instance_id} failed: {item['error']}",
-        look if failures else f"{mend}  # when that is mended",
+        logs_hint if failures else f"{restart_hint}  # after fixing the cause",
         f"exo delete {instance_id}",
         code="instance_failed",
         details={"instance_id": instance_id},
@@ -96,34 +86,34 @@ def _fault_of_instance(instance_id: str, _item: Item | None, state: State) -> Ex
 
 
 def _task_items(_node: ClusterView, state: State) -> list[Item]:
-    """As the log has them: with their outcome, and without what moves meanwhile."""
-    generations = (cast("GenerationTask", each) for each in state.tasks.values() if type(each) in GENERATIONS)
+    """List the generation tasks in the replicated state, which has their outcome but no live progress."""
+    generations = (cast("GenerationTask", task) for task in state.tasks.values() if type(task) in GENERATIONS)
     return [
         {
-            "task_id": each.task_id,
-            "kind": each.type,
-            "status": each.task_status.value,
-            "instance_id": each.instance_id,
-            "finish_reason": each.finish_reason,
-            "tokens": each.tokens,
-            "client": each.client,
-            "error": each.error_message,
+            "task_id": task.task_id,
+            "kind": task.type,
+            "status": task.task_status.value,
+            "instance_id": task.instance_id,
+            "finish_reason": task.finish_reason,
+            "tokens": task.tokens,
+            "client": task.client,
+            "error": task.error_message,
         }
-        for each in generations
+        for task in generations
     ]
 
 
 def _fault_of_task(task_id: str, item: Item | None, _state: State) -> ExoError | None:
     if item is None:
-        return BadStateError(f"task {task_id} is over", "exo tasks", code="task_over")
+        return BadStateError(f"task {task_id} has already ended", "exo tasks", code="task_over")
     if item["status"] in {*OPEN, TaskStatus.COMPLETE}:
         return None
-    why = f": {item['error']}" if item["error"] else ""
-    return BadStateError(f"task {task_id} is {item['status']}{why}", "exo tasks", code="task_failed")
+    reason = f": {item['error']}" if item["error"] else ""
+    return BadStateError(f"task {task_id} is {item['status']}{reason}", "exo tasks", code="task_failed")
 
 
 def _node_items(node: ClusterView, state: State) -> list[Item]:
-    return [{**each, "status": each["cordon"] or each["state"]} for each in node_items(node, state)]
+    return [{**item, "status": item["cordon"] or item["state"]} for item in node_items(node, state)]
 
 
 KINDS: Mapping[str, Kind] = {
@@ -160,21 +150,24 @@ KINDS: Mapping[str, Kind] = {
         lambda _node_id, _item, _state: None,
     ),
 }
-"""A bare name is looked for in this order."""
+"""A name without a kind is resolved in this order."""
 
 
 class Passing:
-    """The state after one record after another; `has_gap` once some were left out, until somebody clears it."""
+    """Steps through the committed state one record at a time, starting at the current state.
+
+    The node mutates its state in place and in batches, so the cursor reapplies the records to a copy. `has_gap` is set
+    when records were skipped, and the caller clears it.
+    """
 
     def __init__(self, node: EventLogReader) -> None:
-        """Begin with the state as it is."""
         self._node = node
         self._ahead = deque[Record]()
         self.has_gap = False
         self._begin(node.state, node.state.copy())
 
     def _begin(self, whole: State, state: State) -> None:
-        # A node that takes over a snapshot, or another history, has another state from then on.
+        # The node replaces its state object when it installs a snapshot; `advance` detects that by identity.
         self._whole, self.state = whole, state
         self._ahead.clear()
 
@@ -183,11 +176,11 @@ class Passing:
         self.has_gap = True
 
     async def go_on(self) -> bool:
-        """Fold the next record; False when there is none yet."""
+        """Apply the next record, or return False if there is none yet."""
         if not self._ahead:
             try:
                 self._ahead.extend(await self._node.read_records(self.state.index + 1))
-            except NotFoundError:  # far behind: the log has let go of them
+            except NotFoundError:  # the log no longer retains these records
                 self._skip()
                 return True
         if self._node.state is not self._whole:
@@ -199,10 +192,10 @@ class Passing:
         return True
 
     async def return_to(self, index: int, term: int) -> None:
-        """Begin anew behind a record that somebody saw last; with a gap where the log cannot do that any more."""
-        whole, header = self._node.state, self._node.event_log.header
-        if header.base_index <= index <= whole.index:
-            self._begin(whole, load(header.state))
+        """Move to the state after record (`index`, `term`), or to the latest with a gap if it cannot be rebuilt."""
+        live_state, header = self._node.state, self._node.event_log.header
+        if header.base_index <= index <= live_state.index:
+            self._begin(live_state, load(header.state))
             while self.state.index < index and not self.has_gap:
                 await self.go_on()
         if (self.state.index, self.state.term) != (index, term):
@@ -213,32 +206,39 @@ GOALS = ("ready", "running", "created", "deleted")
 
 
 def _is_model(kind: str, target: str) -> bool:
-    """Whether it may be org/name, or the path of a file, and no kind that is a little wrong, as instances/ID."""
+    """Return whether `target` is a model path or org/name, rather than a misspelled kind such as instances/ID."""
     return target.startswith("/") or not (model_name_fault(target) or get_close_matches(kind, (*KINDS, "model")))
 
 
 class Awaited:
-    """See the module. `fault` is why it will never be as it should."""
+    """A resource and the condition that a client waits for.
+
+    The condition is `created`, `running` (its processes or request have started), `ready` (all runners serve, or the
+    node accepts work), `deleted`, or `PATH=VALUE` on its item. Once met, it stays met. The target binds to an ID when
+    first seen and ignores later resources of the same name. `error` is set if the condition can never be met.
+    """
 
     fault: ExoError | None = None
     is_done = False
 
     def __init__(self, node: RunnerView, target: str, goal: str, *, was_there: bool = False) -> None:
-        """`was_there`: its whole id is given, and it is gone if it is not there.
+        """Parse the target and condition. With `existed`, the target is a full ID and absence means deletion.
 
         Raises:
-            UsageError: nothing is called that, or becomes that.
+            UsageError: the target or condition is malformed.
         """
         kind, slash, name = target.partition("/") if "/" in target else ("", "", target)
         if slash and kind not in KINDS and _is_model(kind, target):
-            cards = (each.model_card for each in node.state.instances.values() if answers_for(each, target))
+            cards = (instance.model_card for instance in node.state.instances.values() if answers_for(instance, target))
             kind, name = "instance", next((card.model_id for card in cards), target)
         if (slash and kind not in KINDS) or not name:
-            known = ", ".join(f"{each}/ID" for each in KINDS)
-            raise UsageError(f"{target!a} is none of {known}, and no id", "exo wait --help")
+            valid_forms = ", ".join(f"{prefix}/ID" for prefix in KINDS)
+            raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
         path, equals, self._value = goal.partition("=")
         if goal not in GOALS and not (equals and path.strip(".")):
-            raise UsageError(f"{goal!a} is none of {', '.join(GOALS)}, PATH=VALUE", "exo wait --help")
+            raise UsageError(
+                f"invalid condition {goal!a}: expected {', '.join(GOALS)} or PATH=VALUE", "exo wait --help"
+            )
         self.goal, self._path = goal, path
         self.item: Item = {"status": "absent"}
         self._node, self._target, self._name = node, target, name
@@ -246,29 +246,29 @@ class Awaited:
         self._id = name if was_there else None
 
     def look(self, state: State, *, must_exist: bool) -> None:
-        """Judge it as it was in a state, unless that is settled.
+        """Update `item`, `is_done` and `error` from `state`, unless the outcome is already final.
 
         Raises:
-            UsageError: several things are called that.
-            NotFoundError: none is, and one had to be.
+            UsageError: the name is ambiguous.
+            NotFoundError: nothing matches and `must_exist` is set.
         """
         if self.is_done or self.fault is not None:
             return
-        found = self._found(state)
-        if found is not None:
-            self.item = found
+        item = self._found(state)
+        if item is not None:
+            self.item = item
         elif self._id is not None:
             key = KINDS[self._kinds[0]].keys[0]
             status = "deleting" if self._node.has_runner_process(self._id) else "deleted"
             self.item = {key: self._id, **self.item, "status": status, "progress": None}
         elif must_exist:
-            raise NotFoundError(f"there is no {self._target!a}", KINDS[self._kinds[0]].hint)
-        self.is_done = self._is_so(found, state)
+            raise NotFoundError(f"{self._target!a} not found", KINDS[self._kinds[0]].hint)
+        self.is_done = self._is_so(item, state)
         if not self.is_done and self._id is not None and self.goal not in {"created", "deleted"}:
-            self.fault = KINDS[self._kinds[0]].fault(self._id, found, state)
+            self.fault = KINDS[self._kinds[0]].fault(self._id, item, state)
 
     def _found(self, state: State) -> Item | None:
-        """Its item, from which its id is known from now on."""
+        """Look up the target's item, binding the target to its ID on the first match."""
         for name in self._kinds:
             kind = KINDS[name]
             items = kind.items(self._node, state)
@@ -299,126 +299,137 @@ class Awaited:
             case "running":
                 return found is not None and KINDS[self._kinds[0]].is_running(found, state)
             case _:
-                stands = at(found, self._path)
-                return self._value == (stands if isinstance(stands, str) else json.dumps(stands))
+                actual = at(found, self._path)
+                return self._value == (actual if isinstance(actual, str) else json.dumps(actual))
 
     @property
     def told(self) -> Item:
-        """Its item, and by which name it is found again."""
+        """The latest item, with the `target` reference that resumes the wait."""
         return {"target": self._target if self._id is None else f"{self._kinds[0]}/{self._id}", **self.item}
 
     @property
     def hint(self) -> str:
-        """Where to look for what keeps it."""
+        """The command that shows what is blocking the target."""
         is_placed = self._id is not None and self._kinds[0] in {"instance", "runner"}
         return "exo runners why" if is_placed else KINDS[self._kinds[0]].hint
 
     @property
     def standing(self) -> str:
-        """Where it stands, in one line."""
-        told = self.told
+        """A one-line summary of the target's status."""
+        item = self.told
         if self._id is None:
-            return f"{told['target']} is not there"
-        return f"{told['target']} is {told['status']}" + (f": {told['progress']}" if told.get("progress") else "")
+            return f"{item['target']} does not exist"
+        return f"{item['target']} is {item['status']}" + (f": {item['progress']}" if item.get("progress") else "")
 
 
 _LOOK_SECONDS = 1.0
 
 
 class Watching:
-    """Methods that follow the state."""
+    """Handlers for the `watch` and `wait` methods."""
 
     def __init__(self, node: WatchContext, tasks: Callable[[Params, Tell], Awaitable[Item]]) -> None:
-        """`tasks` asks all nodes for what they work on: no log has that."""
+        """`list_tasks` queries all nodes for live task progress, which the log does not contain."""
         self._node, self._tasks = node, tasks
 
     def methods(self) -> dict[str, Method]:
-        """By the names that clients ask for."""
         return {"watch": self.watch, "wait": self.wait}
 
     async def watch(self, params: Params, tell: Tell) -> Item:
-        """`what` (runners, instances, nodes, tasks); tells `changed` with all items now, and after each change; has no
-        result. With `after` and `term` of the last one that was heard it goes on there; `gap`: something was left out.
+        """Emit `changed` with the full list of `what` (runners, instances, nodes, tasks), now and on every change.
+
+        Runs until cancelled. `after` and `term` resume from an earlier event; `gap` marks skipped changes.
         """
         sources: dict[str, Callable[[State], list[Item]]] = {
             "runners": lambda state: runner_list(self._node, state),
             "instances": instance_items,
             "nodes": lambda state: node_items(self._node, state),
         }
-        what = str(params.get("what"))
-        if what == "tasks":
+        resource = str(params.get("what"))
+        if resource == "tasks":
             return await self._watch_tasks(tell)
-        if what not in sources:
-            raise UsageError(f"cannot watch {what!a}", "exo runners --watch")
-        passing, told = await self._from(params), None
+        if resource not in sources:
+            raise UsageError(f"cannot watch {resource!a}", "exo runners --watch")
+        cursor, last_items = await self._from(params), None
         while True:
-            items = sources[what](passing.state)
-            if items != told or passing.has_gap:
-                told, gap, passing.has_gap = items, passing.has_gap, False
-                await tell(_changed(passing.state, items, gap=gap))
-            if not await passing.go_on():
+            items = sources[resource](cursor.state)
+            if items != last_items or cursor.has_gap:
+                last_items, gap, cursor.has_gap = items, cursor.has_gap, False
+                await tell(_changed(cursor.state, items, gap=gap))
+            if not await cursor.go_on():
                 await self._node.wait_changed(_LOOK_SECONDS)
 
     async def _watch_tasks(self, tell: Tell) -> Item:
-        """They are looked at once a second; what begins and ends in between is not told."""
-        told: object = None
+        """Poll the task list once per second. Tasks that start and end between polls are missed."""
+        last_items: object = None
         while True:
             items = cast("list[Item]", (await self._tasks({}, tell))["items"])
-            if items != told:
-                told = items
+            if items != last_items:
+                last_items = items
                 await tell(_changed(self._node.state, items, gap=False))
             await trio.sleep(_LOOK_SECONDS)
 
     async def _from(self, params: Params) -> Passing:
-        passing = Passing(self._node)
+        cursor = Passing(self._node)
         match params.get("after"), params.get("term"):
             case int(index), int(term):
-                await passing.return_to(index, term)
+                await cursor.return_to(index, term)
             case _:
                 pass
-        return passing
+        return cursor
 
     async def wait(self, params: Params, tell: Tell) -> Item:
-        """`targets` (`instance/ID`, `node/NAME`, ..., or beginnings of ids), or one `instance_id` placed before;
-        `for` (see `awaited`), `any` or all of them, `must_exist`, `timeout_seconds` (0: one look). Tells `begun`, whose
-        `after` and `term` begin the same wait again, and `progress` with an item. Results in the `items` that are as
-        they should be, and in `item`, the first of them.
+        """Wait until targets meet a condition; return those that do as `items`, and the first as `item`.
+
+        Emits `begun`, whose `after` and `term` resume the same wait, then `progress`.
+
+        Params:
+            targets: references such as `instance/ID`, `node/NAME` or ID prefixes.
+            instance_id: a previously placed instance, instead of `targets`.
+            for: the condition (see `WaitTarget`).
+            any: return when one target meets it, instead of all.
+            must_exist: fail if a target does not exist.
+            timeout_seconds: the time limit; 0 checks once.
         """
-        began_at, timeout = trio.current_time(), seconds(params, 600.0)
-        awaited = await self._awaited(params)
-        passing = await self._from(params)
-        await tell({"type": "begun", "after": passing.state.index, "term": passing.state.term})
-        told: list[Item | None] = [None] * len(awaited)
+        started_at, timeout = trio.current_time(), seconds(params, 600.0)
+        targets = await self._awaited(params)
+        cursor = await self._from(params)
+        await tell({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
+        last_items: list[Item | None] = [None] * len(targets)
         while True:
-            for each in awaited:
-                each.look(passing.state, must_exist=bool(params.get("must_exist")))
-            if done := _done(awaited, is_any=bool(params.get("any"))):
-                items = [each.told for each in done]
-                return {"revision": passing.state.index, "item": done[0].item, "items": items}
-            for number, each in enumerate(awaited):
-                if each.told != told[number]:
-                    told[number] = each.told
-                    await tell({"type": "progress", "item": each.told})
-            if not await passing.go_on():
-                left = began_at + timeout - trio.current_time()
-                if left <= 0:
-                    raise _too_late(awaited, seconds({"timeout_seconds": params.get("of_seconds")}, timeout))
-                await self._node.wait_changed(min(left, _LOOK_SECONDS))
+            for target in targets:
+                target.look(cursor.state, must_exist=bool(params.get("must_exist")))
+            if satisfied := _done(targets, is_any=bool(params.get("any"))):
+                items = [target.told for target in satisfied]
+                return {"revision": cursor.state.index, "item": satisfied[0].item, "items": items}
+            for position, target in enumerate(targets):
+                if target.told != last_items[position]:
+                    last_items[position] = target.told
+                    await tell({"type": "progress", "item": target.told})
+            if not await cursor.go_on():
+                remaining_seconds = started_at + timeout - trio.current_time()
+                if remaining_seconds <= 0:
+                    raise _too_late(targets, seconds({"timeout_seconds": params.get("of_seconds")}, timeout))
+                await self._node.wait_changed(min(remaining_seconds, _LOOK_SECONDS))
 
     async def _awaited(self, params: Params) -> list[Awaited]:
-        goal = text(params, "for") or "ready"
+        condition = text(params, "for") or "ready"
         if (instance_id := text(params, "instance_id")) is not None:
-            return [Awaited(self._node, f"instance/{instance_id}", goal, was_there=True)]
+            return [Awaited(self._node, f"instance/{instance_id}", condition, was_there=True)]
         targets = params.get("targets")
         if not isinstance(targets, list) or not targets:
-            raise UsageError("nothing is named that could be waited for", "exo wait --help")
-        named = [await meant(self._node, str(each)) for each in cast("list[object]", targets)]
-        return [Awaited(self._node, each, goal) for target in named for each in self._replicas(target)]
+            raise UsageError("no targets to wait for", "exo wait --help")
+        names = [await meant(self._node, str(name)) for name in cast("list[object]", targets)]
+        return [Awaited(self._node, name, condition) for target in names for name in self._replicas(target)]
 
     def _replicas(self, target: str) -> list[str]:
-        """Of a model that several instances run: those that do so now."""
-        found = [f"instance/{key}" for key, each in self._node.state.instances.items() if answers_for(each, target)]
-        return found if len(found) > 1 else [target]
+        """Expand a model with several instances into one target per current instance."""
+        replicas = [
+            f"instance/{instance_id}"
+            for instance_id, instance in self._node.state.instances.items()
+            if answers_for(instance, target)
+        ]
+        return replicas if len(replicas) > 1 else [target]
 
 
 def _changed(state: State, items: list[Item], *, gap: bool) -> Item:
@@ -426,20 +437,23 @@ def _changed(state: State, items: list[Item], *, gap: bool) -> Item:
 
 
 def _done(awaited: list[Awaited], *, is_any: bool) -> list[Awaited]:
-    """Those that are as they should be, once that is enough. Raises the first failure that no other makes up for."""
-    done = [each for each in awaited if each.is_done]
-    faults = [each.fault for each in awaited if each.fault is not None]
-    if faults and (not is_any or len(faults) == len(awaited)):
-        raise faults[0]
-    return done if is_any or len(done) == len(awaited) else []
+    """Return the satisfied targets if they complete the wait, else []. Raise the first error if it cannot succeed."""
+    satisfied = [target for target in awaited if target.is_done]
+    errors = [target.fault for target in awaited if target.fault is not None]
+    if errors and (not is_any or len(errors) == len(awaited)):
+        raise errors[0]
+    return satisfied if is_any or len(satisfied) == len(awaited) else []
 
 
 def _too_late(awaited: list[Awaited], timeout_seconds: float) -> ExoError:
-    """Where each of them stands."""
-    left = [each for each in awaited if not each.is_done]
-    lines, hints = "".join(f"\n  {each.standing}" for each in left), dict.fromkeys(each.hint for each in left)
-    details: dict[str, object] = {"items": [each.told for each in left]}
+    """Build the timeout error, listing the status of each unsatisfied target."""
+    unsatisfied = [target for target in awaited if not target.is_done]
+    lines, hints = (
+        "".join(f"\n  {target.standing}" for target in unsatisfied),
+        dict.fromkeys(target.hint for target in unsatisfied),
+    )
+    details: dict[str, object] = {"items": [target.told for target in unsatisfied]}
     if timeout_seconds == 0:
-        pending = f"not {left[0].goal} yet{lines}"
-        return FailedError(pending, *hints, code="pending", exit_code=ExitCode.PENDING, details=details)
-    return WaitTimeoutError(f"not {left[0].goal} after {timeout_seconds:g} s{lines}", *hints, details=details)
+        message = f"not {unsatisfied[0].goal} yet{lines}"
+        return FailedError(message, *hints, code="pending", exit_code=ExitCode.PENDING, details=details)
+    return WaitTimeoutError(f"not {unsatisfied[0].goal} after {timeout_seconds:g} s{lines}", *hints, details=details)
