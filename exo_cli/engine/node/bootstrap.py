@@ -1,4 +1,4 @@
-"""Opening: what a node needs before it can be one: its log with the state in it, its transport, its incarnation."""
+"""Node startup: open the event log and transport, and restore the replica."""
 
 import logging
 import resource
@@ -33,12 +33,12 @@ from exo_cli.engine.system.paths import Paths
 
 SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE = "vote"
-_FILES = 10240  # macOS gives no process more
+_FILES = 10240  # the per-process maximum on macOS
 _LOG = logging.getLogger(__name__)
 
 
 def first_header(node_id: str) -> Header:
-    """The head of a log in which nothing has happened yet."""
+    """Build the header of an empty event log."""
     empty = State()
     return Header(
         version=__version__,
@@ -52,14 +52,13 @@ def first_header(node_id: str) -> Header:
 
 
 class Folding:
-    """The state of a log, folded while it is read."""
+    """Rebuilds the state from log lines as they are read."""
 
     def __init__(self) -> None:
-        """Nothing has happened yet."""
         self.state = State()
 
     def visit(self, line: Line) -> None:
-        """A line of the log, in order."""
+        """Load a header's snapshot or apply a record. Lines must arrive in log order."""
         if isinstance(line, Header):
             self.state = load(line.state)
         elif isinstance(line, Record):
@@ -67,41 +66,41 @@ class Folding:
 
 
 def open_log(folder: Path | None, node_id: str, *, fsync: bool) -> tuple[DiskLog | MemoryLog, State]:
-    """The log in a folder (made when there is none) and the state at its end; a torn tail is cut off with a warning.
+    """Open or create the event log and return it with its final state.
 
-    Without a folder it is one that goes with the process.
+    A torn tail is truncated with a warning. Without a directory, the log is kept in memory.
 
     Raises:
         BadDataError, ConflictError, OSError: see `DiskLog.open_or_create`.
     """
     if folder is None:
         return MemoryLog(first_header(node_id)), State()
-    folding = Folding()
+    builder = Folding()
     try:
-        log = DiskLog.open_or_create(folder, lambda: first_header(node_id), visit=folding.visit, sync=fsync)
+        log = DiskLog.open_or_create(folder, lambda: first_header(node_id), visit=builder.visit, sync=fsync)
     except BadDataError as error:
-        anew = f"mv {shlex.quote(str(folder))} {shlex.quote(f'{folder}.damaged')}  # then start: it joins anew"
-        error.hints = (*error.hints[:1], anew)
+        hint = f"mv {shlex.quote(str(folder))} {shlex.quote(f'{folder}.damaged')}  # then start to rejoin"
+        error.hints = (*error.hints[:1], hint)
         raise
     for warning in log.warnings:
         _LOG.warning("%s", warning)
-    return log, folding.state
+    return log, builder.state
 
 
 def closing_of(state: State, log: EventLog) -> Closing | None:
-    """What a log ends with, unless the state is ahead of what the disk took."""
+    """Build the log's closing line, or return None if the state and the log are at different indexes."""
     if state.index != log.last_index:
         return None
     return Closing(index=state.index, term=state.term, state_hash=state.hash())
 
 
 async def open_transport(options: NodeOptions, secret: Secret | None) -> Transport:
-    """The sockets where the options say, else at the first free block of ports; none at all for a solo node.
+    """Listen on the configured address or the first free port block. A solo node opens no sockets.
 
-    With a secret they are on all interfaces unless the options name one, without it on loopback alone.
+    The default is all interfaces with a secret, and loopback without one.
 
     Raises:
-        UsageError: it is the address of one of the peers as well, or see `faults_of` and `NngTransport.listen`.
+        UsageError: `--listen`, `--advertise` or `--chaos` is invalid, or a `--peer` is this node.
         ConflictError, FailedError: see `NngTransport.listen`.
     """
     if options.solo:
@@ -113,10 +112,12 @@ async def open_transport(options: NodeOptions, secret: Secret | None) -> Transpo
     else:
         host = "127.0.0.1" if secret is None else "0.0.0.0"
         port = first_free_block(host)
-    if (own := join_address(host, port)) in options.peers:
-        raise UsageError(f"--peer {own} is the address of this node itself", f"exo node start --listen {own}")
+    if (listen_address := join_address(host, port)) in options.peers:
+        raise UsageError(
+            f"--peer {listen_address} is this node's own address", f"exo node start --listen {listen_address}"
+        )
     if options.advertise is not None and secret is None:
-        raise UsageError("--advertise: without a secret no other machine reaches this node", "exo cluster init")
+        raise UsageError("--advertise: requires a cluster secret to accept remote connections", "exo cluster init")
     _allow_files()
     advertised = None if options.advertise is None else advertised_address(options.advertise, port)
     transport = await NngTransport.listen(host, port, secret=secret, advertised=advertised)
@@ -130,43 +131,44 @@ def _disturbed(transport: Transport, words: str) -> Transport:
     from exo_cli.engine.net.faults import faults_of
 
     faults, seed = faults_of(words)
-    _LOG.warning("--chaos %s is on: this node loses or delays messages on purpose", words)
+    _LOG.warning("--chaos %s is enabled: this node deliberately drops or delays messages", words)
     return FaultyTransport(transport, faults, seed)
 
 
 def _allow_files() -> None:
-    """Have room for strangers: each of them holds a file until the node parts from it.
+    """Raise the soft limit on open files.
 
-    Of the 256 files that macOS gives a process at first, 300 of them would leave none for logs and runners.
+    Each unauthenticated peer holds a descriptor until it is disconnected. At the macOS default of 256, such peers could
+    leave none for logs and runners.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    limit = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
+    if soft != resource.RLIM_INFINITY and soft < limit:
         with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
 def next_incarnation(file: Path, joined_with: int) -> int:
-    """One more than at the last start of this node, by this file or by what its log says that it `joined_with`.
+    """Increment, persist and return the node's incarnation number.
 
-    The file alone is not enough: a loss of power may leave nothing in it.
+    The log's value is a lower bound, because a power loss may leave the file empty.
     """
-    before = file.read_text(errors="replace").strip() if file.exists() else ""
-    number = max(int(before) if before.isdecimal() else 0, joined_with) + 1
-    atomic_write(file, f"{number}\n".encode())
-    return number
+    stored = file.read_text(errors="replace").strip() if file.exists() else ""
+    incarnation = max(int(stored) if stored.isdecimal() else 0, joined_with) + 1
+    atomic_write(file, f"{incarnation}\n".encode())
+    return incarnation
 
 
 def new_replica(
     node_id: str, address: str, facts: NodeFacts, state: State, peers: Sequence[str], paths: Paths
 ) -> Replica:
-    """This start of the node, from what its log holds.
+    """Create the replica for a new incarnation from the recovered state and vote.
 
     Raises:
-        BadDataError: the file of its last vote holds something else.
+        BadDataError: the vote file is corrupt.
     """
-    joined_with = state.nodes[node_id].incarnation if node_id in state.nodes else 0
-    incarnation = next_incarnation(paths.data / "incarnation", joined_with)
+    logged_incarnation = state.nodes[node_id].incarnation if node_id in state.nodes else 0
+    incarnation = next_incarnation(paths.data / "incarnation", logged_incarnation)
     return Replica(node_id, incarnation, address, facts, state, __version__, peers, _last_vote(paths.data / _VOTE))
 
 
@@ -176,18 +178,18 @@ def _last_vote(file: Path) -> Vote:
     except FileNotFoundError:
         return Vote()
     except ValidationError:
-        aside = f"mv {shlex.quote(str(file))} {shlex.quote(f'{file}.damaged')}"
-        raise BadDataError(f"{file} holds no vote", aside) from None
+        hint = f"mv {shlex.quote(str(file))} {shlex.quote(f'{file}.damaged')}"
+        raise BadDataError(f"vote file {file} is corrupt", hint) from None
 
 
 def keep_vote(paths: Paths, vote: Vote) -> None:
-    """Bring a vote to the disk. Raises OSError."""
+    """Write the vote to disk durably. Raises OSError."""
     atomic_write(paths.data / _VOTE, vote.model_dump_json().encode() + b"\n", fsync=True)
 
 
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
-    """How this node starts its runners; what was said is left on disk for no longer than somebody wants it there."""
-    prefixes = paths.cache / "prefixes"
+    """Return the runner's argv. Delete the on-disk prefix cache if it is disabled, as it holds conversations."""
+    prefix_cache_dir = paths.cache / "prefixes"
     if not options.prefixes_bytes and not options.solo:
-        shutil.rmtree(prefixes, ignore_errors=True)
-    return (*CHILD, *options.runner_words(prefixes))
+        shutil.rmtree(prefix_cache_dir, ignore_errors=True)
+    return (*CHILD, *options.runner_words(prefix_cache_dir))

@@ -1,16 +1,6 @@
-"""Discovery: how this node finds others, beside `--peer`: those that it remembers, and those that it hears calling.
+"""Peer discovery beyond `--peer`: multicast beacons and addresses saved from earlier runs.
 
-The replica is given addresses, and nothing else; who is there is found out by greeting them.
-
-Remembering: where the other nodes of the cluster are, on disk, for a start that is told of nobody.
-
-The log knows the nodes of the cluster as well, but not those that its master had lost by the end. Those that left for
-good are not remembered.
-
-Calling: nodes with one secret tell each other where they are, by datagrams to everybody near (`net.beacon`).
-
-A node calls often when it begins and rarely later; whoever hears a new one calls back soon. Without a secret there is
-no calling: such nodes are on this machine alone, and do not become one cluster by themselves.
+Discovery only supplies addresses. The replica identifies each peer by handshake.
 """
 
 import logging
@@ -46,12 +36,15 @@ _LOG = logging.getLogger(__name__)
 
 
 class Calling:
-    """See the module. `off`: why there is no calling; `on`: the interfaces where there is."""
+    """Exchanges multicast beacons with nodes that share the cluster secret.
+
+    Announcements back off exponentially, and a new peer's beacon triggers a prompt reply. Without a secret, discovery
+    is disabled: such nodes are loopback-only and never form a cluster automatically.
+    """
 
     def __init__(self, options: NodeOptions, paths: Paths, pump: Pump) -> None:
-        """Nothing is read or opened yet."""
         self._options, self._paths, self._pump = options, paths, pump
-        self.off, self.on, self.faults = "it has not begun", list[Interface](), dict[str, str]()
+        self.off, self.on, self.faults = "not started", list[Interface](), dict[str, str]()
         self.has_secret = False
         self._key = b""
         self._life = fresh_id("b")
@@ -60,20 +53,20 @@ class Calling:
 
     @property
     def heard(self) -> tuple[str, ...]:
-        """Where nodes that were heard of late say they are."""
+        """The addresses that peers announced recently."""
         now = trio.current_time()
-        return tuple(each for each, (_, at) in self._heard.items() if now - at < FORGET_SECONDS)
+        return tuple(address for address, (_, last_seen) in self._heard.items() if now - last_seen < FORGET_SECONDS)
 
     async def run(self) -> None:
-        """Call and listen, until cancelled."""
+        """Send and receive beacons until cancelled."""
         secret = self._secret()
         if secret is None:
             return
         try:
             beacon = await Beacon.open()
         except OSError as error:
-            self.off = f"UDP port {PORT} cannot be used: {error.strerror or error}"
-            _LOG.warning("nodes near this one are not looked for: %s", self.off)
+            self.off = f"cannot use UDP port {PORT}: {error.strerror or error}"
+            _LOG.warning("multicast discovery is disabled: %s", self.off)
             return
         self.off = ""
         self.rekey(secret)
@@ -86,7 +79,7 @@ class Calling:
             beacon.close()
 
     def rekey(self, secret: Secret) -> None:
-        """Call those who have this secret, and hear them alone."""
+        """Derive the key for outgoing and incoming beacons from `secret`."""
         self._key = beacon_key(secret)
 
     def _secret(self) -> Secret | None:
@@ -100,45 +93,45 @@ class Calling:
         return None if self.off else secret
 
     async def _call(self, beacon: Beacon) -> None:
-        pause = FIRST_SECONDS
+        interval = FIRST_SECONDS
         while True:
             address = self._pump.replica.address
-            near = await trio.to_thread.run_sync(interfaces, self._options.interfaces)
-            # Who can be reached from this machine alone is of no use elsewhere.
-            self.on = [each for each in near if each.is_loopback == is_local(address)]
+            available = await trio.to_thread.run_sync(interfaces, self._options.interfaces)
+            # A loopback address is useless to other machines.
+            self.on = [interface for interface in available if interface.is_loopback == is_local(address)]
             await beacon.send(seal(self._key, f"{self._life} {address}", self._pump.now().at.timestamp()), self.on)
             self.faults = beacon.faults
-            with trio.move_on_after(pause * uniform(0.8, 1.2)):
+            with trio.move_on_after(interval * uniform(0.8, 1.2)):
                 await self._is_called.wait()
-                await trio.sleep(uniform(0.0, FIRST_SECONDS))  # others answer, too
+                await trio.sleep(uniform(0.0, FIRST_SECONDS))  # jitter, since other nodes reply too
             self._is_called = trio.Event()
-            pause = min(RARELY_SECONDS, 2 * pause)
+            interval = min(RARELY_SECONDS, 2 * interval)
 
     def take(self, datagram: bytes) -> None:
-        """A datagram of anybody."""
+        """Authenticate an untrusted datagram and record the address it announces."""
         try:
-            life, _, address = opened(self._key, datagram, self._pump.now().at.timestamp()).partition(" ")
+            boot_id, _, address = opened(self._key, datagram, self._pump.now().at.timestamp()).partition(" ")
             split_address(address)
         except ValueError as error:
             self._pump.notes.drop(error.reason if isinstance(error, ForeignMessageError) else "beacon_malformed")
             return
-        if life == self._life or is_local(address) != is_local(self._pump.replica.address):
+        if boot_id == self._life or is_local(address) != is_local(self._pump.replica.address):
             return
-        if self._heard.get(address, ("", 0.0))[0] != life:
+        if self._heard.get(address, ("", 0.0))[0] != boot_id:
             self._heard.pop(address, None)
             self._news.set()
             self._is_called.set()
-        self._heard[address] = (life, trio.current_time())
+        self._heard[address] = (boot_id, trio.current_time())
         if len(self._heard) > HEARD_MAX:
             del self._heard[next(iter(self._heard))]
 
     async def _tell(self) -> None:
-        """Tell the replica at once who is new, and in time who is gone."""
-        told: tuple[str, ...] | None = None
+        """Report new peers to the replica immediately, and expired ones periodically."""
+        last_reported: tuple[str, ...] | None = None
         while True:
-            if (heard := self.heard) != told:
-                await self._pump.feed(PeersDiscovered(heard))
-                told = heard
+            if (addresses := self.heard) != last_reported:
+                await self._pump.feed(PeersDiscovered(addresses))
+                last_reported = addresses
             with trio.move_on_after(RARELY_SECONDS):
                 await self._news.wait()
             self._news = trio.Event()
@@ -148,43 +141,45 @@ LOOK_SECONDS = 5.0
 
 
 class Remembering:
-    """See the module."""
+    """Persists peer addresses so that the node can restart without `--peer`.
+
+    Unlike the replicated state, the file retains lost nodes. Nodes that left permanently are removed.
+    """
 
     def __init__(self, paths: Paths, pump: Pump) -> None:
-        """Nothing is read yet. `_index`: how far the log was when this node looked last who is there."""
         self._file, self._pump = peers_file(paths), pump
         self._kept, self._index = Peers(), pump.replica.state.index
 
     async def run(self) -> None:
-        """Tell the replica who was there before; then keep who is there now, whenever that has changed."""
+        """Pass the saved addresses to the replica, then save the known peers whenever they change."""
         try:
             self._kept = on_disk = read_peers(self._file)
         except BadDataError as error:
-            _LOG.warning("%s; it is written anew", error)
+            _LOG.warning("%s; recreating the file", error)
             on_disk = Peers()
         if on_disk.addresses and on_disk.cluster_id == self._pump.replica.state.cluster_id:
             await self._pump.feed(PeersRestored(tuple(on_disk.addresses.values())))
-        fault = ""
+        last_error = ""
         while True:
             await self._look()
-            if (known := self._kept) != on_disk:
+            if (peers := self._kept) != on_disk:
                 try:
-                    await trio.to_thread.run_sync(partial(keep_peers, self._file, known))
+                    await trio.to_thread.run_sync(partial(keep_peers, self._file, peers))
                 except OSError as error:
-                    if fault != str(error):
-                        _LOG.warning("the addresses of other nodes cannot be kept: %s", error)
-                    fault = str(error)
+                    if last_error != str(error):
+                        _LOG.warning("cannot save peer addresses: %s", error)
+                    last_error = str(error)
                 else:
-                    on_disk, fault = known, ""
+                    on_disk, last_error = peers, ""
             await trio.sleep(LOOK_SECONDS)
 
     async def lost(self) -> dict[str, str]:
-        """What the nodes are called that were lost and may come back, by their ids."""
+        """Return the names of lost peers that may rejoin, by node ID."""
         await self._look()
-        return {each: self._kept.names.get(each, each) for each in self._lost()}
+        return {node_id: self._kept.names.get(node_id, node_id) for node_id in self._lost()}
 
     def forget_lost(self) -> None:
-        """They cannot come back by themselves."""
+        """Remove the lost peers, which cannot rejoin after a secret rotation."""
         self._kept = without(self._kept, self._lost())
 
     def _lost(self) -> set[str]:
@@ -197,57 +192,66 @@ class Remembering:
             self._kept = without(self._kept, await self._left(since))
 
     async def _left(self, index: int) -> set[str]:
-        """Who has left for good since then, as far as the log still tells."""
-        left = set[str]()
+        """Return the IDs of nodes that left permanently after `index`, as far as the log retains them."""
+        departed = set[str]()
         try:
             while records := await self._pump.records(index + 1):
-                events = (each.event for each in records)
-                left |= {each.node_id for each in events if isinstance(each, NodeTimedOut) and each.reason == "left"}
+                events = (record.event for record in records)
+                departed |= {
+                    event.node_id for event in events if isinstance(event, NodeTimedOut) and event.reason == "left"
+                }
                 index = records[-1].index
         except NotFoundError:
             pass
-        return left
+        return departed
 
 
 def known_now(replica: Replica, before: Peers) -> Peers:
-    """Where the others of this cluster are, the master first; then where lost ones were, as long as there is room."""
+    """Return the current peers, master first, followed by previously known ones up to the size limit."""
     state = replica.state
-    others = replica.membership.addresses(state, replica.node_id)
-    known = dict(sorted(others.items(), key=lambda each: (each[0] != state.master, each[0])))
-    names = {each: state.nodes[each].facts.name for each in known}
+    members = replica.membership.addresses(state, replica.node_id)
+    addresses = dict(sorted(members.items(), key=lambda entry: (entry[0] != state.master, entry[0])))
+    names = {node_id: state.nodes[node_id].facts.name for node_id in addresses}
     if before.cluster_id == state.cluster_id:
-        taken = {replica.address, *known.values()}
-        known |= {name: each for name, each in before.addresses.items() if name not in known and each not in taken}
+        used_addresses = {replica.address, *addresses.values()}
+        addresses |= {
+            node_id: address
+            for node_id, address in before.addresses.items()
+            if node_id not in addresses and address not in used_addresses
+        }
         names = before.names | names
-    known = dict(list(known.items())[:KEPT])
-    return Peers(cluster_id=state.cluster_id, addresses=known, names={each: names.get(each, each) for each in known})
+    addresses = dict(list(addresses.items())[:KEPT])
+    return Peers(
+        cluster_id=state.cluster_id,
+        addresses=addresses,
+        names={node_id: names.get(node_id, node_id) for node_id in addresses},
+    )
 
 
 def without(peers: Peers, gone: set[str]) -> Peers:
-    """Those that are not gone."""
-    addresses = {name: each for name, each in peers.addresses.items() if name not in gone}
-    names = {name: each for name, each in peers.names.items() if name not in gone}
+    """Return a copy of `peers` without the given nodes."""
+    addresses = {node_id: address for node_id, address in peers.addresses.items() if node_id not in gone}
+    names = {node_id: node_name for node_id, node_name in peers.names.items() if node_id not in gone}
     return Peers(cluster_id=peers.cluster_id, addresses=addresses, names=names)
 
 
 ALONE_SECONDS, AGAIN_SECONDS = 10.0, 60.0
 TRIED_MAX = 16
 MOVED_HINT = "exo node stop && exo node start --detach"
-OUTSIDE_HINT = "a cluster that has a new secret is joined again: exo cluster leave, then exo cluster join"
-HINT = "exo doctor network tells more, exo node start --peer HOST:7101 names one"
+OUTSIDE_HINT = "if the cluster secret was rotated, rejoin: exo cluster leave, then exo cluster join"
+HINT = "diagnose with exo doctor network, or add a peer with exo node start --peer HOST:7101"
 
 
 class Discovery:
-    """See the module."""
+    """Runs both discovery mechanisms and diagnoses why a node has no peers."""
 
     def __init__(self, options: NodeOptions, paths: Paths, pump: Pump) -> None:
-        """Nothing is read or opened yet. `_alone`: what was tried, for as long as nobody else is there."""
         self._options, self._replica, self._pump = options, pump.replica, pump
         self._calling, self.remembering = Calling(options, paths, pump), Remembering(paths, pump)
         self._alone: str | None = None
 
     async def run(self) -> None:
-        """Find others until cancelled."""
+        """Discover peers until cancelled. A solo node returns immediately."""
         if self._options.solo:
             return
         async with trio.open_nursery() as nursery:
@@ -256,64 +260,67 @@ class Discovery:
             nursery.start_soon(self._look_around)
 
     def rekey(self, secret: Secret) -> None:
-        """Look for those who have this secret, from now on."""
+        """Switch multicast discovery to a new secret."""
         self._calling.rekey(secret)
 
     async def _look_around(self) -> None:
-        """Say once what was tried, if this node looks for others and is alone all the same."""
-        was_said = False
+        """Refresh the isolation report while the node expects peers but has none, and log it once."""
+        has_warned = False
         await trio.sleep(ALONE_SECONDS)
         while True:
             if self._is_alone and (self._options.peers or self._calling.has_secret):
-                tried = await self._tried()
-                hint = OUTSIDE_HINT if any(each.endswith(OTHER_SECRET) for each in tried) else HINT
-                said = self._moved or "; ".join(["no other node is there", *tried, self._called(), hint])
-                if not was_said:
-                    _LOG.warning("%s", repr(said)[1:-1])  # names in it come from people, reasons from other machines
-                self._alone, was_said = said, True
+                probes = await self._tried()
+                hint = OUTSIDE_HINT if any(probe.endswith(OTHER_SECRET) for probe in probes) else HINT
+                report = self._moved or "; ".join(["no peers found", *probes, self._called(), hint])
+                if not has_warned:
+                    _LOG.warning("%s", repr(report)[1:-1])  # escape untrusted names and reasons
+                self._alone, has_warned = report, True
             await trio.sleep(AGAIN_SECONDS)
 
     @property
     def _is_alone(self) -> bool:
         replica, now = self._replica, trio.current_time()
-        return not any(replica.membership.lives(each, now) for each in replica.state.nodes)
+        return not any(replica.membership.lives(node_id, now) for node_id in replica.state.nodes)
 
     @property
     def _moved(self) -> str:
-        """What to do where this machine got another address, as in another network: nobody reaches the one before."""
+        """A warning if the machine lost the node's address, e.g. by changing networks; otherwise empty."""
         host, options = split_address(self._replica.address)[0], self._options
         if options.listen or options.advertise or is_here(host):
             return ""
-        return f"this machine no longer has the address {host}; {MOVED_HINT} takes the new one"
+        return f"this machine no longer has the address {host}; to use the new one, run {MOVED_HINT}"
 
     async def _tried(self) -> list[str]:
-        """Each address that is known, and what is wrong with it."""
-        link, found = self._replica.follower.link, list[str]()
-        told = (*self._options.peers, *link.tried, *self._replica.follower.lost, *self._calling.heard)
+        """Probe the known peer addresses and return one diagnostic line for each."""
+        link, results = self._replica.follower.link, list[str]()
+        addresses = (*self._options.peers, *link.tried, *self._replica.follower.lost, *self._calling.heard)
 
         async def ask(address: str) -> None:
-            why = await trio.to_thread.run_sync(why_not, address, abandon_on_cancel=True)
-            found.append(f"{address}: {why or link.tried.get(address, 'it answers')}")
+            reason = await trio.to_thread.run_sync(why_not, address, abandon_on_cancel=True)
+            results.append(f"{address}: {reason or link.tried.get(address, 'reachable')}")
 
         async with trio.open_nursery() as nursery:
-            for each in list(dict.fromkeys(told))[:TRIED_MAX]:
-                nursery.start_soon(ask, each)
-        return sorted(found)
+            for address in list(dict.fromkeys(addresses))[:TRIED_MAX]:
+                nursery.start_soon(ask, address)
+        return sorted(results)
 
     def _called(self) -> str:
-        calling = self._calling
-        if calling.off:
-            return f"no beacon: {calling.off}"
-        on = ", ".join(each.name for each in calling.on if each.name not in calling.faults) or "no interface"
-        faults = "".join(f", not on {name} ({why})" for name, why in calling.faults.items())
-        return f"beacon on {on} (UDP {PORT}){faults}: {', '.join(calling.heard) or 'nobody'} heard"
+        multicast = self._calling
+        if multicast.off:
+            return f"beacon disabled: {multicast.off}"
+        active = (
+            ", ".join(interface.name for interface in multicast.on if interface.name not in multicast.faults)
+            or "no interface"
+        )
+        failures = "".join(f", failed on {name} ({reason})" for name, reason in multicast.faults.items())
+        return f"beacon on {active} (UDP {PORT}){failures}: discovered {', '.join(multicast.heard) or 'no peers'}"
 
     def item(self) -> Item:
-        """For `exo node show`: what was tried while nobody was there, and where this node looks for others."""
-        calling = self._calling
-        near: Item = {
-            "interfaces": [each.name for each in calling.on],
-            "heard": list(calling.heard),
-            "off": calling.off,
+        """Return the isolation report (`alone`) and beacon status for `exo node show`."""
+        multicast = self._calling
+        beacon: Item = {
+            "interfaces": [interface.name for interface in multicast.on],
+            "heard": list(multicast.heard),
+            "off": multicast.off,
         }
-        return {"alone": (self._moved or self._alone) if self._is_alone else None, "beacon": near}
+        return {"alone": (self._moved or self._alone) if self._is_alone else None, "beacon": beacon}

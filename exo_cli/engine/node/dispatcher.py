@@ -1,7 +1,7 @@
-"""Answering: what comes in over the sockets between nodes, and who says what to it.
+"""Dispatch of requests that arrive over the peer transport.
 
-Control requests of command lines go to the relay, questions of nodes to the replica, chats and model files to the data
-plane. What is not ours (another protocol, another cluster) is refused and counted, and nothing of it is used.
+RPC calls go to the relay, consensus requests to the replica, and generation and model file requests to the data plane.
+Messages from another protocol or cluster are rejected and counted.
 """
 
 from collections.abc import Awaitable, Callable
@@ -30,18 +30,18 @@ from exo_cli.engine.store.models import ModelStore
 
 
 class Answering:
-    """The handlers of a node's two request sockets."""
+    """Request handlers for a node's control and data sockets."""
 
     def __init__(self, pump: Pump, relay: Relay, chats: Chats, store: ModelStore) -> None:
-        """They have the node's parts; only a store that shares gives model files."""
+        """Model files are served only if `store` is a `SharingStore`."""
         self._pump, self._relay, self._chats, self._store = pump, relay, chats, store
 
     async def rpc(self, payload: bytes) -> bytes:
-        """A request on the control socket."""
+        """Handle a request on the control socket and return the encoded response."""
         return await self._answer(payload, self._answer_control)
 
     async def data(self, payload: bytes) -> bytes:
-        """A request on the data socket."""
+        """Handle a request on the data socket and return the encoded response."""
         return await self._answer(payload, self._answer_data)
 
     async def _answer(self, payload: bytes, answer: Callable[[Envelope], Awaitable[Message]]) -> bytes:
@@ -51,12 +51,12 @@ class Answering:
                 check_size(len(payload))
             elif isinstance(envelope.body, OpenChat):
                 check_generation(envelope.body.params)
-            said = await answer(envelope)
+            response = await answer(envelope)
         except UsageError as error:
-            said = Refusal(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
+            response = Refusal(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
         except ForeignMessageError as error:
-            said = self._refuse(error.reason, str(error)[:2000])
-        return pack(self._pump.replica.envelope(said))
+            response = self._refuse(error.reason, str(error)[:2000])
+        return pack(self._pump.replica.envelope(response))
 
     def _refuse(self, reason: str, text: str) -> Refusal:
         self._pump.notes.drop(reason)

@@ -1,7 +1,4 @@
-"""Downloads: bringing the files of a model to this node, and saying how far it is, at most once a second.
-
-Whatever goes wrong in one ends that download, never the node.
-"""
+"""Model downloads on this node, with rate-limited progress reports. An error fails the download, never the node."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -28,64 +25,64 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _Running:
-    """A download under way; whoever needs the same model waits for its end."""
+    """A running download, shared by all instances that need the model."""
 
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     ended: trio.Event = field(default_factory=trio.Event)
 
 
 class Downloads:
-    """The files of models on this node."""
+    """Locates model files and runs at most one download per model."""
 
     def __init__(self, store: Store, node_id: str, feed: Callable[[Input], Awaitable[None]]) -> None:
-        """What happens comes back through `feed`."""
+        """Progress and outcomes reach the replica through `enqueue`."""
         self._store, self._node_id, self._feed = store, node_id, feed
         self._running: dict[str, _Running] = {}
 
     async def find(self, instance: Instance) -> Path | None:
-        """Where the files lie that this node's shard of an instance needs (of a scripted one: its script)."""
+        """Return the path of the local shard's files (the script, for a scripted engine), or None if missing."""
         if instance.engine.startswith("scripted:"):
             return Path(instance.engine.removeprefix("scripted:"))
         return await trio.to_thread.run_sync(self._store.find, instance.model_card, self._part(instance))
 
     async def brought(self, instance: Instance, nursery: trio.Nursery) -> Path | None:
-        """Where files lie that were brought; again, if somebody deleted them since. None: they cannot be had."""
+        """Return the model's path, downloading again if its files were deleted. Return None on failure."""
         try:
             if (path := await self.find(instance)) is None:
                 await self.begin(instance, nursery).wait()
                 path = await self.find(instance)
         except Exception:
-            _LOG.exception("the files of %a cannot be looked for", instance.model_card.model_id)
+            _LOG.exception("cannot locate the files of %a", instance.model_card.model_id)
             return None
         return path
 
     def begin(self, instance: Instance, nursery: trio.Nursery) -> trio.Event:
-        """Bring the files here, or say why not; what is returned is set at the end. One that runs already is joined.
+        """Start or join the model's download and return an event that is set when it ends.
 
-        One that is cancelled waits, with all that has come. It can be from now on, not only once its task has a turn.
+        It can be cancelled even before its task first runs. A cancelled download keeps its data and becomes pending.
         """
         model_id = instance.model_card.model_id
-        if (running := self._running.get(model_id)) is None:
-            running = self._running[model_id] = _Running()
-            nursery.start_soon(self._run, instance, running)
-        return running.ended
+        if (download := self._running.get(model_id)) is None:
+            download = self._running[model_id] = _Running()
+            nursery.start_soon(self._run, instance, download)
+        return download.ended
 
     def cancel(self, model_id: str) -> None:
-        """Stop bringing a model; nothing when that is over."""
+        """Cancel the model's download if it is running."""
         if model_id in self._running:
             self._running[model_id].scope.cancel()
 
     async def _run(self, instance: Instance, running: _Running) -> None:
         model_id = instance.model_card.model_id
-        told = Teller(self._node_id, model_id)
+        tracker = Teller(self._node_id, model_id)
         try:
             with running.scope:
-                await self._bring(instance, told)
+                await self._bring(instance, tracker)
         finally:
             del self._running[model_id]
             running.ended.set()
         if running.scope.cancelled_caught:
-            await self._feed(DownloadChanged(told.waiting()))
+            await self._feed(DownloadChanged(tracker.waiting()))
 
     async def _bring(self, instance: Instance, told: "Teller") -> None:
         try:
@@ -96,18 +93,18 @@ class Downloads:
             await self._feed(DownloadChanged(told.completed()))
         except ExoError as error:
             permanent = error.details.get("permanent") is True
-            # Only people can help then, and all that they see is this line.
+            # A permanent failure needs user action, and users see only this message, so append the hint.
             remedy = f" ({error.hints[0]})" if permanent and error.hints else ""
             await self._feed(DownloadChanged(told.failed(error.message + remedy, permanent=permanent)))
         except OSError as error:
             await self._feed(DownloadChanged(told.failed(str(error), permanent=False)))
         except Exception as error:
-            _LOG.exception("the download of %a failed in a way that nobody foresaw", instance.model_card.model_id)
-            what = f"{type(error).__name__}: {error}"
-            await self._feed(DownloadChanged(told.failed(what, permanent=False)))
+            _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
+            message = f"{type(error).__name__}: {error}"
+            await self._feed(DownloadChanged(told.failed(message, permanent=False)))
 
     async def _look(self, instance: Instance, told: "Teller") -> None:
-        """What has come in an earlier life counts from the start."""
+        """Initialize the tracker with the bytes and layers already on disk."""
         if not instance.engine.startswith("scripted:"):
             told.moved(*await trio.to_thread.run_sync(self._store.here, instance.model_card, self._part(instance)))
             told.layers = await trio.to_thread.run_sync(self._store.layers, instance.model_card)
@@ -117,7 +114,7 @@ class Downloads:
         return shard.part if shard else None
 
     async def _fetch(self, instance: Instance, told: "Teller") -> None:
-        """Fetch, and say how far it is at most once a second."""
+        """Fetch the files, reporting progress at most once per second."""
 
         async def tell() -> None:
             while True:
@@ -129,38 +126,37 @@ class Downloads:
 
 
 class Teller:
-    """The progress of one download, as it is reported. `layers`: those that are here of a model that is not whole."""
+    """Builds the progress reports of one download. `layers` holds the local layer ranges of a partial model."""
 
     def __init__(self, node_id: str, model_id: str) -> None:
-        """Nothing is known yet."""
         self._node_id, self._model_id = node_id, model_id
         self._downloaded, self._total = 0, 0
         self._told = (-1, -1)
         self.layers: Runs | None = None
 
     def moved(self, downloaded_bytes: int, total_bytes: int) -> None:
-        """The store says how far it is. May be called from a thread."""
+        """Record the store's byte counts. Safe to call from a worker thread."""
         self._downloaded, self._total = max(self._downloaded, downloaded_bytes), total_bytes
 
     def news(self) -> DownloadProgress | None:
-        """The progress, if it changed since it was told."""
-        now = (self._downloaded, self._total)
-        if now == self._told:
+        """Return the progress if it changed since the last poll, else None."""
+        current = (self._downloaded, self._total)
+        if current == self._told:
             return None
-        self._told = now
+        self._told = current
         return self._progress(DownloadKind.ONGOING)
 
     def completed(self) -> DownloadProgress:
-        """All files are here."""
+        """Mark all bytes as downloaded and return the final report."""
         self._downloaded = self._total
         return self._progress(DownloadKind.COMPLETED)
 
     def waiting(self) -> DownloadProgress:
-        """So much is here, and nobody brings the rest."""
+        """Return the report for a paused download."""
         return self._progress(DownloadKind.PENDING)
 
     def failed(self, error: str, *, permanent: bool) -> DownloadProgress:
-        """It did not work."""
+        """Return the report for a failed download."""
         return self._progress(DownloadKind.FAILED).model_copy(
             update={"error_message": error[:500], "permanent": permanent}
         )

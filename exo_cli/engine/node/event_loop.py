@@ -1,11 +1,4 @@
-"""The pump: inputs into the replica, one at a time, and its effects out to log, network, machine and clients.
-
-The order is note, vote, restart, append, send, act, answer, leave. An append is durable before `Appended` goes back in,
-and nothing else is stepped meanwhile: so nobody hears of an event that is not in the log. Of a vote that the disk does
-not take no other node hears, and nothing is appended that may rest on it; what this node owes itself is done.
-
-Notes: what the core notices and the log does not hold, to where somebody looks for it: journal, counts, output.
-"""
+"""The event loop that drives the sans-IO replica and performs its effects."""
 
 import logging
 from collections import Counter, deque
@@ -55,16 +48,16 @@ from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.ports import EventLog, Transport
 
-# What whoever runs the node has to know; `{address}` and `{why}` are the note's.
+# Journal entry kinds that are also logged as warnings. `{address}` and `{why}` are fields of the entry.
 WARNINGS = {
-    "peer failed": "peer {address}: {why} (it is tried again)",
-    "hello refused": "a node at {address} was turned away: {why}",
-    "not strict": "this cluster goes on without most of its voters: {why}",
-    "took over": "this node orders events now: {why}",
-    "undone": "the cluster went on without this node, and what it had {why} is undone",
-    "diverged": "this node's state was not the master's, which it takes now: {why}",
-    "joined another cluster": "this node {why}; its log is kept below abandoned/",
-    "snapshot refused": "the master's state cannot be used: {why}",
+    "peer failed": "peer {address}: {why} (retrying)",
+    "hello refused": "rejected the node at {address}: {why}",
+    "not strict": "the cluster continues without a quorum: {why}",
+    "took over": "this node is now the master: {why}",
+    "undone": "the cluster continued without this node; rolled back the changes it {why}",
+    "diverged": "state diverged from the master's, resynchronizing: {why}",
+    "joined another cluster": "this node {why}; its log is kept in abandoned/",
+    "snapshot refused": "rejected the master's snapshot: {why}",
 }
 _REPEATED = "hello refused"
 _KEPT = 256
@@ -72,31 +65,34 @@ _LOG = logging.getLogger(__name__)
 
 
 class Notes:
-    """See the module. `dropped` counts messages that were not used, by reason, since the start."""
+    """Routes the replica's journal entries to the journal, drop counters and warning log.
+
+    `dropped` counts discarded messages by reason since startup.
+    """
 
     def __init__(self, journal: Journal) -> None:
-        """Nothing has been noticed."""
         self.journal = journal
         self.dropped: Counter[str] = Counter()
         self._warned: dict[str, str] = {}
 
     def take(self, note: JournalEntry) -> None:
-        """Put a note where it belongs."""
+        """Count or journal an entry, and log a warning if operators need to see it."""
         if note.kind == "dropped":
             self.drop(str(note.fields.get("why")))
             return
         self.journal.note(note.kind, **note.fields)
-        if (text := WARNINGS.get(note.kind)) is not None:
-            self._warn(note.kind, text, str(note.fields.get("address", "")), str(note.fields.get("why", "")))
+        if (template := WARNINGS.get(note.kind)) is not None:
+            self._warn(note.kind, template, str(note.fields.get("address", "")), str(note.fields.get("why", "")))
 
     def drop(self, why: str) -> None:
-        """A message was not used."""
+        """Count a discarded message."""
         self.dropped[why] += 1
         self.journal.count(why)
 
     def _warn(self, kind: str, text: str, address: str, why: str) -> None:
-        """Say it; who asks again and again is told of once. Both come from other machines: what is kept is bounded,
-        what is printed plain.
+        """Log a warning, suppressing repeated handshake rejections of the same peer.
+
+        The address and reason are untrusted, so the history is bounded and the output escaped.
         """
         if len(self._warned) >= _KEPT:
             self._warned.clear()
@@ -106,29 +102,33 @@ class Notes:
 
 
 TAIL_BYTES = 1 << 20
-# Nothing is written while somebody reads.
+# Keep batches small: reads block appends.
 READ_BYTES = 1 << 17
 ANSWER_SECONDS = 10.0
-ROTATE_SECONDS = 60.0  # until a disk that took no new segment is asked again
+ROTATE_SECONDS = 60.0
 
 
 class Waiter:
-    """Somebody who waits for exactly one answer: a client of this node, or the handler of another node's request."""
+    """The single pending response to a local command or a peer request."""
 
     def __init__(self, envelope: Envelope | None = None) -> None:
-        """`envelope` is the request, when there is one."""
+        """`envelope` is the peer's request, if any."""
         self.envelope = envelope
         self.answer: Answer | Message | None = None
         self.is_answered = trio.Event()
 
     def give(self, answer: Answer | Message) -> None:
-        """The answer."""
         self.answer = answer
         self.is_answered.set()
 
 
 class Pump:
-    """See the module."""
+    """Feeds inputs to the replica one at a time and performs the resulting effects.
+
+    Effects run in this order: journal, vote, log reset, append, send, execute, respond, stop. An append is durable
+    before `Appended` is fed back, with no other input in between, so only logged events become visible. If a vote
+    cannot be persisted, that step's messages and appends are withheld, but its local effects still run.
+    """
 
     def __init__(
         self,
@@ -144,8 +144,11 @@ class Pump:
         writes_to_disk: bool,
         recorder: Recorder | None = None,
     ) -> None:
-        """`act` does not wait; `leave` begins the end of the node; `keep_vote` brings a vote to the disk, or raises
-        OSError; a recorder of this replica stands in front of it."""
+        """Connect the replica to its I/O.
+
+        `execute` must not block, `on_stop` starts the shutdown, and `persist_vote` may raise OSError. `recorder`, if
+        given, must wrap `replica`.
+        """
         self._door = recorder or replica
         self.replica, self.log, self.notes, self.transport = replica, log, notes, transport
         self.read_only = ""
@@ -158,67 +161,67 @@ class Pump:
         self._disk = trio.Lock()
 
     def now(self) -> Now:
-        """The time, from the only two clocks of the node."""
+        """Read the monotonic and wall clocks."""
         return Now(trio.current_time(), datetime.fromtimestamp(time_ns() / 1e9, UTC))
 
     async def feed(self, given: Input) -> None:
-        """Put an input in the line."""
+        """Queue an input for the replica."""
         await self._send_input.send(given)
 
     async def start(self) -> None:
-        """The replica's first step."""
+        """Start the replica and perform its initial effects."""
         await self._carry_out(self._door.start(self.now()))
 
     async def run(self) -> None:
-        """Step, until cancelled."""
-        async for given in self._inputs:
-            await self._carry_out(self._door.step(given, self.now()))
+        """Process queued inputs until cancelled."""
+        async for event in self._inputs:
+            await self._carry_out(self._door.step(event, self.now()))
 
     async def wait_changed(self, seconds: float) -> None:
-        """Wait until the state has changed, or some time has passed."""
+        """Wait for the next state change, for at most `seconds`."""
         with trio.move_on_after(seconds):
             await self._changed.wait()
 
     async def records(self, first_index: int) -> list[Record]:
-        """Committed records from `first_index` on, as many as are read quickly; none when it is yet to come.
+        """Read one batch of committed records from `first_index`; empty if that index is not committed yet.
 
         Raises:
-            NotFoundError: the log begins later.
+            NotFoundError: the log no longer retains `first_index`.
         """
         async with self._disk:
             last_index, read = self.replica.state.index, partial(self.log.read, first_index, limit_bytes=READ_BYTES)
             if first_index > last_index:
                 return []
-            found = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
-        return [record for record in found if record.index <= last_index]
+            records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
+        return [record for record in records if record.index <= last_index]
 
     async def _carry_out(self, first: Effects) -> None:
-        todo = deque([first])
-        while todo:
-            effects = todo.popleft()
-            for note in effects.journal:
-                self.notes.take(note)
-            is_kept = effects.vote is None or await self._written(partial(self._keep_vote, effects.vote))
+        pending = deque([first])
+        while pending:
+            effects = pending.popleft()
+            for entry in effects.journal:
+                self.notes.take(entry)
+            vote_is_durable = effects.vote is None or await self._written(partial(self._keep_vote, effects.vote))
             if effects.reset_log is not None:
                 self._restart = effects.reset_log
                 await self._written(self._begin_anew)
             if effects.records:
-                done = await self._append(effects) if is_kept else AppendFailed(self.read_only)
-                todo.append(self._door.step(done, self.now()))
+                outcome = await self._append(effects) if vote_is_durable else AppendFailed(self.read_only)
+                pending.append(self._door.step(outcome, self.now()))
             for message in effects.messages:
-                if is_kept or isinstance(message, Subscribe):
+                if vote_is_durable or isinstance(message, Subscribe):
                     self._send(message)
                 elif isinstance(message, SendRequest):
-                    self._nursery.start_soon(self.feed, ResponseReceived(message.request_id, None, "it was not asked"))
+                    self._nursery.start_soon(self.feed, ResponseReceived(message.request_id, None, "request not sent"))
             for action in effects.actions:
                 self._act(action)
-            for answered in effects.responses:
-                assert isinstance(answered.reply_to, Waiter), "answers go to who asked"
-                answered.reply_to.give(answered.result)
+            for response in effects.responses:
+                assert isinstance(response.reply_to, Waiter), "reply_to must be a future"
+                response.reply_to.give(response.result)
             if effects.stop is not None:
                 self._leave(effects.stop)
-        is_due = self.log.is_full and trio.current_time() >= self._next_rotation
-        if is_due and self.replica.state.index == self.log.last_index:
+        rotation_due = self.log.is_full and trio.current_time() >= self._next_rotation
+        if rotation_due and self.replica.state.index == self.log.last_index:
             await self._rotate()
 
     async def _append(self, effects: Effects) -> Appended | AppendFailed:
@@ -231,31 +234,31 @@ class Pump:
         return AppendFailed(self.read_only)
 
     async def _rotate(self) -> None:
-        """A new segment begins with the state; when the disk does not take it, the old one goes on."""
+        """Start a new log segment with a state snapshot. On failure, keep the current segment and retry later."""
         header = self.replica.header()
         try:
             await self._on_disk(partial(self.log.rotate, header))
         except OSError as error:
-            _LOG.warning("the log goes on in its old segment: %s", error)
+            _LOG.warning("cannot rotate the event log, keeping the current segment: %s", error)
             self._next_rotation = trio.current_time() + ROTATE_SECONDS
 
     def _begin_anew(self) -> None:
-        """Restart the log if that is due; a disk that was full then may have room now."""
+        """Reset the log if a reset is pending, including one that failed earlier, e.g. on a full disk."""
         if self._restart is not None:
             self.log.restart(self._restart)
             self._restart = None
 
     async def _written(self, work: Callable[[], None]) -> bool:
-        """Whether the disk took it. If not, this node is read-only until it does."""
+        """Run a disk write and return whether it succeeded. After a failure, the node is read-only until one does."""
         try:
             await self._on_disk(work)
         except OSError as error:
             if not self.read_only:
-                _LOG.error("the log cannot be written, this node is read-only: %s", error)
+                _LOG.error("cannot write the event log, this node is read-only: %s", error)
             self.read_only = str(error)
             return False
         if self.read_only:
-            _LOG.warning("the log can be written again")
+            _LOG.warning("the event log is writable again")
             self.read_only = ""
         self._wake()
         return True
@@ -281,54 +284,58 @@ class Pump:
             case SendRequest():
                 self._nursery.start_soon(self._ask, message)
             case SendResponse():
-                assert isinstance(message.reply_to, Waiter), "replies go to who asked"
+                assert isinstance(message.reply_to, Waiter), "reply_to must be a future"
                 message.reply_to.give(self._filled(message))
             case Subscribe():
-                turn = self.transport.follow if message.enabled else self.transport.unfollow
-                turn(message.address, message.topic)
+                set_subscription = self.transport.follow if message.enabled else self.transport.unfollow
+                set_subscription(message.address, message.topic)
 
     async def _ask(self, ask: SendRequest) -> None:
         try:
             envelope = await self.request(ask.address, ask.message, ask.timeout_seconds)
         except (trio.BrokenResourceError, trio.TooSlowError, ForeignMessageError) as error:
-            await self.feed(ResponseReceived(ask.request_id, None, str(error) or "it does not answer"))
+            await self.feed(ResponseReceived(ask.request_id, None, str(error) or "no response"))
         else:
             await self.feed(ResponseReceived(ask.request_id, envelope))
 
     async def request(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
-        """Ask another node.
+        """Send a request to a peer and return its response.
 
         Raises:
             trio.BrokenResourceError, trio.TooSlowError: see `ports.Transport`.
-            ForeignMessageError: what answers is no node of ours.
+            InvalidMessageError: the response is malformed or uses another protocol.
         """
         payload = pack(self.replica.envelope(message))
         return unpack(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
 
     def _filled(self, reply: SendResponse) -> Message:
-        """A tail gets its lines here, from the log."""
-        assert isinstance(reply.reply_to, Waiter), "replies go to who asked"
-        asked = reply.reply_to.envelope.body if reply.reply_to.envelope else None
-        if not isinstance(reply.message, Tail) or not isinstance(asked, GetTail):
+        """Fill a `LogTail` response with log records; return any other response unchanged."""
+        assert isinstance(reply.reply_to, Waiter), "reply_to must be a future"
+        request = reply.reply_to.envelope.body if reply.reply_to.envelope else None
+        if not isinstance(reply.message, Tail) or not isinstance(request, GetTail):
             return reply.message
         try:
-            return self._tail(asked, reply.message)
+            return self._tail(request, reply.message)
         except (BadDataError, OSError) as error:
-            _LOG.error("the log cannot be read, a follower gets the state instead: %s", error)
+            _LOG.error("cannot read the event log, sending the follower a snapshot instead: %s", error)
             return changed(reply.message, {"snapshot_needed": True})
 
     def _tail(self, asked: GetTail, tail: Tail) -> Tail:
-        first = asked.first_index
-        is_here = self.log.first_index <= first <= self.log.last_index + 1
-        before = self.log.read(first - 1, limit_bytes=1)[:1] if is_here and first > self.log.first_index else []
-        if not is_here or (before and before[0].term != asked.previous_term):
+        first_index = asked.first_index
+        is_retained = self.log.first_index <= first_index <= self.log.last_index + 1
+        previous = (
+            self.log.read(first_index - 1, limit_bytes=1)[:1]
+            if is_retained and first_index > self.log.first_index
+            else []
+        )
+        if not is_retained or (previous and previous[0].term != asked.previous_term):
             return changed(tail, {"snapshot_needed": True})
-        records = self.log.read(first, limit_bytes=TAIL_BYTES) if first <= self.log.last_index else []
+        records = self.log.read(first_index, limit_bytes=TAIL_BYTES) if first_index <= self.log.last_index else []
         lines = tuple(encode_record(record).decode().rstrip("\n") for record in records)
         return changed(tail, {"lines": lines})
 
     async def listen(self) -> None:
-        """Hear what is published, until cancelled."""
+        """Queue the messages that peers publish, until cancelled."""
         while True:
             for _topic, payload in await self.transport.hear():
                 try:
@@ -339,11 +346,11 @@ class Pump:
                     await self.feed(MessageReceived(envelope))
 
     async def answer_node(self, envelope: Envelope) -> Message:
-        """Put another node's request to the replica, and wait for its one reply."""
-        waiter = Waiter(envelope)
-        await self.feed(RequestReceived(envelope, waiter))
+        """Pass a peer's request to the replica and return its response, or a rejection on timeout."""
+        future = Waiter(envelope)
+        await self.feed(RequestReceived(envelope, future))
         with trio.move_on_after(ANSWER_SECONDS):
-            await waiter.is_answered.wait()
-        if isinstance(waiter.answer, Answer) or waiter.answer is None:
-            return Refusal(code="timeout", reason="no answer in time")
-        return waiter.answer
+            await future.is_answered.wait()
+        if isinstance(future.answer, Answer) or future.answer is None:
+            return Refusal(code="timeout", reason="request timed out")
+        return future.answer

@@ -1,8 +1,4 @@
-"""Hands: carries out what the planner asks for on this machine: runner processes, downloads, orders.
-
-It decides nothing. What happens comes back as inputs for the replica; each runner's reports come in order, and the
-last of them says how its process ended.
-"""
+"""Execution of planner actions on this node: runner processes, downloads and runner commands."""
 
 import socket
 from collections import deque
@@ -49,7 +45,7 @@ from exo_cli.engine.runner.protocol import (
 
 @dataclass(slots=True, eq=False)
 class _Post:
-    """A runner of this node while its process lives."""
+    """A local runner's process handle, command queue and reserved ring port."""
 
     local: LocalRunner
     handle: RunnerHandle | None = None
@@ -61,12 +57,12 @@ class _Post:
     news: trio.Event = field(default_factory=trio.Event)
 
     def order(self, order: Order) -> None:
-        """Put an order behind the others: a runner gets them in the order in which they were given."""
+        """Queue a command for in-order delivery to the runner."""
         self.orders.append(order)
         self.news.set()
 
     async def write_orders(self) -> None:
-        """Hand orders to the process, one after another, until it is gone."""
+        """Send queued commands until the process exits."""
         await self.started.wait()
         while self.handle is not None:
             await self.news.wait()
@@ -75,11 +71,14 @@ class _Post:
                 try:
                     await self.handle.send(self.orders.pop(0))
                 except trio.BrokenResourceError:
-                    return  # its last report says so
+                    return  # the runner's final report covers the exit
 
 
 class Hands:
-    """See the module."""
+    """Executes planner actions and feeds their outcomes back to the replica.
+
+    It makes no decisions. Each runner's reports arrive in order, and the last one describes how the process exited.
+    """
 
     def __init__(
         self,
@@ -96,7 +95,7 @@ class Hands:
         ring_ports: range,
         threads: Callable[[], int],
     ) -> None:
-        """`threads()`: how many a new runner may use. Each runner of a group gets a ring port."""
+        """`threads()` returns a new runner's thread count. Each runner of a sharded instance gets a ring port."""
         self._nursery, self._feed, self._state, self._local = nursery, feed, state, local
         self._host, self._downloads, self._chats, self._node_id = host, downloads, chats, node_id
         self._ring_host, self._ring_ports, self._threads = ring_host, deque(ring_ports), threads
@@ -105,16 +104,16 @@ class Hands:
 
     @property
     def pids(self) -> dict[str, int]:
-        """The processes that live, by runner."""
-        return {runner_id: post.handle.pid for runner_id, post in self._posts.items() if post.handle}
+        """The PIDs of live runners, by runner ID."""
+        return {runner_id: process.handle.pid for runner_id, process in self._posts.items() if process.handle}
 
     @property
     def memories(self) -> dict[str, Memory]:
-        """What the runners that live hold, as they said when they last had nothing to do."""
-        return {runner_id: post.memory for runner_id, post in self._posts.items() if post.memory}
+        """The memory usage each live runner reported when it was last idle, by runner ID."""
+        return {runner_id: process.memory for runner_id, process in self._posts.items() if process.memory}
 
     def act(self, action: Action | CancelDownload) -> None:
-        """Begin to carry out an action; nothing is waited for."""
+        """Start an action without waiting for it to finish."""
         match action:
             case CreateRunner():
                 self._create(action.runner_id or "")
@@ -136,7 +135,7 @@ class Hands:
                 self._forward(action)
 
     async def shut_down_all(self) -> None:
-        """End every runner, side by side; returns when all are reaped."""
+        """Stop all runners concurrently and wait until they are reaped."""
         async with trio.open_nursery() as nursery:
             for runner_id in list(self._posts):
                 nursery.start_soon(self.shut_down, runner_id)
@@ -146,13 +145,13 @@ class Hands:
     def _create(self, runner_id: str) -> None:
         local = self._local(runner_id)
         assert local is not None, f"the planner created {runner_id}"
-        post = self._posts[runner_id] = _Post(local)
-        self._nursery.start_soon(self._run, post)
+        process = self._posts[runner_id] = _Post(local)
+        self._nursery.start_soon(self._run, process)
 
     async def _run(self, post: _Post) -> None:
         local = post.local
         threads = self._threads()
-        # Without room for float32 it was placed for less, and others count on that.
+        # A shard placed at stored precision must not widen to float32, which would exceed its memory reservation.
         precision: Literal["stored", "auto"] = "stored" if local.shard.precision == "stored" else "auto"
         assign = Assign(instance=local.instance, runner_id=local.runner_id, threads=threads, precision=precision)
 
@@ -192,61 +191,61 @@ class Hands:
     async def _status(self, post: _Post, status: RunnerStatus) -> None:
         local = post.local
         if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
-            self._ring_ports.rotate(-1)  # a rank that an earlier group left behind knocks where that was
+            self._ring_ports.rotate(-1)  # a stale rank of an earlier group may still dial the last port
             post.ring = held_port(self._ring_bound, self._ring_ports)
             if post.ring is None:
-                post.fault = f"no free port of {min(self._ring_ports)} to {max(self._ring_ports)} for its group"
+                post.fault = f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}"
                 self._nursery.start_soon(self.shut_down, local.runner_id)
                 return
             status = RunnerIdle(ring_endpoint=f"{self._ring_host}:{post.ring.getsockname()[1]}")
         if isinstance(status, RunnerShutdown) and post.fault is not None:
             status = RunnerFailed(error_message=post.fault, phase="RunnerIdle")
         if isinstance(status, RunnerFailed | RunnerShutdown):
-            # The process is gone: its place is free before anybody hears of it, since the next action may need it.
+            # Release the runner ID and port before reporting the exit: the next action may reuse them.
             self._let_go(post)
         await self._feed(RunnerChanged(local.runner_id, local.attempt, status))
 
     def _order(self, runner_id: str, order: Order) -> None:
-        # No post: it died meanwhile, and its last report said so.
-        if (post := self._posts.get(runner_id)) is not None:
-            post.order(order)
+        # A missing process has exited, and its final report already covers that.
+        if (process := self._posts.get(runner_id)) is not None:
+            process.order(order)
 
     async def shut_down(self, runner_id: str) -> None:
-        """End a runner; of one whose process is gone already, say so."""
-        post = self._posts.get(runner_id)
-        if post is None:
+        """Stop a runner, or report its shutdown if the process has already exited."""
+        process = self._posts.get(runner_id)
+        if process is None:
             local = self._local(runner_id)
             if local is not None:
                 await self._feed(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
             return
-        await post.started.wait()
-        if post.handle is not None:
-            await post.handle.stop()
+        await process.started.wait()
+        if process.handle is not None:
+            await process.handle.stop()
 
     def _connect(self, instance_id: str, runner_id: str) -> None:
         instance = self._state().instances.get(instance_id)
-        post = self._posts.get(runner_id)
-        if instance is None or post is None:
+        process = self._posts.get(runner_id)
+        if instance is None or process is None:
             return
-        runners = [self._state().runners.get(each) for each in instance.runner_ids]
+        runners = [self._state().runners.get(member_id) for member_id in instance.runner_ids]
         ring = [runner.ring_endpoint or "" for runner in runners if runner is not None]
         if len(ring) != len(runners) or not all(ring):
-            post.fault = "its group has no complete list of endpoints"
+            process.fault = "some ranks have no ring endpoint"
             self._nursery.start_soon(self.shut_down, runner_id)
             return
-        # Others reach it where they were told; it listens where this machine can.
-        rank = post.local.shard.rank
+        # Peers dial the advertised host, but this rank must bind to a local one.
+        rank = process.local.shard.rank
         ring[rank] = f"{self._ring_bound}:{ring[rank].rpartition(':')[2]}"
-        post.order(Connect(ring=tuple(ring)))
+        process.order(Connect(ring=tuple(ring)))
 
     async def _load(self, instance_id: str, runner_id: str) -> None:
-        # The process that was meant: by the time that the files are here, another may have its name.
-        instance, post = self._state().instances.get(instance_id), self._posts.get(runner_id)
-        if instance is None or post is None:
+        # Look up the process first: a restart may reuse the runner ID during the download.
+        instance, process = self._state().instances.get(instance_id), self._posts.get(runner_id)
+        if instance is None or process is None:
             return
         path = await self._downloads.brought(instance, self._nursery)
-        # What cannot be had is named to the runner, which fails in its own words: the next one waits for it.
-        post.order(Load(model_path=str(path or instance.model_card.path or instance.model_card.model_id)))
+        # If the download failed, let the runner fail with its own error. The next attempt waits for the download.
+        process.order(Load(model_path=str(path or instance.model_card.path or instance.model_card.model_id)))
 
     def _download(self, instance_id: str) -> None:
         if (instance := self._state().instances.get(instance_id)) is not None:
@@ -264,5 +263,5 @@ class Hands:
 
     async def _tell_other_ranks(self, task: GenerationTask, instance: Instance, runner_id: str) -> None:
         if not await self._chats.tell_other_ranks(task, instance):
-            # Its own rank waits for the others inside a collective, which nothing but an end gets it out of.
+            # Rank 0 is blocked in a collective waiting for the other ranks, and only a shutdown releases it.
             await self.shut_down(runner_id)

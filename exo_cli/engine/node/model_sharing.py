@@ -1,13 +1,7 @@
-"""Sharing model files between nodes: who lacks some asks the cluster first, and the hub for what nobody has.
+"""Peer-to-peer model transfer: download from the cluster first, and from the hub only what no peer has.
 
-The bytes go through the data sockets, a piece at a time, and no faster than a node can give beside its work. They are
-proved by size and hash as those of the hub are; which files a commit has is believed of any node of the cluster.
-`core/sharing.py` says whom to ask, and whose turn it is to ask the hub.
-
-Taking a model from other nodes: ask all what they have, take what is more than is here, and ask again.
-
-It ends when all is here that can be taken, or when it is this node's turn to ask the hub. Whatever goes wrong on the
-way only costs time: what has come stays, and the hub is asked for the rest.
+Files move in rate-limited pieces over the data sockets and are verified by size and hash. A manifest from any cluster
+member is trusted. `core.protocol.model_sharing` selects the sources and the node that downloads from the hub.
 """
 
 import logging
@@ -31,7 +25,6 @@ from exo_cli.engine.store.peer_transfer import PIECE_BYTES, Taking, comparable, 
 
 ASK_SECONDS = 5.0
 PIECE_SECONDS = 15.0
-# How many nodes are asked in a second what they have.
 _ASKED_PER_SECOND = 10
 _LOG = logging.getLogger(__name__)
 
@@ -40,7 +33,7 @@ AskNode = Callable[[str, Message, float], Awaitable[Message]]
 
 @dataclass(slots=True)
 class Taker:
-    """What is needed of a model, on its way from other nodes. `addresses()` says where they are, by id."""
+    """Downloads the needed files of a model from peers. `addresses()` maps their node IDs to addresses."""
 
     store: ModelStore
     card: ModelCard
@@ -54,46 +47,49 @@ class Taker:
     _taking: Taking | None = None
 
     async def run(self) -> None:
-        """See the module."""
+        """Query peers and download in rounds, until done or until it is this node's turn to use the hub.
+
+        Failures only cost time: received data is kept, and the hub supplies the rest.
+        """
         try:
             await self._run()
         except OSError as error:
-            # Who fetches from the hub meets the same, and knows how to say it.
-            _LOG.info("nothing more of %s is taken from other nodes: %s", self.card.model_id, error)
+            # The hub download will hit the same error and report it properly.
+            _LOG.info("stopped downloading %s from peers: %s", self.card.model_id, error)
         finally:
             if self._taking is not None:
                 self._taking.close()
 
     async def _run(self) -> None:
         while addresses := self.addresses():
-            here = await trio.to_thread.run_sync(self._here)
-            if self._wanted is not None and not self._lacking(here):
+            local_sizes = await trio.to_thread.run_sync(self._here)
+            if self._wanted is not None and not self._lacking(local_sizes):
                 return
             self.others.begin_round()
-            told = await self._ask_all(addresses)
-            if not told:
+            responses = await self._ask_all(addresses)
+            if not responses:
                 return
-            # From here to the decision nothing is waited for: it is right for what was just told.
+            # No await between here and the decision, so that it reflects these responses.
             now = trio.current_time()
-            self.others.hear({node_id: self._offer(said) for node_id, said in told.items()}, now)
-            if self._sources(here):
-                here = await self._take_all(addresses)
-            elif self.others.is_our_turn(now, self._lacking(here) if self._wanted else ()):
+            self.others.hear({node_id: self._offer(response) for node_id, response in responses.items()}, now)
+            if self._sources(local_sizes):
+                local_sizes = await self._take_all(addresses)
+            elif self.others.is_our_turn(now, self._lacking(local_sizes) if self._wanted else ()):
                 return
-            if self._wanted is None or self._lacking(here):
+            if self._wanted is None or self._lacking(local_sizes):
                 await trio.sleep(len(addresses) / _ASKED_PER_SECOND)
 
     def _here(self) -> Mapping[str, int]:
-        """What has come of each file, as far as it is known which there are."""
+        """Return the downloaded bytes per file; empty until the manifest is known."""
         if self._taking is not None:
             return self._taking.here
-        folder = self.store.folder_for(self.card)
-        if begun := read_manifest(folder):
-            self._learn(begun)
-        return here_of(folder, self._wanted) if self._wanted else {}
+        directory = self.store.folder_for(self.card)
+        if manifest := read_manifest(directory):
+            self._learn(manifest)
+        return here_of(directory, self._wanted) if self._wanted else {}
 
     def _learn(self, manifest: Manifest) -> bool:
-        """Whether a manifest is of the commit that is meant. The first that is says which files there are."""
+        """Return whether a manifest matches the card's commit, adopting the first one that does."""
         repository = repository_of(self.card.model_id).partition("@")[0]
         if (manifest.repository, manifest.commit) != (repository, self.card.commit):
             return False
@@ -102,79 +98,79 @@ class Taker:
         return True
 
     def _lacking(self, here: Mapping[str, int]) -> list[str]:
-        """The files that others could give: without a hash nothing proves them, and only the hub is asked."""
-        assert self._wanted is not None, "asked only once it is known"
+        """Return the incomplete files that peers may supply. Files without a checksum come only from the hub."""
+        assert self._wanted is not None, "the manifest must be known"
         files = self._wanted.files.items()
         return [file for file, size in files if here.get(file, 0) < size and self._wanted.proves(file)]
 
-    # Asking ----------------------------------------------------------------------------------------------------------
+    # Peer queries
 
     async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, ModelParts]:
-        """What those say who can be reached and share."""
-        assert self.card.commit is not None, "no other card is shared"
-        question = GetModel(model_id=self.card.model_id, commit=self.card.commit, waits=self.others.doing == "waiting")
-        told = dict[str, ModelParts]()
+        """Return the inventory of each reachable peer that shares models, by node ID."""
+        assert self.card.commit is not None, "only models pinned to a commit are shared"
+        request = GetModel(model_id=self.card.model_id, commit=self.card.commit, waits=self.others.doing == "waiting")
+        responses = dict[str, ModelParts]()
 
         async def ask(node_id: str, address: str) -> None:
             with suppress(trio.BrokenResourceError, trio.TooSlowError):
-                if isinstance(said := await self.ask(address, question, ASK_SECONDS), ModelParts):
-                    told[node_id] = said
+                if isinstance(response := await self.ask(address, request, ASK_SECONDS), ModelParts):
+                    responses[node_id] = response
 
         async with trio.open_nursery() as nursery:
             for node_id, address in addresses.items():
                 nursery.start_soon(ask, node_id, address)
-        return told
+        return responses
 
     def _offer(self, said: ModelParts) -> Offer:
-        """What another node has. Also of files that are not wanted here: that they grow shows that it gets on."""
-        theirs = manifest_in(said.manifest)
-        if theirs is None or not self._learn(theirs):
+        """Convert a peer's inventory to an offer. Unneeded files are included, as their growth shows progress."""
+        peer_manifest = manifest_in(said.manifest)
+        if peer_manifest is None or not self._learn(peer_manifest):
             return Offer(said.doing, {})
-        assert self._listed is not None, "it learnt of one"
-        wants = None
-        if said.doing != "nothing":  # of who has not begun yet nobody knows what it will want
-            wants = frozenset(self._listed.part(Need(range(*said.layers) if said.layers else None)).files)
-        return Offer(said.doing, comparable(self._listed, theirs, said.here), wants)
+        assert self._listed is not None, "a manifest was accepted"
+        needed_files = None
+        if said.doing != "nothing":  # a peer's needs are unknown until it starts
+            needed_files = frozenset(self._listed.part(Need(range(*said.layers) if said.layers else None)).files)
+        return Offer(said.doing, comparable(self._listed, peer_manifest, said.here), needed_files)
 
-    # Taking ----------------------------------------------------------------------------------------------------------
+    # Transfer
 
     def _sources(self, here: Mapping[str, int]) -> dict[str, tuple[str, int]]:
-        """From whom to take which files, small ones first, and how much that node has."""
+        """Map each missing file, smallest first, to a source node ID and the bytes available there."""
         if self._wanted is None:
             return {}
         files = sorted(self._lacking(here), key=self._wanted.files.__getitem__)
         return {file: source for file in files if (source := self.others.source(file, here.get(file, 0)))}
 
     async def _take_all(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
-        """Take what was offered; what is here then."""
-        assert self._listed is not None, "there are sources"
-        assert self._wanted is not None, "there are sources"
+        """Download the offered files and return the new local sizes."""
+        assert self._listed is not None, "sources imply a manifest"
+        assert self._wanted is not None, "sources imply a manifest"
         if self._taking is None:
-            folder = self.store.folder_for(self.card)
-            self._taking = await trio.to_thread.run_sync(Taking, folder, self._listed, self.need)
-            _LOG.info("%s comes from other nodes, as far as they have it", self.card.model_id)
-        for file, (node_id, offered) in self._sources(self._taking.here).items():
-            if not await self._take(self._taking, self._wanted, file, addresses[node_id], offered):
+            directory = self.store.folder_for(self.card)
+            self._taking = await trio.to_thread.run_sync(Taking, directory, self._listed, self.need)
+            _LOG.info("downloading available files of %s from peers", self.card.model_id)
+        for file, (node_id, offered_bytes) in self._sources(self._taking.here).items():
+            if not await self._take(self._taking, self._wanted, file, addresses[node_id], offered_bytes):
                 self.others.failed(node_id, file)
         return self._taking.here
 
     async def _take(self, taking: Taking, wanted: Manifest, file: str, address: str, offered: int) -> bool:
-        """Take what was offered of a file. False when the node is to blame that it did not come, or is wrong."""
+        """Download a file up to `offered_bytes`. Return False if the peer sent no data or bad data."""
         await trio.to_thread.run_sync(taking.open, file)
-        began = taking.here[file]
+        initial_bytes = taking.here[file]
         while (start := taking.here[file]) < offered:
-            question = GetPiece(model_id=self.card.model_id, commit=wanted.commit, file=file, start=start)
+            request = GetPiece(model_id=self.card.model_id, commit=wanted.commit, file=file, start=start)
             try:
-                said = await self.ask(address, question, PIECE_SECONDS)
+                response = await self.ask(address, request, PIECE_SECONDS)
             except (trio.BrokenResourceError, trio.TooSlowError):
-                return start > began
-            heard_at = trio.current_time()
-            if not isinstance(said, Piece) or len(said.content) < min(PIECE_BYTES, offered - start):
+                return start > initial_bytes
+            received_at = trio.current_time()
+            if not isinstance(response, Piece) or len(response.content) < min(PIECE_BYTES, offered - start):
                 return False
-            if not await trio.to_thread.run_sync(taking.add, file, said.content):
+            if not await trio.to_thread.run_sync(taking.add, file, response.content):
                 return False
             self.on_progress(sum(taking.here.values()), wanted.total_bytes)
-            await trio.sleep_until(heard_at + said.wait_seconds)
+            await trio.sleep_until(received_at + response.wait_seconds)
         return True
 
 
@@ -184,7 +180,7 @@ _LOOK_SECONDS = 0.25
 
 
 class SharingStore(ModelStore):
-    """A store that asks other nodes before it asks the hub, and answers those that do."""
+    """A model store that serves its files to peers and prefers peers to the hub."""
 
     def __init__(
         self,
@@ -197,57 +193,57 @@ class SharingStore(ModelStore):
         trusts_code: bool = False,
         conversions: Path | None = None,
     ) -> None:
-        """`ask(address, message, timeout)` reaches another node's data socket; the rest as for any store."""
+        """`request_peer(address, message, timeout)` sends a request to a peer's data socket."""
         super().__init__(models, environment, trusts_code=trusts_code, conversions=conversions)
         self._node_id, self._ask, self._state = node_id, ask, state
         self._wanted = dict[tuple[str, str], Others]()
         self._free_at = 0.0
 
-    # Giving ----------------------------------------------------------------------------------------------------------
+    # Upload
 
     async def answer(self, source: str, body: GetModel | GetPiece) -> Message:
-        """What another node asks."""
-        asked_at, others = trio.current_time(), self._wanted.get((body.model_id, body.commit))
-        doing, layers = (others.doing, others.layers) if others else ("nothing", None)
-        part = (layers.start, layers.stop) if layers else None
-        if others and isinstance(body, GetModel) and body.waits:
-            others.wanted_by(source)
+        """Serve a peer's request for a model inventory or a file piece. Pieces carry a rate-limiting delay."""
+        received_at, coordinator = trio.current_time(), self._wanted.get((body.model_id, body.commit))
+        activity, layers = (coordinator.doing, coordinator.layers) if coordinator else ("nothing", None)
+        layer_range = (layers.start, layers.stop) if layers else None
+        if coordinator and isinstance(body, GetModel) and body.waits:
+            coordinator.wanted_by(source)
         parts = await trio.to_thread.run_sync(self.parts, body.model_id, body.commit)
         if parts is None:
-            return ModelParts(doing=doing, layers=part) if isinstance(body, GetModel) else Piece()
+            return ModelParts(doing=activity, layers=layer_range) if isinstance(body, GetModel) else Piece()
         if isinstance(body, GetModel):
-            here = await trio.to_thread.run_sync(parts.here)
-            return ModelParts(doing=doing, layers=part, manifest=parts.told, here=here)
+            local_sizes = await trio.to_thread.run_sync(parts.here)
+            return ModelParts(doing=activity, layers=layer_range, manifest=parts.told, here=local_sizes)
         content = await trio.to_thread.run_sync(parts.read, body.file, body.start)
-        self._free_at = max(asked_at, self._free_at) + len(content) / self._bytes_per_second()
-        rest_seconds = self._free_at - trio.current_time()
-        return Piece(content=content, wait_seconds=min(WAIT_SECONDS, max(0.0, rest_seconds)))
+        self._free_at = max(received_at, self._free_at) + len(content) / self._bytes_per_second()
+        delay_seconds = self._free_at - trio.current_time()
+        return Piece(content=content, wait_seconds=min(WAIT_SECONDS, max(0.0, delay_seconds)))
 
     def _bytes_per_second(self) -> float:
-        """How much this node gives to all others together: the rest of its network and of a core is for answers."""
-        own = self._state().nodes.get(self._node_id)
-        megabits = own.facts.link_megabits if own else None
+        """Return the total upload rate limit, which leaves bandwidth and CPU for inference."""
+        local_node = self._state().nodes.get(self._node_id)
+        megabits = local_node.facts.link_megabits if local_node else None
         return min(GIVEN_BYTES_PER_SECOND, (megabits or float("inf")) * 1e6 / 8 * LINK_PART)
 
-    # Taking ----------------------------------------------------------------------------------------------------------
+    # Download
 
     async def fetch(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
-        """Bring the files that are needed: from other nodes what they have, from the hub the rest."""
+        """Download the needed files from peers where available, and the rest from the hub."""
         if card.source != "hub" or card.commit is None or (card.own_code and not self._trusts_code):
             return await super().fetch(card, on_progress, layers)
         key, on_progress = (card.model_id, card.commit), rising(on_progress)
-        while key in self._wanted:  # somebody else on this node brings it
+        while key in self._wanted:  # another local task is downloading this model
             on_progress(*await trio.to_thread.run_sync(self.here, card, layers))
             await trio.sleep(_LOOK_SECONDS)
-        begun_at, is_offline = trio.current_time(), self.is_offline
-        others = self._wanted[key] = Others(self._node_id, begun_at, is_offline=is_offline, layers=layers)
+        started_at, is_offline = trio.current_time(), self.is_offline
+        coordinator = self._wanted[key] = Others(self._node_id, started_at, is_offline=is_offline, layers=layers)
         try:
             if await trio.to_thread.run_sync(self.find, card, layers) is None:
                 need = need_of(card, layers)
-                await Taker(self, card, need, others, self._ask, self._addresses, on_progress).run()
-                others.doing = "fetching"
+                await Taker(self, card, need, coordinator, self._ask, self._addresses, on_progress).run()
+                coordinator.doing = "fetching"
             return await super().fetch(card, on_progress, layers)
         finally:
             del self._wanted[key]

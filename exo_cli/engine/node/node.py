@@ -1,8 +1,4 @@
-"""The node: one process that joins the core to disk, network, runners and clients. It decides nothing.
-
-`run` takes the folders, opens the log, folds the state from it, and keeps a nursery of the pump, the transport, the
-control socket and the clock until it is asked to stop: then streams end, runners are seen out, the log is closed.
-"""
+"""The node process: connects the pure core to the disk, network, runners and clients. It makes no decisions."""
 
 import logging
 import os
@@ -83,10 +79,10 @@ _LOG = logging.getLogger(__name__)
 
 
 def run(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | None = None) -> None:
-    """Be a node until stopped.
+    """Lock the home directory and run a node until it is stopped.
 
     Raises:
-        ExoError: the folders or ports are taken, the log is damaged; one line and a hint.
+        ExoError: the home directory or ports are in use, or the event log is corrupt.
     """
     for peer in options.peers:
         checked_address(peer)
@@ -100,7 +96,7 @@ def run(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | No
 
 
 class Node:
-    """See the module. What the control surface asks of it is public."""
+    """Owns the components of a running node and implements the interfaces in `rpc.context`."""
 
     replica: Replica
     pump: Pump
@@ -115,14 +111,14 @@ class Node:
     def __init__(
         self, options: NodeOptions, paths: Paths, on_ready: Callable[[dict[str, object]], None] | None
     ) -> None:
-        """Read who this is; nothing is opened yet."""
+        """Load the node's identity and secret. `main` opens the log and sockets."""
         self.options, self.paths, self._on_ready = options, paths, on_ready
         self.node_id = node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
         self.name = options.name or platform.node() or self.node_id
-        cluster, trusts_code = (self.node_id, self._ask_data, lambda: self.state), options.trusts_code
+        sharing_args, trusts_code = (self.node_id, self._ask_data, lambda: self.state), options.trusts_code
         self.store = (
-            SharingStore(paths.models, *cluster, trusts_code=trusts_code, conversions=paths.converted)
+            SharingStore(paths.models, *sharing_args, trusts_code=trusts_code, conversions=paths.converted)
             if options.share
             else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         )
@@ -131,16 +127,16 @@ class Node:
 
     @property
     def state(self) -> State:
-        """The committed state. Read it, never change it."""
+        """The committed state. Callers must not mutate it."""
         return self.replica.state
 
-    # Life --------------------------------------------------------------------------------------------------------
+    # Lifecycle
 
     async def main(self, stack: ExitStack) -> None:
-        """Set everything up, run until asked to stop, and take it down in order."""
+        """Open the log and transport, serve until a stop is requested, then shut down in order."""
         self.output = stack.enter_context(closing(Output(self.paths.output(solo=self.options.solo))))
-        folder = None if self.options.solo else self.paths.log
-        log, state = open_log(folder, self.node_id, fsync=self.options.fsync)
+        directory = None if self.options.solo else self.paths.log
+        log, state = open_log(directory, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close, log)
         journal = Journal(self.paths.journal)
         stack.callback(journal.close)
@@ -162,9 +158,9 @@ class Node:
 
     async def _facts(self, *runner_pids: int) -> NodeFacts:
         log_dir, addresses = None if self.options.solo else str(self.paths.log), (self.transport.address,)
-        facts = partial(node_facts, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
-        more = partial(facts, runner_pids=runner_pids, options=self.options)
-        return await trio.to_thread.run_sync(more)
+        base_probe = partial(node_facts, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
+        probe = partial(base_probe, runner_pids=runner_pids, options=self.options)
+        return await trio.to_thread.run_sync(probe)
 
     async def _live(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
         environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, cores())
@@ -198,16 +194,16 @@ class Node:
                 ring_ports=RING_PORTS,
                 threads=self._threads,
             )
-            table = methods(self, nursery)
-            self.relay = Relay(nursery, table)
-            answering = Answering(self.pump, self.relay, self.requests, self.store)
+            method_table = methods(self, nursery)
+            self.relay = Relay(nursery, method_table)
+            dispatcher = Answering(self.pump, self.relay, self.requests, self.store)
             private_folder(self.paths.control_socket.parent)
-            self.control = ControlServer(self.paths.control_socket, self._hello, table)
-            await nursery.start(partial(self.transport.serve, answering.rpc, answering.data))
+            self.control = ControlServer(self.paths.control_socket, self._hello, method_table)
+            await nursery.start(partial(self.transport.serve, dispatcher.rpc, dispatcher.data))
             await self.pump.start()
             self.discovery = Discovery(self.options, self.paths, self.pump)
-            clocks = (self._tick, self._refresh_facts, self._heed_signals)
-            for task in (self.pump.run, self.pump.listen, self.discovery.run, *clocks):
+            background_tasks = (self._tick, self._refresh_facts, self._heed_signals)
+            for task in (self.pump.run, self.pump.listen, self.discovery.run, *background_tasks):
                 nursery.start_soon(task)
             await nursery.start(self.control.serve)
             if self.options.solo:
@@ -219,7 +215,7 @@ class Node:
             nursery.cancel_scope.cancel()
 
     async def _wind_down(self) -> None:
-        """Streams end with a word, runners are seen out and their shutdown is in the log."""
+        """End open streams with an error, stop the runners, and wait for their shutdown to be logged."""
         for task_id in self.requests.streams.open_ids():
             await self.requests.end(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
         with trio.move_on_after(STOP_SECONDS):
@@ -233,19 +229,19 @@ class Node:
         return shard is not None and shard.node_id == self.node_id
 
     def request_stop(self) -> None:
-        """Begin to stop; `run` returns when everything is down."""
+        """Start a graceful shutdown; `run_node` returns when it completes."""
         self._stopping.set()
 
     async def _heed_signals(self) -> None:
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-            async for number in signals:
+            async for signum in signals:
                 if self._stopping.is_set():
-                    os._exit(128 + number)  # asked twice: at once; runners end by the end of their input
-                _LOG.info("stopping on signal %d", number)
+                    os._exit(128 + signum)  # second signal: exit now; runners exit on EOF
+                _LOG.info("stopping on signal %d", signum)
                 self.request_stop()
 
     async def _end_when_alone(self) -> None:
-        """A solo node lives as long as somebody is connected, and waits a little for the first to come."""
+        """Stop a solo node when its last client disconnects, or if none connects within the grace period."""
         with trio.move_on_after(SOLO_GRACE_SECONDS):
             await self.control.first_came.wait()
         while self.control.connections:
@@ -253,7 +249,7 @@ class Node:
             await self.control.all_gone.wait()
         self.request_stop()
 
-    # Clocks ------------------------------------------------------------------------------------------------------
+    # Periodic tasks
 
     async def _tick(self) -> None:
         while True:
@@ -268,10 +264,10 @@ class Node:
     async def _refresh_facts(self) -> None:
         while True:
             await trio.sleep(FACTS_SECONDS)
-            with suppress(OSError):  # as with too many open files: then they stay as they were
+            with suppress(OSError):  # e.g. too many open files; keep the previous facts
                 await self.pump.feed(FactsChanged(await self._facts(*self.hands.pids.values())))
 
-    # Doing -------------------------------------------------------------------------------------------------------
+    # Actions and commands
 
     def _act(self, action: Action | CancelDownload | EndTask) -> None:
         if isinstance(action, EndTask):
@@ -290,15 +286,15 @@ class Node:
         return threads_for(cores(), len(self.replica.tending.local.runners))
 
     async def submit(self, submission: Submission) -> Answer:
-        """Put a command to the cluster and wait for its one answer."""
-        waiter = Waiter()
-        await self.pump.feed(CommandSubmitted(submission, waiter, SUBMIT_SECONDS))
-        await waiter.is_answered.wait()
-        assert isinstance(waiter.answer, Answer), "a submission is answered by an Answer"
-        return waiter.answer
+        """Submit a command to the master and wait for its result."""
+        future = Waiter()
+        await self.pump.feed(CommandSubmitted(submission, future, SUBMIT_SECONDS))
+        await future.is_answered.wait()
+        assert isinstance(future.answer, Answer), "a submission must yield a command result"
+        return future.answer
 
     def abandon_request(self, task_id: str, address: str | None) -> None:
-        """Nobody reads a chat any more: cancel it where it runs."""
+        """Cancel a request whose client is gone. `address` is its rank 0 node, or None if local."""
         self.requests.streams.close(task_id)
         if address is None:
             self._nursery.start_soon(self.pump.feed, TaskCancelled(task_id))
@@ -306,10 +302,10 @@ class Node:
             self._nursery.start_soon(self._cancel_elsewhere, task_id, address)
 
     async def _cancel_elsewhere(self, task_id: str, address: str) -> None:
-        with suppress(UnavailableError):  # then it notices by itself that nobody asks for more
+        with suppress(UnavailableError):  # the peer cancels the request itself once polling stops
             await self.requests.elsewhere.cancel(task_id, address)
 
-    # Other nodes -------------------------------------------------------------------------------------------------
+    # Peers
 
     async def _ask_data(self, address: str, message: Message, seconds: float) -> Message:
         try:
@@ -317,21 +313,21 @@ class Node:
         except ForeignMessageError as error:
             raise trio.BrokenResourceError(str(error)) from None
 
-    # Being asked -------------------------------------------------------------------------------------------------
+    # RPC context
 
     @property
     def open_streams(self) -> int:
-        """Streams that have not seen their end."""
+        """The number of unfinished response streams."""
         return self.requests.streams.open_count
 
     @property
     def dropped(self) -> dict[str, int]:
-        """Messages that were not used and connections that were refused, by reason."""
+        """Counts of dropped messages and rejected connections, by reason."""
         return {**self.pump.notes.dropped, **self.transport.refused}
 
     @property
     def runner_log_dir(self) -> Path:
-        """Where runners of this node write."""
+        """The directory of runner log files."""
         return self.paths.runner_logs
 
     @property
@@ -394,15 +390,15 @@ class Node:
         self.transport.rekey(secret)
 
     def engine_name(self, requested: str | None) -> str:
-        """The engine of a placement made here, or that it is to be chosen."""
+        """Return the requested engine, else the node's default, else `AUTO`."""
         return requested or self.options.engine or AUTO
 
     async def wait_changed(self, seconds: float) -> None:
-        """Wait until the state has changed, or some time has passed."""
+        """Wait for the next state change, for at most `seconds`."""
         await self.pump.wait_changed(seconds)
 
     def has_runner_process(self, instance_id: str) -> bool:
-        """Whether a runner process of an instance still lives on this node."""
+        """Return whether the instance has a live runner process on this node."""
         return any(instance_id_in(runner_id) == instance_id for runner_id in self.hands.pids)
 
     def _hello(self) -> Item:

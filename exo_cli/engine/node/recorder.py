@@ -1,8 +1,7 @@
-"""The recorder: it stands in front of a replica and writes down what it is stepped with and what it answers.
+"""Recording of a replica's inputs and effects for `exo replay FILE --rerun`.
 
-A recording is `core.steps`' lines in a file of its own, for `exo replay FILE --rerun`. Each line is with the system
-before its effects are carried out, so a kill costs no more than the last one; nothing is synced. What it cannot write
-costs the node nothing: it says so once, and the recording ends there.
+`core.replay.recording` defines the format. Each line is written, without fsync, before its effects run, so a killed
+process loses at most one line. A write failure ends the recording with one warning and does not affect the node.
 """
 
 import logging
@@ -35,21 +34,21 @@ _LOG = logging.getLogger(__name__)
 
 
 def check_target(path: Path) -> None:
-    """Refuse to write over anything. Raises UsageError."""
+    """Raise UsageError if the recording would overwrite an existing path."""
     if os.path.lexists(path):
-        raise UsageError(f"--record {path}: it is there already", f"mv {shlex.quote(str(path))} OTHER")
+        raise UsageError(f"--record {path}: file already exists", f"mv {shlex.quote(str(path))} OTHER")
 
 
 class Recorder:
-    """See the module: the two doors of a replica, which is stepped by nobody else."""
+    """Wraps a replica's `start` and `step` to record them. All steps must go through the recorder."""
 
     def __init__(
         self, path: Path, replica: Replica, seeds: Sequence[str] = (), limit_bytes: int = RECORDING_BYTES
     ) -> None:
-        """Make the file, for this user alone, and write what a replica that has not been stepped yet was made of.
+        """Create the file with mode 0600 and write the initial state of a replica that has not started yet.
 
         Raises:
-            UsageError: there is such a file, or it cannot be made.
+            UsageError: the file exists or cannot be created.
         """
         check_target(path)
         self._path, self._replica, self._limit_bytes = path, replica, limit_bytes
@@ -58,12 +57,12 @@ class Recorder:
         self._size = 0
         self._file: FileIO | None
         try:
-            # "x" is O_EXCL: it never follows a link, nor opens what came since.
+            # "x" is O_EXCL: it neither follows symlinks nor opens a file created since the check.
             self._file = FileIO(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
         except OSError as error:
-            folder = shlex.quote(str(path.absolute().parent))
-            raise UsageError(f"cannot record into {path}: {error.strerror}", f"ls -ld {folder}") from None
-        beginning = Beginning(
+            directory = shlex.quote(str(path.absolute().parent))
+            raise UsageError(f"cannot create recording {path}: {error.strerror}", f"ls -ld {directory}") from None
+        header = Beginning(
             version=replica.context.version,
             node_id=replica.node_id,
             incarnation=replica.context.incarnation,
@@ -73,18 +72,17 @@ class Recorder:
             state=replica.state.dump(),
             voted=replica.election.voted,
         )
-        self._write(encode_beginning(beginning))
+        self._write(encode_beginning(header))
 
     def start(self, now: Now) -> Effects:
-        """The first step."""
+        """Start the replica and record its effects."""
         return self._recorded(Start(), now, partial(self._replica.start, now))
 
     def step(self, given: Input, now: Now) -> Effects:
-        """Every other one."""
+        """Step the replica and record the input and its effects."""
         return self._recorded(given, now, partial(self._replica.step, given, now))
 
     def close(self) -> None:
-        """Let go of the file."""
         file, self._file = self._file, None
         if file is not None:
             with suppress(OSError):
@@ -103,19 +101,19 @@ class Recorder:
     def _note(self, given: Given, now: Now, streams: int, answer: Callable[[], Plain]) -> None:
         if self._file is None:
             return
-        changed = None if streams == self._open_streams else streams
+        changed_streams = None if streams == self._open_streams else streams
         self._open_streams = streams
         try:
-            line = encode_step(given, now, changed, answer(), self._tokens)
+            line = encode_step(given, now, changed_streams, answer(), self._tokens)
         except (ValueError, TypeError, RecursionError) as error:
-            self._end(f"a step cannot be written: {error}")
+            self._end(f"cannot encode a step: {error}")
         else:
             self._write(line)
 
     def _write(self, line: bytes) -> None:
-        assert self._file is not None, "a recording that has ended takes no line"
+        assert self._file is not None, "the recording is closed"
         if len(line) > LIMIT_BYTES or self._size + len(line) > self._limit_bytes:
-            self._end(f"it has {self._size} bytes, and the next line {len(line)}")
+            self._end(f"size limit reached ({self._size} bytes written, next line is {len(line)} bytes)")
             return
         try:
             written = self._file.write(line)
@@ -124,8 +122,8 @@ class Recorder:
         else:
             self._size += written
             if written < len(line):
-                self._end("the disk took only a part of a line")
+                self._end("short write")
 
     def _end(self, why: str) -> None:
-        _LOG.warning("the recording %s ends here, the node goes on: %s", self._path, why)
+        _LOG.warning("stopped recording to %s (the node keeps running): %s", self._path, why)
         self.close()
