@@ -26,8 +26,9 @@ WAITING_SECONDS = 1.0
 class ReplicaContext:
     """A node's identity, committed and tentative states, log position and trackers.
 
-    `held` is the highest index that every live node has. `led_at` is when a master was last heard from, or this one
-    last had a quorum. `master_since` is the term in which this node became master; it may have started others since.
+    `fully_replicated_index` is the highest index that every live node has. `last_master_contact` is when a master was
+    last heard from, or this one last had a quorum. `master_since_term` is the term in which this node became master; it
+    may have started others since.
     """
 
     def __init__(
@@ -47,10 +48,10 @@ class ReplicaContext:
         self.tentative = state.copy()
         self.consensus = Consensus(node_id, state.term, state.index)
         self.membership = Membership()
-        known = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
-        mine = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
-        former = next((each for each in mine[:1] if each not in seeds), "")
-        self.follower = Follower(address, facts, [*seeds, *known], state.index + 1, former)
+        member_addresses = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
+        own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
+        previous_address = next((own_address for own_address in own_addresses[:1] if own_address not in seeds), "")
+        self.follower = Follower(address, facts, [*seeds, *member_addresses], state.index + 1, previous_address)
         self.tending = Tending(node_id)
         self.reports = Reports(f"r-{node_id}-{incarnation}")
         self.open_streams = 0
@@ -60,7 +61,7 @@ class ReplicaContext:
 
     @property
     def is_master(self) -> bool:
-        """Whether this node orders events."""
+        """Whether this node is the master."""
         return self.consensus.is_master
 
     @property
@@ -71,40 +72,40 @@ class ReplicaContext:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the term of this master is in its log (or on its way there)."""
+        """Whether this node is master and has proposed the `TermStarted` record of its term."""
         return self.is_master and self.tentative.term == self.consensus.term
 
     @property
     def may_begin(self) -> bool:
-        """Whether this node may begin a term without a vote: it knows no cluster, or is all of the one it knows."""
+        """Whether this node may start a term without an election: it has no cluster, or is the only member."""
         is_alone = self.state.master in {"", self.node_id} and self.state.is_all(self.node_id)
         return is_alone and self.follower.link.cluster_id in {"", self.state.cluster_id}
 
     @property
     def is_member(self) -> bool:
-        """Whether the log knows this incarnation of the node; before that it plans nothing."""
-        known = self.state.nodes.get(self.node_id)
-        return known is not None and known.incarnation == self.incarnation
+        """Whether the log contains this incarnation of the node. The planner does not run until it does."""
+        node = self.state.nodes.get(self.node_id)
+        return node is not None and node.incarnation == self.incarnation
 
     def led(self, now: float) -> None:
-        """A master lives."""
+        """Reset the election timer."""
         self.led_at = max(self.led_at, now)
 
     def waits_for(self, now: float) -> list[str]:
-        """The silent voters without whom a strict cluster does nothing; none while it goes on."""
+        """Return the unreachable voters that block a strict cluster, if it has lost its quorum."""
         voters = self.state.voters
         if not self.state.is_strict or now - self.led_at <= WAITING_SECONDS:
             return []
-        silent = [each for each in voters if each != self.node_id and not self.membership.lives(each, now)]
-        return silent if 2 * len(silent) >= len(voters) else []
+        unreachable = [voter for voter in voters if voter != self.node_id and not self.membership.lives(voter, now)]
+        return unreachable if 2 * len(unreachable) >= len(voters) else []
 
     def hold(self, index: int) -> None:
-        """Every node that lives has the log up to there."""
+        """Record that every live node has the log up to `index`, and drop the reports it covers."""
         self.held = index
         self.reports.held(index)
 
     def settled(self, command_id: str, index: int | None) -> None:
-        """A report of this node was answered. It counts once this node's own state holds what came of it."""
+        """Record the master's result for a local report, which settles once the local state reaches `index`."""
         self.reports.answered(command_id, -1 if index is None else index)
         self.settle_reports()
 
@@ -115,15 +116,15 @@ class ReplicaContext:
                 self.tending.settled(command, self.state)
 
     def is_own(self, command_id: str) -> bool:
-        """Whether it is a report of this node that was not answered yet."""
+        """Return whether the command is a local report that the master has not acknowledged."""
         return self.reports.knows(command_id)
 
     def postpone(self, command_id: str) -> bool:
-        """Keep a report of this node, which the log could not take, for another try; False when it is none."""
+        """Queue a local report for retry after a failed append. Return False for any other command."""
         return self.reports.postpone(command_id)
 
     def propose(self, events: Iterable[Event], by: By, now: Now, effects: Effects) -> list[Record]:
-        """Give events their places in the log; they count once they are durable."""
+        """Assign log indexes to events, apply them to the tentative state and request their append."""
         records = self.consensus.propose(events, by, now.at)
         for record in records:
             apply(self.tentative, record)
@@ -131,7 +132,10 @@ class ReplicaContext:
         return records
 
     def header(self, adopted_from: dict[str, int] | None = None) -> Header:
-        """The head of a log that begins at the committed state, which may have been adopted in place of another."""
+        """Build the header of a log segment that starts at the committed state.
+
+        `adopted_from` is the index and term of the log that a snapshot replaced.
+        """
         return Header(
             version=self.version,
             cluster_id=self.state.cluster_id or "c-none",
@@ -144,5 +148,5 @@ class ReplicaContext:
         )
 
     def reply(self, reply_to: object, message: Message, effects: Effects) -> None:
-        """Answer another node."""
+        """Queue a response to a peer's request."""
         effects.messages.append(SendResponse(reply_to, message))

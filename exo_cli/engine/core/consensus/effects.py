@@ -1,8 +1,8 @@
-"""What goes into a replica, and what comes out.
+"""Inputs and effects of the replica state machine.
 
-Inputs are everything that a node hears: time, disk, peers, clients, its own runners. Effects are carried out in the
-order `journal`, `vote`, `reset_log`, `records`, `messages`, `actions`, `responses`; nothing of an append is applied,
-sent or answered before `Appended` (or `AppendFailed`) comes back.
+Inputs come from the clock, disk, peers, clients and local runners. Effects are executed in the order `journal`, `vote`,
+`reset_log`, `records`, `messages`, `actions`, `responses`. A record is not applied, published or acknowledged until
+`Appended` confirms that it is durable.
 """
 
 from dataclasses import dataclass, field
@@ -21,7 +21,7 @@ from exo_cli.engine.core.topology import NodeFacts
 
 @dataclass(frozen=True, slots=True)
 class Now:
-    """The time: `seconds` of a clock that never steps back, and the wall clock for what people read."""
+    """The current time: monotonic `seconds` for timeouts, and wall-clock `at` for timestamps."""
 
     seconds: float
     at: datetime
@@ -29,7 +29,7 @@ class Now:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed."""
+    """A periodic timer input that drives timeouts, retries and heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +41,14 @@ class Appended:
 
 @dataclass(frozen=True, slots=True)
 class AppendFailed:
-    """They are not, and the file is as it was."""
+    """The pending records could not be written. The log file is unchanged."""
 
     error: str
 
 
 @dataclass(frozen=True, slots=True)
 class CommandSubmitted:
-    """A client of this node asks for something; `reply_to` is answered exactly once."""
+    """A local client submitted a command. `reply_to` gets exactly one `ClientResponse`."""
 
     submission: Submission
     reply_to: object
@@ -57,14 +57,14 @@ class CommandSubmitted:
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """A published message."""
+    """A message arrived on a subscribed topic."""
 
     envelope: Envelope
 
 
 @dataclass(frozen=True, slots=True)
 class RequestReceived:
-    """A request of another node; `reply_to` gets exactly one SendResponse."""
+    """A peer sent a request. `reply_to` gets exactly one `SendResponse`."""
 
     envelope: Envelope
     reply_to: object
@@ -72,7 +72,7 @@ class RequestReceived:
 
 @dataclass(frozen=True, slots=True)
 class ResponseReceived:
-    """The answer to a SendRequest (None: none came)."""
+    """A `SendRequest` completed. `envelope` is None if it failed or timed out."""
 
     request_id: int
     envelope: Envelope | None
@@ -81,7 +81,7 @@ class ResponseReceived:
 
 @dataclass(frozen=True, slots=True)
 class RunnerChanged:
-    """A runner process of this node reports."""
+    """A local runner process reported its status."""
 
     runner_id: str
     attempt: int
@@ -90,21 +90,21 @@ class RunnerChanged:
 
 @dataclass(frozen=True, slots=True)
 class DownloadChanged:
-    """A download of this node moved."""
+    """A local download progressed or ended."""
 
     progress: DownloadProgress
 
 
 @dataclass(frozen=True, slots=True)
 class FactsChanged:
-    """This machine looks different now."""
+    """This node's hardware or address facts changed."""
 
     facts: NodeFacts
 
 
 @dataclass(frozen=True, slots=True)
 class TaskAdmitted:
-    """A task for a runner of this node. `is_owner`: this node is rank 0's, it owns the history."""
+    """A task was admitted for a local runner. `is_owner` is true on rank 0's node, which reports it to the log."""
 
     task: GenerationTask
     is_owner: bool
@@ -112,22 +112,23 @@ class TaskAdmitted:
 
 @dataclass(frozen=True, slots=True)
 class TaskCancelled:
-    """Somebody no longer wants it."""
+    """Cancellation of a task was requested."""
 
     task_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class TaskEnded:
-    """The task reached its terminal status, with its counts."""
+    """A task reached a terminal status. `task` includes its token counts."""
 
     task: GenerationTask
 
 
 @dataclass(frozen=True, slots=True)
 class PeersDiscovered:
-    """Where nodes with this one's secret say that they are, all that were heard of late. The first one may be empty:
-    then it says no more than that they are listened for.
+    """The addresses of all recently discovered nodes that share the cluster secret.
+
+    The first such input may be empty, which signals only that discovery is enabled.
     """
 
     addresses: tuple[str, ...]
@@ -135,7 +136,7 @@ class PeersDiscovered:
 
 @dataclass(frozen=True, slots=True)
 class PeersRestored:
-    """Where other nodes of this cluster were before this start."""
+    """The peer addresses saved by this node's previous run."""
 
     addresses: tuple[str, ...]
 
@@ -161,7 +162,7 @@ Input = (
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """To whoever follows."""
+    """Publish a message to the subscribers of a topic."""
 
     topic: Literal["events", "gossip"]
     message: Message
@@ -169,7 +170,7 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class SendRequest:
-    """To one node; its answer comes back as ResponseReceived."""
+    """Send a request to one peer. The result arrives as `ResponseReceived`."""
 
     request_id: int
     address: str
@@ -179,7 +180,7 @@ class SendRequest:
 
 @dataclass(frozen=True, slots=True)
 class SendResponse:
-    """To the node that asked."""
+    """Respond to a peer's request."""
 
     reply_to: object
     message: Message
@@ -187,7 +188,7 @@ class SendResponse:
 
 @dataclass(frozen=True, slots=True)
 class Subscribe:
-    """Begin (or stop) to hear a topic of a node."""
+    """Subscribe to a peer's topic, or unsubscribe if `enabled` is false."""
 
     address: str
     topic: Literal["events", "gossip"]
@@ -196,7 +197,7 @@ class Subscribe:
 
 @dataclass(frozen=True, slots=True)
 class EndTask:
-    """A task cannot go on: its stream gets its terminal frame now."""
+    """Abort a task and write the terminal frame of its stream."""
 
     task_id: str
     code: str
@@ -205,7 +206,7 @@ class EndTask:
 
 @dataclass(frozen=True, slots=True)
 class ClientResponse:
-    """To a client of this node."""
+    """Return the result of a command to a local client."""
 
     reply_to: object
     result: Answer
@@ -213,7 +214,7 @@ class ClientResponse:
 
 @dataclass(frozen=True, slots=True)
 class JournalEntry:
-    """For the journal: what never reaches the log (refusals, changes of master), and counts."""
+    """A diagnostic that is not in the event log, such as a rejection, a role change or a dropped message."""
 
     kind: str
     fields: dict[str, object] = field(default_factory=dict[str, object])
@@ -221,7 +222,7 @@ class JournalEntry:
 
 @dataclass(frozen=True, slots=True)
 class StopNode:
-    """This node must not go on: what is wrong, and what to run instead."""
+    """Shut the node down with a fatal error and a hint."""
 
     reason: str
     hint: str
@@ -229,9 +230,9 @@ class StopNode:
 
 @dataclass(slots=True)
 class Effects:
-    """What a step asks for. When the disk does not take the vote, nothing that rests on it is done.
+    """The I/O requested by one step. If the vote cannot be persisted, effects that depend on it are skipped.
 
-    `stop` comes last: the node ends its streams and runners, and goes.
+    `stop` is executed last: the node ends its streams and runners, then exits.
     """
 
     journal: list[JournalEntry] = field(default_factory=list[JournalEntry])

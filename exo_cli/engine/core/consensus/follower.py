@@ -1,7 +1,7 @@
-"""The follower's side: find a master, get a snapshot or a tail, follow, and hand reports in.
+"""The follower role: find the master, catch up from a snapshot or log tail, and forward commands.
 
-What is published may be lost; an index, the head in every heartbeat and a tail on request are the whole protocol.
-Requests come back as `replied`; nothing here waits.
+Published records may be lost. The follower detects gaps from record indexes and the head index in each heartbeat, and
+requests the missing tail. Nothing blocks: responses arrive through `handle_response`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -41,12 +41,15 @@ PAUSE_SECONDS = 0.5
 
 @dataclass(slots=True)
 class Following:
-    """Where a follower stands. `phase`: seeking, joining (snapshot), catching (tail), following.
+    """A follower's connection to the master.
 
-    `agreed`: whether this log is known to be a beginning of the master's in `term`. Indexes that fit prove nothing: a
-    master that lost the end of its log gives the same ones again, to other events. `peers`: the addresses of nodes that
-    may know a master. `tried`: those that were greeted and are of no use, and why; `met`: those that a master need not
-    greet again.
+    `phase` is "seeking" (no master), "joining" (awaiting a snapshot), "catching" (fetching the tail) or "following".
+
+    `log_matches` is true once the local log is known to be a prefix of the master's in `term`. Matching indexes do not
+    prove this, because a master that lost its log tail reuses them for other events.
+
+    `peers` holds addresses that may know the master, `peer_errors` the last handshake error per address, and
+    `contacted` the addresses that a master need not probe again.
     """
 
     seeds: tuple[str, ...]
@@ -65,10 +68,10 @@ class Following:
 
 
 class Follower:
-    """See the module. `outbox` holds what the master has not answered yet, in order."""
+    """Tracks the master link and in-flight peer requests. `outbox` holds unacknowledged commands, in order."""
 
     def __init__(self, address: str, facts: NodeFacts, seeds: Sequence[str], next_index: int, former: str = "") -> None:
-        """Begin to seek at the seeds. `former`: the address that this node had when it was here before."""
+        """Start seeking a master at `seeds`. `previous_address` is this node's address in its last run."""
         self.former = former
         self.address = address
         self.facts = facts
@@ -85,92 +88,96 @@ class Follower:
         self._submitting = False
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Ask for a master when there is none, and repeat what got no answer."""
-        silent = now.seconds - self.link.master_heard > MASTER_SILENT_SECONDS
-        if (self.link.phase == "seeking" or silent) and now.seconds >= self._next_hello:
-            told = [*self.link.seeds, *self.link.peers, self.link.master_address]
-            self._greet([*told, *self.lost, *self.found], now, effects)
+        """Look for a master if none is reachable, and retry unacknowledged commands."""
+        master_timed_out = now.seconds - self.link.master_heard > MASTER_SILENT_SECONDS
+        if (self.link.phase == "seeking" or master_timed_out) and now.seconds >= self._next_hello:
+            known_addresses = [*self.link.seeds, *self.link.peers, self.link.master_address]
+            self._greet([*known_addresses, *self.lost, *self.found], now, effects)
         self.submit(now, effects)
 
     def call_roll(self, now: Now, effects: Effects) -> None:
-        """For a master: greet whom it was told of until each has answered, and nodes that it lost.
+        """As master, send `Hello` to seed, lost and discovered addresses until each responds.
 
-        A copy of its folders finds out so, and another master of this cluster.
+        This detects duplicate node IDs and rival masters.
         """
         if now.seconds >= self._next_hello:
-            places = dict.fromkeys((*self.link.seeds, *self.lost, *self.found))
-            self._greet([each for each in places if each not in self.link.met], now, effects)
+            addresses = dict.fromkeys((*self.link.seeds, *self.lost, *self.found))
+            self._greet([address for address in addresses if address not in self.link.met], now, effects)
 
     def lose(self, address: str) -> None:
-        """For a master: a node is silent."""
+        """Add the address of a lost node to those that the master probes."""
         self.lost = {**self.lost, address: None} if address else self.lost
         self.link.met.discard(address)
 
     def find(self, addresses: tuple[str, ...]) -> None:
-        """Somebody may be there: who is new is greeted at once."""
+        """Replace the discovered addresses, and reset the handshake backoff if any is new."""
         if set(addresses) - set(self.found):
             self._hellos, self._next_hello = 0, float("-inf")
         self.found = addresses
 
     def _greet(self, candidates: list[str], now: Now, effects: Effects) -> None:
-        places = [each for each in dict.fromkeys(candidates) if each and each != self.address]
-        if not places or self._is_asking(Hello):
+        addresses = [candidate for candidate in dict.fromkeys(candidates) if candidate and candidate != self.address]
+        if not addresses or self._is_asking(Hello):
             return
-        address = places[self._hellos % len(places)]
+        address = addresses[self._hellos % len(addresses)]
         self._hellos += 1
-        wait = min(HELLO_MAX_SECONDS, HELLO_SECONDS * 2 ** min(8, self._hellos // max(1, 3 * len(places))))
-        self._next_hello = now.seconds + wait
+        backoff_seconds = min(
+            HELLO_MAX_SECONDS, HELLO_SECONDS * 2 ** min(8, self._hellos // max(1, 3 * len(addresses)))
+        )
+        self._next_hello = now.seconds + backoff_seconds
         self.ask(address, self._hello_message(), effects)
 
     def know(self, address: str) -> None:
-        """A node lives that may know a master: it is asked when there is none."""
+        """Remember an address to try when looking for a master."""
         self.link.peers[address] = None
 
     def turn_to(self, address: str, effects: Effects) -> None:
-        """A master says that it is one. What it is asked may be lost: then it is asked again."""
+        """Send `Hello` to a presumed master unless one is in flight, and remember the address for retries."""
         self.know(address)
-        if address and all(ask.address != address for ask in self._asked.values() if isinstance(ask.message, Hello)):
+        if address and all(
+            request.address != address for request in self._asked.values() if isinstance(request.message, Hello)
+        ):
             self.ask(address, self._hello_message(), effects)
 
     def step_down(self, peers: Iterable[str], next_index: int) -> None:
-        """This node was master, and seeks the one that is."""
+        """Reset the link to seek a new master after this node steps down."""
         self.link = Following(self.link.seeds, peers=dict.fromkeys(peers), met=self.link.met)
         self.sequencer = Sequencer(next_index)
         self._next_hello = float("-inf")
 
     def ask(self, address: str, message: Message, effects: Effects) -> None:
-        """Put a question; its answer, or none, comes back as `ResponseReceived`."""
+        """Queue a request to a peer. Its response or failure arrives as `ResponseReceived`."""
         self._last_ask += 1
-        ask = self._asked[self._last_ask] = SendRequest(self._last_ask, address, message, ASK_SECONDS)
-        effects.messages.append(ask)
+        request = self._asked[self._last_ask] = SendRequest(self._last_ask, address, message, ASK_SECONDS)
+        effects.messages.append(request)
 
     def asked_of(self, request_id: int) -> str:
-        """The address that a question which is still open was put to."""
-        return ask.address if (ask := self._asked.get(request_id)) is not None else ""
+        """Return the destination of an in-flight request, or "" if it is unknown."""
+        return request.address if (request := self._asked.get(request_id)) is not None else ""
 
     def replied(
         self, request_id: int, envelope: Envelope | None, why: str, now: Now, effects: Effects
     ) -> Message | None:
-        """An answer came (or none). Gives out what the replica itself must act on: a Welcome, Snapshot or Answers."""
-        ask = self._asked.pop(request_id, None)
-        asked = ask.message if ask else None
-        self._submitting = self._submitting and not isinstance(asked, Submit)
+        """Complete an in-flight request, and return the response body if the caller must act on it."""
+        request = self._asked.pop(request_id, None)
+        request_body = request.message if request else None
+        self._submitting = self._submitting and not isinstance(request_body, Submit)
         body = envelope.body if envelope else None
-        if isinstance(asked, Submit) and asked.term != self.link.term:
-            return None  # the master before may be lost with its log: all this is handed in again
-        if isinstance(asked, AskVote):
+        if isinstance(request_body, Submit) and request_body.term != self.link.term:
+            return None  # the previous master's log may be lost, so these commands are resubmitted
+        if isinstance(request_body, AskVote):
             return body if isinstance(body, Voted) else None
-        if ask and isinstance(asked, Hello) and not isinstance(body, Welcome):
+        if request and isinstance(request_body, Hello) and not isinstance(body, Welcome):
             self.link.refused = body.reason if isinstance(body, Refusal) else ""
-            if ask.address not in self.lost and (not isinstance(body, Refusal) or body.code != "duplicate_id"):
-                self.fail_with(ask.address, self.link.refused or why, effects)
+            if request.address not in self.lost and (not isinstance(body, Refusal) or body.code != "duplicate_id"):
+                self.fail_with(request.address, self.link.refused or why, effects)
             return body
         if body is None or isinstance(body, Refusal):
             self.pause(now)
-            if asked is not None and self.link.phase in {"joining", "catching"}:
+            if request_body is not None and self.link.phase in {"joining", "catching"}:
                 self.link.phase = "seeking"
             return None
-        if isinstance(body, Tail | Snapshot):  # who answers may still publish nothing that comes here
+        if isinstance(body, Tail | Snapshot):  # responses may arrive even if published messages do not
             self.link.master_heard = now.seconds
         if isinstance(body, Tail):
             return self._tail(body, effects)
@@ -179,7 +186,7 @@ class Follower:
     def _tail(self, tail: Tail, effects: Effects) -> Tail | None:
         self.link.head = max(self.link.head, tail.head)
         if tail.term != self.link.term or self.link.phase in {"seeking", "joining"}:
-            return None  # of another master than the one that leads now: a heartbeat has it asked again
+            return None  # stale response; the next heartbeat triggers a new request
         if tail.snapshot_needed:
             self.want_snapshot(effects)
             return None
@@ -189,9 +196,9 @@ class Follower:
         return tail
 
     def fail_with(self, address: str, why: str, effects: Effects) -> None:
-        """A peer is of no use just now. Said when it is news: it is tried for ever.
+        """Journal a handshake error only if it changed, since peers are retried indefinitely.
 
-        Where this node was before, another one is no fault: it is asked once, since it may be this one's original.
+        A failure at this node's previous address is expected. It is probed once, in case this node is a copy.
         """
         if address == self.former:
             self.link.met.add(address)
@@ -200,13 +207,13 @@ class Follower:
             effects.journal.append(JournalEntry("peer failed", {"address": address, "why": why}))
 
     def welcomed(self, welcome: Welcome, now: Now, effects: Effects) -> None:
-        """A master is known: hear its events and everybody's gossip."""
+        """Link to the master named in a `Welcome`, and subscribe to its events and all peers' gossip."""
         link = self.link
         if link.master_address and link.master_address != welcome.master_address:
             effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
         effects.messages.append(Subscribe(welcome.master_address, "events"))
-        known = dict.fromkeys((welcome.master_address, *welcome.peers.values()))
-        effects.messages += [Subscribe(address, "gossip") for address in known if address != self.address]
+        addresses = dict.fromkeys((welcome.master_address, *welcome.peers.values()))
+        effects.messages += [Subscribe(address, "gossip") for address in addresses if address != self.address]
         if link.cluster_id != welcome.cluster_id or link.term < welcome.term:
             link.cluster_id = welcome.cluster_id
             self._begin_reign(welcome.term)
@@ -216,12 +223,12 @@ class Follower:
         link.tried = {}
 
     def _begin_reign(self, term: int) -> None:
-        """Another master: nothing is known of its log yet, and what came early was of another one's."""
+        """Mark the log as unverified and discard records buffered from the previous master."""
         self.link.term, self.link.agreed = term, False
         self.sequencer = Sequencer(self.sequencer.next_index)
 
     def want_snapshot(self, effects: Effects) -> None:
-        """This log cannot be continued: ask for the state itself."""
+        """Request a snapshot from the master to replace the local log."""
         self.link.phase = "joining"
         self.ask(self.link.master_address, GetSnapshot(), effects)
 
@@ -229,10 +236,10 @@ class Follower:
         return Hello(address=self.address, facts=self.facts, term=self.term, leads=self.leads, since=self.since)
 
     def _is_asking(self, kind: type[Message]) -> bool:
-        return any(isinstance(ask.message, kind) for ask in self._asked.values())
+        return any(isinstance(request.message, kind) for request in self._asked.values())
 
     def want_tail(self, last_term: int, effects: Effects) -> None:
-        """Ask for what is missing, one request at a time."""
+        """Request the missing records, unless a tail or snapshot request is in flight."""
         if self._is_asking(GetSnapshot):
             return
         if self.link.phase != "following":
@@ -243,17 +250,17 @@ class Follower:
         self.ask(self.link.master_address, message, effects)
 
     def heartbeat(self, beat: Heartbeat, last_term: int, now: Now, effects: Effects) -> None:
-        """The master lives; ask for what its head says is missing."""
+        """Record the master's heartbeat and request any records missing up to its head."""
         self.link.master_heard, self.link.head = now.seconds, max(self.link.head, beat.head)
         if self.link.phase not in {"catching", "following"} or not self.agrees(beat.term, last_term, effects):
             return
         if self.sequencer.missing(beat.head) is not None:
             self.want_tail(last_term, effects)
         elif not self._is_asking(GetTail):
-            self.link.phase = "following"  # what was missing came by other ways
+            self.link.phase = "following"  # published batches filled the gap
 
     def agrees(self, term: int, last_term: int, effects: Effects) -> bool:
-        """Whether what the master of `term` publishes may be put behind this log; if not known, find out."""
+        """Return whether records from the master of `term` can be appended. Request a tail if that is unverified."""
         if term > self.link.term:
             self._begin_reign(term)
         if not self.link.agreed and self.link.phase in {"catching", "following"}:
@@ -262,11 +269,11 @@ class Follower:
         return self.link.agreed and term == self.link.term and self.link.phase in {"catching", "following"}
 
     def forget(self, command_id: str) -> None:
-        """A wish whose asker was told that its end is unknown is not handed in any more."""
-        self.outbox = [each for each in self.outbox if each.command_id != command_id]
+        """Stop forwarding a command whose client request timed out."""
+        self.outbox = [submission for submission in self.outbox if submission.command_id != command_id]
 
     def lines(self, message: Batch | Tail, effects: Effects) -> list[Record]:
-        """Records of a batch or a tail that now follow without a gap."""
+        """Decode a batch or tail, and return the records that now extend the log without a gap."""
         records: list[Record] = []
         for line in message.lines:
             try:
@@ -279,24 +286,24 @@ class Follower:
         return self.sequencer.offer(records)
 
     def hand_in(self, submission: Submission, now: Now, effects: Effects) -> None:
-        """Something for the master, once however often it is asked."""
-        if all(each.command_id != submission.command_id for each in self.outbox):
+        """Queue a command for the master, deduplicated by command ID."""
+        if all(queued.command_id != submission.command_id for queued in self.outbox):
             self.outbox.append(submission)
         self.submit(now, effects)
 
     def pause(self, now: Now) -> None:
-        """The master cannot write just now."""
+        """Back off before forwarding more commands to the master."""
         self._next_submit = now.seconds + PAUSE_SECONDS
 
     def submit(self, now: Now, effects: Effects) -> None:
-        """Hand in what waits, in order, one request at a time.
+        """Send the next batch of queued commands, with at most one request in flight.
 
-        Not to a master of whose log nothing is known yet: what it lacks of earlier reports has to come first.
+        Wait until the log matches the master's, because earlier reports that it lacks must be resubmitted first.
         """
         if self._submitting or not self.outbox or now.seconds < self._next_submit:
             return
         if self.link.phase != "following" or not self.link.agreed:
             return
         self._submitting = True
-        due = tuple(self.outbox[:SUBMIT_AT_ONCE])
-        self.ask(self.link.master_address, Submit(term=self.link.term, submissions=due), effects)
+        batch = tuple(self.outbox[:SUBMIT_AT_ONCE])
+        self.ask(self.link.master_address, Submit(term=self.link.term, submissions=batch), effects)

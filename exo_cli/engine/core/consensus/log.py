@@ -1,14 +1,11 @@
-"""The sequencer: records that arrive in any order, twice or not at all, come out once and in order of index.
+"""The in-memory log position of a replica, and reordering of received records.
 
-Consensus: who gives events their places, and in which term.
+Each term has one master and starts with a `TermStarted` record. Terms only increase: within an epoch by one vote per
+term (see `election`), and without a quorum by starting a higher epoch. This gives Raft's log matching property: two
+logs that have a record with the same index and term are identical up to it.
 
-A term has one master, and begins with a TermStarted record. Terms only grow. Within an epoch the voters see to that,
-one vote a term (see `election`); who begins without them begins an epoch of its own, with terms above all before. So
-records with the same index and term are the same everywhere, and so is everything before them.
-
-What a master's own disk holds counts: it is applied and published. Who else has it is known a moment later; a record
-that nobody else had when its master was lost may be undone, and then whoever had it takes the new master's state.
-Records that are proposed but not durable yet are the tentative tail, on top of which the master decides.
+Unlike in Raft, a record is applied and published as soon as it is durable on the master. If the master is lost before
+replicating it, the record may be rolled back, and nodes that have it install the new master's snapshot.
 """
 
 from collections.abc import Iterable
@@ -18,10 +15,10 @@ from exo_cli.engine.core.events import By, Event, Record
 
 
 class Consensus:
-    """The order of the log of one node: its term, its role, and the tail that is not durable yet."""
+    """A node's term, role and last index, and the `unstable` records that are not yet durable."""
 
     def __init__(self, node_id: str, term: int, last_index: int) -> None:
-        """Begin as a follower behind (term, last_index)."""
+        """Start as a follower whose log ends at (`term`, `last_index`)."""
         self.node_id = node_id
         self.term = term
         self.is_master = False
@@ -29,19 +26,19 @@ class Consensus:
         self.tail: list[Record] = []
 
     def take_over(self, term: int) -> None:
-        """Begin a term as its master."""
+        """Become the master of a higher term."""
         assert term > self.term, f"term {term} does not follow {self.term}"
         self.term, self.is_master = term, True
 
     def step_down(self) -> None:
-        """Somebody else is master."""
-        assert not self.tail, "nothing is under way between two steps"
+        """Become a follower in the current term."""
+        assert not self.tail, "cannot step down with unstable records"
         self.is_master = False
 
     def propose(self, events: Iterable[Event], by: By, at: datetime, cause: int | None = None) -> list[Record]:
-        """Give events their places at the end of the tail."""
-        assert self.is_master, "only the master gives places to events"
-        # As fine as it is written, so that who applies it now and who reads it later have the same state.
+        """Assign the next indexes to events and append them as unstable records."""
+        assert self.is_master, "only the master can propose events"
+        # Truncate to the stored precision (milliseconds), so that replay reproduces the live state.
         at = at.replace(microsecond=at.microsecond // 1000 * 1000)
         records: list[Record] = []
         for event in events:
@@ -51,7 +48,7 @@ class Consensus:
         return records
 
     def accept(self, records: list[Record]) -> None:
-        """Put records of the master at the end of the tail."""
+        """Append consecutive records received from the master."""
         for record in records:
             assert record.index == self.last_index + 1, f"record {record.index} does not follow {self.last_index}"
             self.last_index = record.index
@@ -59,19 +56,19 @@ class Consensus:
         self.tail += records
 
     def appended(self, upto: int) -> list[Record]:
-        """The records that became durable."""
-        done = [record for record in self.tail if record.index <= upto]
-        self.tail = self.tail[len(done) :]
-        return done
+        """Remove and return the unstable records up to `last_index`."""
+        durable = [record for record in self.tail if record.index <= upto]
+        self.tail = self.tail[len(durable) :]
+        return durable
 
     def drop_tail(self) -> list[Record]:
-        """The tail could not be written: take its places back."""
-        lost, self.tail = self.tail, []
-        self.last_index -= len(lost)
-        return lost
+        """Roll back and return the unstable records after a failed append."""
+        dropped, self.tail = self.tail, []
+        self.last_index -= len(dropped)
+        return dropped
 
     def adopt(self, term: int, last_index: int) -> None:
-        """Follow another history from a snapshot on."""
+        """Reset the log to a snapshot's position, as a follower."""
         self.is_master = False
         self.term, self.last_index, self.tail = term, last_index, []
 
@@ -80,15 +77,15 @@ WAITING_MAX = 4096
 
 
 class Sequencer:
-    """Buffers what came too early, ignores what is known, and knows what is missing."""
+    """Delivers out-of-order and duplicated records exactly once, in index order."""
 
     def __init__(self, next_index: int) -> None:
-        """`next_index` is the first one that has not come out yet."""
+        """Start delivery at `next_index`."""
         self.next_index = next_index
         self._early: dict[int, Record] = {}
 
     def offer(self, records: Iterable[Record]) -> list[Record]:
-        """Take records and give out all that now follow without a gap."""
+        """Buffer records, and return those that can now be delivered without a gap."""
         for record in records:
             is_new = record.index >= self.next_index and record.index not in self._early
             if is_new and (len(self._early) < WAITING_MAX or record.index == self.next_index):
@@ -100,10 +97,10 @@ class Sequencer:
         return ready
 
     def missing(self, head: int) -> int | None:
-        """The first index to ask for, given the head of the master's log; None when nothing is missing."""
+        """Return the first index to request given the master's `head`, or None if caught up."""
         return self.next_index if head >= self.next_index else None
 
     def reset(self, next_index: int) -> None:
-        """Begin again behind a snapshot."""
+        """Restart delivery at `next_index` and discard buffered records before it."""
         self.next_index = next_index
         self._early = {index: record for index, record in self._early.items() if index >= next_index}

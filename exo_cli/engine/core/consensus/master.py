@@ -1,7 +1,7 @@
-"""Mastery: deciding, answering, and looking after the cluster, for the node that is master; redirecting for others.
+"""The master role: decide commands, acknowledge them and run cluster maintenance.
 
-Commands are decided on the tentative state (everything in the log, durable or not) and answered from the committed
-one. Each asker gets exactly one answer: committed, refused, or unknown when its deadline passed.
+Commands are decided against the tentative state, which includes records that are not yet durable, and acknowledged from
+the committed state. Each gets exactly one result: "committed", "refused", or "unknown" after its deadline.
 """
 
 from collections.abc import Iterable, Sequence
@@ -33,20 +33,20 @@ from exo_cli.engine.core.scheduler.decider import decide, unsettled, waiting
 from exo_cli.engine.core.scheduler.drainer import Moves
 from exo_cli.engine.core.scheduler.instances import Decision, unchanged
 
-# How long a runner of an instance that is gone may take to report its shutdown before the master does it on its behalf.
+# How long a deleted instance's runner has to report its shutdown before the master reports it instead.
 SETTLE_SECONDS = 30.0
-# Less than the follower waits for its answer.
+# Must be shorter than the follower's request timeout.
 SUBMIT_SECONDS = 4.0
 BATCH_BYTES = 512 << 10
 CONFIRM_SECONDS = 0.25
-"""For so long a wish waits for a second node to have it."""
+"""How long the acknowledgment of a client command waits for replication to a second node."""
 
 
 class Mastery:
-    """See the module."""
+    """Decides commands while this node is master, and forwards them to the master otherwise."""
 
     def __init__(self, context: ReplicaContext, askers: Askers, replication: Replication) -> None:
-        """Nothing is under way."""
+        """Start with no pending commands."""
         self._context = context
         self._askers = askers
         self._replication = replication
@@ -58,7 +58,7 @@ class Mastery:
         self._moves = Moves()
 
     def submitted(self, given: CommandSubmitted, now: Now, effects: Effects) -> None:
-        """A client of this node asks."""
+        """Track a local client's command, then decide it or forward it to the master."""
         submission = given.submission
         deadline = now.seconds + given.timeout_seconds
         self._askers.register(Waiting(given.reply_to, (submission,), deadline, is_peer=False))
@@ -68,14 +68,14 @@ class Mastery:
             self._context.follower.hand_in(submission, now, effects)
 
     def submitted_by_node(self, submit: Submit, reply_to: object, now: Now, effects: Effects) -> None:
-        """Another node hands in; it is answered once all of it is."""
-        asked = tuple({each.command_id: each for each in submit.submissions}.values())
-        self._askers.register(Waiting(reply_to, asked, now.seconds + SUBMIT_SECONDS, is_peer=True))
+        """Decide a follower's batch of commands. The response is sent once all have results."""
+        submissions = tuple({forwarded.command_id: forwarded for forwarded in submit.submissions}.values())
+        self._askers.register(Waiting(reply_to, submissions, now.seconds + SUBMIT_SECONDS, is_peer=True))
         for submission in submit.submissions:
             self.decide(submission, now, effects)
 
     def report_myself(self, now: Now, effects: Effects) -> None:
-        """Say who this node is: to join, or because its facts changed."""
+        """Report this node's incarnation and facts, to join the cluster or to update them."""
         self.reported_facts = self._context.facts
         self._report(
             ReportNode(node_id=self._context.node_id, incarnation=self._context.incarnation, facts=self._context.facts),
@@ -99,28 +99,28 @@ class Mastery:
             self._context.follower.hand_in(submission, now, effects)
 
     def decide(self, submission: Submission, now: Now, effects: Effects) -> None:
-        """Decide one command; its answer follows once its records are durable."""
+        """Validate a command and propose its events. The result is sent once the records are durable."""
         context, command_id = self._context, submission.command_id
         if command_id in self._commits:
             return
-        if (answer := self._askers.known(command_id)) is not None:
-            self._askers.answer(answer, effects)  # late, or again: deciding it now could undo what came after it
+        if (result := self._askers.known(command_id)) is not None:
+            self._askers.answer(result, effects)  # a retry; deciding it again could undo later commands
             return
         if (outcome := context.state.outcomes.get(command_id)) is not None:
-            # A master before this one wrote it, and may have been the only one to have it.
+            # A previous master committed it, but may not have replicated it.
             self._commits[command_id] = outcome.index
             self._be_patient(submission, now)
             self.confirm(now, effects)
             return
         if not context.has_begun:
-            self._not_written(command_id, "its term has not begun", effects)
+            self._not_written(command_id, "the master's term has not started", effects)
             return
         decision = self._decision(submission.command, command_id, now)
         if isinstance(decision, Refused):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._askers.answer(refusal_of(command_id, decision), effects)
         elif not decision:
-            # It may rest on what is not durable yet: then so does the answer.
+            # A no-op may depend on unstable records, so its result waits for them.
             self._unchanged[command_id] = self._fitting(submission)
             self._commits[command_id] = context.consensus.last_index
             if context.state.is_strict:
@@ -129,7 +129,7 @@ class Mastery:
         else:
             by = submission.by
             if _is_remembered(submission):
-                # The last record alone makes the command done: of a batch that is torn the rest is decided again.
+                # Only the last record marks the command as done, so it is decided again after a torn write.
                 by = by.model_copy(update={"command_id": command_id})
             context.propose(decision[:-1], submission.by, now, effects)
             records = context.propose(decision[-1:], by, now, effects)
@@ -141,19 +141,22 @@ class Mastery:
             self._patient[submission.command_id] = now.seconds + CONFIRM_SECONDS
 
     def _decision(self, command: Command, command_id: str, now: Now) -> Decision:
-        """What the decider says; a model is placed rather where nodes were heard of late."""
+        """Return the events or rejection for a command, preferring live nodes for placement."""
         context, state = self._context, self._context.tentative
-        if _is_wish(command) and (silent := context.waits_for(now.seconds)):
-            return waiting(silent)
+        if _is_wish(command) and (unreachable := context.waits_for(now.seconds)):
+            return waiting(unreachable)
         if not isinstance(command, PlaceInstance | MoveInstance):
             return decide(state, command, command_id, self._busy() if isinstance(command, UnloadInstance) else ())
-        others = [each for each in state.nodes if each != context.node_id]
-        busy, silent = self._busy(), [each for each in others if not context.membership.lives(each, now.seconds)]
-        if silent:
-            heard = state.copy()
-            for node_id in silent:
-                del heard.nodes[node_id]
-            if not isinstance(decision := decide(heard, command, command_id, busy), Refused):
+        peers = [peer_id for peer_id in state.nodes if peer_id != context.node_id]
+        busy, unreachable = (
+            self._busy(),
+            [peer_id for peer_id in peers if not context.membership.lives(peer_id, now.seconds)],
+        )
+        if unreachable:
+            live_state = state.copy()
+            for node_id in unreachable:
+                del live_state.nodes[node_id]
+            if not isinstance(decision := decide(live_state, command, command_id, busy), Refused):
                 return decision
         return decide(state, command, command_id, busy)
 
@@ -166,7 +169,7 @@ class Mastery:
     # Commit ------------------------------------------------------------------------------------------------------
 
     def committed(self, records: Sequence[Record], now: Now, effects: Effects) -> None:
-        """Records are durable: publish them, then answer."""
+        """Publish durable records in batches, then acknowledge their commands."""
         lines: list[str] = []
         size = 0
         for record in records:
@@ -180,15 +183,18 @@ class Mastery:
         self.confirm(now, effects)
 
     def confirm(self, now: Now, effects: Effects) -> None:
-        """Answer what is durable here; who wished something waits a little for others to have it too."""
+        """Send the results of durable commands.
+
+        Client commands wait briefly for replication. In a strict cluster, they wait until it succeeds.
+        """
         if not self._commits:
-            return  # each pulse of a node comes here
-        head, safe = self._context.state.index, self._replication.safe(now.seconds)
+            return  # fast path: this runs on every peer heartbeat
+        head, replicated_index = self._context.state.index, self._replication.safe(now.seconds)
         is_alone = len(self._replication.heads(now.seconds)) == 1
-        for command_id in [each for each, index in self._commits.items() if index <= head]:
+        for command_id in [pending_id for pending_id, index in self._commits.items() if index <= head]:
             index = self._commits[command_id]
-            patience = self._patient.get(command_id, 0.0)
-            if index > safe and (now.seconds < patience or (patience and self._context.state.is_strict)):
+            deadline = self._patient.get(command_id, 0.0)
+            if index > replicated_index and (now.seconds < deadline or (deadline and self._context.state.is_strict)):
                 continue
             del self._commits[command_id]
             self._patient.pop(command_id, None)
@@ -196,46 +202,48 @@ class Mastery:
             subject, changed = (outcome.subject, outcome.changed) if outcome else (None, "changed")
             if command_id in self._unchanged:
                 subject, changed = self._unchanged.pop(command_id), "unchanged"
-            answer = _outcome(command_id, index, subject, changed)
-            self._askers.answer(answer.model_copy(update={"replicated": index <= safe and not is_alone}), effects)
+            result = _outcome(command_id, index, subject, changed)
+            self._askers.answer(
+                result.model_copy(update={"replicated": index <= replicated_index and not is_alone}), effects
+            )
 
     def failed(self, lost: Sequence[Record], error: str, effects: Effects) -> None:
-        """Records could not be written: what they were for is refused, and nothing happened."""
+        """Postpone or reject the commands whose records could not be written."""
         if not lost:
             return
-        first = lost[0].index
-        for command_id in [each for each, index in self._commits.items() if index >= first]:
+        first_index = lost[0].index
+        for command_id in [pending_id for pending_id, index in self._commits.items() if index >= first_index]:
             del self._commits[command_id]
             self._unchanged.pop(command_id, None)
             self._patient.pop(command_id, None)
             self._not_written(command_id, error, effects)
 
     def _not_written(self, command_id: str, error: str, effects: Effects) -> None:
-        """A report of this node is kept until the log takes it; anybody else is refused."""
+        """Handle a command that could not be logged: retry a local report later, and reject anything else."""
         if not self._context.postpone(command_id):
-            refused = Refused("read_only", f"the log cannot be written: {error}", "df -h", ExitCode.FAILED)
-            self._askers.answer(refusal_of(command_id, refused), effects)
+            rejection = Refused("read_only", f"the log cannot be written: {error}", "df -h", ExitCode.FAILED)
+            self._askers.answer(refusal_of(command_id, rejection), effects)
 
     def step_down(self) -> None:
-        """Another node is master, and decides all this again."""
+        """Drop all pending commands, which the next master decides again."""
         for table in (self._commits, self._unchanged, self._patient, self._unsettled_since):
             table.clear()
 
-    # Looking after -----------------------------------------------------------------------------------------------
+    # Maintenance -------------------------------------------------------------------------------------------------
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Report the silence of lost nodes, and on behalf of others what they should have reported by now."""
+        """Adjust voters, remove lost nodes, unload or migrate instances, and submit overdue reports."""
         context = self._context
         self.confirm(now, effects)
         if (change := self._replication.next_voters(now.seconds)) is not None:
             context.propose([change], By(node=context.node_id), now, effects)
-        if (heir := self._replication.heir(now.seconds)) is not None:
-            self._on_behalf(PromoteNode(node_id=heir), f"heir-{heir}-{context.state.index}", now, effects)
+        if (successor := self._replication.heir(now.seconds)) is not None:
+            self._on_behalf(PromoteNode(node_id=successor), f"heir-{successor}-{context.state.index}", now, effects)
         members = context.membership
-        members.expect((each for each in context.state.nodes if each != context.node_id), now.seconds)
+        members.expect((key for key in context.state.nodes if key != context.node_id), now.seconds)
         for node_id in members.silent(now.seconds):
             if members.is_vouched_for(node_id, context.state, now.seconds):
-                continue  # the way from there to here is cut, and no other
+                continue  # only its link to the master is down
             if address := members.heard[node_id].address:
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.lose(address)
@@ -247,28 +255,34 @@ class Mastery:
             name = f"move-{move.instance_id}-{context.tentative.index}"
             self._on_behalf(move, name, now, effects)
         overdue = dict(unsettled(context.state))
-        self._unsettled_since = {each: self._unsettled_since.get(each, now.seconds) for each in overdue}
+        self._unsettled_since = {key: self._unsettled_since.get(key, now.seconds) for key in overdue}
         for name, since in self._unsettled_since.items():
             if now.seconds - since > SETTLE_SECONDS:
                 self._on_behalf(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
 
     def _unload(self, now: Now, effects: Effects) -> None:
-        """Take off what nobody has used for as long as it is kept."""
+        """Unload the instances whose keep-alive has expired."""
         state = self._context.tentative
-        kept = [each for each in state.instances.values() if each.keep_alive_seconds is not None]
-        busy = self._busy() if kept else ()
-        for instance in [each for each in kept if is_expired(state, each, now.at, busy)]:
-            name = instance.instance_id
-            self._on_behalf(UnloadInstance(instance_id=name, at=now.at), f"idle-{name}-{state.index}", now, effects)
+        candidates = [candidate for candidate in state.instances.values() if candidate.keep_alive_seconds is not None]
+        busy = self._busy() if candidates else ()
+        for instance in [candidate for candidate in candidates if is_expired(state, candidate, now.at, busy)]:
+            instance_id = instance.instance_id
+            self._on_behalf(
+                UnloadInstance(instance_id=instance_id, at=now.at), f"idle-{instance_id}-{state.index}", now, effects
+            )
 
     def _busy(self) -> set[str]:
-        """The instances with open chats, by what their nodes say, and those of whose chats no node has told yet."""
+        """Return the instances that have running requests, or whose rank 0 node has not reported yet."""
         context = self._context
-        placed = ((each.instance_id, each.shards[0].node_id) for each in context.tentative.instances.values())
-        others = {
-            name for name, node_id in placed if node_id != context.node_id and context.membership.is_busy(node_id, name)
+        owners = (
+            (instance.instance_id, instance.shards[0].node_id) for instance in context.tentative.instances.values()
+        )
+        remote = {
+            instance_id
+            for instance_id, node_id in owners
+            if node_id != context.node_id and context.membership.is_busy(node_id, instance_id)
         }
-        return others | set(context.tending.busy)
+        return remote | set(context.tending.busy)
 
     def _on_behalf(self, command: Command, command_id: str, now: Now, effects: Effects) -> None:
         by = By(node=self._context.node_id)
@@ -279,12 +293,12 @@ _REPEATED = ReportNode | ReportSilence | ReportRunner | ReportDownload | UnloadI
 
 
 def _is_remembered(submission: Submission) -> bool:
-    """Wishes of people and tasks are remembered by their id: a repetition gets the same answer."""
+    """Return whether the command's ID is logged, so that a retry gets the same result."""
     return not isinstance(submission.command, _REPEATED)
 
 
 def _is_wish(command: Command) -> bool:
-    """What somebody asked for, and not what a node reports."""
+    """Return whether the command is a user request rather than a node report or maintenance."""
     return not isinstance(command, _REPEATED | ReportTask)
 
 

@@ -1,4 +1,4 @@
-"""Membership: who was heard when, and who is silent past the deadline. Opinions about life, never about order."""
+"""Heartbeat-based failure detection. Liveness is a local estimate and never determines the order of the log."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -12,11 +12,11 @@ LOST_SECONDS = 10.0
 
 @dataclass(slots=True)
 class Heard:
-    """The last sign of a node: its incarnation, address, monotonic time, and the live figures it sent.
+    """The latest heartbeat data from a peer. Times are monotonic.
 
-    `since`: when it was first heard without a longer pause. `term`, `head`: how far its log goes; `leads`: it is
-    master, and so many nodes follow it. `busy`: the instances of whose open chats it told; None: it has not told yet.
-    `misses`: the nodes that it said it misses.
+    `alive_since` is the start of uninterrupted contact. `term` and `head` give the end of the peer's log.
+    `follower_count` includes the peer itself, and is 0 unless it is a master. `busy_instances` (those with running
+    requests) and `unreachable_peers` are None until the first heartbeat.
     """
 
     incarnation: int
@@ -33,84 +33,90 @@ class Heard:
 
 
 class Membership:
-    """The signs of life of other nodes, as seen from this one."""
+    """Tracks the liveness of peers as seen from this node."""
 
     def __init__(self) -> None:
-        """Nobody has been heard yet."""
+        """Start with no known peers."""
         self.heard: dict[str, Heard] = {}
         self._looked = float("-inf")
 
     def hear(self, node_id: str, incarnation: int, address: str, now: float) -> Heard | None:
-        """Note a sign of life; None when it comes from an incarnation that was already replaced."""
-        known = self.heard.get(node_id)
-        if known is not None and known.incarnation > incarnation:
+        """Mark a peer as alive and return its status, or None if the incarnation is stale."""
+        peer = self.heard.get(node_id)
+        if peer is not None and peer.incarnation > incarnation:
             return None
-        if known is None or known.incarnation != incarnation:
-            known = self.heard[node_id] = Heard(incarnation, address, now, now)
-        elif now - known.at > SUSPECT_SECONDS:
-            known.since = now
-        known.address, known.at = address, now
-        return known
+        if peer is None or peer.incarnation != incarnation:
+            peer = self.heard[node_id] = Heard(incarnation, address, now, now)
+        elif now - peer.at > SUSPECT_SECONDS:
+            peer.since = now
+        peer.address, peer.at = address, now
+        return peer
 
     def expect(self, node_ids: Iterable[str], now: float) -> None:
-        """Begin to wait, in this order, for members that were not heard yet (a master that just started)."""
+        """Start the failure timeout for members not seen yet, in the given order."""
         for node_id in node_ids:
             if node_id not in self.heard:
                 self.heard[node_id] = Heard(0, "", now)
 
     def silent(self, now: float, seconds: float = LOST_SECONDS) -> list[str]:
-        """Nodes whose last sign is older than `seconds`."""
-        return [node_id for node_id, sign in self.heard.items() if now - sign.at > seconds]
+        """Return the peers last seen more than `timeout_seconds` ago."""
+        return [node_id for node_id, peer in self.heard.items() if now - peer.at > seconds]
 
     def woke(self, now: float) -> float:
-        """To be called often. A node that was asleep itself holds the silence of that while against nobody.
+        """Extend peer timeouts by the time this node was suspended, and return that time in seconds.
 
-        How long it slept.
+        Call this on every tick: a long gap between calls counts as a suspend.
         """
-        slept = now - self._looked if now - self._looked > SUSPECT_SECONDS and self._looked > float("-inf") else 0.0
-        if slept:
-            for sign in self.heard.values():
-                sign.at = max(sign.at, min(now, sign.at + slept))
+        slept_seconds = (
+            now - self._looked if now - self._looked > SUSPECT_SECONDS and self._looked > float("-inf") else 0.0
+        )
+        if slept_seconds:
+            for peer in self.heard.values():
+                peer.at = max(peer.at, min(now, peer.at + slept_seconds))
         self._looked = now
-        return slept
+        return slept_seconds
 
     def is_suspect(self, node_id: str, now: float) -> bool:
-        """Whether a node missed three pulses."""
-        sign = self.heard.get(node_id)
-        return sign is not None and now - sign.at > SUSPECT_SECONDS
+        """Return whether a peer has missed three heartbeats."""
+        peer = self.heard.get(node_id)
+        return peer is not None and now - peer.at > SUSPECT_SECONDS
 
     def lives(self, node_id: str, now: float) -> bool:
-        """Whether a node was heard of late."""
-        sign = self.heard.get(node_id)
-        return sign is not None and sign.address != "" and now - sign.at <= SUSPECT_SECONDS
+        """Return whether a peer was seen within the last three heartbeat intervals."""
+        peer = self.heard.get(node_id)
+        return peer is not None and peer.address != "" and now - peer.at <= SUSPECT_SECONDS
 
     def misses(self, state: State, node_id: str, now: float) -> list[str]:
-        """The other nodes than this one that were not heard of late, or do not follow the master that it follows."""
-        others = (each for each in state.nodes if each != node_id)
-        return [each for each in others if not self._follows(each, state, now)]
+        """Return the members other than `node_id` that are not alive or do not follow the current master."""
+        others = (peer_id for peer_id in state.nodes if peer_id != node_id)
+        return [peer_id for peer_id in others if not self._follows(peer_id, state, now)]
 
     def _follows(self, node_id: str, state: State, now: float) -> bool:
-        sign = self.heard.get(node_id)
-        if sign is None or not self.lives(node_id, now):
+        peer = self.heard.get(node_id)
+        if peer is None or not self.lives(node_id, now):
             return False
-        return node_id == state.master or (sign.term == state.term and state.master not in (sign.misses or ()))
+        return node_id == state.master or (peer.term == state.term and state.master not in (peer.misses or ()))
 
     def is_vouched_for(self, node_id: str, state: State, now: float) -> bool:
-        """Whether another node that follows the master has heard this one of late, though the master has not."""
-        others = [sign for each, sign in self.heard.items() if each != node_id and self._follows(each, state, now)]
-        return any(sign.misses is not None and node_id not in sign.misses for sign in others)
+        """Return whether another follower of the master reports that it can still reach `node_id`."""
+        others = [
+            peer for peer_id, peer in self.heard.items() if peer_id != node_id and self._follows(peer_id, state, now)
+        ]
+        return any(peer.misses is not None and node_id not in peer.misses for peer in others)
 
     def addresses(self, state: State, node_id: str) -> dict[str, str]:
-        """Where the other nodes than this one were heard last, or are said to be."""
-        heard = {each: sign.address for each, sign in self.heard.items() if each in state.nodes and sign.address}
-        said = {each: node.facts.addresses[0] for each, node in state.nodes.items() if node.facts.addresses}
-        return {each: address for each, address in (said | heard).items() if each != node_id}
+        """Map each member other than `node_id` to its last observed address, or else its advertised one."""
+        observed = {
+            peer_id: peer.address for peer_id, peer in self.heard.items() if peer_id in state.nodes and peer.address
+        }
+        advertised = {peer_id: node.facts.addresses[0] for peer_id, node in state.nodes.items() if node.facts.addresses}
+        return {peer_id: address for peer_id, address in (advertised | observed).items() if peer_id != node_id}
 
     def is_busy(self, node_id: str, instance_id: str) -> bool:
-        """Whether a node answers chats of an instance, by what it told last; one that has not told yet may do so."""
-        sign = self.heard.get(node_id)
-        return sign is None or sign.busy is None or instance_id in sign.busy
+        """Return whether a peer has running requests on an instance. Assume so until its first heartbeat."""
+        peer = self.heard.get(node_id)
+        return peer is None or peer.busy is None or instance_id in peer.busy
 
     def forget(self, node_id: str) -> None:
-        """The node is gone."""
+        """Stop tracking a peer."""
         self.heard.pop(node_id, None)

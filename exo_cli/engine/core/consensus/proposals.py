@@ -1,8 +1,4 @@
-"""Askers: who waits for the answers to what, on this node. Each gets exactly one.
-
-A client asks for one thing, another node hands in several and is answered once all of them are. A follower passes on
-what its clients want, and gives them the master's answers.
-"""
+"""Tracking of requests that are waiting for command results."""
 
 from dataclasses import dataclass, field
 
@@ -13,13 +9,13 @@ from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import HINT_CHARACTERS, Answer, Answers, Refusal
 
 RECENT_KEPT = 4096
-# Refusals that say nothing of the wish: asked again it may be granted.
+# Rejections that are not cached, because a retry may succeed.
 _PASSING = frozenset({"read_only", "unavailable"})
 
 
 @dataclass(slots=True)
 class Waiting:
-    """Somebody who waits for answers: a client of this node (one), or another node (all of a Submit)."""
+    """A local client's command or a peer's batch of commands, with the results so far."""
 
     reply_to: object
     submissions: tuple[Submission, ...]
@@ -29,20 +25,20 @@ class Waiting:
 
     @property
     def command_ids(self) -> list[str]:
-        return [each.command_id for each in self.submissions]
+        return [submission.command_id for submission in self.submissions]
 
 
 class Askers:
-    """See the module."""
+    """Matches command results to pending requests, and responds to each request exactly once."""
 
     def __init__(self, context: ReplicaContext) -> None:
-        """Nobody waits yet. `_recent`: the last answers, for who asks again."""
+        """Start with no pending requests or cached results."""
         self._context = context
         self._waiting: list[Waiting] = []
         self._recent: dict[str, Answer] = {}
 
     def known(self, command_id: str) -> Answer | None:
-        """What a command was answered of late."""
+        """Return the result of a recently resolved command, if any."""
         return self._recent.get(command_id)
 
     def register(self, waiting: Waiting) -> None:
@@ -50,79 +46,79 @@ class Askers:
         self._waiting.append(waiting)
 
     def answer(self, answer: Answer, effects: Effects) -> None:
-        """Give it to everybody who waits for it, and keep it for who asks again."""
+        """Deliver a command's result to every request waiting for it, and cache it for retries."""
         self._context.settled(answer.command_id, answer.index)
         if answer.refusal is None or answer.refusal.code not in _PASSING:
             self._recent[answer.command_id] = answer
         if len(self._recent) > RECENT_KEPT:
             del self._recent[next(iter(self._recent))]
-        for waiting in list(self._waiting):
-            if answer.command_id not in waiting.command_ids:
+        for request in list(self._waiting):
+            if answer.command_id not in request.command_ids:
                 continue
-            waiting.answers[answer.command_id] = answer
-            if len(waiting.answers) == len(waiting.command_ids):
-                self._waiting.remove(waiting)
-                self._give(waiting, effects)
+            request.answers[answer.command_id] = answer
+            if len(request.answers) == len(request.command_ids):
+                self._waiting.remove(request)
+                self._give(request, effects)
 
     def _give(self, waiting: Waiting, effects: Effects) -> None:
-        answers = tuple(waiting.answers[command_id] for command_id in waiting.command_ids)
+        results = tuple(waiting.answers[command_id] for command_id in waiting.command_ids)
         if waiting.is_peer:
-            self._context.reply(waiting.reply_to, Answers(answers=answers), effects)
+            self._context.reply(waiting.reply_to, Answers(answers=results), effects)
         else:
-            effects.responses.append(ClientResponse(waiting.reply_to, answers[0]))
+            effects.responses.append(ClientResponse(waiting.reply_to, results[0]))
 
     def answered(self, answers: Answers, now: Now, effects: Effects) -> None:
-        """The master's answers to what this follower handed in. A report that its disk did not take is kept."""
-        follower, done = self._context.follower, set[str]()
-        for answer in answers.answers:
-            refusal = answer.refusal if answer.status == "refused" else None
-            if refusal is not None:
-                effects.journal.append(JournalEntry("refused", {"code": refusal.code, "reason": refusal.reason}))
-            if refusal is not None and refusal.code == "read_only" and self._context.is_own(answer.command_id):
+        """Resolve forwarded commands. Local reports that the master failed to write stay queued."""
+        follower, resolved_ids = self._context.follower, set[str]()
+        for result in answers.answers:
+            rejection = result.refusal if result.status == "refused" else None
+            if rejection is not None:
+                effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
+            if rejection is not None and rejection.code == "read_only" and self._context.is_own(result.command_id):
                 follower.pause(now)
-            elif answer.status != "unknown":
-                done.add(answer.command_id)
-        follower.outbox = [each for each in follower.outbox if each.command_id not in done]
-        for answer in answers.answers:
-            if answer.command_id in done:
-                self.answer(answer, effects)
+            elif result.status != "unknown":
+                resolved_ids.add(result.command_id)
+        follower.outbox = [submission for submission in follower.outbox if submission.command_id not in resolved_ids]
+        for result in answers.answers:
+            if result.command_id in resolved_ids:
+                self.answer(result, effects)
 
     def expire(self, now: Now, effects: Effects) -> None:
-        """Who waited past the deadline gets `unknown`: the command may still happen, asking again is harmless."""
-        for waiting in [each for each in self._waiting if now.seconds > each.deadline]:
-            self._waiting.remove(waiting)
-            for command_id in waiting.command_ids:
-                waiting.answers.setdefault(command_id, Answer(command_id=command_id, status="unknown"))
+        """Respond with "unknown" to timed-out requests. The commands may still commit, and are safe to retry."""
+        for request in [pending for pending in self._waiting if now.seconds > pending.deadline]:
+            self._waiting.remove(request)
+            for command_id in request.command_ids:
+                request.answers.setdefault(command_id, Answer(command_id=command_id, status="unknown"))
                 self._context.follower.forget(command_id)
-            self._give(waiting, effects)
+            self._give(request, effects)
 
     def lead(self, index: int) -> None:
-        """This node is master. What another one answered counts as far as this log goes, up to `index`."""
+        """On becoming master, drop cached results that the local log, which ends at `index`, does not contain."""
         self._recent = {
-            command_id: answer
-            for command_id, answer in self._recent.items()
-            if answer.index is not None and answer.index <= index
+            command_id: result
+            for command_id, result in self._recent.items()
+            if result.index is not None and result.index <= index
         }
 
     def step_down(self, effects: Effects) -> list[Submission]:
-        """Another node is master. Other nodes turn to it themselves; this gives out what clients here asked for."""
-        peers = [each for each in self._waiting if each.is_peer]
-        self._waiting = [each for each in self._waiting if not each.is_peer]
-        refusal = Refusal(code="not_master", reason="this node is not the master any more")
-        for waiting in peers:
-            self._context.reply(waiting.reply_to, refusal, effects)
+        """Reject pending peer requests, and return local clients' commands for forwarding to the new master."""
+        peer_requests = [entry for entry in self._waiting if entry.is_peer]
+        self._waiting = [entry for entry in self._waiting if not entry.is_peer]
+        rejection = Refusal(code="not_master", reason="this node is no longer the master")
+        for request in peer_requests:
+            self._context.reply(request.reply_to, rejection, effects)
         self._recent.clear()  # another master may have decided otherwise
-        return [each for waiting in self._waiting for each in waiting.submissions]
+        return [entry for request in self._waiting for entry in request.submissions]
 
 
 def refusal_of(command_id: str, refused: Refused) -> Answer:
-    """A no of the decider."""
-    refusal = Refusal(
+    """Convert a decider rejection to a command result within the wire size limits."""
+    rejection = Refusal(
         code=refused.code,
         reason=refused.reason[:2000],
-        # Half a command would do something else.
+        # Omit a long hint: a truncated shell command could do something else.
         hint=refused.hint if len(refused.hint or "") <= HINT_CHARACTERS else None,
         exit_code=int(refused.exit_code),
         details=refused.details,
     )
-    return Answer(command_id=command_id, status="refused", refusal=refusal)
+    return Answer(command_id=command_id, status="refused", refusal=rejection)

@@ -1,9 +1,7 @@
-"""The replica: the one door into the core. `step(input, now)` takes everything that a node hears and gives Effects.
+"""The replica, a node's sans-IO state machine: `step(input, now)` returns the effects to execute.
 
-It holds the machines of a node together: consensus (the order), follower and sequencer (catching up), membership (who
-lives), tending (this machine's runners and chats), and the state. Effects are carried out in the order of the fields
-of `Effects`: nobody hears of an event that is not in the log. Nothing of an append is applied, sent
-or answered before `Appended` comes back; the master decides on its tentative state and answers from the committed one.
+It dispatches inputs to the election, master, follower, failure detector and reconciler components. The caller must
+execute effects in the field order of `Effects`, so that no event is visible before it is durable.
 """
 
 from collections.abc import Sequence
@@ -53,7 +51,7 @@ RETRY_SECONDS = 1.0
 
 
 class Replica:
-    """One node's part of the cluster, without any IO. Construct it from what the log holds, then feed it."""
+    """One node's deterministic state machine. Construct it from the recovered log, then call `start` and `step`."""
 
     def __init__(
         self,
@@ -66,8 +64,9 @@ class Replica:
         seeds: Sequence[str] = (),
         voted: Vote | None = None,
     ) -> None:
-        """`incarnation` grows with every start of this node; `seeds` are addresses of nodes that may know a master;
-        `voted` is the last vote that the disk was given.
+        """Build the components around the recovered `state` and the persisted `last_vote`.
+
+        `incarnation` increases with every start of the node. `seeds` are addresses of nodes that may know the master.
         """
         self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds)
         self.replication = Replication(context)
@@ -138,9 +137,7 @@ class Replica:
         return self.context.waits_for(now)
 
     def start(self, now: Now) -> Effects:
-        """The first step: a node that is alone, and that nobody sent elsewhere, begins a term; others seek a master, or
-        elect one. A node that was master of itself alone goes where its seeds send it.
-        """
+        """Become master if this node is alone and has no seeds. Otherwise, subscribe to the known peers."""
         effects = Effects()
         self.identity.started = now.seconds
         self.context.led(now.seconds)
@@ -153,7 +150,7 @@ class Replica:
         return effects
 
     def step(self, given: Input, now: Now) -> Effects:
-        """Everything that happens to a node goes through here. See the module for the order of the effects."""
+        """Process one input and return the effects to execute."""
         effects = Effects()
         match given:
             case Tick():
@@ -194,7 +191,7 @@ class Replica:
 
     def _act(self, now: Now, effects: Effects) -> None:
         if not self.is_master and self.tending.busy != self.replication.told_busy:
-            self.replication.tell(now, effects)  # the master unloads what nobody uses
+            self.replication.tell(now, effects)  # promptly, since the master unloads idle instances
         effects.actions += [*self.tending.stranded(self.state), *self.tending.downloads.unwanted(self.state)]
         if self.is_member:
             effects.actions += self.tending.actions(self.state, now.seconds)
@@ -202,9 +199,9 @@ class Replica:
     # Time --------------------------------------------------------------------------------------------------------
 
     def _tick(self, now: Now, effects: Effects) -> None:
-        slept = self.membership.woke(now.seconds)
+        slept_seconds = self.membership.woke(now.seconds)
         self.follower.term, self.follower.leads = self.election.term, self.replication.leads(now.seconds)
-        self.election.tick(now, slept, effects)
+        self.election.tick(now, slept_seconds, effects)
         self.merging.tick(now, effects)
         self.mastery.report_all(self.tending.tick(now.seconds), now, effects)
         if self.is_master:
@@ -218,7 +215,7 @@ class Replica:
             self.replication.tell(now, effects)
 
     def _try_again(self, now: Now, effects: Effects) -> None:
-        """What the disk did not take a while ago: the beginning of the term, then this node's own reports in order."""
+        """Propose the start of the term and the postponed reports again, once the retry delay has passed."""
         if now.seconds < self._next_try:
             return
         if not self.context.has_begun:
@@ -226,7 +223,7 @@ class Replica:
         for submission in self.context.reports.take_postponed():
             self.mastery.decide(submission, now, effects)
 
-    # Order -------------------------------------------------------------------------------------------------------
+    # Log ---------------------------------------------------------------------------------------------------------
 
     def _committed(self, records: list[Record], now: Now, effects: Effects) -> None:
         for record in records:
@@ -238,19 +235,19 @@ class Replica:
         self.context.settle_reports()
         self.learning.followed(now, effects)
         if len(self.state.voters) == 1 or self.node_id in self.state.voters:
-            self.replication.tell(now, effects)  # whoever asked waits for somebody else to have it
+            self.replication.tell(now, effects)  # a client may be waiting for replication
 
     def _append_failed(self, error: str, now: Now, effects: Effects) -> None:
-        lost = self.context.consensus.drop_tail()
+        dropped = self.context.consensus.drop_tail()
         if self.is_master:
             self.context.tentative = self.state.copy()
             self._next_try = now.seconds + RETRY_SECONDS
-            self.mastery.failed(lost, error, effects)
+            self.mastery.failed(dropped, error, effects)
         else:
             self.follower.sequencer.reset(self.context.consensus.last_index + 1)
             if self.follower.link.phase != "seeking":
                 self.follower.link.phase = "catching"
-        effects.journal.append(JournalEntry("append failed", {"error": error, "records": len(lost)}))
+        effects.journal.append(JournalEntry("append failed", {"error": error, "records": len(dropped)}))
 
     # Messages ----------------------------------------------------------------------------------------------------
 
@@ -259,7 +256,7 @@ class Replica:
         return self.context.header()
 
     def envelope(self, body: Message) -> Envelope:
-        """A message of this node."""
+        """Wrap a message with this node's cluster, identity and version."""
         return Envelope(
             cluster=self.cluster_id,
             source=self.node_id,

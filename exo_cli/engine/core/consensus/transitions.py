@@ -1,4 +1,4 @@
-"""Reigns: this node begins a term as master, steps down, or goes on under another master."""
+"""Transitions between the master and follower roles."""
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
@@ -11,10 +11,10 @@ from exo_cli.engine.core.protocol.commands import Submission
 
 
 class Reign:
-    """See the module."""
+    """Changes this node's role and carries pending commands over to the new master."""
 
     def __init__(self, context: ReplicaContext, mastery: Mastery, askers: Askers, replication: Replication) -> None:
-        """`_is_alone`: in this node's own term no other node votes at first."""
+        """Connect to the components that a role change affects."""
         self._context = context
         self._mastery = mastery
         self._askers = askers
@@ -22,26 +22,26 @@ class Reign:
         self._is_alone = True
 
     def begin(self, term: int, now: Now, effects: Effects, *, alone: bool = False) -> None:
-        """Be master of a term, `alone`: with no other voter. What waited for a master is decided here."""
+        """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""
         context = self._context
         context.master_since = context.follower.since = context.master_since if context.is_master else term
         context.consensus.take_over(term)
         context.tentative, self._is_alone = context.state.copy(), alone
-        others = context.membership.addresses(context.state, context.node_id)
-        context.membership.expect(others, now.seconds)
-        effects.messages += [Subscribe(address, "gossip") for address in others.values()]
+        peers = context.membership.addresses(context.state, context.node_id)
+        context.membership.expect(peers, now.seconds)
+        effects.messages += [Subscribe(address, "gossip") for address in peers.values()]
         self.write_beginning(now, effects)
         self._askers.lead(context.state.index)
-        waiting = [*self._said_again(context.state.index), *context.follower.outbox]
+        pending = [*self._said_again(context.state.index), *context.follower.outbox]
         context.follower.outbox = []
-        for submission in {each.command_id: each for each in waiting}.values():
+        for submission in {queued.command_id: queued for queued in pending}.values():
             self._mastery.decide(submission, now, effects)
 
     def write_beginning(self, now: Now, effects: Effects) -> None:
-        """The first records of the term; again, when the disk did not take them."""
+        """Propose the first records of the term. Called again if their append fails."""
         context, by = self._context, By(node=self._context.node_id)
-        made_of = (context.node_id, str(context.incarnation), now.at.isoformat())
-        cluster_id = context.state.cluster_id or derived("c", *made_of)
+        id_parts = (context.node_id, str(context.incarnation), now.at.isoformat())
+        cluster_id = context.state.cluster_id or derived("c", *id_parts)
         self._replication.begin()
         context.propose([TermStarted(master=context.node_id, cluster_id=cluster_id)], by, now, effects)
         if self._is_alone and context.tentative.voters != (context.node_id,):
@@ -51,33 +51,33 @@ class Reign:
                 context.propose([MajorityRequired()], by, now, effects)
             else:
                 effects.journal.append(
-                    JournalEntry("not strict", {"why": "--strict is for the node that founds a cluster"})
+                    JournalEntry("not strict", {"why": "--strict only applies when creating a cluster"})
                 )
         self._mastery.report_myself(now, effects)
 
     def step_down(self, address: str, now: Now, effects: Effects) -> None:
-        """Follow the master that is there, or whom the node at this address knows."""
+        """Become a follower and look for the new master, starting at `address` if it is not empty."""
         context = self._context
         effects.journal.append(JournalEntry("stepped down", {"address": address, "term": context.consensus.term}))
         context.consensus.step_down()
         context.led(now.seconds)
         peers = context.membership.addresses(context.state, context.node_id)
         context.follower.step_down(peers.values(), context.state.index + 1)
-        context.reports.take_postponed()  # they are handed in to whoever is master
+        context.reports.take_postponed()  # they are resubmitted to the new master
         self._mastery.step_down()
         context.follower.outbox = self._askers.step_down(effects)
         context.follower.turn_to(address, effects)
 
     def hand_in_again(self, after: int, now: Now, effects: Effects) -> None:
-        """Another master leads, and what this log had behind `after` may not be in its own."""
+        """Send a new master the reports it may lack beyond `after_index`, ahead of other queued commands."""
         follower = self._context.follower
-        reports = {each.command_id: each for each in self._said_again(after)}
-        others = (each for each in follower.outbox if each.command_id not in reports)
+        reports = {submission.command_id: submission for submission in self._said_again(after)}
+        others = (submission for submission in follower.outbox if submission.command_id not in reports)
         follower.outbox = [*reports.values(), *others]
         follower.submit(now, effects)
 
     def _said_again(self, after: int) -> list[Submission]:
-        """The reports that another master may not have, since this log had them behind `after`; none of them counts."""
+        """Mark the reports logged beyond `after_index` as unacknowledged, and return all pending reports."""
         for report in self._context.reports.doubted(after):
             self._context.tending.doubted(report)
         return self._context.reports.again(after)
