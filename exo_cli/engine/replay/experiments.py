@@ -1,9 +1,4 @@
-"""Trials: a cure tried on a log, the least log that shows a fault (as a test), the first point where a thing holds.
-
-Rerunning: a recording of `exo node start --record` from its file through `core.rerun`, a line at a time.
-
-Reducing: a log folded with another reducer too, which somebody wrote or is about to change.
-"""
+"""Debugging modes of `exo replay`: compare reducers, rerun a recording, and edit, shrink or bisect a log."""
 
 import importlib
 import json
@@ -38,23 +33,23 @@ _EXAMPLE = "exo replay LOG --reducer exo_cli.engine.core.reducer:apply"
 
 
 def part(path: str, name: str, lenient: Lenient) -> dict[str, object]:
-    """Where the reducer `MODULE:FUNCTION` and ours part ways, and the exit code.
+    """Find where the reducer `MODULE:FUNCTION` diverges from the built-in one. Return the report and exit code.
 
     Raises:
-        UsageError: it is not called so, or cannot be imported.
-        FailedError: it raised.
-        NotFoundError, BadDataError: see `replay`.
+        UsageError: The name is malformed or cannot be imported.
+        FailedError: The reducer raised an exception.
+        NotFoundError, BadDataError: The log is missing or invalid.
     """
-    parting = Parting(reducer_called(name))
+    comparison = Parting(reducer_called(name))
 
-    def see(*seen: Any) -> None:
+    def see(*args: Any) -> None:
         try:
-            with redirect_stdout(sys.stderr):  # what it prints is no answer of ours
-                parting.see(*seen)
+            with redirect_stdout(sys.stderr):  # keep the reducer's prints out of the command's output
+                comparison.see(*args)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            index = seen[1].index
+            index = args[1].index
             raise FailedError(
                 f"{name} raised at record {index}: {_told(error)}",
                 f"exo replay {shlex.quote(path)} --events --from {index} --to {index}",
@@ -64,13 +59,13 @@ def part(path: str, name: str, lenient: Lenient) -> dict[str, object]:
         fold = fold_of(source)
         fold.watch(see)
         fold_source(fold, source, lenient)
-    item = parting.item(fold.state) | {"torn_tail": fold.torn_tail}
-    code = ExitCode.OK if parting.event is None else ExitCode.DIFFERS
+    item = comparison.item(fold.state) | {"torn_tail": fold.torn_tail}
+    code = ExitCode.OK if comparison.event is None else ExitCode.DIFFERS
     return {"revision": fold.state.index, "item": item, "exit_code": int(code)}
 
 
 def _told(error: BaseException) -> str:
-    """An error of code that is not ours, which may fail once more when it is asked what it is."""
+    """Format an exception from user code, whose `__str__` may itself raise."""
     try:
         return f"{type(error).__name__}: {error}"
     except Exception:
@@ -78,25 +73,25 @@ def _told(error: BaseException) -> str:
 
 
 def reducer_called(name: str) -> Reducer:
-    """The function `MODULE:FUNCTION`; modules are looked for where the command is run, too. Raises UsageError."""
+    """Import `MODULE:FUNCTION`, also searching the working directory. Raises UsageError."""
     module, colon, function = name.partition(":")
     if not (module and colon and function):
-        raise UsageError(f"not MODULE:FUNCTION: {name!a}", _EXAMPLE)
-    here = str(Path.cwd())
-    if here not in sys.path:
-        sys.path.append(here)
+        raise UsageError(f"invalid reducer {name!a}: expected MODULE:FUNCTION", _EXAMPLE)
+    cwd = str(Path.cwd())
+    if cwd not in sys.path:
+        sys.path.append(cwd)
     try:
         with redirect_stdout(sys.stderr):
-            found: object = importlib.import_module(module)
-        for each in function.split("."):
-            found = getattr(found, each)
+            target: object = importlib.import_module(module)
+        for attribute in function.split("."):
+            target = getattr(target, attribute)
     except KeyboardInterrupt:
         raise
     except BaseException as error:
         raise UsageError(f"{name!a} cannot be imported: {_told(error)}", _EXAMPLE) from error
-    if not callable(found):
-        raise UsageError(f"{name!a} is no function", _EXAMPLE)
-    return cast("Reducer", found)
+    if not callable(target):
+        raise UsageError(f"{name!a} is not callable", _EXAMPLE)
+    return cast("Reducer", target)
 
 
 CHANGES_TOLD = 20
@@ -109,38 +104,38 @@ class _Line(NamedTuple):
 
 
 def rerun(path: str) -> dict[str, object]:
-    """How many inputs were stepped, the first whose effects differ, and the exit code: 10 when there is one.
+    """Replay a recording, and return the input count, first difference and exit code (10 if effects differ).
 
     Raises:
-        NotFoundError: there is no such file.
-        BadDataError: it is no recording, a newer one, or damaged before its last line.
+        NotFoundError: The file does not exist.
+        BadDataError: The file is not a recording, has a newer format, or is corrupt before its last line.
     """
     name = "<stdin>" if path == STANDARD_INPUT else path
     with closing(piped_source(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_source(Path(path))) as file:
         lines = _lines(file, name)
         first = next(lines, None)
         if first is None:
-            raise BadDataError(f"{name} holds no recording", "exo node start --record FILE")
+            raise BadDataError(f"{name} is empty: expected a recording", "exo node start --record FILE")
         try:
-            beginning, state = decode_beginning(first.bytes)
+            header, state = decode_beginning(first.bytes)
         except BadLineError as error:
             raise _refusal(name, 1, error) from None
-        machine = Rerun(beginning, state)
-        difference, torn = _step_all(machine, lines, name)
+        replayer = Rerun(header, state)
+        difference, torn_tail = _step_all(replayer, lines, name)
     item: dict[str, object] = {
         "path": name,
-        "format": f"{beginning.kind}/{beginning.format}",
-        "version": beginning.version,
-        "node_id": beginning.node_id,
-        "inputs": machine.steps,
+        "format": f"{header.kind}/{header.format}",
+        "version": header.version,
+        "node_id": header.node_id,
+        "inputs": replayer.steps,
         "difference": None if difference is None else _item(difference),
-        "torn_tail": torn,
+        "torn_tail": torn_tail,
     }
     return {"item": item, "exit_code": ExitCode.OK if difference is None else ExitCode.DIFFERS}
 
 
 def _step_all(machine: Rerun, lines: Iterator[_Line], name: str) -> tuple[Difference | None, str | None]:
-    """The first difference, or what a kill left of a last line; nothing is looked at behind either."""
+    """Replay up to the first difference or torn line, and return (difference, torn tail description)."""
     for line in lines:
         if not line.is_whole:
             return None, f"line {line.number}, {len(line.bytes)} bytes"
@@ -154,13 +149,13 @@ def _step_all(machine: Rerun, lines: Iterator[_Line], name: str) -> tuple[Differ
 
 
 def _lines(file: BinaryIO, name: str) -> Iterator[_Line]:
-    """The lines; of one that is longer than any that is written, nothing is kept."""
+    """Yield numbered lines. Raises BadDataError on a read error or an oversized line."""
     number = 0
     try:
         while line := file.readline(LIMIT_BYTES + 1):
             number += 1
             if len(line) > LIMIT_BYTES:
-                raise _refusal(name, number, BadLineError(f"it is longer than {LIMIT_BYTES} bytes"))
+                raise _refusal(name, number, BadLineError(f"longer than {LIMIT_BYTES} bytes"))
             yield _Line(number, line, line.endswith(b"\n"))
     except OSError as error:
         raise BadDataError(f"cannot read {name}: {error.strerror}", f"ls -l {shlex.quote(name)}") from None
@@ -170,19 +165,19 @@ def _refusal(name: str, number: int, error: BadLineError) -> BadDataError:
     is_newer = isinstance(error, NewerFormatError)
     hint = upgrade_command() if is_newer else "exo node start --record FILE"
     details: dict[str, object] = {"path": name, "line": number}
-    return BadDataError(f"{name}: line {number} cannot be used: {error}", hint, details=details)
+    return BadDataError(f"{name}: line {number} is invalid: {error}", hint, details=details)
 
 
 def _item(difference: Difference) -> dict[str, object]:
-    told = difference.changes[:CHANGES_TOLD]
+    changes = difference.changes[:CHANGES_TOLD]
     return {
         "input": difference.number,
         "line": difference.number + 1,
         "type": difference.step.input["type"],
-        "fields": {name: each for name, each in difference.step.input.items() if name != "type"},
+        "fields": {name: value for name, value in difference.step.input.items() if name != "type"},
         "at": moment(difference.step.at),
-        "changes": [{"path": path, "recorded": recorded, "now": now} for path, recorded, now in told],
-        "more_changes": len(difference.changes) - len(told),
+        "changes": [{"path": path, "recorded": recorded, "now": actual} for path, recorded, actual in changes],
+        "more_changes": len(difference.changes) - len(changes),
     }
 
 
@@ -190,15 +185,19 @@ EVENT: TypeAdapter[Event] = TypeAdapter(Event)
 _OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
     "==": operator.eq, "!=": operator.ne, "<=": operator.le, ">=": operator.ge, "<": operator.lt, ">": operator.gt,
 }  # fmt: skip
-# A log is written by others: whatever comes from it stands here as a literal, or escaped in a comment.
-_TEST = """# {kind} of {id!a}, cut down to what it takes. Fails for as long as the fault is there.
+# Logs are untrusted: insert their content only as literals, or escaped in a comment. Users keep the generated tests, so
+# import only public names.
+_TEST = """# Minimal reproduction of {kind} for {id!a}. Fails until the bug is fixed.
 
 import json
+from datetime import datetime
 
-from exo_cli.engine.core.experiments import Recorded
-from exo_cli.engine.core.history import Placed
+from pydantic import TypeAdapter
+
+from exo_cli.engine.core.events import Event
+from exo_cli.engine.core.experiments import InMemoryLog
+from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.state import load
-from exo_cli.engine.replay.experiments import EVENT, at_of
 
 BASE = json.loads({base!r})
 EVENTS = [
@@ -207,102 +206,105 @@ EVENTS = [
 
 
 def test_no_{name}():
-    placed = [
-        Placed(index, EVENT.validate_json(event), at_of(at))
+    adapter = TypeAdapter(Event)
+    events = [
+        IndexedEvent(index, adapter.validate_json(event), datetime.fromisoformat(at) if at else None)
         for index, (at, event) in enumerate(EVENTS, BASE["index"] + 1)
     ]
-    found = Recorded(timed={timed}, base=load(BASE)).judge(placed).in_order()
-    assert [(each.kind, each.id, each.why) for each in found] == []
+    findings = InMemoryLog(timed={timed}, base=load(BASE)).check_invariants(events).sorted_by_index()
+    assert [(finding.kind, finding.id, finding.why) for finding in findings] == []
 """
 
 
 def recorded(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> Recorded:
-    """All events of a log, in memory. Raises what `replay` raises."""
+    """Load all events of a log into memory. Raises NotFoundError or BadDataError."""
     with Source(path) as source:
-        fold, events = fold_of(source), Recorded()
-        fold.watch(events.see)
+        fold, log = fold_of(source), Recorded()
+        fold.watch(log.see)
         fold_source(fold, source, Lenient(skip_bad, skip_unknown))
-        events.timed = fold.timed
-    return events
+        log.timed = fold.timed
+    return log
 
 
 def trial(path: str, without: Sequence[int], added: Sequence[tuple[int, str]]) -> dict[str, object]:
-    """What a log shows without some events, and with others put in before some.
+    """Check a log with some events removed or inserted, and report how its findings change.
+
+    `without` lists the indexes to remove. `added` pairs an index with an event file to insert before it.
 
     Raises:
-        NotFoundError: no such index, no such file.
-        BadDataError: a file that holds no event.
+        NotFoundError: An index or file does not exist.
+        BadDataError: A file does not contain a valid event.
     """
-    events = recorded(path)
-    first = events.base.index + 1
-    end = events.placed[-1].index + 1 if events.placed else first
+    log = recorded(path)
+    first = log.base.index + 1
+    end = log.placed[-1].index + 1 if log.placed else first
     for index in (*without, *(index for index, _ in added)):
         if not first <= index <= end:
             raise NotFoundError(
-                f"the log has no record {index}: it has {first} to {end - 1}", f"exo replay {shown(path)}"
+                f"the log has no record {index}: valid indexes are {first} to {end - 1}", f"exo replay {shown(path)}"
             )
-    edited = events.edited(without, [(index, _event(Path(file))) for index, file in added])
-    told = tried(events, edited)
+    edited = log.edited(without, [(index, _event(Path(file))) for index, file in added])
+    result = tried(log, edited)
     return {
-        "findings": [each.item() for each in told.findings.in_order()],
-        "vanished": [each.item() for each in told.vanished],
-        "new": [each.item() for each in told.new],
-        "grave": told.findings.is_grave,
+        "findings": [finding.item() for finding in result.findings.in_order()],
+        "vanished": [finding.item() for finding in result.vanished],
+        "new": [finding.item() for finding in result.new],
+        "grave": result.findings.is_grave,
     }
 
 
 def _event(file: Path) -> Event:
-    """An event of ours, or one as the public system writes it."""
+    """Load an event from a JSON file in the native or upstream exo format."""
     try:
         value = json.loads(_text(file))
         if isinstance(value, dict) and "type" not in value and len(cast("dict[str, object]", value)) == 1:
             [(kind, fields)] = cast("dict[str, dict[str, object]]", value).items()
             event = Translator().translate(kind, fields)
             if event is None:
-                raise ValueError(f"{kind} changes no state")
+                raise ValueError(f"{kind} does not affect the state")
             return event
         return EVENT.validate_python(value)
     except OSError as error:
-        raise NotFoundError(f"cannot read the event {file}: {error.strerror}", f"ls -l {shown(file)}") from None
+        raise NotFoundError(f"cannot read event file {file}: {error.strerror}", f"ls -l {shown(file)}") from None
     except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(str(each) for each in first["loc"])
-        raise BadDataError(f"{file} holds no event: {where} {first['msg']}", "exo replay --help") from None
+        first_error = error.errors()[0]
+        location = ".".join(str(part) for part in first_error["loc"])
+        raise BadDataError(f"{file}: invalid event: {location} {first_error['msg']}", "exo replay --help") from None
     except (ValueError, RecursionError) as error:
-        raise BadDataError(f"{file} holds no event: {error}", "exo replay --help") from None
+        raise BadDataError(f"{file}: invalid event: {error}", "exo replay --help") from None
 
 
 def _text(file: Path) -> bytes:
-    with file.open("rb") as opened:
-        found = opened.read(LINE_LIMIT_BYTES + 1)
-    if len(found) > LINE_LIMIT_BYTES:
-        raise ValueError(f"it is longer than {LINE_LIMIT_BYTES} bytes")
-    return found
+    with file.open("rb") as stream:
+        data = stream.read(LINE_LIMIT_BYTES + 1)
+    if len(data) > LINE_LIMIT_BYTES:
+        raise ValueError(f"longer than {LINE_LIMIT_BYTES} bytes")
+    return data
 
 
 def shrink(path: str, wanted: str) -> tuple[Finding, list[Placed], str]:
-    """The least log that shows a finding (`KIND:ID`, or either of them), and a test around it.
+    """Minimize a log for the finding `KIND:ID`, `KIND` or `ID`. Return the finding, events and pytest source.
 
     Raises:
-        NotFoundError: there is no such finding.
-        UsageError: there are several.
+        NotFoundError: No finding matches.
+        UsageError: Several findings match.
     """
-    events = recorded(path)
-    found = [each for each in events.judge(events.placed).in_order() if _is_called(each, wanted)]
-    if not found:
-        raise NotFoundError(f"the log shows no finding {wanted!a}", f"exo replay {shown(path)} --check")
-    if len(found) > 1:
-        lines = "".join(f"\n  {each.kind}:{each.id}" for each in found[:20])
+    log = recorded(path)
+    matches = [candidate for candidate in log.judge(log.placed).in_order() if _is_called(candidate, wanted)]
+    if not matches:
+        raise NotFoundError(f"no finding matches {wanted!a}", f"exo replay {shown(path)} --check")
+    if len(matches) > 1:
+        lines = "".join(f"\n  {candidate.kind}:{candidate.id}" for candidate in matches[:20])
         raise UsageError(
             f"finding {wanted!a} is ambiguous{lines}", f"exo replay {shown(path)} --check", code="ambiguous"
         )
-    [finding] = found
-    placed = shrunk(events, finding)
-    return finding, placed, _written(finding, events, placed)
+    [finding] = matches
+    indexed_events = shrunk(log, finding)
+    return finding, indexed_events, _written(finding, log, indexed_events)
 
 
 def at_of(text: str | None) -> datetime | None:
-    """A time as such a test has it."""
+    """Parse an optional ISO 8601 timestamp. Tests generated by 0.1.0 import this through `replaying.trials`."""
     return None if text is None else datetime.fromisoformat(text)
 
 
@@ -312,11 +314,11 @@ def _is_called(finding: Finding, wanted: str) -> bool:
 
 
 def _written(finding: Finding, events: Recorded, placed: Sequence[Placed]) -> str:
-    """A pytest file in which the finding is what fails."""
+    """Generate a pytest file that fails while the finding reproduces."""
     lines = [
-        f"    ({(each.at.isoformat() if each.at and events.timed else None)!r}, "
-        f"{EVENT.dump_json(each.event, exclude_none=True).decode()!r}),"
-        for each in placed
+        f"    ({(entry.at.isoformat() if entry.at and events.timed else None)!r}, "
+        f"{EVENT.dump_json(entry.event, exclude_none=True).decode()!r}),"
+        for entry in placed
     ]
     return _TEST.format(
         kind=finding.kind,
@@ -329,40 +331,40 @@ def _written(finding: Finding, events: Recorded, placed: Sequence[Placed]) -> st
 
 
 def bisect(path: str, wanted: str) -> int:
-    """The first record after which `PATH op VALUE` holds of the state, or at which a kind of finding began.
+    """Return the first index at which `PATH op VALUE` is true of the state, or a matching finding starts.
 
     Raises:
-        NotFoundError: it holds nowhere.
-        UsageError: it is neither.
+        NotFoundError: The query never matches.
+        UsageError: The query is malformed.
     """
-    events = recorded(path)
-    if (holds := _predicate(wanted)) is not None:
-        index = first_index(events, holds)
+    log = recorded(path)
+    if (predicate := _predicate(wanted)) is not None:
+        index = first_index(log, predicate)
     else:
-        found = [each for each in events.judge(events.placed).in_order() if _is_called(each, wanted)]
-        index = min((each.since_index for each in found), default=None)
+        matches = [candidate for candidate in log.judge(log.placed).in_order() if _is_called(candidate, wanted)]
+        index = min((candidate.since_index for candidate in matches), default=None)
     if index is None:
-        raise NotFoundError(f"{wanted!a} holds nowhere in the log", f"exo replay {shown(path)} --check")
+        raise NotFoundError(f"{wanted!a} never matches in the log", f"exo replay {shown(path)} --check")
     return index
 
 
 def _predicate(text: str) -> Callable[[State], bool] | None:
-    """`PATH op VALUE` as a function of the state; None for a single word."""
-    words = text.split(maxsplit=2)
-    if len(words) == 1:
+    """Parse `PATH op VALUE` into a predicate on the state. Return None for a single word."""
+    parts = text.split(maxsplit=2)
+    if len(parts) == 1:
         return None
-    if len(words) != 3 or words[1] not in _OPERATORS:
+    if len(parts) != 3 or parts[1] not in _OPERATORS:
         raise UsageError(
-            f"not a condition: {text!a} (PATH op VALUE, op one of {' '.join(_OPERATORS)})",
+            f"invalid condition {text!a} (expected PATH op VALUE, op one of {' '.join(_OPERATORS)})",
             "exo replay LOG --bisect 'runners.ID.status.type == RunnerFailed'",
         )
-    path, compare, value = words[0], _OPERATORS[words[1]], _literal(words[2])
+    path, compare, value = parts[0], _OPERATORS[parts[1]], _literal(parts[2])
 
     def holds(state: State) -> bool:
         try:
             return bool(compare(_at(state, path), value))
         except TypeError:
-            return False  # nothing there is neither more nor less than anything
+            return False  # the value is missing or not comparable
 
     return holds
 
@@ -375,17 +377,17 @@ def _literal(text: str) -> object:
 
 
 def _at(value: object, path: str) -> object:
-    """What stands at a path of names with dots between; `.count` is how many there are. None when nothing does."""
+    """Return the value at a dotted path, or None if it is missing. `.count` gives the size of a mapping."""
     while path:
         if isinstance(value, Mapping):
             entries = cast("Mapping[str, object]", value)
-            name = max((each for each in entries if path == each or path.startswith(f"{each}.")), key=len, default=None)
+            name = max((key for key in entries if path == key or path.startswith(f"{key}.")), key=len, default=None)
             if name is None:
                 return len(entries) if path == "count" else None
             value, path = entries[name], path[len(name) + 1 :]
         else:
             name, _, path = path.partition(".")
-            if name.startswith("_") or callable(found := getattr(value, name, None)):
+            if name.startswith("_") or callable(attribute := getattr(value, name, None)):
                 return None
-            value = found
+            value = attribute
     return value

@@ -1,11 +1,4 @@
-"""Recording: folding what the public system recorded, whose events have a place, and neither a time nor a term.
-
-Replay: folding the lines of a log into the state again, and telling what they show.
-
-A pure fold in constant memory: it is fed with headers, records and closings one by one, from the first to the last. The
-state at the base of the first header is taken as it is; what later headers and the closings say is compared with what
-was folded. A log with a gap is folded as it is; behind one, nothing is compared until a header brings a whole state.
-"""
+"""Rebuild the cluster state from a native or upstream exo log, as a pure fold in constant memory."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -29,19 +22,23 @@ from exo_cli.engine.core.tasks import OPEN, GenerationTask, TaskStatus
 
 FORMAT = "exo-log/1"
 Watcher = Callable[[State, Placed, int], None]
-# When something is said to be what a log is mostly about.
+# Thresholds for reporting that one entity dominates the log.
 MOSTLY_EVENTS, MOSTLY_SHARE = 300, 0.2
-# Of so many runners it is known that they were there before.
+# How many stopped runners are remembered, to detect one that reappears.
 SHUT_DOWN_KEPT = 10_000
 
 
 class Fold:
-    """A log, folded as far as it was fed. `check` judges it by the invariants on the way."""
+    """Applies log lines in order and collects findings.
+
+    The first header supplies the initial state. Hashes in later headers and closing lines are verified against the
+    computed state. After a gap, verification pauses until a header supplies a complete state.
+    """
 
     format = FORMAT
 
     def __init__(self, *, check: bool = False) -> None:
-        """Nothing was fed yet."""
+        """Start from an empty state. `check` enables invariant checking."""
         self.state = State()
         self.findings = Findings()
         self.events = 0
@@ -64,22 +61,22 @@ class Fold:
         self._size = 0
 
     def watch(self, watcher: Watcher) -> None:
-        """Have it see each event with the state that it meets, and the bytes that it takes."""
+        """Register a callback that receives the preceding state, the event and its size in bytes, for each event."""
         self._watchers.append(watcher)
 
     def stop_after_time(self, at: datetime) -> None:
-        """`is_done` becomes true at the first record that is later."""
+        """Stop before the first record later than `at`, and set `is_done`."""
         self._stop_time = at
 
     def stop_at(self, index: int) -> None:
-        """`is_done` becomes true at this index, and what is fed after it is passed over."""
+        """Stop after the record at `index`: set `is_done` and ignore further lines."""
         self._stop_index = index
 
     def feed(self, line: Line, size: int = 0) -> None:
-        """Take the next line, which is so many bytes long.
+        """Process the next log line, which is `size` bytes long.
 
         Raises:
-            BadLineError: a header whose state is none.
+            BadLineError: A header contains an invalid state.
         """
         self._size = size
         if type(line) is Record and not self.is_done:
@@ -90,20 +87,22 @@ class Fold:
             self._closing(line)
 
     def skip(self, *, unknown: bool) -> None:
-        """A line was passed over: a whole record of an unknown event, or damage (whose index nobody knows)."""
+        """Count a skipped line: a record with an `unknown` event type, or a corrupt line with no usable index."""
         self._is_whole = False
         self._count("unknown_events" if unknown else "damaged_lines")
         if unknown:
             self.state.index += 1
-            why = f"record {self.state.index} is of an event type that this version does not know"
-            self.findings.add(at_point("unknown_event", self.state.index, why, "exo --version  # needs a newer exo"))
+            message = f"record {self.state.index} has an unknown event type"
+            self.findings.add(
+                at_point("unknown_event", self.state.index, message, "exo --version  # needs a newer exo")
+            )
 
     def tear(self, path: str, offset: int, n_bytes: int) -> None:
-        """The log has a torn tail: so many bytes from the offset on are no record."""
+        """Record that the log ends with an incomplete write of `n_bytes` at `offset`."""
         self.torn_tail = {"path": path, "offset": offset, "bytes": n_bytes}
 
     def mark(self) -> dict[str, object]:
-        """How far a fold without checks has come, beside its state: with both, another one goes on from here."""
+        """Return the progress that `resume` needs in addition to the state. Checker state is not included."""
         return {
             "events": self.events,
             "first_index": self.first_index,
@@ -111,28 +110,28 @@ class Fold:
             "is_whole": self._is_whole,
             "timed": self.timed,
             "last_at": moment(self.last_at),
-            "findings": [each.item() for each in self.findings.in_order()],
+            "findings": [finding.item() for finding in self.findings.in_order()],
             "left_out": self.findings.left_out,
         }
 
     def resume(self, state: State, mark: Mapping[str, Any]) -> None:
-        """Go on from a state and the mark of the fold that had it."""
+        """Continue from a saved state and its checkpoint."""
         self.state, self._has_header, self.is_done = state, True, state.index >= self._stop_index
         self.events, self.first_index = mark["events"], mark["first_index"]
         self.diverged, self._is_whole, self.timed = mark["diverged"], mark["is_whole"], mark["timed"]
         self.last_at = datetime.fromisoformat(mark["last_at"]) if mark["last_at"] else None
-        for each in mark["findings"]:
-            self.findings.add(Finding(**each))
+        for finding in mark["findings"]:
+            self.findings.add(Finding(**finding))
         self.findings.left_out = mark["left_out"]
 
     def pass_time(self, at: datetime) -> None:
-        """It is this late, and nothing more is in the log: what had to be settled by now is not."""
+        """Run the convergence and deadlock checks as if no further event had arrived by `at`."""
         if self._checks is not None:
             self._checks.pass_time(self.state, at)
             judge_standstill(self.findings, self.state, at, timed=self.timed)
 
     def result(self) -> dict[str, object]:
-        """What the log adds up to: the item of the Replay document."""
+        """Finish the checks and return the item of the `Replay` JSON document."""
         if self._check:
             self._checks = self._checks or self._new_checks()
             self._checks.end(self.state)
@@ -150,8 +149,8 @@ class Fold:
         }
 
     def _found(self, finding: Finding) -> dict[str, object]:
-        ours = self.timed or finding.id == LOG
-        return finding.item() if ours else finding.item() | self._translator.advice(*key_of(finding))
+        is_native = self.timed or finding.id == LOG
+        return finding.item() if is_native else finding.item() | self._translator.advice(*key_of(finding))
 
     def _record(self, record: Record) -> None:
         state, index = self.state, record.index
@@ -171,30 +170,30 @@ class Fold:
             return
         self.last_at = record.at
         if self._watchers:
-            placed = Placed(index, record.event, record.at, record.term, record.by, record.cause)
-            self._show(placed, self._size)
+            indexed_event = Placed(index, record.event, record.at, record.term, record.by, record.cause)
+            self._show(indexed_event, self._size)
         if not self._check:
             apply(state, record)
         else:
-            checks = self._checks = self._checks or self._new_checks()
-            touched = checks.before(state, record.event, index, record.at)
+            checker = self._checks = self._checks or self._new_checks()
+            touched = checker.before(state, record.event, index, record.at)
             apply(state, record)
-            checks.after(state, touched, record.event, index, record.at)
+            checker.after(state, touched, record.event, index, record.at)
         self.events += 1
         if index == self._stop_index:
             self.is_done = True
 
     def _take(self, event: Event, index: int, size: int) -> None:
-        """An event that has neither a time nor an author."""
+        """Apply an event that has no timestamp or author."""
         if self._watchers:
             self._show(Placed(index, event), size)
         if not self._check:
             fold_event(self.state, event, index, None)
         else:
-            checks = self._checks = self._checks or self._new_checks()
-            touched = checks.before(self.state, event, index, None)
+            checker = self._checks = self._checks or self._new_checks()
+            touched = checker.before(self.state, event, index, None)
             fold_event(self.state, event, index, None)
-            checks.after(self.state, touched, event, index, None)
+            checker.after(self.state, touched, event, index, None)
         self.state.index = index
         self.events += 1
 
@@ -207,8 +206,8 @@ class Fold:
                     del self._shut_down[next(iter(self._shut_down))]
             elif event.runner_id not in self.state.runners and event.runner_id in self._shut_down:
                 placed = replace(placed, is_back=True)
-        for watcher in self._watchers:
-            watcher(self.state, placed, size)
+        for observer in self._watchers:
+            observer(self.state, placed, size)
 
     def _new_checks(self) -> Checks:
         return Checks(self.state, self.findings, timed=self.timed)
@@ -223,8 +222,8 @@ class Fold:
             self._adopt(header)
         elif header.base_index != self.state.index:
             if header.adopted_from is None:
-                came = f"a segment that begins at {header.base_index + 1} came"
-                self.findings.add(gap(header.base_index + 1, self.state.index, came))
+                description = f"a segment starting at {header.base_index + 1} appears"
+                self.findings.add(gap(header.base_index + 1, self.state.index, description))
             self._adopt(header)
         elif not self._is_whole:
             self._adopt(header)
@@ -234,14 +233,14 @@ class Fold:
         self.is_done = self.state.index >= self._stop_index
 
     def _adopt(self, header: Header) -> None:
-        """Go on from the state that a header brings."""
+        """Replace the state with the snapshot in a segment header."""
         self.timed = header.timed
         try:
             state = load(header.state)
         except ValueError as error:
-            raise BadLineError(f"the header's state cannot be used: {str(error).splitlines()[0]}") from None
+            raise BadLineError(f"invalid state in header: {str(error).splitlines()[0]}") from None
         if state.index != header.base_index:
-            raise BadLineError(f"the header's state is that of record {state.index}, its base {header.base_index}")
+            raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
         self.state, self._is_whole = state, True
         self._compare(header.state_hash, header.base_index, header.version)
         if self._checks is not None:
@@ -249,65 +248,65 @@ class Fold:
 
     def _closing(self, closing: Closing) -> None:
         if closing.index != self.state.index:
-            came = f"a closing of record {closing.index} came"
-            self.findings.add(gap(closing.index + 1, self.state.index, came))
+            description = f"a closing line for record {closing.index} appears"
+            self.findings.add(gap(closing.index + 1, self.state.index, description))
             self._is_whole = False
         elif self._is_whole:
             self._compare(closing.state_hash, closing.index, None)
 
     def _compare(self, recorded: str, index: int, version: str | None) -> None:
-        """The first difference counts; what follows from it is not told again."""
+        """Report the first state hash mismatch only, since later ones follow from it."""
         if not recorded or self.diverged or recorded == (computed := self.state.hash()):
             return
         self.diverged = True
-        why = f"at record {index} the state has the hash {computed}, and the log says {recorded}"
+        message = f"state hash mismatch at record {index}: computed {computed}, recorded {recorded}"
         remedy = f"exo --version  # replay with version {version!a}" if version else "exo --version"
-        self.findings.add(at_point("diverged", index, why, remedy))
+        self.findings.add(at_point("diverged", index, message, remedy))
 
     def _count(self, name: str) -> None:
         self._skipped[name] = self._skipped.get(name, 0) + 1
 
     def _notes(self) -> dict[str, object]:
-        """What is worth knowing and no finding: lines passed over, and finished tasks that nothing takes away."""
+        """Return informational counts that are not findings, such as skipped lines and leftover tasks."""
         notes: dict[str, object] = dict(self._skipped)
-        chats = [each for each in self.state.tasks.values() if isinstance(each, GenerationTask)]
+        generation_tasks = [task for task in self.state.tasks.values() if isinstance(task, GenerationTask)]
         counts = {
-            "worker_tasks": len(self.state.tasks) - len(chats),
-            "cancelled_tasks": sum(each.task_status == TaskStatus.CANCELLED for each in chats),
-            "finished_tasks": sum(each.task_status not in {*OPEN, TaskStatus.CANCELLED} for each in chats),
+            "worker_tasks": len(self.state.tasks) - len(generation_tasks),
+            "cancelled_tasks": sum(task.task_status == TaskStatus.CANCELLED for task in generation_tasks),
+            "finished_tasks": sum(task.task_status not in {*OPEN, TaskStatus.CANCELLED} for task in generation_tasks),
             "findings_left_out": self.findings.left_out,
         }
         return notes | {name: count for name, count in counts.items() if count} | self._mostly()
 
     def _mostly(self) -> dict[str, object]:
-        """What a good part of a longer log is about: a flood, perhaps."""
+        """Return a note if one entity accounts for a large share of a long log, which may indicate an event flood."""
         longest = self._checks.longest_story() if self._checks is not None else None
         if longest is None or longest[1] < max(MOSTLY_EVENTS, MOSTLY_SHARE * self.events):
             return {}
-        (sort, name), events = longest
-        return {"mostly": {"sort": sort, "id": name, "events": events}}
+        (kind, entity_id), events = longest
+        return {"mostly": {"sort": kind, "id": entity_id, "events": events}}
 
 
 UPSTREAM_FORMAT = "exo-explore/events"
 
 
 class RecordingFold(Fold):
-    """The fold of a recording: it is fed with foreign events."""
+    """Folds an upstream exo event log, whose events have no timestamps or terms."""
 
     format = UPSTREAM_FORMAT
 
     def __init__(self, *, check: bool = False) -> None:
-        """Nothing was fed yet."""
+        """Start from an empty state. `on_ignored_event(kind, index, size)` sees events that change no state."""
         super().__init__(check=check)
         self.timed = False
         self.on_counted: Callable[[str, int, int], None] | None = None
 
     def feed_foreign(self, kind: str, fields: Fields, size: int = 0) -> None:
-        """Take the next event, which is so many bytes long; its index is its place.
+        """Translate an upstream event of `size` bytes and apply it at the next index.
 
         Raises:
-            UnknownKindError: an event that is not known.
-            ValueError: one that is not what its kind says.
+            UnknownKindError: The event type is unknown.
+            ValueError: The fields do not match the event type.
         """
         event = self._translator.translate(kind, fields)
         if self.first_index is None:
@@ -323,7 +322,7 @@ class RecordingFold(Fold):
         self.is_done = index == self._stop_index
 
     def pass_over(self, *, unknown: bool) -> None:
-        """An event was passed over; it keeps its place."""
+        """Count an unknown or corrupt event, which still consumes an index."""
         self.state.index += 1
         self._count("unknown_events" if unknown else "damaged_events")
         self.is_done = self.state.index == self._stop_index

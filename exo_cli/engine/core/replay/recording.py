@@ -1,13 +1,8 @@
-"""A rerun: the steps of a recording through a fresh replica, as it is today, and where its effects first differ.
+"""The `exo-record` format, and deterministic replay of a recording through a fresh replica.
 
-A step that raises is an answer too: the recording of a node that died of a bug ends with it.
-
-Steps: what a replica was made of, stepped with and what it answered, as the lines of a recording (`exo-record` 1).
-
-The first line has the arguments of its constructor, each that follows one step. Whoever waits for an answer stands
-there as a number, in inputs and effects alike. Maps of an input keep their order, which a replica goes by; keys of
-effects are sorted. What chats say never goes through a replica, so what a message of theirs holds that came by the
-wrong door is left out.
+The first line holds the replica's constructor arguments. Each later line holds one step: its input and its effects, or
+the exception it raised. Reply handles are stored as integers. Input maps keep their order, which the replica depends
+on; effect keys are sorted. The contents of misrouted data plane and control messages are redacted.
 """
 
 import json
@@ -67,7 +62,7 @@ Plain = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The first step, `replica.start`."""
+    """The input that stands for the initial `Replica.start` call."""
 
 
 Given = Start | Input
@@ -125,7 +120,7 @@ EFFECT_KEYS = {
 
 
 class Beginning(Value):
-    """The first line: what the replica was made of. `version` is that of the program which recorded."""
+    """The replica's constructor arguments. `version` is the exo version, and `voted` the persisted vote."""
 
     kind: Literal["exo-record"] = "exo-record"
     format: int = RECORD_FORMAT
@@ -140,7 +135,7 @@ class Beginning(Value):
 
 
 class Step(Value):
-    """One step: its input, when it was, what the shell had set since the one before, and the effects, both plain."""
+    """One step's serialized input, time and effects. `open_streams` is set if it changed since the last step."""
 
     input: dict[str, object]
     seconds: float
@@ -150,11 +145,11 @@ class Step(Value):
 
     @property
     def now(self) -> Now:
-        """The time of it."""
+        """The time at which the step ran."""
         return Now(self.seconds, self.at)
 
 
-# The data plane's words, and those of command lines: a replica looks at no more than which of them it is.
+# Placeholders for messages that may contain user data. The replica only inspects their type.
 _CONTENTS_LEFT_OUT: dict[type[Message], Message] = {
     Control: Control(method="-"),
     ControlReply: ControlReply(),
@@ -166,15 +161,15 @@ _CONTENTS_LEFT_OUT: dict[type[Message], Message] = {
 
 
 class Tokens:
-    """Numbers for those who wait for an answer, from 0 in order of first appearance. It keeps nobody alive."""
+    """Numbers reply handles from 0 in order of first appearance, holding only weak references."""
 
     def __init__(self) -> None:
-        """Nobody waits."""
+        """Start with no handles."""
         self._numbers: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._next = 0
 
     def number(self, token: object) -> int:
-        """The number of one of them."""
+        """Return a handle's ID, assigning the next one on first use."""
         if token not in self._numbers:
             self._numbers[token] = self._next
             self._next += 1
@@ -182,12 +177,12 @@ class Tokens:
 
 
 def plain(value: object, tokens: Tokens) -> object:
-    """A value as JSON has it; what is no value is somebody who waits."""
+    """Convert an input or effect to JSON types. Objects of unknown type are treated as reply handles."""
     match value:
         case None | bool() | int() | float():
             return value
         case str():
-            return value.encode(errors="backslashreplace").decode()  # of names of files, which may be any bytes
+            return value.encode(errors="backslashreplace").decode()  # file names may contain invalid UTF-8
         case datetime():
             return value.isoformat()
         case Envelope():
@@ -196,9 +191,9 @@ def plain(value: object, tokens: Tokens) -> object:
         case BaseModel():
             return value.model_dump(mode="json", exclude_none=True)
         case dict():
-            return {str(key): plain(each, tokens) for key, each in cast("dict[object, object]", value).items()}
+            return {str(key): plain(item, tokens) for key, item in cast("dict[object, object]", value).items()}
         case list() | tuple():
-            return [plain(each, tokens) for each in cast("Iterable[object]", value)]
+            return [plain(item, tokens) for item in cast("Iterable[object]", value)]
         case _ if type(value) in ENCODINGS:
             tag, keys = ENCODINGS[type(value)]
             return {"type": tag} | {key: plain(getattr(value, name), tokens) for name, key in keys.items()}
@@ -207,26 +202,26 @@ def plain(value: object, tokens: Tokens) -> object:
 
 
 def answered(effects: Effects, tokens: Tokens) -> Plain:
-    """The effects that there are."""
+    """Serialize the non-empty fields of `effects`."""
     return {key: plain(part, tokens) for name, key in EFFECT_KEYS.items() if (part := getattr(effects, name))}
 
 
 def raised(error: Exception) -> Plain:
-    """What stands in place of effects when there are none: a bug of ours."""
+    """Serialize an exception, which is recorded in place of the step's effects."""
     return {"raised": f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()[:500]}
 
 
 def encode_beginning(beginning: Beginning) -> bytes:
-    """The first line."""
+    """Encode the first line of a recording."""
     return beginning.model_dump_json(exclude_none=True).encode() + b"\n"
 
 
 def encode_step(given: Given, now: Now, open_streams: int | None, effects: Plain, tokens: Tokens) -> bytes:
-    """The line of a step."""
-    head: Plain = {"input": plain(given, tokens), "seconds": now.seconds, "at": now.at.isoformat()}
+    """Encode one step as a JSON line."""
+    fields: Plain = {"input": plain(given, tokens), "seconds": now.seconds, "at": now.at.isoformat()}
     if open_streams is not None:
-        head["open_streams"] = open_streams
-    return f'{_json(head)[:-1]},"effects":{_json(effects, is_sorted=True)}}}\n'.encode()
+        fields["open_streams"] = open_streams
+    return f'{_json(fields)[:-1]},"effects":{_json(effects, is_sorted=True)}}}\n'.encode()
 
 
 def _json(value: Plain, *, is_sorted: bool = False) -> str:
@@ -234,30 +229,30 @@ def _json(value: Plain, *, is_sorted: bool = False) -> str:
 
 
 def decode_beginning(line: bytes) -> tuple[Beginning, State]:
-    """What the first line says, and the state in it.
+    """Decode the first line of a recording into its header and initial state.
 
     Raises:
-        NewerFormatError: a newer version wrote it.
-        BadLineError: it is no such line.
+        NewerFormatError: The format version is not supported.
+        BadLineError: The line is not a valid header.
     """
     try:
-        head = _KIND.validate_json(line)
-        if head.get("kind") != "exo-record":
-            raise BadLineError("it is no recording of exo node start --record")
-        if isinstance(written := head.get("format"), int) and written > RECORD_FORMAT:
-            raise NewerFormatError(f"it has format {written}, this version reads up to {RECORD_FORMAT}")
-        beginning = Beginning.model_validate_json(line)
-        return beginning, load(beginning.state)
+        fields = _KIND.validate_json(line)
+        if fields.get("kind") != "exo-record":
+            raise BadLineError("not a recording from exo node start --record")
+        if isinstance(format_version := fields.get("format"), int) and format_version > RECORD_FORMAT:
+            raise NewerFormatError(f"unsupported format {format_version} (this version reads up to {RECORD_FORMAT})")
+        header = Beginning.model_validate_json(line)
+        return header, load(header.state)
     except ValidationError as error:
         raise BadLineError(first_problem(error)) from None
 
 
 def decode_step(line: bytes) -> tuple[Step, Given]:
-    """A step, and its input.
+    """Decode a line into a step and its typed input.
 
     Raises:
-        NewerFormatError: an input that is not known here.
-        BadLineError: it is no such line.
+        NewerFormatError: The input type is unknown.
+        BadLineError: The line is not a valid step.
     """
     try:
         step = Step.model_validate_json(line)
@@ -267,18 +262,18 @@ def decode_step(line: bytes) -> tuple[Step, Given]:
 
 
 def _given(written: Plain) -> Given:
-    name, content = written.get("type"), {key: each for key, each in written.items() if key != "type"}
-    if not isinstance(name, str):
-        raise BadLineError("its input has no type")
-    if name not in INPUTS:
-        raise NewerFormatError(f"unknown input {name!a:.60}, perhaps of a newer version")
-    if unknown := content.keys() - ENCODINGS[INPUTS[name]].keys.values():
-        raise BadLineError(f"unknown field {min(unknown)!a:.60} of {name}")
-    return _adapter(name).validate_python(content)
+    tag, fields = written.get("type"), {key: item for key, item in written.items() if key != "type"}
+    if not isinstance(tag, str):
+        raise BadLineError("input has no type")
+    if tag not in INPUTS:
+        raise NewerFormatError(f"unknown input {tag!a:.60}, possibly from a newer version")
+    if unknown := fields.keys() - ENCODINGS[INPUTS[tag]].keys.values():
+        raise BadLineError(f"unknown field {min(unknown)!a:.60} of {tag}")
+    return _adapter(tag).validate_python(fields)
 
 
 _KIND: TypeAdapter[Plain] = TypeAdapter(dict[str, Any])
-INPUTS: dict[str, type[Given]] = {ENCODINGS[each].tag: each for each in get_args(Given)}
+INPUTS: dict[str, type[Given]] = {ENCODINGS[cls].tag: cls for cls in get_args(Given)}
 
 
 @cache
@@ -291,7 +286,7 @@ def _adapter(name: str) -> TypeAdapter[Given]:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The first step that comes out in another way: its number from 1, and paths with what was there and is now."""
+    """A step whose effects differ from the recording: its 1-based number and (path, recorded, actual) changes."""
 
     number: int
     step: Step
@@ -299,10 +294,10 @@ class Difference:
 
 
 class Rerun:
-    """See the module. `steps` are those that were taken."""
+    """Feeds recorded inputs to a fresh replica and compares the effects. `steps` counts the steps replayed."""
 
     def __init__(self, beginning: Beginning, state: State) -> None:
-        """An equal replica."""
+        """Construct a replica with the recorded arguments."""
         self.steps = 0
         self._tokens = Tokens()
         self.replica = Replica(
@@ -317,7 +312,7 @@ class Rerun:
         )
 
     def take(self, step: Step, given: Given) -> Difference | None:
-        """The next step. After a difference another one says nothing."""
+        """Run one step and return its difference, if any. Results after the first difference are meaningless."""
         self.steps += 1
         if step.open_streams is not None:
             self.replica.context.open_streams = step.open_streams

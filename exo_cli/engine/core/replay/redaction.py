@@ -1,8 +1,7 @@
-"""Redaction: records and states with short names for ids, and without hosts, addresses and texts.
+"""Redaction of IDs, hosts, addresses and free text in records and states.
 
-Nothing is kept because it looks harmless: a string stays only if it is one of the protocol's own words (a type, a
-status, a reason) or a time. Whatever else it is gets a name of its own, the same one wherever it stands, so that the
-same things are found in the redacted log. Numbers stay.
+Only protocol constants, timestamps and numbers are preserved. Every other string is replaced by a consistent alias, so
+the redacted log yields the same findings.
 """
 
 import re
@@ -19,7 +18,7 @@ from exo_cli.engine.core.protocol.log_format import Header
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.strategies import STRATEGIES
 
-# The letter that names of a sort begin with, by the key that they stand under.
+# The alias prefix for each ID field.
 _SORTS: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
     "instance_id": "i", "subject": "i", "replaces": "i",
@@ -29,13 +28,13 @@ _SORTS: Final = {
     "cluster_id": "c",
     "command_id": "k",
 }  # fmt: skip
-# The sort of the keys of the state's maps.
+# The kind of ID that keys each map in the state.
 _MAPS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
     "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id",
 }  # fmt: skip
-# What our own code puts into fields that may hold anything.
+# Constants that exo itself writes to free-form string fields.
 _FREE_WORDS: Final = ("scripted", "hub", "folder", "gguf", "silent", "created", "deleted", "changed", "unchanged")
 _PATTERNS: Final = tuple(
     (re.compile(pattern), name)
@@ -54,113 +53,113 @@ _RANK_DIGITS: Final = 4
 
 @cache
 def words() -> frozenset[str]:
-    """The protocol's own words: what a field may hold by its type, and what our own code puts into the free ones."""
-    backends = (each for facts in ENGINES.values() for each in facts.backends)
-    typed = (*_constants(Record.model_json_schema()), *get_args(FinishReason), *ENGINES, *STRATEGIES, *backends)
-    return frozenset({*typed, *_FREE_WORDS, LLAMACPP_CPU, LLAMACPP_GPU})
+    """Return the protocol constants that are exempt from redaction."""
+    backends = (backend for facts in ENGINES.values() for backend in facts.backends)
+    constants = (*_constants(Record.model_json_schema()), *get_args(FinishReason), *ENGINES, *STRATEGIES, *backends)
+    return frozenset({*constants, *_FREE_WORDS, LLAMACPP_CPU, LLAMACPP_GPU})
 
 
 def _constants(schema: Any) -> Iterator[str]:
     if isinstance(schema, list):
-        for each in cast("list[object]", schema):
-            yield from _constants(each)
+        for item in cast("list[object]", schema):
+            yield from _constants(item)
     elif isinstance(schema, dict):
         fields = cast("dict[str, Any]", schema)
-        yield from (each for each in (fields.get("const"), *fields.get("enum", ())) if isinstance(each, str))
-        for each in fields.values():
-            yield from _constants(each)
+        yield from (item for item in (fields.get("const"), *fields.get("enum", ())) if isinstance(item, str))
+        for item in fields.values():
+            yield from _constants(item)
 
 
 class Redaction:
-    """Gives names, and keeps which: one of these for all of a log."""
+    """Replaces sensitive strings with aliases. Use one redactor per log to keep the aliases consistent."""
 
     def __init__(self) -> None:
-        """Nothing has a name yet."""
+        """Start with no aliases."""
         self.names: dict[str, str] = {}
         self._given: Counter[str] = Counter()
 
     def record(self, record: Record) -> Record:
-        """The record, redacted."""
-        plain = self._fields(record.model_dump(mode="json", exclude_none=True))
-        return Record.model_validate(plain)
+        """Return a redacted copy of a record."""
+        fields = self._fields(record.model_dump(mode="json", exclude_none=True))
+        return Record.model_validate(fields)
 
     def header(self, header: Header, state: State) -> Header:
-        """The header that a segment has at this state, redacted; the hash is that of what became of the state."""
-        shown = self.state(state)
-        whose = {key: self._text(key, getattr(header, key)) for key in ("cluster_id", "node_id")}
-        left = header.adopted_from
-        adopted = None if left is None else {key: left[key] for key in ("index", "term") if key in left}
-        told = {"state": shown.dump(), "state_hash": shown.hash(), "adopted_from": adopted}
-        return header.model_copy(update=whose | told)
+        """Return a redacted segment header for `state`, with the hash of the redacted state."""
+        redacted = self.state(state)
+        ids = {key: self._text(key, getattr(header, key)) for key in ("cluster_id", "node_id")}
+        position = header.adopted_from
+        adopted = None if position is None else {key: position[key] for key in ("index", "term") if key in position}
+        state_fields = {"state": redacted.dump(), "state_hash": redacted.hash(), "adopted_from": adopted}
+        return header.model_copy(update=ids | state_fields)
 
     def state(self, state: State) -> State:
-        """The state, redacted."""
+        """Return a redacted copy of a state."""
         dumped = cast("dict[str, dict[str, Any]]", state.dump())
         redacted: dict[str, Any] = {}
-        for part, entries in dumped.items():
-            if part in _MAPS:
-                redacted[part] = {
-                    self._text(_MAPS[part], key): self._entry(part, each) for key, each in entries.items()
+        for section, entries in dumped.items():
+            if section in _MAPS:
+                redacted[section] = {
+                    self._text(_MAPS[section], key): self._entry(section, item) for key, item in entries.items()
                 }
-            elif part == "edges":
+            elif section == "edges":
                 edges = map(self._fields, entries.values())
-                redacted[part] = {f"{each['source']} {each['sink']} {each['address']}": each for each in edges}
+                redacted[section] = {f"{item['source']} {item['sink']} {item['address']}": item for item in edges}
             else:
-                redacted[part] = self._value(part, entries)
+                redacted[section] = self._value(section, entries)
         return load(redacted)
 
     def prose(self, text: str) -> str:
-        """A line that somebody wrote for people, without what has a name here, and without what looks like a secret,
-        an address or a home. Everything else stays: nothing else can be told from words.
-        """
-        for pattern, name in _PATTERNS:
-            text = pattern.sub(name, text)
-        told = sorted((each for each in self.names if len(each) >= _TOLD_CHARACTERS), key=len, reverse=True)
-        if not told:
+        """Redact free text on a best-effort basis: aliased strings, secrets, addresses and home directories."""
+        for pattern, replacement in _PATTERNS:
+            text = pattern.sub(replacement, text)
+        originals = sorted(
+            (original for original in self.names if len(original) >= _TOLD_CHARACTERS), key=len, reverse=True
+        )
+        if not originals:
             return text
-        known = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, told))})(?!\w)")
-        return known.sub(lambda match: self.names[match[0]], text)
+        originals_pattern = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, originals))})(?!\w)")
+        return originals_pattern.sub(lambda match: self.names[match[0]], text)
 
     def _entry(self, part: str, value: Any) -> Any:
         if part == "used_at":
             return value
         if part == "downloads":
-            return {self._text("model_id", model): self._fields(each) for model, each in value.items()}
+            return {self._text("model_id", model): self._fields(item) for model, item in value.items()}
         return self._value("", value)
 
     def _fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
-        # An edge's source is a node; a card's is a word.
+        # `source` is a node ID in an edge, but a constant in a model card.
         renamed = {"source": "node"} if "sink" in fields else {}
-        return {key: self._value(renamed.get(key, key), each) for key, each in fields.items()}
+        return {key: self._value(renamed.get(key, key), item) for key, item in fields.items()}
 
     def _value(self, key: str, value: Any) -> Any:
         if isinstance(value, str):
             return self._text(key, value)
         if isinstance(value, list):
-            return [self._value(key, each) for each in cast("list[object]", value)]
+            return [self._value(key, item) for item in cast("list[object]", value)]
         return self._fields(cast("dict[str, object]", value)) if isinstance(value, dict) else value
 
     def _text(self, key: str, text: str) -> str:
         if key == "runner_id":
             return self._runner(text)
-        if (sort := _SORTS.get(key)) is not None:
-            return self._name(sort, text)
+        if (prefix := _SORTS.get(key)) is not None:
+            return self._name(prefix, text)
         return text if key in _TIMES or text in words() else self._name("x", text)
 
     def _runner(self, runner_id: str) -> str:
-        """Of a runner that is named after its instance, the name says so too (see `ids.instance_id_in`)."""
+        """Alias a runner ID, preserving its `INSTANCE-RANK` form if it has one."""
         instance_id = instance_id_in(runner_id)
         rank = runner_id[len(instance_id) + 1 :]
-        is_ours = instance_id in self.names and rank.isdecimal() and len(rank) <= _RANK_DIGITS
-        if runner_id in self.names or not is_ours:
+        is_derived_id = instance_id in self.names and rank.isdecimal() and len(rank) <= _RANK_DIGITS
+        if runner_id in self.names or not is_derived_id:
             return self._name("r", runner_id)
-        named = self.names[runner_id] = f"{self._name('i', instance_id)}-{rank}"
-        return named
+        alias = self.names[runner_id] = f"{self._name('i', instance_id)}-{rank}"
+        return alias
 
     def _name(self, sort: str, text: str) -> str:
         if not text:
             return text
-        if (name := self.names.get(text)) is None:
+        if (alias := self.names.get(text)) is None:
             self._given[sort] += 1
-            name = self.names[text] = f"{sort}{self._given[sort]}"
-        return name
+            alias = self.names[text] = f"{sort}{self._given[sort]}"
+        return alias
