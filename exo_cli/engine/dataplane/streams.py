@@ -1,10 +1,8 @@
-"""Streams: what a task said, kept until whoever asked for it has taken it. One terminal frame each, whatever happens.
+"""Buffered output streams of generation tasks. Every stream ends with exactly one terminal frame.
 
-Frames are numbered within the task. Taking what follows n lets go of everything up to n, which is the back-pressure
-and, between nodes, the repair of losses. Text that nobody takes is merged, so that memory is bounded by what was said;
-an image stays a frame of its own.
-
-Condensing: text that follows text goes into one frame, as far as that is not long; and what frames take.
+Frames have per-task sequence numbers. Reading after frame n acknowledges and frees all frames up to n, which provides
+backpressure and lets a remote reader recover from lost responses. Unread text frames are coalesced to keep memory
+proportional to the output. Images are never coalesced.
 """
 
 from collections import deque
@@ -27,38 +25,38 @@ from exo_cli.engine.core.chunks import (
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.tools import ToolCall
 
-# What JSON may make of a character of text. Base64 it leaves as it is.
+# The worst case for JSON-escaped text. Base64 needs no escaping.
 CHARACTER_BYTES = 6
-# What the names and numbers of a token's chance take beside its text.
+# The size of a logprob entry's keys and numbers, excluding its text.
 CHANCE_BYTES = 80
-# So many characters and chances one frame may have before the next begins: to merge is to copy them.
+# The limit on characters plus logprobs in a coalesced frame, since each merge copies them.
 MERGED_AT_MOST = 4096
 
 
 def merged(frames: Iterable[Frame]) -> Iterator[Frame]:
-    """The same, with text that follows text in one frame as far as that is not long."""
-    held: Frame | None = None
+    """Yield the frames with adjacent text chunks merged, up to `MAX_COALESCED_LENGTH`."""
+    pending: Frame | None = None
     for frame in frames:
-        both = longer(held, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
-        if held is not None and both is None:
-            yield held
-        held = both or frame
-    if held is not None:
-        yield held
+        combined = longer(pending, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
+        if pending is not None and combined is None:
+            yield pending
+        pending = combined or frame
+    if pending is not None:
+        yield pending
 
 
 def longer(before: Frame | None, chunk: TokenChunk, sequence: int) -> TokenChunk | None:
-    """Both in one; None where they do not belong together."""
+    """Concatenate two text chunks. Return None if their kinds differ or `previous` is full."""
     if not isinstance(before, TokenChunk) or before.kind != chunk.kind:
         return None
     if len(before.text) + len(before.logprobs) >= MERGED_AT_MOST:
         return None
-    both = {"text": before.text + chunk.text, "logprobs": before.logprobs + chunk.logprobs}
-    return before.model_copy(update={**both, "sequence": sequence})
+    combined = {"text": before.text + chunk.text, "logprobs": before.logprobs + chunk.logprobs}
+    return before.model_copy(update={**combined, "sequence": sequence})
 
 
 def size_bytes(frame: Frame) -> int:
-    """What a frame takes in a message, or a little more."""
+    """Estimate the serialized size of a frame's payload, erring high."""
     if isinstance(frame, ImageChunk):
         return len(frame.image.data)
     if isinstance(frame, CallChunk):
@@ -67,31 +65,30 @@ def size_bytes(frame: Frame) -> int:
 
 
 def text_bytes(text: str, logprobs: tuple[Chosen, ...]) -> int:
-    """The same of a text and its chances."""
-    chances = (chance for chosen in logprobs for chance in (chosen, *chosen.top))
-    return CHARACTER_BYTES * len(text) + sum(CHANCE_BYTES + CHARACTER_BYTES * len(each.text) for each in chances)
+    """Estimate the serialized size of text and its logprobs, erring high."""
+    entries = (entry for sampled in logprobs for entry in (sampled, *sampled.top))
+    return CHARACTER_BYTES * len(text) + sum(CHANCE_BYTES + CHARACTER_BYTES * len(entry.text) for entry in entries)
 
 
-# All that is held goes into one message when another node asks for it; with one more image it still has to fit.
+# A stream's whole buffer, plus one more image, must fit in one message to a remote reader.
 LIMIT_BYTES = 48 << 20
-# What a message holds of several streams: the others wait for it.
+# The size budget of a response that carries several streams.
 SHARED_BYTES = 1 << 20
 MERGE_BEYOND = 64
-# A stream that another node no longer asks for has no reader any more.
+# A stream is abandoned if its remote reader has not polled for this long.
 LEFT_SECONDS = 15.0
-# A runner that is well ends what is cancelled sooner, and says how far it came.
+# A healthy runner ends a canceled task and reports its usage within this time.
 CALLED_OFF_SECONDS = 2.0
-# A finished stream that nobody comes back for is forgotten after this long.
+# How long a finished stream is kept for its reader.
 KEPT_SECONDS = 60.0
 
 
 @dataclass(slots=True)
 class Stream:
-    """The frames of one task, on the node that produces them, or as they came from there.
+    """The buffered frames of one task, produced locally or fetched from another node.
 
-    `asked_at`: when another node last asked for more (None: its reader is on this node). `tokens` were written since
-    `began_at`, the first of them at `wrote_at`; None there: its prompt is read, or waits. `called_off_at`: when
-    somebody cancelled the task. `failure`: why no more can come from another node.
+    `polled_at` is the last poll by a remote reader, or None if the reader is local. `tokens` counts generated tokens.
+    `first_token_at` is None while the task is queued or in prefill. `failure` is the error that ended a remote fetch.
     """
 
     task_id: str
@@ -112,47 +109,47 @@ class Stream:
 
     @property
     def is_open(self) -> bool:
-        """Whether its terminal frame has not come yet."""
+        """Whether the stream has no terminal frame yet."""
         return self.finished_at is None
 
     @property
     def last(self) -> int:
-        """The number of the last frame that came, -1 before the first."""
+        """The sequence number of the newest frame, or -1 before the first."""
         return self._sequence - 1
 
     @property
     def is_overfull(self) -> bool:
-        """Whether its reader is so far behind that the task should end."""
+        """Whether the reader is so far behind that the task should be canceled."""
         return self.held_bytes > LIMIT_BYTES
 
     def count(self, tokens: int, now: float) -> None:
-        """So many more were written."""
+        """Add to the generated token count and record the time of the first token."""
         if tokens:
             self.tokens += tokens
             self.wrote_at = self.wrote_at or now
 
     def put_text(self, text: str, kind: TextKind = "text", logprobs: tuple[Chosen, ...] = ()) -> None:
-        """Add what the task said."""
+        """Append generated text, merging it into the last undelivered frame if the reader is behind."""
         if not self.is_open or not (text or logprobs):
             return
         chunk = TokenChunk(task_id=self.task_id, sequence=self._sequence, text=text, kind=kind, logprobs=logprobs)
         last = self._frames[-1] if len(self._frames) > MERGE_BEYOND else None
-        both = longer(last, chunk, last.sequence) if last is not None and last.sequence > self._given else None
-        if both is None:
+        combined = longer(last, chunk, last.sequence) if last is not None and last.sequence > self._given else None
+        if combined is None:
             self._put(chunk)
         else:
-            self._frames[-1] = both
+            self._frames[-1] = combined
             self.held_bytes += text_bytes(text, logprobs)
         self._wake()
 
     def put_call(self, call: ToolCall) -> None:
-        """Add a call that the task wants made."""
+        """Append a tool call frame."""
         if self.is_open:
             self._put(CallChunk(task_id=self.task_id, sequence=self._sequence, call=call))
             self._wake()
 
     def put_image(self, image: Image) -> None:
-        """Add an image that the task made."""
+        """Append an image frame."""
         if self.is_open:
             self._put(ImageChunk(task_id=self.task_id, sequence=self._sequence, image=image))
             self._wake()
@@ -168,7 +165,7 @@ class Stream:
         seed: int | None = None,
         stopped_by: str | None = None,
     ) -> bool:
-        """Add the terminal frame; False when there was one already."""
+        """Append the terminal frame. Return False if the stream was already finished."""
         if not self.is_open:
             return False
         self.finished_at = now
@@ -188,13 +185,13 @@ class Stream:
         return True
 
     def put_fetched(self, frames: tuple[Frame, ...]) -> None:
-        """Add what another node's stream says next."""
+        """Append frames fetched from another node."""
         for frame in frames:
             self._put(frame)
         self._wake()
 
     def fail(self, failure: Exception) -> None:
-        """Nothing more can be fetched: whoever reads is told when he has the rest."""
+        """Set the error that `read` raises once the buffer is drained."""
         self.failure = failure
         self._wake()
 
@@ -210,7 +207,7 @@ class Stream:
             self.on_news()
 
     def ready(self, after: int) -> tuple[Frame, ...]:
-        """The frames that follow `after`, now; everything up to it is let go of."""
+        """Free the frames up to sequence number `after` and return the rest."""
         while self._frames and self._frames[0].sequence <= after:
             self.held_bytes -= size_bytes(self._frames.popleft())
         if self._frames:
@@ -218,7 +215,7 @@ class Stream:
         return tuple(self._frames)
 
     async def take(self, after: int) -> tuple[Frame, ...]:
-        """Wait for frames that follow `after`. Raises the `failure` where none will."""
+        """Wait for frames beyond sequence number `after`. Raise `failure` if it is set and none remain."""
         while not (frames := self.ready(after)):
             if self.failure is not None:
                 raise self.failure
@@ -227,26 +224,26 @@ class Stream:
 
 
 def frames_of(streams: Mapping[str, Stream], after: Mapping[str, int]) -> dict[str, tuple[Frame, ...]]:
-    """What there is of several, as far as it is soon sent in one message; at least that of one."""
-    found, room_bytes = dict[str, tuple[Frame, ...]](), SHARED_BYTES
+    """Batch the unread frames of several streams within `MAX_BATCH_BYTES`. The first stream may exceed it."""
+    batch, remaining_bytes = dict[str, tuple[Frame, ...]](), SHARED_BYTES
     for task_id, stream in streams.items():
         frames = stream.ready(after[task_id])
-        if frames and (not found or stream.held_bytes <= room_bytes):
-            found[task_id] = frames
-            room_bytes -= stream.held_bytes
-    return found
+        if frames and (not batch or stream.held_bytes <= remaining_bytes):
+            batch[task_id] = frames
+            remaining_bytes -= stream.held_bytes
+    return batch
 
 
 class Streams:
-    """The streams of a node, by task."""
+    """A node's streams, keyed by task ID."""
 
     def __init__(self) -> None:
-        """None yet."""
+        """Start with no streams."""
         self._streams: dict[str, Stream] = {}
         self._news = trio.Event()
 
     def open(self, task_id: str, instance_id: str) -> Stream:
-        """Begin one. The id must be new."""
+        """Create the stream for a new task ID."""
         assert task_id not in self._streams, f"task {task_id} has a stream already"
         stream = Stream(task_id, instance_id, on_news=self._wake)
         self._streams[task_id] = stream
@@ -257,13 +254,13 @@ class Streams:
         self._news = trio.Event()
 
     def ask(self, streams: Mapping[str, Stream], now: float) -> None:
-        """Another node asks for these. Whoever waits for it with an earlier question need not any more."""
+        """Mark streams as polled by a remote reader, superseding any earlier long poll."""
         for stream in streams.values():
             stream.asked_at = now
         self._wake()
 
     async def wait_news(self, streams: Mapping[str, Stream], after: Mapping[str, int], asked_at: float) -> bool:
-        """Until one of these has more than that; False when they were asked for anew."""
+        """Wait until any stream has frames beyond `after`. Return False if a newer poll supersedes this one."""
         while not any(stream.ready(after[task_id]) for task_id, stream in streams.items()):
             await self._news.wait()
             if any(stream.asked_at != asked_at for stream in streams.values()):
@@ -271,24 +268,24 @@ class Streams:
         return True
 
     def find(self, task_id: str) -> Stream | None:
-        """The stream of a task, while it is kept."""
+        """Return a task's stream, or None if it is unknown or expired."""
         return self._streams.get(task_id)
 
     def close(self, task_id: str) -> None:
-        """Whoever asked has all of it, or is gone."""
+        """Remove a stream whose reader has finished or disconnected."""
         self._streams.pop(task_id, None)
 
     @property
     def open_count(self) -> int:
-        """How many have not seen their terminal frame."""
+        """The number of unfinished streams."""
         return sum(stream.is_open for stream in self._streams.values())
 
     def open_ids(self) -> list[str]:
-        """The tasks whose streams are open."""
+        """Return the task IDs of unfinished streams."""
         return [task_id for task_id, stream in self._streams.items() if stream.is_open]
 
     def left_ids(self, now: float) -> list[str]:
-        """Open streams of other nodes that nobody asks for any more."""
+        """Return the task IDs of open streams whose remote reader has stopped polling."""
         return [
             task_id
             for task_id, stream in self._streams.items()
@@ -296,13 +293,13 @@ class Streams:
         ]
 
     def finish_called_off(self, now: float) -> None:
-        """Let nobody wait for the rest of what is cancelled: its runner may be in the middle of something long."""
+        """Finish canceled streams after the grace period, so that readers do not wait for a long runner step."""
         for stream in self._streams.values():
             if stream.called_off_at is not None and now - stream.called_off_at > CALLED_OFF_SECONDS:
                 stream.finish(now, "cancelled", usage=Usage(tokens=stream.tokens))
 
     def forget_old(self, now: float) -> None:
-        """Drop finished streams that nobody came back for."""
+        """Remove streams that finished more than `RETENTION_SECONDS` ago."""
         for task_id, stream in list(self._streams.items()):
             if stream.finished_at is not None and now - stream.finished_at > KEPT_SECONDS:
                 del self._streams[task_id]
