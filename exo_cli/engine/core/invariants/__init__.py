@@ -1,15 +1,14 @@
-"""Invariants: what must hold of a log and of the state that it adds up to, and what is said when it does not.
+"""Invariants of the event log and the cluster state.
 
-A *hard* rule judges one event against the state before it: our decider never lets such an event into a log. A
-*settling* rule judges one thing in the state, and is a pair: `touched` names the ids that an event may make true or
-false, `holds` tells of one id whether it is as it must be. So a check costs the same however large the state is;
-`rules.broken` is the full scan, the law for the pairs.
+A safety check validates one event against the preceding state. The decider never logs an event that fails one.
 
-What a settling rule is about takes time in a healthy cluster (an instance is deleted first, its runners shut down after
-it), so it is a finding only after its deadline by the log's own clock. Logs without times have no deadlines: there a
-runner has until its next status, anything else until the end of the log. What no healthy cluster can do (a status of a
-runner that nothing in the state explains) is a finding at once.
+A convergence rule validates one entity in the state. It lists the IDs an event can affect and rechecks only those, so
+its cost is independent of the state size. `convergence.scan_violations` is the reference full scan.
 
-`rules` has the rules, `findings` what is said, `checks` brings them together over a log. A new rule is a row in
-`rules.RULES` or `hard.HARD`.
+Healthy clusters violate convergence rules briefly (runners shut down after their instance is deleted), so a violation
+becomes a finding only after a deadline on the log's clock. In logs without timestamps, a runner has until its next
+status and other entities until the end of the log. A violation that no healthy cluster produces, such as a status from
+an unknown runner, is reported immediately.
+
+To add an invariant, extend `convergence.CONVERGENCE_RULES` or `safety.SAFETY_CHECKS`.
 """

@@ -1,9 +1,4 @@
-"""Checks: the rules over a log, event by event, at a cost that does not depend on the size of the state.
-
-`before` is called with the state that an event meets, `after` with the one that it leaves.
-
-Stories: the events that name a thing, so that a finding can show how it came about.
-"""
+"""Incremental invariant checking, at a cost per event that is independent of the state size."""
 
 import shlex
 from array import array
@@ -50,57 +45,58 @@ from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShut
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import runner_of
 
-# A damaged log may have any index; these are kept in 64 bits.
+# A corrupt log may contain any index, but traces store 64-bit integers.
 _INDEX_MAX = (1 << 64) - 1
 _NOTHING = array("Q")
 STORY_KEPT = 128
 ENDED_KEPT = 1000
-# Of what a late report can bring back it is told when it went.
+# A late report can revive these entities, so their removal index is recorded.
 _COMING_BACK = frozenset({"runner", "node"})
 
 
 class Stories:
-    """Which events name a thing, from its creation on: at most STORY_KEPT of them, the middle goes first.
+    """The indexes of the events that reference each entity, used to explain findings.
 
-    Of what has left the state the last ENDED_KEPT are remembered, so that what comes back has its past with it.
+    A trace longer than MAX_TRACE_EVENTS is truncated in the middle. The traces of the last MAX_REMOVED_TRACES removed
+    entities are retained so that a revived entity keeps its history.
     """
 
     def __init__(self) -> None:
-        """Nothing has a story yet."""
+        """Start with no traces."""
         self._living: dict[Key, array[int]] = {}
         self._ended: dict[Key, array[int]] = {}
         self._cuts: Counter[Key] = Counter()
         self._left_at: dict[Key, int] = {}
 
     def add(self, key: Key, index: int) -> None:
-        """An event names it."""
-        story = self._living.get(key)
-        if story is None:
-            story = self._living[key] = self._ended.pop(key, _NOTHING) or array("Q")
+        """Append a record index to an entity's trace."""
+        trace = self._living.get(key)
+        if trace is None:
+            trace = self._living[key] = self._ended.pop(key, _NOTHING) or array("Q")
         try:
-            story.append(index)
+            trace.append(index)
         except OverflowError:
-            story.append(_INDEX_MAX)
-        if len(story) > STORY_KEPT:
-            del story[STORY_KEPT // 4 : STORY_KEPT // 2]
+            trace.append(_INDEX_MAX)
+        if len(trace) > STORY_KEPT:
+            del trace[STORY_KEPT // 4 : STORY_KEPT // 2]
             self._cuts[key] += 1
 
     def longest(self) -> tuple[Key, int] | None:
-        """What most events name, of what more than STORY_KEPT do, and how many."""
+        """Return the entity with the longest trace and its event count, or None if no trace was truncated."""
         if not self._cuts:
             return None
-        [(key, cuts)] = self._cuts.most_common(1)
-        return key, cuts * (STORY_KEPT // 2 - STORY_KEPT // 4) + len(self.of(key))
+        [(key, truncations)] = self._cuts.most_common(1)
+        return key, truncations * (STORY_KEPT // 2 - STORY_KEPT // 4) + len(self.of(key))
 
     def of(self, key: Key) -> list[int]:
-        """The events that name it, in order."""
+        """Return the indexes of the events that reference an entity, in log order."""
         return list(self._living.get(key) or self._ended.get(key) or ())
 
     def end(self, keys: Sequence[Key], index: int) -> None:
-        """They left the state with one event, which is about the first of them."""
+        """Record that the event at `index` removed these entities. The first key is the event's subject."""
         for key in keys:
-            if (story := self._living.pop(key, None)) is not None:
-                self._ended[key] = story
+            if (trace := self._living.pop(key, None)) is not None:
+                self._ended[key] = trace
                 if len(self._ended) > ENDED_KEPT:
                     del self._ended[next(iter(self._ended))]
         if keys[0][0] in _COMING_BACK:
@@ -110,11 +106,11 @@ class Stories:
                 del self._left_at[next(iter(self._left_at))]
 
     def left_at(self, key: Key) -> int | None:
-        """The record with which a runner or a node left the state the last time, if it did lately."""
+        """Return the index at which a runner or node was last removed, if it is still retained."""
         return self._left_at.get(key)
 
 
-# The things that an event names, each as its sort and its id ---------------------------------------------------------
+# Entities referenced by an event, as (entity type, ID)
 
 
 def _created(event: TaskCreated) -> tuple[Key, ...]:
@@ -124,7 +120,7 @@ def _created(event: TaskCreated) -> tuple[Key, ...]:
 
 def _placed(event: InstanceCreated) -> tuple[Key, ...]:
     instance = event.instance
-    return (("instance", instance.instance_id), *(("runner", each) for each in instance.runner_ids))
+    return (("instance", instance.instance_id), *(("runner", runner_id) for runner_id in instance.runner_ids))
 
 
 def _download(event: NodeDownloadProgress) -> tuple[Key, ...]:
@@ -158,18 +154,20 @@ NAMED: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
 }
 
 
-# What leaves the state with an event, asked before it is applied -----------------------------------------------------
+# Entities removed by an event, computed before it is applied
 
 
 def _left_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
     instance = state.instances.get(event.instance_id)
-    unborn = (each for each in (instance.runner_ids if instance else ()) if each not in state.runners)
-    return (("instance", event.instance_id), *(("runner", each) for each in unborn))
+    unstarted_runners = (
+        runner_id for runner_id in (instance.runner_ids if instance else ()) if runner_id not in state.runners
+    )
+    return (("instance", event.instance_id), *(("runner", runner_id) for runner_id in unstarted_runners))
 
 
 def _left_with_node(state: State, event: NodeTimedOut) -> tuple[Key, ...]:
-    downloads = (f"{event.node_id}/{each}" for each in state.downloads.get(event.node_id, ()))
-    return (("node", event.node_id), *(("download", each) for each in downloads))
+    downloads = (f"{event.node_id}/{model_id}" for model_id in state.downloads.get(event.node_id, ()))
+    return (("node", event.node_id), *(("download", model_id) for model_id in downloads))
 
 
 def _left_with_status(state: State, event: RunnerStatusUpdated) -> tuple[Key, ...]:
@@ -184,13 +182,13 @@ LEAVING: Final[Mapping[type, Callable[[State, Any], tuple[Key, ...]]]] = {
 }
 
 
-# The master speaks for a runner that was silent for half of this; what is not settled then, nobody settles.
+# The master reports on behalf of a silent runner after half this time. Anything still unconverged by then is stuck.
 SETTLED = timedelta(seconds=60)
 _GHOST, _STALE = "ghost_node", "stale_runner"
 
 
 class _Looks(NamedTuple):
-    """What a type of event is looked at for; None where there is nothing."""
+    """The checker's callbacks for one event type. None means not applicable."""
 
     named: Callable[[Any], tuple[Key, ...]]
     wrong: Callable[[State, Any], Wrong | None] | None
@@ -209,21 +207,22 @@ _LOOKS: dict[type[Event], _Looks] = {
     )
     for kind in get_args(get_args(Event)[0])
 }
-# Only these say something that a settling rule, or what leaves the state, is about.
+# Only these statuses affect a convergence rule or remove a runner.
 _TELLING = frozenset({RunnerShuttingDown, RunnerShutdown, RunnerFailed})
 
 
 def is_routine(state: State, event: RunnerStatusUpdated) -> bool:
-    """Of very many records: a runner that is there goes on with its work."""
-    known = state.runners.get(event.runner_id)
-    return known is not None and type(known.status) not in _TELLING and type(event.runner_status) not in _TELLING
+    """Return whether a known runner moves between healthy statuses, which needs no convergence check."""
+    runner = state.runners.get(event.runner_id)
+    return runner is not None and type(runner.status) not in _TELLING and type(event.runner_status) not in _TELLING
 
 
 @dataclass(slots=True)
 class _Breach:
-    """A rule that does not hold of something. `said`: it is a finding. `settled`: it is on its way out.
+    """A convergence rule violated by one entity.
 
-    `event` broke it; None: that was before this log begins.
+    `event` caused the violation, or is None if the violation predates the log. `reported` means a finding exists;
+    `resolving` means the runner is already shutting down.
     """
 
     rule: Rule
@@ -239,16 +238,20 @@ class _Breach:
         return (self.rule.kind, self.id)
 
 
-# What to look at after an event: rules with ids, and what left the state.
+# The IDs to recheck for each rule after an event, and the entities the event removes.
 Touched = tuple[Sequence[tuple[Rule, Iterable[str]]], Sequence[Key]]
 NOTHING: Touched = ((), ())
 
 
 class Checks:
-    """See the module. A log without times (`timed` is false) is given with `at` None."""
+    """Check invariants while a log is replayed.
+
+    Call `before_apply` and `after_apply` around each event. For a log without timestamps, pass `timed=False` and
+    `at=None`.
+    """
 
     def __init__(self, state: State, findings: Findings, *, timed: bool = True) -> None:
-        """Begin where the log begins."""
+        """Start from the log's base state and report to `findings`."""
         self.findings = findings
         self._timed = timed
         self._stories = Stories()
@@ -258,85 +261,91 @@ class Checks:
         self.adopt(state)
 
     def adopt(self, state: State) -> None:
-        """Go on from this state, whatever was before: the full scan, once. What is wrong in it began before it."""
+        """Continue from a snapshot, scanning it in full for preexisting violations."""
         self._links = Links(state)
         self._is_clock_set = False
-        now = broken(state)
-        for key, breach in list(self._breaches.items()):
-            if key not in now:
-                self._mend(breach, state.index)
+        violation_keys = broken(state)
+        for key, violation in list(self._breaches.items()):
+            if key not in violation_keys:
+                self._mend(violation, state.index)
         for rule in RULES:
-            for kind, each in sorted(now):
-                if kind == rule.kind and (kind, each) not in self._breaches:
-                    self._breaches[kind, each] = _Breach(rule, each, state.index, None)
+            for kind, entity_id in sorted(violation_keys):
+                if kind == rule.kind and (kind, entity_id) not in self._breaches:
+                    self._breaches[kind, entity_id] = _Breach(rule, entity_id, state.index, None)
         for node_id in sorted(self._unjoined - state.nodes.keys()):
             self._end_ghost(node_id, state.index)
 
     @property
     def broken(self) -> set[Key]:
-        """Kind and id of everything that is not as it must be now, finding or not yet."""
+        """The kind and entity ID of every current violation, including those not yet reported."""
         return set(self._breaches)
 
     def longest_story(self) -> tuple[Key, int] | None:
-        """What most events are about, and how many."""
+        """Return the entity with the longest truncated trace and its event count, if any."""
         return self._stories.longest()
 
     def before(self, state: State, event: Event, index: int, at: datetime | None) -> Touched:
-        """Judge an event by the state that it meets, and say what to look at when it is applied."""
-        kind = type(event)
-        looks = _LOOKS[kind]
+        """Run safety checks against the state before an event, and return the entities to recheck after it."""
+        event_type = type(event)
+        hooks = _LOOKS[event_type]
         if at is not None:
-            if not self._is_clock_set or kind is TermStarted:
+            if not self._is_clock_set or event_type is TermStarted:
                 self._start_clock(at)
             elif self._waiting:
                 self.pass_time(state, at)
-        for key in looks.named(event):
+        for key in hooks.named(event):
             self._stories.add(key, index)
-        if looks.wrong is not None and (verdict := looks.wrong(state, event)) is not None:
-            self._judge(verdict, index)
+        if hooks.wrong is not None and (violation := hooks.wrong(state, event)) is not None:
+            self._judge(violation, index)
         if type(event) is RunnerStatusUpdated and is_routine(state, event):
             return NOTHING
-        ids = [(rule, ids) for rule, touched in looks.rules if (ids := touched(self._links, state, event))]
-        if looks.follow is not None:
-            looks.follow(self._links, state, event)
-        return (ids, looks.left(state, event)) if looks.left is not None else (ids, ())
+        ids = [
+            (rule, ids)
+            for rule, get_affected_ids in hooks.rules
+            if (ids := get_affected_ids(self._links, state, event))
+        ]
+        if hooks.follow is not None:
+            hooks.follow(self._links, state, event)
+        return (ids, hooks.left(state, event)) if hooks.left is not None else (ids, ())
 
     def after(self, state: State, touched: Touched, event: Event, index: int, at: datetime | None) -> None:
-        """Look at what the event touched, in the state that it left."""
+        """Recheck the convergence rules for the affected entities against the state after an event."""
         if at is None and type(event) is RunnerStatusUpdated:
             self._go_on(state, event)
         if touched is NOTHING:
             return
-        touched_ids, left = touched
-        for rule, ids in touched_ids:
-            for each in ids:
-                breach = self._breaches.get((rule.kind, each)) if self._breaches else None
-                if rule.holds(state, each):
-                    if breach is not None:
-                        self._mend(breach, index)
-                elif breach is None:
-                    self._break(state, _Breach(rule, each, index, event), event, at)
+        affected_ids, removed = touched
+        for rule, ids in affected_ids:
+            for entity_id in ids:
+                violation = self._breaches.get((rule.kind, entity_id)) if self._breaches else None
+                if rule.holds(state, entity_id):
+                    if violation is not None:
+                        self._mend(violation, index)
+                elif violation is None:
+                    self._break(state, _Breach(rule, entity_id, index, event), event, at)
         if at is not None and isinstance(event, Member):
             self._follow_members(state, event, index)
-        if left:
-            self._stories.end(left, index)
+        if removed:
+            self._stories.end(removed, index)
 
     def _judge(self, verdict: Wrong, index: int) -> None:
-        story, (_, name) = self._stories.of(verdict.about), verdict.about
-        self.findings.add(Finding(verdict.kind, name, index, verdict.why, verdict.remedy, index, story, verdict.look))
+        trace, (_, entity_id) = self._stories.of(verdict.about), verdict.about
+        self.findings.add(
+            Finding(verdict.kind, entity_id, index, verdict.why, verdict.remedy, index, trace, verdict.look)
+        )
 
     def pass_time(self, state: State, at: datetime) -> None:
-        """Time has passed without an event."""
+        """Advance the clock to `at` and report violations whose deadline has passed."""
         if self._waiting and self._is_late(self._waiting[0], at):
             self._expire(state, at)
 
     def end(self, state: State) -> None:
-        """The log ends here: without times, this is the deadline. The stories of what lasts are told up to here."""
-        for breach in self._breaches.values():
-            if not (self._timed or breach.said or breach.settled) and breach.rule.ends:
-                self._say(state, breach)
-            if breach.said:
-                self.findings.lasting[breach.key].events = self._stories.of((breach.rule.entity, breach.id))
+        """Attach traces to active findings at the end of the log. Without timestamps, also report open violations."""
+        for violation in self._breaches.values():
+            if not (self._timed or violation.said or violation.settled) and violation.rule.ends:
+                self._say(state, violation)
+            if violation.said:
+                self.findings.lasting[violation.key].events = self._stories.of((violation.rule.entity, violation.id))
         for node_id in self._unjoined:
             self.findings.lasting[_GHOST, node_id].events = self._stories.of(("node", node_id))
 
@@ -361,33 +370,33 @@ class Checks:
         self.findings.add(Finding(rule.kind, breach.id, breach.since_index, why, remedy, look=rule.look))
 
     def _go_on(self, state: State, event: RunnerStatusUpdated) -> None:
-        """Without times: the next status of a stale runner tells whether it is on its way out."""
-        breach = self._breaches.get((_STALE, event.runner_id))
-        if breach is not None and not breach.said and event.runner_id in state.runners:
-            breach.settled = isinstance(event.runner_status, RunnerShuttingDown)
-            if not breach.settled:
-                self._say(state, breach)
+        """Report a stale runner unless its next status is RunnerShuttingDown (logs without timestamps only)."""
+        violation = self._breaches.get((_STALE, event.runner_id))
+        if violation is not None and not violation.said and event.runner_id in state.runners:
+            violation.settled = isinstance(event.runner_status, RunnerShuttingDown)
+            if not violation.settled:
+                self._say(state, violation)
 
     def _start_clock(self, at: datetime) -> None:
-        """A new master begins to wait anew: nobody could settle anything before it, and its clock is another one."""
+        """Restart all deadlines for a new master, which has its own clock and has had no time to reconcile."""
         self._is_clock_set = True
-        self._waiting = deque(breach for breach in self._breaches.values() if not breach.said)
-        for breach in self._waiting:
-            breach.deadline = at + SETTLED
+        self._waiting = deque(violation for violation in self._breaches.values() if not violation.said)
+        for violation in self._waiting:
+            violation.deadline = at + SETTLED
 
     def _is_late(self, breach: _Breach, at: datetime) -> bool:
         return breach.deadline is not None and breach.deadline < at
 
     def _expire(self, state: State, at: datetime) -> None:
         while self._waiting and self._is_late(self._waiting[0], at):
-            breach = self._waiting.popleft()
-            if not breach.said and self._breaches.get(breach.key) is breach:
-                self._say(state, breach)
+            violation = self._waiting.popleft()
+            if not violation.said and self._breaches.get(violation.key) is violation:
+                self._say(state, violation)
 
     def _follow_members(self, state: State, event: Member, index: int) -> None:
-        """A node becomes a member by joining; late facts of one that is gone only bring its ghost back.
+        """Report a ghost node when late facts revive a node that has not joined; resolve it on a join or timeout.
 
-        The public system's logs, which have no times, know no joining: there this is how a node begins.
+        Not used for upstream exo logs, which have no join event and introduce every node through its facts.
         """
         node_id = event.node_id
         if not isinstance(event, NodeGatheredInfo):

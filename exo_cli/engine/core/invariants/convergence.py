@@ -1,13 +1,7 @@
-"""The settling rules: what must hold of each runner, task, download and node in the state. See the package.
+"""Convergence rules for runners, tasks, downloads and nodes, with explanations of their violations.
 
-Links: which runners belong on a node, and which tasks name an instance. A state has both only the other way round.
-
-They are what makes the ids that an event touches cheap to name, however large the state is.
-
-Causes: how it came that a settling rule does not hold of something, each in one sentence.
-
-They tell what happened, not how things stand: a finding may be over when it is read. The record since which it holds
-stands beside the sentence, so only other ones are named in it.
+Explanations describe what happened, because a finding may be resolved by the time it is read. They omit the finding's
+own start index, which is displayed next to them.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -41,9 +35,10 @@ ERROR_CHARACTERS = 120
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """What is known of it: the state, the id, the event that broke the rule and its record.
+    """The inputs needed to explain a violation by entity `id`.
 
-    `event` is None when that was before the log begins. `left_at` tells at which record something left the state.
+    `event` at `index` caused it; `event` is None if the violation predates the log. `get_removal_index` returns the
+    index at which an entity was removed from the state.
     """
 
     state: State
@@ -53,12 +48,12 @@ class Case:
     left_at: Callable[[Key], int | None]
 
     def at(self, index: int) -> str:
-        """The place of another record than that which the finding begins with."""
+        """Return " at record N", or an empty string if the finding itself starts at that record."""
         return "" if index == self.index else f" at record {index}"
 
 
 def failed_in(state: State, instance_id: str) -> str | None:
-    """A failed runner of an instance that is there."""
+    """Return the ID of the first failed runner of an existing instance, if any."""
     for shard in state.instances[instance_id].shards:
         runner = state.runners.get(shard.runner_id)
         if runner is not None and type(runner.status) is RunnerFailed:
@@ -67,105 +62,114 @@ def failed_in(state: State, instance_id: str) -> str | None:
 
 
 def failure_told(place: str, error: str | None) -> str:
-    """That something failed, where, and why in a few words."""
-    first = next(iter((error or "").strip().splitlines()), "")
-    short = first if len(first) <= ERROR_CHARACTERS else f"{first[: ERROR_CHARACTERS - 1]}…"
-    return f"failed{place}" + (f" ({short})" if short else "")
+    """Format a failure with its log location and the truncated first line of its error."""
+    first_line = next(iter((error or "").strip().splitlines()), "")
+    summary = first_line if len(first_line) <= ERROR_CHARACTERS else f"{first_line[: ERROR_CHARACTERS - 1]}…"
+    return f"failed{place}" + (f" ({summary})" if summary else "")
 
 
 def stale_runner(case: Case) -> str:
-    """Its instance or its node went, or it came when they had gone."""
+    """Explain how a runner came to exist without its instance or node."""
     runner = case.state.runners[case.id]
     match case.event:
         case RunnerStatusUpdated():
             return f"runner {case.id} {_came(case, case.event)}"
         case InstanceDeleted():
-            how = "its instance was deleted"
+            cause = "its instance was deleted"
         case InstanceCreated():
-            how = "its instance was placed anew without it"
+            cause = "its instance was recreated without it"
         case NodeTimedOut():
-            how = "its node was lost"
+            cause = "its node was lost"
         case _:
-            how = f"its {'instance' if case.state.instance_of_runner(case.id) is None else 'node'} had gone"
+            cause = f"its {'instance' if case.state.instance_of_runner(case.id) is None else 'node'} was removed"
     if runner.since_index > case.index:
-        return f"runner {case.id} {_reported(case, runner)}, after {how}, and no RunnerShutdown came"
+        return f"runner {case.id} {_reported(case, runner)}, after {cause}, and no RunnerShutdown followed"
     if isinstance(runner.status, RunnerFailed):
-        return f"runner {case.id} {_reported(case, runner)}, {how}, and no RunnerShutdown came"
-    return f"runner {case.id} was {runner.status.type} when {how}, and no RunnerShutdown came"
+        return f"runner {case.id} {_reported(case, runner)}, {cause}, and no RunnerShutdown followed"
+    return f"runner {case.id} was {runner.status.type} when {cause}, and no RunnerShutdown followed"
 
 
 def _reported(case: Case, runner: Runner) -> str:
-    place = case.at(runner.since_index)
+    location = case.at(runner.since_index)
     if isinstance(runner.status, RunnerFailed):
-        return failure_told(place, runner.status.error_message)
-    return f"reported {runner.status.type}{place}"
+        return failure_told(location, runner.status.error_message)
+    return f"reported {runner.status.type}{location}"
 
 
 def _came(case: Case, event: RunnerStatusUpdated) -> str:
-    kind, state = event.runner_status.type, case.state
-    if (ended := case.left_at(("runner", case.id))) is not None:
-        return f"had shut down at record {ended}, and a late {kind} brought it back"
+    status_type, state = event.runner_status.type, case.state
+    if (shutdown_index := case.left_at(("runner", case.id))) is not None:
+        return f"had shut down at record {shutdown_index}, and a late {status_type} revived it"
     if (shard := state.shard_of_runner(case.id)) is not None:
-        return f"reported {kind}{_when_gone(case, shard.node_id)}"
-    deleted = state.past_instances.get(instance_id_in(case.id))
-    return f"reported {kind}" + (
-        ", and no instance has it" if deleted is None else f" after its instance was deleted at record {deleted}"
+        return f"reported {status_type}{_when_gone(case, shard.node_id)}"
+    deleted_index = state.past_instances.get(instance_id_in(case.id))
+    return f"reported {status_type}" + (
+        ", but belongs to no instance"
+        if deleted_index is None
+        else f" after its instance was deleted at record {deleted_index}"
     )
 
 
 def _when_gone(case: Case, node_id: str) -> str:
-    lost = case.left_at(("node", node_id))
-    return ", and its node is no member" if lost is None else f" after its node was lost at record {lost}"
+    lost_index = case.left_at(("node", node_id))
+    return (
+        ", but its node is not a cluster member"
+        if lost_index is None
+        else f" after its node was lost at record {lost_index}"
+    )
 
 
 def overdue_runner(case: Case) -> str:
-    """Nobody says that it has ended."""
-    return f"runner {case.id} was asked to end, and no RunnerShutdown came"
+    """Explain that a runner never completed its shutdown."""
+    return f"runner {case.id} started shutting down, but no RunnerShutdown followed"
 
 
 def orphan_task(case: Case) -> str:
-    """Whom it waits for."""
+    """Explain why no runner can complete an open task."""
     task = case.state.tasks[case.id]
     instance_id = task.instance_id
-    what = f"task {case.id} is {task.task_status}"
+    prefix = f"task {case.id} is {task.task_status}"
     if instance_id in case.state.instances:
         runner_id = failed_in(case.state, instance_id)
         runner = case.state.runners[runner_id] if runner_id is not None else None
-        return f"{what}, and runner {runner_id} {_reported(case, runner) if runner is not None else 'has failed'}"
+        return f"{prefix}, but runner {runner_id} {_reported(case, runner) if runner is not None else 'has failed'}"
     if isinstance(case.event, InstanceDeleted):
-        return f"{what}, and nothing ended it when its instance {instance_id} was deleted"
-    deleted = case.state.past_instances.get(instance_id)
-    if deleted is not None:
-        return f"{what}, and its instance {instance_id} was deleted at record {deleted}"
-    never = "was never placed" if isinstance(case.event, TaskCreated) else "is gone"
-    return f"{what}, and its instance {instance_id} {never}"
+        return f"{prefix}, and was left open when its instance {instance_id} was deleted"
+    deleted_index = case.state.past_instances.get(instance_id)
+    if deleted_index is not None:
+        return f"{prefix}, but its instance {instance_id} was deleted at record {deleted_index}"
+    cause = "was never placed" if isinstance(case.event, TaskCreated) else "no longer exists"
+    return f"{prefix}, but its instance {instance_id} {cause}"
 
 
 def ghost_download(case: Case) -> str:
-    """It was told when its node had gone."""
+    """Explain that a download was reported for a node outside the cluster."""
     return f"download {case.id} was reported{_when_gone(case, case.id.partition('/')[0])}"
 
 
 def ghost_node(case: Case) -> str:
-    """It is known by its connections alone."""
-    return f"node {case.id} has connections, and {_gone(case)}"
+    """Explain that topology edges reference a node outside the cluster."""
+    return f"node {case.id} has connections, but {_gone(case)}"
 
 
 def ghost_by_facts(case: Case) -> str:
-    """It is known by its facts alone."""
-    return f"node {case.id} sent facts, and {_gone(case)}"
+    """Explain that a node outside the cluster reported facts."""
+    return f"node {case.id} sent facts, but {_gone(case)}"
 
 
 def _gone(case: Case) -> str:
-    lost = case.left_at(("node", case.id))
-    return "it is gone or never joined" if lost is None else f"it was lost{case.at(lost)}"
+    lost_index = case.left_at(("node", case.id))
+    return "it left or never joined" if lost_index is None else f"it was lost{case.at(lost_index)}"
 
 
 class Links:
-    """Read off a state once; LINKING keeps them true from then on. The inner dicts are ordered sets."""
+    """Runner IDs by node and task IDs by instance, for finding affected entities without scanning the state.
+
+    INDEX_UPDATERS keeps the index current. The inner dicts are ordered sets.
+    """
 
     def __init__(self, state: State) -> None:
-        """The links of this state."""
+        """Build the index from a state."""
         self.runners_on: dict[str, dict[str, None]] = {}
         self.tasks_of: dict[str, dict[str, None]] = {}
         for instance in state.instances.values():
@@ -174,21 +178,21 @@ class Links:
             self.tasks_of.setdefault(task.instance_id, {})[task_id] = None
 
     def placed(self, state: State, event: InstanceCreated) -> None:
-        """An instance, perhaps in the place of another."""
+        """Index an instance's runners, replacing any instance with the same ID."""
         self._remove(state, event.instance.instance_id)
         self._place(event.instance)
 
     def deleted(self, state: State, event: InstanceDeleted) -> None:
-        """An instance is gone."""
+        """Remove an instance's runners from the index."""
         self._remove(state, event.instance_id)
 
     def begun(self, state: State, event: TaskCreated) -> None:
-        """A task, perhaps in the place of another."""
+        """Index a task, replacing any task with the same ID."""
         self._let_go(state, event.task_id)
         self.tasks_of.setdefault(event.task.instance_id, {})[event.task_id] = None
 
     def ended(self, state: State, event: TaskDeleted) -> None:
-        """A task is gone."""
+        """Remove a task from the index."""
         self._let_go(state, event.task_id)
 
     def _place(self, instance: Instance) -> None:
@@ -212,7 +216,7 @@ def _drop(links: dict[str, dict[str, None]], key: str, entry: str) -> None:
         links.pop(key, None)
 
 
-# What an event changes in them, which the state is about to take.
+# Called before the event is applied to the state.
 LINKING: Final[Mapping[type, Callable[[Links, State, Any], None]]] = {
     InstanceCreated: Links.placed,
     InstanceDeleted: Links.deleted,
@@ -226,11 +230,11 @@ Touch = Callable[[Links, State, Any], Iterable[str]]
 
 
 class Rule(NamedTuple):
-    """A settling rule over one sort of thing.
+    """A condition that must eventually hold for every entity of one type.
 
-    `touched`: for which ids an event of a type can make it true or false. `at_once`: the event that made it false is
-    what no healthy cluster does, so there is no deadline. `why` says how it came to that. `ends`: in a log without
-    times the end of the log is the deadline.
+    `affected_ids` gives, per event type, the entities to recheck. `is_immediate` identifies events that no healthy
+    cluster produces, which are reported without a deadline. With `report_at_end`, the end of a log without timestamps
+    counts as the deadline.
     """
 
     kind: str
@@ -246,33 +250,35 @@ class Rule(NamedTuple):
 
 
 def broken(state: State) -> set[tuple[str, str]]:
-    """Kind and id of everything in the state that is not as it must be: the full scan."""
-    return {(rule.kind, each) for rule in RULES for each in rule.every(state) if not rule.holds(state, each)}
+    """Scan the whole state and return the kind and entity ID of every violation."""
+    return {
+        (rule.kind, entity_id) for rule in RULES for entity_id in rule.every(state) if not rule.holds(state, entity_id)
+    }
 
 
-# Which ids an event touches, asked before it is applied --------------------------------------------------------------
+# IDs affected by an event, computed before it is applied
 
 
 def _runner(links: Links, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
-    # Its place is the same as before, unless it comes or goes.
-    stays = event.runner_id in state.runners and type(event.runner_status) is not RunnerShutdown
-    return () if stays else (event.runner_id,)
+    # A status update affects placement only if it adds or removes the runner.
+    is_update = event.runner_id in state.runners and type(event.runner_status) is not RunnerShutdown
+    return () if is_update else (event.runner_id,)
 
 
 def _ending_runner(links: Links, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
-    known = state.runners.get(event.runner_id)
-    was_ending = known is not None and type(known.status) is RunnerShuttingDown
-    return (event.runner_id,) if was_ending or type(event.runner_status) is RunnerShuttingDown else ()
+    runner = state.runners.get(event.runner_id)
+    was_shutting_down = runner is not None and type(runner.status) is RunnerShuttingDown
+    return (event.runner_id,) if was_shutting_down or type(event.runner_status) is RunnerShuttingDown else ()
 
 
 def _placed_runners(links: Links, state: State, event: InstanceCreated) -> Iterable[str]:
-    old = state.instances.get(event.instance.instance_id)
-    return (*event.instance.runner_ids, *(old.runner_ids if old else ()))
+    replaced_instance = state.instances.get(event.instance.instance_id)
+    return (*event.instance.runner_ids, *(replaced_instance.runner_ids if replaced_instance else ()))
 
 
 def _deleted_runners(links: Links, state: State, event: InstanceDeleted) -> Iterable[str]:
-    gone = state.instances.get(event.instance_id)
-    return gone.runner_ids if gone else ()
+    instance = state.instances.get(event.instance_id)
+    return instance.runner_ids if instance else ()
 
 
 def _runners_there(links: Links, state: State, event: Member) -> Iterable[str]:
@@ -280,8 +286,8 @@ def _runners_there(links: Links, state: State, event: Member) -> Iterable[str]:
 
 
 def _tasks_of_runner(links: Links, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
-    known = state.runners.get(event.runner_id)
-    had_failed = known is not None and type(known.status) is RunnerFailed
+    runner = state.runners.get(event.runner_id)
+    had_failed = runner is not None and type(runner.status) is RunnerFailed
     if not had_failed and type(event.runner_status) is not RunnerFailed:
         return ()
     instance = state.instance_of_runner(event.runner_id)
@@ -297,7 +303,7 @@ def _download(links: Links, state: State, event: NodeDownloadProgress) -> Iterab
 
 
 def _downloads_there(links: Links, state: State, event: Member) -> Iterable[str]:
-    return tuple(f"{event.node_id}/{each}" for each in state.downloads.get(event.node_id, ()))
+    return tuple(f"{event.node_id}/{model_id}" for model_id in state.downloads.get(event.node_id, ()))
 
 
 def _ends(links: Links, state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Iterable[str]:
@@ -305,14 +311,16 @@ def _ends(links: Links, state: State, event: TopologyEdgeCreated | TopologyEdgeD
 
 
 def _lost(links: Links, state: State, event: NodeTimedOut) -> Iterable[str]:
-    """Its connections go with it, and so the last trace of another ghost may."""
+    """Return a lost node and its neighbors, since removing its edges may also remove a ghost node."""
     edges = [edge for edge in state.edges.values() if event.node_id in (edge.source, edge.sink)]
-    return (event.node_id, *(each for edge in edges for each in (edge.source, edge.sink)))
+    return (event.node_id, *(node_id for edge in edges for node_id in (edge.source, edge.sink)))
 
 
 def _if_new(touch: Touch) -> Touch:
-    """Facts of a node that is known change nothing."""
-    return lambda links, state, event: () if event.node_id in state.nodes else touch(links, state, event)
+    """Wrap `get_affected_ids` to ignore events from nodes already in the state."""
+    return lambda reverse_index, state, event: (
+        () if event.node_id in state.nodes else touch(reverse_index, state, event)
+    )
 
 
 _PLACES: Mapping[type[Event], Touch] = {
@@ -324,7 +332,7 @@ _PLACES: Mapping[type[Event], Touch] = {
 }
 
 
-# Whether one of them is as it must be --------------------------------------------------------------------------------
+# Rule predicates; each also holds for an entity that is absent from the state
 
 
 def _has_its_place(state: State, runner_id: str) -> bool:
@@ -358,7 +366,7 @@ def _is_a_member(state: State, node_id: str) -> bool:
     return node_id in state.nodes or all(node_id not in {edge.source, edge.sink} for edge in state.edges.values())
 
 
-# What no healthy cluster does, judged after the event ----------------------------------------------------------------
+# Events that no healthy cluster produces, checked after they are applied
 
 
 def _is_revived(state: State, event: Event) -> bool:
@@ -375,7 +383,7 @@ def _never(state: State, event: Event) -> bool:
     return False
 
 
-COME_AND_GO = "start that node again: all that is known of it goes when it leaves"
+COME_AND_GO = "restart that node: its stale state is removed when it leaves"
 
 RULES = (
     Rule(
@@ -407,14 +415,16 @@ RULES = (
             TaskStatusUpdated: _task,
             TaskDeleted: _task,
             RunnerStatusUpdated: _tasks_of_runner,
-            InstanceCreated: lambda links, _, event: tuple(links.tasks_of.get(event.instance.instance_id, ())),
-            InstanceDeleted: lambda links, _, event: tuple(links.tasks_of.get(event.instance_id, ())),
+            InstanceCreated: lambda reverse_index, _, event: tuple(
+                reverse_index.tasks_of.get(event.instance.instance_id, ())
+            ),
+            InstanceDeleted: lambda reverse_index, _, event: tuple(reverse_index.tasks_of.get(event.instance_id, ())),
         },
         every=lambda state: state.tasks,
         holds=_is_worked_on,
         at_once=_is_unheard_of,
         why=orphan_task,
-        remedy="restart every node: what nobody works on ends when they begin",
+        remedy="restart every node: orphaned tasks are closed on startup",
         look="exo node list",
     ),
     Rule(
@@ -439,11 +449,11 @@ RULES = (
         touched={
             TopologyEdgeCreated: _ends,
             TopologyEdgeDeleted: _ends,
-            NodeJoined: lambda _links, _state, event: (event.node_id,),
-            NodeGatheredInfo: lambda _links, _state, event: (event.node_id,),
+            NodeJoined: lambda _reverse_index, _state, event: (event.node_id,),
+            NodeGatheredInfo: lambda _reverse_index, _state, event: (event.node_id,),
             NodeTimedOut: _lost,
         },
-        every=lambda state: [each for edge in state.edges.values() for each in (edge.source, edge.sink)],
+        every=lambda state: [node_id for edge in state.edges.values() for node_id in (edge.source, edge.sink)],
         holds=_is_a_member,
         at_once=_never,
         why=ghost_node,

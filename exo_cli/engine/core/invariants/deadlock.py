@@ -1,6 +1,6 @@
-"""Standstill: instances that serve nobody and in which nothing can move again, as far as a log goes.
+"""Detect instances that are not serving and cannot make progress.
 
-That is judged where the log ends, or has come to for now: on the way most of what waits goes on a moment later.
+The check runs only at the current end of the log, because most earlier waits are transient.
 """
 
 import shlex
@@ -19,59 +19,61 @@ KIND = "no_progress"
 
 
 def judge_standstill(findings: Findings, state: State, at: datetime | None, *, timed: bool) -> None:
-    """Bring the findings up to date: `at` is the time of the last record, or now. What moves again is over."""
-    found = {(KIND, each.id): each for each in _standing_still(state, at, timed=timed)}
-    for key, known in list(findings.lasting.items()):
-        if key[0] == KIND and key not in found:
-            findings.end(key, state.index, known.events)
-    for key, finding in found.items():
+    """Report new deadlocks and resolve cleared ones. `at` is the time of the last record, or the current time."""
+    deadlocks = {(KIND, deadlock.id): deadlock for deadlock in _standing_still(state, at, timed=timed)}
+    for key, active_finding in list(findings.lasting.items()):
+        if key[0] == KIND and key not in deadlocks:
+            findings.end(key, state.index, active_finding.events)
+    for key, finding in deadlocks.items():
         if key not in findings.lasting:
             findings.add(finding)
 
 
 def _standing_still(state: State, at: datetime | None, *, timed: bool) -> Iterator[Finding]:
     for instance in state.instances.values():
-        known = [each for runner_id in instance.runner_ids if (each := state.runners.get(runner_id))]
-        waited = [at - each.since for each in known if at and each.since]
-        if timed and min(waited, default=SETTLED) < SETTLED:
+        runners = [runner for runner_id in instance.runner_ids if (runner := state.runners.get(runner_id))]
+        wait_times = [at - runner.since for runner in runners if at and runner.since]
+        if timed and min(wait_times, default=SETTLED) < SETTLED:
             continue
         if is_stuck(state, instance, at, foreign=not timed):
-            since = max((each.since_index for each in known), default=state.index)
+            since_index = max((runner.since_index for runner in runners), default=state.index)
             remedy = f"exo runners restart {shlex.quote(instance.instance_id)}"
-            yield Finding(KIND, instance.instance_id, since, _why(state, instance, at, timed), remedy, events=[since])
+            yield Finding(
+                KIND, instance.instance_id, since_index, _why(state, instance, at, timed), remedy, events=[since_index]
+            )
 
 
 def _why(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
-    """What each rank waits for; or, where that is why, the rank that failed and the one that was not ended with it."""
-    if not timed and (why := _left_behind(state, instance)) is not None:
-        return f"instance {instance.instance_id} serves nobody: {why}"
+    """Describe the partial restart that caused a deadlock, or else what each rank is waiting for."""
+    if not timed and (reason := _left_behind(state, instance)) is not None:
+        return f"instance {instance.instance_id} is not serving: {reason}"
     waits = [
         f"{runner_id} {verdict.why}"
         for runner_id in instance.runner_ids
         for verdict in reasons(state, runner_id, at, foreign=not timed)
         if "waits for" in verdict.why
     ]
-    where = ", ".join(
-        f"{each} is {runner.status.type if (runner := state.runners.get(each)) else 'not there'}"
-        for each in instance.runner_ids
+    statuses = ", ".join(
+        f"{runner_id} is {runner.status.type if (runner := state.runners.get(runner_id)) else 'missing'}"
+        for runner_id in instance.runner_ids
     )
-    return f"instance {instance.instance_id} serves nobody, and no rule of the planner can move it: " + (
-        "; ".join(waits) or where
+    return f"instance {instance.instance_id} is not serving, and no planner rule applies: " + (
+        "; ".join(waits) or statuses
     )
 
 
 def _left_behind(state: State, instance: Instance) -> str | None:
-    """A rank failed and began anew, and another goes on as before: there the public system's planner has no rule."""
+    """Describe a rank that restarted while a peer kept running, which upstream exo's planner cannot recover from."""
     failures = state.failures.get(instance.instance_id)
-    again = state.runners.get(failures.runner_id) if failures is not None else None
-    if failures is None or again is None or again.since_index <= failures.last_index:
+    restarted_runner = state.runners.get(failures.runner_id) if failures is not None else None
+    if failures is None or restarted_runner is None or restarted_runner.since_index <= failures.last_index:
         return None
     for runner_id in instance.runner_ids:
         runner = state.runners.get(runner_id)
         if runner is None or isinstance(runner.status, RunnerIdle):
             continue
         if runner.since_index < failures.last_index:
-            failed = failure_told(f" at record {failures.last_index}", failures.last_error)
-            how = f"{runner_id} did not: it is {runner.status.type} since record {runner.since_index}"
-            return f"{failures.runner_id} {failed} and began anew, and {how}"
+            failure_text = failure_told(f" at record {failures.last_index}", failures.last_error)
+            peer_text = f"{runner_id} did not: it has been {runner.status.type} since record {runner.since_index}"
+            return f"{failures.runner_id} {failure_text} and restarted, but {peer_text}"
     return None

@@ -1,14 +1,14 @@
-"""Findings: what is wrong, since when, until when, and what to run; in constant memory, however long the log is."""
+"""Reported invariant violations, collected in memory that does not grow with the log."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 FINDINGS_KEPT = 1000
-# The id of findings about the log itself.
+# The entity ID of findings about the log itself.
 LOG = "log"
-# A failure that a node knew of and that no log has.
+# The finding kind for a failure that is in a node's journal but in no log.
 UNREPORTED = "unreported"
-# An event that is wrong stays wrong, whatever came after it.
+# These kinds mark an invalid event, which later events cannot repair.
 UNHEALED = frozenset(
     {
         "illegal_transition",
@@ -25,9 +25,11 @@ Key = tuple[str, str]
 
 @dataclass(slots=True)
 class Finding:
-    """Something that should not be. `until_index` is None while it lasts; `events` are the indexes that name it.
+    """An invariant violation by entity `id`. The field names are also JSON keys.
 
-    `remedy` is a command; or, where none mends it, a sentence, and `look` the command that shows it.
+    `why` is the explanation, `events` lists the related record indexes, and `until_index` is None while the violation
+    is active. `remedy` is a command that fixes it. If there is none, `remedy` is prose and `look` is a command to
+    inspect the problem.
     """
 
     kind: str
@@ -40,12 +42,12 @@ class Finding:
     look: str | None = None
 
     def holds_at(self, index: int) -> bool:
-        """Whether it holds behind this record."""
+        """Return whether the violation is active after the record at `index`."""
         until = over_at(self.since_index, self.until_index)
         return self.since_index <= index and (until is None or index < until)
 
     def item(self) -> dict[str, object]:
-        """Plain values, as `exo replay` shows them."""
+        """Serialize the finding for `exo replay` output."""
         return {
             "kind": self.kind,
             "id": self.id,
@@ -59,23 +61,23 @@ class Finding:
 
 
 def over_at(since_index: int, until_index: int | None) -> int | None:
-    """Before which record a finding is over: what was mended by the record that broke it holds for that one."""
+    """Return a finding's exclusive end index, or None if it is active. A finding spans at least one record."""
     return None if until_index is None else max(until_index, since_index + 1)
 
 
 def key_of(finding: Finding) -> Key:
-    """By what a finding is the same one."""
+    """Return the kind and entity ID that identify a finding."""
     return finding.kind, finding.id
 
 
 class Findings:
-    """All that was found. Of what is over, the first FINDINGS_KEPT are kept and the others counted.
+    """All active findings and the first MAX_RESOLVED_FINDINGS resolved ones; the rest are only counted.
 
-    `on_news` is told of each when it begins and when it is over, kept or not.
+    `on_change` is called whenever a finding is added or resolved, even if it is not retained.
     """
 
     def __init__(self) -> None:
-        """Nothing yet."""
+        """Start with no findings."""
         self.on_news: Callable[[Finding], None] | None = None
         self.lasting: dict[Key, Finding] = {}
         self.over: list[Finding] = []
@@ -84,11 +86,11 @@ class Findings:
 
     @property
     def is_grave(self) -> bool:
-        """Whether a check fails: something lasts, or is of the kind that time does not heal."""
+        """Whether `--check` fails, because a finding is active or of a permanent kind."""
         return bool(self.lasting) or self._has_unhealed
 
     def add(self, finding: Finding) -> None:
-        """Keep it; one that lasts ends by `end`."""
+        """Record a finding. Without an `until_index`, it stays active until `resolve` is called."""
         if self.on_news is not None:
             self.on_news(finding)
         if finding.until_index is None:
@@ -101,11 +103,11 @@ class Findings:
             self.left_out += 1
 
     def end(self, key: Key, index: int, events: list[int]) -> None:
-        """From `index` on all is well again."""
+        """Mark an active finding as resolved at `index` and attach its event trace."""
         finding = self.lasting.pop(key)
         finding.until_index, finding.events = index, events
         self.add(finding)
 
     def in_order(self) -> list[Finding]:
-        """By the index at which they began."""
+        """Return all retained findings, sorted by start index."""
         return sorted([*self.over, *self.lasting.values()], key=lambda finding: finding.since_index)
