@@ -1,8 +1,7 @@
-"""Experiments: a log with an event more or less, the least of it that shows the same, the first point where something
-holds.
+"""Edit, shrink and bisect an in-memory event log.
 
-They work on events in memory, folded again from the state at which the log begins. What is left out or put in moves
-what follows; recorded hashes and command outcomes say nothing here.
+Each experiment replays the events from the log's base state. Edits change everything after them, so recorded state
+hashes and command outcomes are ignored.
 """
 
 import re
@@ -23,9 +22,9 @@ ROUNDS_MAX = 20_000
 
 @dataclass(slots=True)
 class Recorded:
-    """The events of a log, the state that they began at, and whether they have times.
+    """A log's base state and events (`placed`). `timed` is whether the events have timestamps.
 
-    `adopted` has, by the index of the event that met it, each state that a header brought in the middle of the log.
+    `adopted` holds the snapshots installed by mid-log headers, keyed by the index of the following event.
     """
 
     timed: bool = True
@@ -35,7 +34,7 @@ class Recorded:
     _folded: State | None = None
 
     def see(self, state: State, placed: Placed, _size: int) -> None:
-        """Take the next event, with the state that it meets."""
+        """Append an event. `state` is the state before it, and is copied if it is the base or a new snapshot."""
         if not self.placed:
             self.base = state.copy()
         elif state is not self._folded:
@@ -44,51 +43,54 @@ class Recorded:
         self.placed.append(placed)
 
     def fold(self, state: State, placed: Placed) -> State:
-        """The state behind an event: the one that is given, changed, or what a header brought in its place."""
-        if (brought := self.adopted.get(placed.index)) is not None and state.index < placed.index:
-            state = brought.copy()
+        """Apply an event and return the result: `state` mutated in place, or a copy of an intervening snapshot."""
+        if (snapshot := self.adopted.get(placed.index)) is not None and state.index < placed.index:
+            state = snapshot.copy()
         fold_event(state, placed.event, placed.index, placed.at if self.timed else None)
         state.index = placed.index
         return state
 
     def judge(self, placed: Sequence[Placed]) -> Findings:
-        """What is wrong in these of its events."""
+        """Replay the given events from the base state and return the invariant violations."""
         state, findings = self.base.copy(), Findings()
-        checks = Checks(state, findings, timed=self.timed)
-        for each in placed:
-            if (brought := self.adopted.get(each.index)) is not None and state.index < each.index:
-                state = brought.copy()
-                checks.adopt(state)
-            # Each keeps its place, unless something was put in before it.
-            index = max(state.index + 1, each.index)
-            at = each.at if self.timed else None
-            touched = checks.before(state, each.event, index, at)
-            fold_event(state, each.event, index, at)
-            checks.after(state, touched, each.event, index, at)
+        checker = Checks(state, findings, timed=self.timed)
+        for entry in placed:
+            if (snapshot := self.adopted.get(entry.index)) is not None and state.index < entry.index:
+                state = snapshot.copy()
+                checker.adopt(state)
+            # An event keeps its index unless an insertion has shifted it.
+            index = max(state.index + 1, entry.index)
+            at = entry.at if self.timed else None
+            affected = checker.before(state, entry.event, index, at)
+            fold_event(state, entry.event, index, at)
+            checker.after(state, affected, entry.event, index, at)
             state.index = index
-        checks.end(state)
+        checker.end(state)
         last_at = placed[-1].at if placed and self.timed else None
         judge_standstill(findings, state, last_at, timed=self.timed)
         return findings
 
     def edited(self, without: Sequence[int], added: Sequence[tuple[int, Event]]) -> list[Placed]:
-        """Without the events at some indexes, and with others put in before some; one behind the last is the end."""
-        gone = set(without)
-        at_index: dict[int, list[Event]] = {}
+        """Return the events with the `without` indexes removed and each `added` event inserted before its index.
+
+        An index one past the last record appends the event.
+        """
+        removed_indexes = set(without)
+        insertions: dict[int, list[Event]] = {}
         for index, event in added:
-            at_index.setdefault(index, []).append(event)
+            insertions.setdefault(index, []).append(event)
         result: list[Placed] = []
-        for each in self.placed:
-            result += [Placed(each.index, event, each.at) for event in at_index.get(each.index, ())]
-            if each.index not in gone:
-                result.append(each)
+        for entry in self.placed:
+            result += [Placed(entry.index, event, entry.at) for event in insertions.get(entry.index, ())]
+            if entry.index not in removed_indexes:
+                result.append(entry)
         end, at = (self.placed[-1].index + 1, self.placed[-1].at) if self.placed else (self.base.index + 1, None)
-        return result + [Placed(end, event, at) for event in at_index.get(end, ())]
+        return result + [Placed(end, event, at) for event in insertions.get(end, ())]
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What an edited log shows, beside the log itself: both by kind and id."""
+    """An edited log's findings, and those the edit removed or introduced (compared by kind and ID)."""
 
     findings: Findings
     vanished: list[Finding]
@@ -96,78 +98,81 @@ class Trial:
 
 
 def tried(recorded: Recorded, edited: Sequence[Placed]) -> Trial:
-    """Fold both, and tell the difference."""
+    """Check the original and edited logs and compare their findings."""
     before, after = recorded.judge(recorded.placed), recorded.judge(edited)
-    known, left = set(map(key_of, before.in_order())), set(map(key_of, after.in_order()))
+    original_keys, edited_keys = set(map(key_of, before.in_order())), set(map(key_of, after.in_order()))
     return Trial(
         after,
-        [each for each in before.in_order() if key_of(each) not in left],
-        [each for each in after.in_order() if key_of(each) not in known],
+        [finding for finding in before.in_order() if key_of(finding) not in edited_keys],
+        [finding for finding in after.in_order() if key_of(finding) not in original_keys],
     )
 
 
 def reason_of(finding: Finding) -> tuple[Key, str]:
-    """What a finding is and how it came about, but for the place: the same fault in a shorter log has the same."""
+    """Return a finding's key and explanation with record indexes masked, so it is stable under shrinking."""
     return key_of(finding), re.sub(r"\brecord [0-9]+", "record N", finding.why)
 
 
 def shrunk(recorded: Recorded, finding: Finding) -> list[Placed]:
-    """A smallest list of its events (no one of them can be left out) that shows a finding for the same reason.
+    """Return a 1-minimal list of events that reproduces a finding with the same explanation.
 
-    First only what has to do with the finding's subject is kept, so that the length of the log does not count; then
-    ever smaller parts are left out (delta debugging, Zeller and Hildebrandt 2002).
+    Narrow the log to related events first, so the search cost is independent of its length, then apply delta debugging
+    (Zeller and Hildebrandt 2002).
 
     Raises:
-        KeyError: the log does not show it.
+        KeyError: the log does not reproduce the finding.
     """
-    reason = reason_of(finding)
+    signature = reason_of(finding)
 
     def shows(placed: Sequence[Placed]) -> bool:
-        return reason in map(reason_of, recorded.judge(placed).in_order())
+        return signature in map(reason_of, recorded.judge(placed).in_order())
 
     for candidates in chain(_related(recorded, finding.id), [recorded.placed]):
         if shows(candidates):
             return _least(candidates, shows)
-    raise KeyError(reason)
+    raise KeyError(signature)
 
 
 def _related(recorded: Recorded, name: str) -> Iterator[list[Placed]]:
-    """Ever more of the events: about the subject; and mainly about what it hangs on; and about that in any way."""
+    """Yield growing subsets of the events around an entity.
+
+    Start with events that relate to it, add those whose subject is its instance or node, then all that relate to those.
+    """
     state = recorded.base.copy()
-    names = {name, *name.split("/", 1)}
-    told: list[tuple[Placed, list[str]]] = []
-    for each in recorded.placed:
-        things = list(about(state, each.event))
-        told.append((each, [found for _, found in things]))
-        if name in told[-1][1]:
-            names.update(found for sort, found in things if sort in {"instance", "node"})
-        fold_event(state, each.event, each.index, each.at)
-    yield [each for each, found in told if name in found]
-    yield [each for each, found in told if name in found or (found[:1] and found[0] in names)]
-    yield [each for each, found in told if not names.isdisjoint(found)]
+    related_ids = {name, *name.split("/", 1)}
+    ids_by_entry: list[tuple[Placed, list[str]]] = []
+    for entry in recorded.placed:
+        entities = list(about(state, entry.event))
+        ids_by_entry.append((entry, [entity_id for _, entity_id in entities]))
+        if name in ids_by_entry[-1][1]:
+            related_ids.update(entity_id for entity_type, entity_id in entities if entity_type in {"instance", "node"})
+        fold_event(state, entry.event, entry.index, entry.at)
+    yield [entry for entry, ids in ids_by_entry if name in ids]
+    yield [entry for entry, ids in ids_by_entry if name in ids or (ids[:1] and ids[0] in related_ids)]
+    yield [entry for entry, ids in ids_by_entry if not related_ids.isdisjoint(ids)]
 
 
 def _least(placed: Sequence[Placed], shows: Callable[[Sequence[Placed]], bool]) -> list[Placed]:
-    left, parts = list(placed), 2
+    remaining, n_chunks = list(placed), 2
     for _ in range(ROUNDS_MAX):
-        size = max(1, -(-len(left) // parts))
-        for start in range(0, len(left), size):
-            fewer = left[:start] + left[start + size :]
-            if shows(fewer):
-                left, parts = fewer, max(2, parts - 1)
+        chunk_size = max(1, -(-len(remaining) // n_chunks))
+        for start in range(0, len(remaining), chunk_size):
+            candidate = remaining[:start] + remaining[start + chunk_size :]
+            if shows(candidate):
+                remaining, n_chunks = candidate, max(2, n_chunks - 1)
                 break
         else:
-            if size == 1:
-                return left
-            parts = min(len(left), parts * 2)
-    return left
+            if chunk_size == 1:
+                return remaining
+            n_chunks = min(len(remaining), n_chunks * 2)
+    return remaining
 
 
 def first_index(recorded: Recorded, holds: Callable[[State], bool]) -> int | None:
-    """The first record after which something holds of the state."""
+    """Return the index of the first record after which the state satisfies `predicate`, if any."""
     state = recorded.base.copy()
-    for each in recorded.placed:
-        state = recorded.fold(state, each)
+    for entry in recorded.placed:
+        state = recorded.fold(state, entry)
         if holds(state):
-            return each.index
+            return entry.index
     return None

@@ -1,9 +1,6 @@
-"""Conclusion: how it stands with a thing where a log ends, in half a sentence.
+"""Per-entity event histories, and readable descriptions of events and final states.
 
-History: the story of one thing, told from a log: each event that has to do with it, and what that changed.
-
-`about` says of an event which things it has to do with, by the state that it meets: the deletion of an instance has to
-do with its runners, the loss of a node with the runners on it. `told` says in a sentence what it does to the state.
+Functions that take an event expect the state before it is applied.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -52,9 +49,9 @@ NO_TIME = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """An event and its place: time, term and author are None where the log has none (the public system's).
+    """An event with its log index. Time, term and author are None in upstream exo logs.
 
-    `is_back`: it is of a runner that had left the state, which the state itself does not know any more.
+    `is_back` marks a status from a runner that had been removed, which the state alone cannot show.
     """
 
     index: int
@@ -66,15 +63,15 @@ class Placed:
     is_back: bool = False
 
     def record(self) -> Record:
-        """The record that it is; with NO_TIME and by NOBODY where that is not known."""
+        """Convert to a log record, filling in UNKNOWN_TIME and UNKNOWN_AUTHOR where needed."""
         at, by = self.at or NO_TIME, self.by or NOBODY
         return Record(index=self.index, term=self.term or 0, at=at, by=by, cause=self.cause, event=self.event)
 
 
 def about(state: State, event: Event) -> Iterator[Thing]:
-    """The things that an event has to do with, each as its sort and its id, by the state that it meets.
+    """Yield the type and ID of each entity related to an event, starting with its subject.
 
-    The first is what it is about.
+    Indirect relations count: deleting an instance or losing a node also concerns its runners.
     """
     match event:
         case RunnerStatusUpdated():
@@ -113,7 +110,7 @@ def about(state: State, event: Event) -> Iterator[Thing]:
         case TermStarted():
             yield "node", event.master
         case VotersChanged():
-            yield from (("node", each) for each in event.voters)
+            yield from (("node", node_id) for node_id in event.voters)
         case MajorityRequired():
             pass
 
@@ -121,8 +118,8 @@ def about(state: State, event: Event) -> Iterator[Thing]:
 def _of_instance(instance: Instance) -> Iterator[Thing]:
     yield "instance", instance.instance_id
     yield "model", instance.model_card.model_id
-    yield from (("runner", each) for each in instance.runner_ids)
-    yield from (("node", each) for each in instance.node_ids)
+    yield from (("runner", runner_id) for runner_id in instance.runner_ids)
+    yield from (("node", node_id) for node_id in instance.node_ids)
 
 
 def _around(instance: Instance | None, runner_id: str) -> Iterator[Thing]:
@@ -145,42 +142,42 @@ def _on_node(state: State, node_id: str) -> Iterator[Thing]:
 
 
 def told(state: State, event: Event, *, is_back: bool = False) -> str:
-    """What an event does to the state that it meets, in a sentence. `is_back`: see Placed."""
+    """Describe an event's effect on the state in one line. `is_revived` marks a previously removed runner."""
     match event:
         case RunnerStatusUpdated():
             return _status_told(state, event, is_back)
         case InstanceCreated(instance=instance):
-            places = ", ".join(
-                f"{each.runner_id} on {each.node_id} (layers {each.start_layer}-{each.end_layer})"
-                for each in instance.shards
+            placements = ", ".join(
+                f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
+                for shard in instance.shards
             )
-            return f"instance {instance.instance_id} of {instance.model_card.model_id} is placed: {places}"
+            return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {placements}"
         case InstanceDeleted():
-            gone = "" if event.instance_id in state.instances else " (which was not there)"
-            why = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
-            return f"instance {event.instance_id} is deleted{why}{gone}"
+            missing_note = "" if event.instance_id in state.instances else " (unknown instance)"
+            reason = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
+            return f"instance {event.instance_id} deleted{reason}{missing_note}"
         case KeepAliveChanged(keep_alive_seconds=seconds):
-            how = "until it is deleted" if seconds is None else f"for {seconds} s without a chat"
-            return f"instance {event.instance_id} stays {how}"
+            duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
+            return f"instance {event.instance_id} kept alive {duration}"
         case TaskCreated(task=task):
             return f"{task.type} {event.task_id} for instance {task.instance_id}: {task.task_status}"
         case TaskStatusUpdated():
             return _task_told(state, event)
         case TaskDeleted():
-            return f"task {event.task_id} leaves the state" + (
-                "" if event.task_id in state.tasks else ", where it is not"
-            )
+            return f"task {event.task_id} deleted" + ("" if event.task_id in state.tasks else " (unknown task)")
         case NodeDownloadProgress():
             return _download_told(event)
         case NodeJoined():
-            return f"node {event.facts.name} joins (incarnation {event.incarnation})"
+            return f"node {event.facts.name} joined (incarnation {event.incarnation})"
         case NodeGatheredInfo():
-            new = "" if event.node_id in state.nodes else ", which was not in the state"
-            return f"facts of node {event.facts.name}{new}"
+            unknown_note = "" if event.node_id in state.nodes else " (unknown node)"
+            return f"node {event.facts.name} reported facts{unknown_note}"
         case NodeTimedOut():
-            runners = [runner_id for sort, runner_id in _on_node(state, event.node_id) if sort == "runner"]
-            left = f"; on it were {', '.join(runners)}" if runners else ""
-            return f"node {event.node_id} is lost: {event.reason}{left}"
+            runners = [
+                runner_id for entity_type, runner_id in _on_node(state, event.node_id) if entity_type == "runner"
+            ]
+            runners_note = f"; affected runners: {', '.join(runners)}" if runners else ""
+            return f"node {event.node_id} lost: {event.reason}{runners_note}"
         case TopologyEdgeCreated(edge=edge):
             return f"{edge.source} reaches {edge.sink} at {edge.address}"
         case TopologyEdgeDeleted(edge=edge):
@@ -192,27 +189,27 @@ def told(state: State, event: Event, *, is_back: bool = False) -> str:
 def _rule_told(event: _Rule) -> str:
     match event:
         case NodeCordoned(ends_after_seconds=seconds):
-            ends = "" if seconds is None else f", and ends after {seconds:g} s"
-            return f"node {event.node_id} is cordoned: what is there moves away{ends}"
+            deadline_note = "" if seconds is None else f", with a deadline of {seconds:g} s"
+            return f"node {event.node_id} cordoned: draining its instances{deadline_note}"
         case NodeUncordoned():
-            return f"node {event.node_id} is no longer cordoned"
+            return f"node {event.node_id} uncordoned"
         case TermStarted():
-            return f"{event.master} becomes master"
+            return f"{event.master} became master"
         case VotersChanged():
             return f"voters: {', '.join(event.voters)}"
         case SuccessorNamed():
-            return f"{event.node_id} is to be master next"
+            return f"{event.node_id} named as the next master"
         case MajorityRequired():
-            return "from now on the cluster needs most of its voters"
+            return "the cluster now requires a quorum of voters"
 
 
 def _status_told(state: State, event: RunnerStatusUpdated, is_back: bool) -> str:
-    known = state.runners.get(event.runner_id)
-    before = known.status.type if known is not None else "RunnerShutdown" if is_back else "nothing"
+    runner = state.runners.get(event.runner_id)
+    old_status = runner.status.type if runner is not None else "RunnerShutdown" if is_back else "none"
     attempt = f" (attempt {event.attempt})" if event.attempt is not None else ""
-    back = "; it comes back" if is_back else ""
-    orphan = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance is not there"
-    return f"{event.runner_id}: {before} -> {_said(event.runner_status)}{attempt}{back}{orphan}"
+    revived_note = "; revived after shutdown" if is_back else ""
+    orphan_note = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance does not exist"
+    return f"{event.runner_id}: {old_status} -> {_said(event.runner_status)}{attempt}{revived_note}{orphan_note}"
 
 
 def _said(status: RunnerStatus) -> str:
@@ -227,22 +224,22 @@ def _said(status: RunnerStatus) -> str:
 
 def _task_told(state: State, event: TaskStatusUpdated) -> str:
     task = state.tasks.get(event.task_id)
-    before = task.task_status if task is not None else "nothing"
-    why = f": {event.error_message}" if event.error_message else ""
+    before = task.task_status if task is not None else "none"
+    reason = f": {event.error_message}" if event.error_message else ""
     counts = f", {event.tokens} tokens" if event.tokens is not None else ""
-    return f"task {event.task_id}: {before} -> {event.task_status}{counts}{why}"
+    return f"task {event.task_id}: {before} -> {event.task_status}{counts}{reason}"
 
 
 def _download_told(event: NodeDownloadProgress) -> str:
     progress = event.download_progress
-    part = f"{progress.downloaded_bytes} of {progress.total_bytes} bytes"
-    why = f": {progress.error_message}" if progress.error_message else ""
-    return f"{progress.model_id} on {progress.node_id}: {progress.kind}, {part}{why}"
+    byte_counts = f"{progress.downloaded_bytes} of {progress.total_bytes} bytes"
+    reason = f": {progress.error_message}" if progress.error_message else ""
+    return f"{progress.model_id} on {progress.node_id}: {progress.kind}, {byte_counts}{reason}"
 
 
 @dataclass(slots=True)
 class History:
-    """The moments of everything whose id is `wanted` or begins with it, at most MOMENTS_KEPT; the middle goes first."""
+    """The event rows of entities whose ID starts with `id_prefix`, truncated in the middle at MAX_HISTORY_ROWS."""
 
     wanted: str
     things: dict[Thing, None] = field(default_factory=dict[Thing, None])
@@ -252,42 +249,42 @@ class History:
     )
 
     def see(self, state: State, placed: Placed) -> None:
-        """Take an event, with the state that it meets."""
-        found = [thing for thing in about(state, placed.event) if thing[1].startswith(self.wanted)]
-        if found:
-            self.take(found, row(state, placed))
+        """Record an event if it relates to a matching entity. `state` is the state before the event."""
+        matches = [entity for entity in about(state, placed.event) if entity[1].startswith(self.wanted)]
+        if matches:
+            self.take(matches, row(state, placed))
 
     def take(self, found: Sequence[Thing], moment: dict[str, object]) -> None:
-        """Take what an event was, and the things that are called so which it has to do with."""
+        """Append an event row with the matching entities it relates to."""
         self.things.update(dict.fromkeys(found))
-        self._moments.append((frozenset(name for _, name in found), moment))
+        self._moments.append((frozenset(entity_id for _, entity_id in found), moment))
         if len(self._moments) > MOMENTS_KEPT:
             self.left_out += MOMENTS_KEPT // 4
             del self._moments[MOMENTS_KEPT // 4 : MOMENTS_KEPT // 2]
 
     def fill(self, rows: Callable[[Iterable[int]], Iterable[dict[str, object]]]) -> None:
-        """Put the whole moments where only their places were taken."""
-        places = [cast("int", moment["index"]) for _, moment in self._moments]
-        names = [found for found, _ in self._moments]
-        self._moments = list(zip(names, rows(places), strict=True))
+        """Replace index-only placeholder rows with the full rows from `load_rows`."""
+        indexes = [cast("int", event_row["index"]) for _, event_row in self._moments]
+        id_sets = [entity_ids for entity_ids, _ in self._moments]
+        self._moments = list(zip(id_sets, rows(indexes), strict=True))
 
     @property
     def resumes_at(self) -> int | None:
-        """The record with which it goes on behind what is left out."""
+        """The index of the first record after the omitted rows, or None if none were omitted."""
         return cast("int", self._moments[MOMENTS_KEPT // 4][1]["index"]) if self.left_out else None
 
     @property
     def exact(self) -> list[Thing]:
-        """What is called just that; else what begins so."""
-        return [thing for thing in self.things if thing[1] == self.wanted] or list(self.things)
+        """The entities whose ID equals the prefix, or all prefix matches if there are none."""
+        return [entity for entity in self.things if entity[1] == self.wanted] or list(self.things)
 
     def of(self, name: str) -> list[dict[str, object]]:
-        """The moments of what is called this."""
-        return [told for names, told in self._moments if name in names]
+        """Return the event rows for one entity ID."""
+        return [event_row for entity_ids, event_row in self._moments if name in entity_ids]
 
 
 def row(state: State, placed: Placed) -> dict[str, object]:
-    """An event as people and scripts see it."""
+    """Build the output row for an event. The "what" key holds its description."""
     by = placed.by
     return {
         "index": placed.index,
@@ -302,22 +299,24 @@ def row(state: State, placed: Placed) -> dict[str, object]:
 
 
 def concluded(state: State, thing: Thing, *, ended_before: bool = False) -> str:
-    """How it stands with a thing where the log ends; `ended_before` of a runner whose shutdown is in the log."""
-    sort, name = thing
-    match sort:
+    """Describe an entity's state at the end of the log. `had_shutdown` means the log has the runner's shutdown."""
+    entity_type, entity_id = thing
+    match entity_type:
         case "runner":
-            return _runner_concluded(state, name, "came after that" if ended_before else "ever came")
-        case "instance" if name in state.instances:
+            return _runner_concluded(state, entity_id, "followed" if ended_before else "was logged")
+        case "instance" if entity_id in state.instances:
             return "it is placed"
-        case "task" if name in state.tasks:
-            return f"it is {state.tasks[name].task_status}"
-        case "node" if name in state.nodes:
-            return "it is a member" + (", and master" if name == state.master else "")
-        case "download" if progress := state.downloads.get(name.partition("/")[0], {}).get(name.partition("/")[2]):
+        case "task" if entity_id in state.tasks:
+            return f"it is {state.tasks[entity_id].task_status}"
+        case "node" if entity_id in state.nodes:
+            return "it is a cluster member" + (" and the master" if entity_id == state.master else "")
+        case "download" if progress := state.downloads.get(entity_id.partition("/")[0], {}).get(
+            entity_id.partition("/")[2]
+        ):
             return f"it is {progress.kind}" + (f": {progress.error_message}" if progress.error_message else "")
         case "model":
-            placed = [each for each in state.instances.values() if each.model_card.model_id == name]
-            return f"placed {len(placed)} times" if placed else "it is not placed"
+            instances = [instance for instance in state.instances.values() if instance.model_card.model_id == entity_id]
+            return f"placed {len(instances)} times" if instances else "it is not placed"
         case _:
             return "it is not in the state"
 
@@ -325,11 +324,13 @@ def concluded(state: State, thing: Thing, *, ended_before: bool = False) -> str:
 def _runner_concluded(state: State, runner_id: str, came: str) -> str:
     runner, instance = state.runners.get(runner_id), state.instance_of_runner(runner_id)
     if runner is None:
-        return "it is not in the state" + (", and its instance is" if instance is not None else "")
+        return "it is not in the state" + (", but its instance is" if instance is not None else "")
     since = f"since record {runner.since_index}"
     if instance is None:
-        return f"it is {runner.status.type} {since}, its instance is gone, and no RunnerShutdown {came}"
+        return f"it has been {runner.status.type} {since}, its instance is gone, and no RunnerShutdown {came}"
     shard = instance.shard_of(runner_id)
     if shard is not None and shard.node_id not in state.nodes:
-        return f"it is {runner.status.type} {since}, its node {shard.node_id} is gone, and no RunnerShutdown {came}"
-    return f"it is {runner.status.type} {since}"
+        return (
+            f"it has been {runner.status.type} {since}, its node {shard.node_id} is gone, and no RunnerShutdown {came}"
+        )
+    return f"it has been {runner.status.type} {since}"

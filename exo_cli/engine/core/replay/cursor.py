@@ -1,7 +1,6 @@
-"""Walking: a log record by record, forwards and backwards, with the state that each leaves beside it.
+"""Step forward and backward through a log, with the state after each record.
 
-States are kept at every STRIDE-th record; from the nearest one the rest is folded anew, so that a step back costs no
-more than one forwards.
+The state is checkpointed every CHECKPOINT_INTERVAL records, so a step costs the same in either direction.
 """
 
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ Item = dict[str, object]
 
 @dataclass(frozen=True, slots=True)
 class Stand:
-    """Where somebody stands: the rows around, which of them it is, the state behind it, what it has to do with."""
+    """The selected record with its surrounding rows, resulting state, related entities and active findings."""
 
     rows: list[Item]
     here: int
@@ -29,58 +28,61 @@ class Stand:
 
 @dataclass(slots=True)
 class Walk:
-    """See the module. Places count from 0; an index is what stands in the log."""
+    """Random access to an in-memory log. A position is a zero-based list offset; an index is a log index."""
 
     recorded: Recorded
     findings: Sequence[Finding] = ()
     _kept: list[State] = field(default_factory=list[State])
 
     def __post_init__(self) -> None:
-        """Fold it once."""
+        """Replay the log once to build the checkpoints."""
         state = self.recorded.base.copy()
-        for place, placed in enumerate(self.recorded.placed):
-            if place % STRIDE == 0:
+        for position, entry in enumerate(self.recorded.placed):
+            if position % STRIDE == 0:
                 self._kept.append(state.copy())
-            state = self.recorded.fold(state, placed)
+            state = self.recorded.fold(state, entry)
 
     def __len__(self) -> int:
-        """How many records there are."""
+        """Return the number of records."""
         return len(self.recorded.placed)
 
     def stand(self, place: int, around: int) -> Stand:
-        """What is seen from a place: so many rows before it and behind it, as far as there are any."""
+        """Return the view at a position, with up to `context_rows` rows on each side."""
         first, last = max(0, place - around), min(len(self) - 1, place + around)
-        state, behind, rows = self._before(first), State(), list[Item]()
-        touched: frozenset[str] = frozenset()
-        for each in range(first, last + 1):
-            placed = self.recorded.placed[each]
-            rows.append(row(state, placed))
-            if each == place:
-                touched = frozenset(name for _, name in about(state, placed.event))
-            state = self.recorded.fold(state, placed)
-            if each == place:
-                behind = state.copy()
-        return Stand(rows, place - first, behind, touched, self._holding(behind.index))
+        state, state_after, rows = self._before(first), State(), list[Item]()
+        related_ids: frozenset[str] = frozenset()
+        for row_position in range(first, last + 1):
+            entry = self.recorded.placed[row_position]
+            rows.append(row(state, entry))
+            if row_position == place:
+                related_ids = frozenset(entity_id for _, entity_id in about(state, entry.event))
+            state = self.recorded.fold(state, entry)
+            if row_position == place:
+                state_after = state.copy()
+        return Stand(rows, place - first, state_after, related_ids, self._holding(state_after.index))
 
     def place_of(self, index: int) -> int | None:
-        """The place of a record, or of the first one behind where it would be; None behind the last."""
-        return next((place for place, each in enumerate(self.recorded.placed) if each.index >= index), None)
+        """Return the position of the first record at or after a log index, or None past the end."""
+        return next((position for position, entry in enumerate(self.recorded.placed) if entry.index >= index), None)
 
     def find(self, text: str, place: int, step: int) -> int | None:
-        """The next place (with step -1 the one before) whose row or event has this text in it, round the end."""
-        state, found = self.recorded.base.copy(), list[int]()
-        for each, placed in enumerate(self.recorded.placed):
-            if text in placed.event.model_dump_json() or text in str(row(state, placed)["what"]):
-                found.append(each)
-            state = self.recorded.fold(state, placed)
-        before, behind = [each for each in found if each < place], [each for each in found if each > place]
-        return next(iter([*behind, *found] if step > 0 else [*reversed(before), *reversed(found)]), None)
+        """Find the next (direction 1) or previous (-1) position whose event contains `text`, wrapping around."""
+        state, matches = self.recorded.base.copy(), list[int]()
+        for candidate, entry in enumerate(self.recorded.placed):
+            if text in entry.event.model_dump_json() or text in str(row(state, entry)["what"]):
+                matches.append(candidate)
+            state = self.recorded.fold(state, entry)
+        before, after = (
+            [candidate for candidate in matches if candidate < place],
+            [candidate for candidate in matches if candidate > place],
+        )
+        return next(iter([*after, *matches] if step > 0 else [*reversed(before), *reversed(matches)]), None)
 
     def _holding(self, index: int) -> list[Finding]:
-        return [each for each in self.findings if each.holds_at(index)]
+        return [finding for finding in self.findings if finding.holds_at(index)]
 
     def _before(self, place: int) -> State:
         state = self._kept[place // STRIDE].copy()
-        for each in self.recorded.placed[place - place % STRIDE : place]:
-            state = self.recorded.fold(state, each)
+        for entry in self.recorded.placed[place - place % STRIDE : place]:
+            state = self.recorded.fold(state, entry)
         return state

@@ -1,10 +1,7 @@
-"""Alignment: the logs of several nodes side by side, index by index: how far each is, and where their histories part.
+"""Compare several nodes' logs index by index to find lag, divergence and unreported failures.
 
-At one index all have the same record. Where they have not, the one of the higher term counts, and a log that has
-another there holds a suffix that was abandoned (Raft, section 5.3: a leader's log overrules the others' uncommitted
-ends). Two records of one index and one term are no suffix but two masters of one term: `contested`.
-
-`Unreported` holds what nodes knew and their journals say against what the logs say.
+Where records differ, the higher term is authoritative and the other log has an "abandoned" suffix (Raft, section 5.3).
+Different records with the same index and term imply two masters in one term and are marked "contested".
 """
 
 import shlex
@@ -23,7 +20,7 @@ TEXT_CHARACTERS = 200
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A record of one log. `content` is all that must be the same elsewhere; `event` is None where it is not ours."""
+    """A record prepared for comparison. `content` must match across logs; `event` is None for upstream exo."""
 
     index: int
     term: int
@@ -38,23 +35,26 @@ Row = Mapping[int, Position]
 
 
 def in_step(logs: Sequence[Iterator[Position]]) -> Iterator[Row]:
-    """What stands at each index, by the number of the log; the lowest index first."""
-    heads = {number: first for number, log in enumerate(logs) if (first := next(log, None)) is not None}
+    """Yield the records at each index in ascending order, keyed by their log's position in `logs`."""
+    heads = {log_number: first for log_number, log in enumerate(logs) if (first := next(log, None)) is not None}
     while heads:
-        index = min(each.index for each in heads.values())
-        row = {number: each for number, each in heads.items() if each.index == index}
+        index = min(record.index for record in heads.values())
+        row = {log_number: record for log_number, record in heads.items() if record.index == index}
         yield row
-        for number in row:
-            following = next(logs[number], None)
-            if following is None:
-                del heads[number]
+        for log_number in row:
+            next_record = next(logs[log_number], None)
+            if next_record is None:
+                del heads[log_number]
             else:
-                heads[number] = following
+                heads[log_number] = next_record
 
 
 @dataclass(slots=True)
 class Copy:
-    """One of the logs. `is_kept`: it is a node's log, and not what a node put aside when it took another's state."""
+    """The extent and divergence point of one log.
+
+    `is_current` is false for a log that a node abandoned when it installed another node's snapshot.
+    """
 
     path: str
     is_kept: bool = True
@@ -72,7 +72,7 @@ class Copy:
     fate: str | None = None
 
     def take(self, position: Position) -> None:
-        """Its next record."""
+        """Extend the summary with the log's next record, counting skipped indexes."""
         if self.first_index is None:
             self.first_index = position.index
         else:
@@ -80,11 +80,11 @@ class Copy:
         self.last_index, self.last_term, self.last_at = position.index, position.term, position.at
 
     def part(self, own: Position, reference: Position) -> None:
-        """It has another record than the one that counts."""
+        """Mark the log as diverging from the authoritative history at `record`."""
         self.parts_at, self.fate = own.index, "abandoned" if own.term < reference.term else "contested"
 
     def item(self, head: int) -> dict[str, object]:
-        """Plain values; `lag` is how many records it is behind the longest."""
+        """Serialize the summary. "lag" is the number of records behind `head_index`."""
         return {
             "path": self.path,
             "kept": self.is_kept,
@@ -106,61 +106,61 @@ class Copy:
 
 @dataclass(slots=True)
 class Alignment:
-    """The copies, fed with the rows of `in_step`."""
+    """A comparison of several logs, built from the rows of `align_by_index`."""
 
     copies: Sequence[Copy]
     difference: dict[str, object] | None = None
     agreed_upto: int = -1
 
     def see(self, row: Row) -> Position | None:
-        """Take a row; the record that counts, None when only what was put aside has one."""
-        for number, position in row.items():
-            self.copies[number].take(position)
-        standing = [each for number, each in row.items() if self._stands(number)]
-        reference = _that_counts(standing)
-        if reference is not None:
-            for number, position in row.items():
-                if self.copies[number].parts_at is None and position.content != reference.content:
-                    self._part(number, position, reference, row)
+        """Compare the records at one index and return the authoritative one, or None if all are abandoned."""
+        for log_number, record in row.items():
+            self.copies[log_number].take(record)
+        candidates = [candidate for log_number, candidate in row.items() if self._stands(log_number)]
+        authoritative = _that_counts(candidates)
+        if authoritative is not None:
+            for log_number, record in row.items():
+                if self.copies[log_number].parts_at is None and record.content != authoritative.content:
+                    self._part(log_number, record, authoritative, row)
             if self.difference is None:
-                self.agreed_upto = reference.index
-        return reference
+                self.agreed_upto = authoritative.index
+        return authoritative
 
     def _stands(self, number: int) -> bool:
         return self.copies[number].is_kept and self.copies[number].parts_at is None
 
     def _part(self, number: int, position: Position, reference: Position, row: Row) -> None:
-        copy = self.copies[number]
-        copy.part(position, reference)
-        if copy.is_kept and self.difference is None:
-            records = [_told(self.copies[n].path, each) for n, each in row.items() if self.copies[n].is_kept]
+        log = self.copies[number]
+        log.part(position, reference)
+        if log.is_kept and self.difference is None:
+            records = [_told(self.copies[n].path, other) for n, other in row.items() if self.copies[n].is_kept]
             self.difference = {"index": position.index, "records": records}
 
     @property
     def head(self) -> Copy:
-        """The copy whose history counts and that is the longest of those."""
-        kept = [each for each in self.copies if each.is_kept]
-        return max(kept, key=lambda each: (each.fate is None, each.last_term, each.last_index))
+        """The most up-to-date current log that has not diverged."""
+        current_logs = [log for log in self.copies if log.is_kept]
+        return max(current_logs, key=lambda log: (log.fate is None, log.last_term, log.last_index))
 
     def item(self) -> dict[str, object]:
-        """Plain values."""
-        head = self.head.last_index
+        """Serialize the comparison for `exo replay` output."""
+        head_index = self.head.last_index
         return {
-            "logs": [each.item(head) for each in self.copies],
+            "logs": [log.item(head_index) for log in self.copies],
             "agreed_upto": self.agreed_upto,
             "first_difference": self.difference,
         }
 
 
 def _that_counts(standing: Sequence[Position]) -> Position | None:
-    """Of the highest term; of these the one that most have."""
+    """Return the most common record among those with the highest term."""
     if not standing:
         return None
-    term = max(each.term for each in standing)
-    newest = [each for each in standing if each.term == term]
-    if all(each.content == newest[0].content for each in newest):
+    term = max(record.term for record in standing)
+    newest = [record for record in standing if record.term == term]
+    if all(record.content == newest[0].content for record in newest):
         return newest[0]
-    return max(newest, key=lambda each: sum(each.content == other.content for other in newest))
+    return max(newest, key=lambda record: sum(record.content == other.content for other in newest))
 
 
 def _told(path: str, position: Position) -> dict[str, object]:
@@ -175,9 +175,9 @@ def _told(path: str, position: Position) -> dict[str, object]:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What a node's journal says that failed: a runner in one `attempt`, or the download of a model (no attempt).
+    """A runner or download failure from a node's journal. Downloads have no `attempt`.
 
-    `index` is the last record that the node had then; `refused` what was said to reports about it.
+    `index` is the node's last log index at the time; `rejections` are the reasons its reports were rejected.
     """
 
     node_id: str
@@ -192,7 +192,7 @@ class Failure:
 
 @dataclass(slots=True)
 class Unreported:
-    """Failures that nodes knew of, less those that the history says."""
+    """Find journal failures that are missing from the authoritative log."""
 
     failures: list[Failure]
     _told: set[tuple[str, int | None]] = field(default_factory=set[tuple[str, int | None]])
@@ -200,34 +200,36 @@ class Unreported:
     _wanted: set[tuple[str, int | None]] = field(init=False)
 
     def __post_init__(self) -> None:
-        """Only what is looked for is kept."""
-        self._wanted = {(each.id, each.attempt) for each in self.failures}
+        """Index the journal failures so that only those are tracked."""
+        self._wanted = {(failure.id, failure.attempt) for failure in self.failures}
 
     def see(self, row: Row, reference: Position | None) -> None:
-        """What stands at an index, and what of it counts."""
-        for position in row.values():
-            key = _failed(position.event)
+        """Track the failures logged at one index, separating authoritative from abandoned records."""
+        for record in row.values():
+            key = _failed(record.event)
             if key in self._wanted:
-                counts = reference is not None and position.content == reference.content
-                (self._told if counts else self._told_elsewhere).add(key)
+                is_authoritative = reference is not None and record.content == reference.content
+                (self._told if is_authoritative else self._told_elsewhere).add(key)
 
     def findings(self, state: State) -> Iterable[Finding]:
-        """What no log says that counts, by the state that the history has come to."""
-        for each in self.failures:
-            key = (each.id, each.attempt)
+        """Yield a finding for each unreported failure, with a remedy based on the final state."""
+        for failure in self.failures:
+            key = (failure.id, failure.attempt)
             if key not in self._told:
                 self._told.add(key)
-                remedy, look = _advice(each, state)
-                why = self._why(each, key)
-                yield Finding(UNREPORTED, each.id, each.index, why, remedy, events=[each.index], look=look)
+                remedy, inspect_command = _advice(failure, state)
+                why = self._why(failure, key)
+                yield Finding(
+                    UNREPORTED, failure.id, failure.index, why, remedy, events=[failure.index], look=inspect_command
+                )
 
     def _why(self, failure: Failure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"
-        where = "it stands only in records that were abandoned" if key in self._told_elsewhere else "no log has it"
-        refused = f"; its report was refused: {', '.join(failure.refused)}" if failure.refused else ""
+        log_note = "it appears only in abandoned records" if key in self._told_elsewhere else "it was never logged"
+        rejection_note = f"; its report was rejected: {', '.join(failure.refused)}" if failure.refused else ""
         return (
-            f"node {failure.node_id} knew at {failure.at} that {failure.id}{attempt} "
-            f"failed: {failure.error or 'no reason given'}; {where}{refused}"
+            f"node {failure.node_id} observed at {failure.at} that {failure.id}{attempt} "
+            f"failed: {failure.error or 'no reason given'}; {log_note}{rejection_note}"
         )
 
 
@@ -242,9 +244,9 @@ def _failed(event: Event | None) -> tuple[str, int | None] | None:
 
 
 def _advice(failure: Failure, state: State) -> tuple[str, str | None]:
-    """The remedy and the look of its finding."""
+    """Return the remedy for a failure and an optional command to inspect it."""
     if failure.instance_id in state.instances:
         return f"exo runners restart {shlex.quote(failure.instance_id)}", None
     if failure.id in state.runners:
         return f"exo runners forget {shlex.quote(failure.id)}", None
-    return "nothing has to be done: it is gone, and so is its instance", "exo runners"
+    return "no action needed: it and its instance no longer exist", "exo runners"

@@ -1,7 +1,7 @@
-"""Parting: where another reducer than ours goes its own way, given the same records.
+"""Find the first record at which a custom reducer diverges from the built-in one.
 
-For as long as both agree, the other one is handed a copy of our state at each record, in which it may change all that
-can be changed; from the first difference on it goes on alone, so that what became of it at the end can be told as well.
+The custom reducer gets a mutable copy of the built-in state for each record. After the first difference it continues
+from its own state, so that the final states can be compared too.
 """
 
 from collections.abc import Callable
@@ -21,9 +21,9 @@ Item = dict[str, object]
 
 @dataclass(slots=True)
 class Parting:
-    """Watches a fold. `reducer` changes the state that it is given, or returns another, as ours does.
+    """A replay observer that runs a custom reducer, which may mutate its state or return a new one.
 
-    `event` is the record at which they part, `paths` what is different behind it.
+    `event` is the first diverging record, and `paths` lists the state differences after it.
     """
 
     reducer: Reducer
@@ -33,51 +33,51 @@ class Parting:
     _theirs: State | None = None
 
     def see(self, state: State, placed: Placed, _size: int) -> None:
-        """Take the next event, with our state that it meets.
+        """Apply an event with both reducers and record the first divergence. `state` is the state before it.
 
         Raises:
-            TypeError: the reducer returned something that is no state.
-            Exception: whatever the reducer raises.
+            TypeError: the custom reducer returned neither a State nor None.
+            Exception: anything the custom reducer raises.
         """
         record = placed.record()
         self.records += 1
         if self._theirs is not None:
             self._theirs = self._reduced(self._theirs, record)
             return
-        theirs, ours = self._reduced(_to_change(state), record), state.copy()
-        apply(ours, record)
-        if theirs != ours and (paths := different(ours, theirs)):
-            self._theirs, self.event, self.paths = theirs, row(state, placed), paths
+        custom_state, builtin_state = self._reduced(_to_change(state), record), state.copy()
+        apply(builtin_state, record)
+        if custom_state != builtin_state and (paths := different(builtin_state, custom_state)):
+            self._theirs, self.event, self.paths = custom_state, row(state, placed), paths
 
     def item(self, state: State) -> Item:
-        """What came of it, with our state at the end."""
+        """Serialize the first divergence and the differences from the final built-in state."""
         at_end: list[Item] = []
         if self._theirs is not None:
-            self._theirs.index = state.index  # what is only counted moves the place alone
+            self._theirs.index = state.index  # count-only upstream events advance just the index
             at_end = different(state, self._theirs)
         return {"records": self.records, "parts_at": self.event, "there": self.paths, "at_end": at_end}
 
     def _reduced(self, state: State, record: Record) -> State:
-        returned = self.reducer(state, record)
-        if returned is None:
+        result = self.reducer(state, record)
+        if result is None:
             return state
-        if not isinstance(returned, State):
-            raise TypeError(f"it returned a {type(returned).__name__}, neither a State nor None")
-        return returned
+        if not isinstance(result, State):
+            raise TypeError(f"expected a State or None, got {type(result).__name__}")
+        return result
 
 
 def _to_change(state: State) -> State:
-    """A copy whose runners are copied too: they are frozen for a type checker alone, and nobody has checked theirs."""
-    twin = state.copy()
-    twin.runners = {runner_id: replace(each) for runner_id, each in state.runners.items()}
-    return twin
+    """Copy a state and its runners, which are frozen only for type checkers and so can be mutated by a reducer."""
+    state_copy = state.copy()
+    state_copy.runners = {runner_id: replace(runner) for runner_id, runner in state.runners.items()}
+    return state_copy
 
 
 def different(ours: State, theirs: State) -> list[Item]:
-    """Where two states differ, but for clock times: at most PATHS_KEPT paths, and what stands there (None: nothing)."""
-    found: list[Item] = []
-    for path, one, other in changes_between(without_times(ours.dump()), without_times(theirs.dump())):
-        found.append({"path": path, "ours": one, "theirs": other})
-        if len(found) == PATHS_KEPT:
+    """Return up to MAX_DIFF_PATHS differing paths with both values (None if absent), ignoring timestamps."""
+    diffs: list[Item] = []
+    for path, builtin_value, custom_value in changes_between(without_times(ours.dump()), without_times(theirs.dump())):
+        diffs.append({"path": path, "ours": builtin_value, "theirs": custom_value})
+        if len(diffs) == PATHS_KEPT:
             break
-    return found
+    return diffs

@@ -1,4 +1,4 @@
-"""Statistics: what a log is made of, by type, node and hour, in records and bytes; and what floods it."""
+"""Event counts and sizes by type, node and hour, with event flood detection."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -9,15 +9,15 @@ from exo_cli.engine.core.state import State
 
 BUSIEST_SHOWN = 10
 THINGS_KEPT = 10_000
-# An event a second about one thing is what a healthy cluster never needs: downloads and facts are held to less.
+# A healthy cluster stays below one event per second per entity: download and fact reports are rate-limited.
 FLOOD_PER_MINUTE = 60
-# Where there are no times: this part of all events, about one thing, in a log of some length.
+# Without timestamps, a flood is one entity producing this share of a log with at least this many events.
 FLOOD_SHARE, FLOOD_EVENTS = 0.2, 100
 
 
 @dataclass(slots=True)
 class _Busy:
-    """Events of one type about one thing: all of them, and the most in one minute of the log's clock."""
+    """Totals and the peak per-minute rate for one entity and event type."""
 
     events: int = 0
     bytes: int = 0
@@ -30,7 +30,7 @@ class _Busy:
 
 @dataclass(slots=True)
 class Statistics:
-    """Counts over a log, in memory that does not grow with it."""
+    """Event counters for a log, in bounded memory."""
 
     types: Counter[str] = field(default_factory=Counter[str])
     type_bytes: Counter[str] = field(default_factory=Counter[str])
@@ -40,66 +40,66 @@ class Statistics:
     _busy: dict[tuple[str, str, str], _Busy] = field(default_factory=dict[tuple[str, str, str], _Busy])
 
     def see(self, state: State, placed: Placed, size: int) -> None:
-        """Count an event."""
-        kind = placed.event.type
-        self.count(kind, size)
+        """Count an event by type, author, hour and subject."""
+        event_type = placed.event.type
+        self.count(event_type, size)
         if placed.by is not None:
             self.nodes[placed.by.node] += 1
         at = moment(placed.at)
         if at is not None:
             self.hours[at[:13] + ":00Z"] += 1
-        thing = next(about(state, placed.event), None)
-        if thing is not None:
-            self._note(thing, kind, placed, size, at and at[:16])
+        entity = next(about(state, placed.event), None)
+        if entity is not None:
+            self._note(entity, event_type, placed, size, at and at[:16])
 
     def count(self, kind: str, size: int) -> None:
-        """Count an event of which no more is known than this."""
+        """Count an event by type and size only."""
         self.events += 1
         self.types[kind] += 1
         self.type_bytes[kind] += size
 
     def _note(self, thing: tuple[str, str], kind: str, placed: Placed, size: int, minute: str | None) -> None:
-        busy = self._busy.get((*thing, kind))
-        if busy is None:
+        counters = self._busy.get((*thing, kind))
+        if counters is None:
             if len(self._busy) >= THINGS_KEPT:
                 self._forget()
-            busy = self._busy[*thing, kind] = _Busy(first_index=placed.index)
-        busy.events += 1
-        busy.bytes += size
-        busy.last_index = placed.index
-        busy.in_minute = busy.in_minute + 1 if minute == busy.minute else 1
-        busy.minute = minute
-        busy.most_in_minute = max(busy.most_in_minute, busy.in_minute)
+            counters = self._busy[*thing, kind] = _Busy(first_index=placed.index)
+        counters.events += 1
+        counters.bytes += size
+        counters.last_index = placed.index
+        counters.in_minute = counters.in_minute + 1 if minute == counters.minute else 1
+        counters.minute = minute
+        counters.most_in_minute = max(counters.most_in_minute, counters.in_minute)
 
     def _forget(self) -> None:
-        """The half with the fewest events go: none of them can be among the busiest of a long log."""
-        kept = sorted(self._busy.items(), key=lambda entry: -entry[1].events)[: THINGS_KEPT // 2]
-        self._busy = dict(kept)
+        """Drop the half of the entity counters with the fewest events, which are unlikely to rank among the busiest."""
+        busiest = sorted(self._busy.items(), key=lambda entry: -entry[1].events)[: THINGS_KEPT // 2]
+        self._busy = dict(busiest)
 
     def item(self) -> dict[str, object]:
-        """Plain values, the most frequent first."""
+        """Serialize the statistics, highest counts first."""
         busiest = sorted(self._busy.items(), key=lambda entry: -entry[1].events)[:BUSIEST_SHOWN]
         return {
             "types": [
-                {"type": kind, "events": count, "bytes": self.type_bytes[kind]}
-                for kind, count in self.types.most_common()
+                {"type": event_type, "events": count, "bytes": self.type_bytes[event_type]}
+                for event_type, count in self.types.most_common()
             ],
             "nodes": dict(self.nodes.most_common()),
             "hours": dict(sorted(self.hours.items())),
-            "busiest": [self._busy_item(key, busy) for key, busy in busiest],
+            "busiest": [self._busy_item(key, counters) for key, counters in busiest],
         }
 
     def _busy_item(self, key: tuple[str, str, str], busy: _Busy) -> dict[str, object]:
-        sort, name, kind = key
+        entity_type, entity_id, event_type = key
         is_flood = (
             busy.most_in_minute > FLOOD_PER_MINUTE
             if busy.minute is not None
             else self.events >= FLOOD_EVENTS and busy.events >= FLOOD_SHARE * self.events
         )
         return {
-            "sort": sort,
-            "id": name,
-            "type": kind,
+            "sort": entity_type,
+            "id": entity_id,
+            "type": event_type,
             "events": busy.events,
             "bytes": busy.bytes,
             "most_in_minute": busy.most_in_minute if busy.minute is not None else None,

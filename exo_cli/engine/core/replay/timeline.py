@@ -1,8 +1,4 @@
-"""Lanes: what was in which state when: of each node, instance and runner the spans of its statuses, in the log's order.
-
-It watches a fold, and keeps at most SPANS_KEPT ended spans beside those that last; the oldest go first, and are told as
-a count. Findings and refused reports are joined when all was seen.
-"""
+"""Build a timeline with one lane of status spans per node, instance and runner."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
@@ -36,7 +32,7 @@ Item = dict[str, object]
 
 @dataclass(slots=True)
 class Span:
-    """One status of one thing, in records [from_index, to_index); `row` is the event that began it, if one did."""
+    """An entity's status over records [from_index, to_index). `row` is the event that started the span, if any."""
 
     status: str
     from_index: int
@@ -48,15 +44,15 @@ class Span:
     to_at: datetime | None = None
 
     def item(self, findings: Iterable[Mapping[str, Any]]) -> Item:
-        """Plain values, with the findings that hold in it."""
+        """Serialize the span with the findings that overlap it."""
         names = ("status", "from_index", "to_index", "row", "error")
         times = {"from_at": moment(self.from_at), "to_at": moment(self.to_at)}
-        stale = [
-            {name: each[name] for name in ("kind", "id", "since_index", "until_index")}
-            for each in findings
-            if _meets(self, each)
+        overlapping = [
+            {name: finding[name] for name in ("kind", "id", "since_index", "until_index")}
+            for finding in findings
+            if _meets(self, finding)
         ]
-        return {name: getattr(self, name) for name in names} | times | {"findings": stale}
+        return {name: getattr(self, name) for name in names} | times | {"findings": overlapping}
 
 
 def _meets(span: Span, finding: Mapping[str, Any]) -> bool:
@@ -67,7 +63,10 @@ def _meets(span: Span, finding: Mapping[str, Any]) -> bool:
 
 @dataclass(slots=True)
 class Lanes:
-    """See the module. `begin` and `end` are the first and the last record that are looked at; None bounds nothing."""
+    """A replay observer that collects spans from `from_index` to `to_index`, inclusive; None is unbounded.
+
+    It retains all open spans and up to MAX_CLOSED_SPANS closed ones. The oldest are evicted and counted in `n_omitted`.
+    """
 
     begin: int | None = None
     end: int | None = None
@@ -81,7 +80,7 @@ class Lanes:
     _folded: State | None = None
 
     def see(self, state: State, placed: Placed) -> None:
-        """Take an event, with the state that it meets."""
+        """Update the spans for an event. `state` is the state before the event."""
         if self.begin is not None and placed.index < self.begin:
             return
         if self.first_index is None:
@@ -93,7 +92,7 @@ class Lanes:
         if self.end is not None and placed.index > self.end:
             return
         self.last_at = placed.at
-        if type(placed.event) not in _TELLING:  # most are not, and each arm below is asked in turn
+        if type(placed.event) not in _TELLING:  # fast path: `match` tests its cases one by one
             return
         match placed.event:
             case RunnerStatusUpdated():
@@ -112,44 +111,52 @@ class Lanes:
                 pass
 
     def item(self, findings: Iterable[Mapping[str, Any]], refused: Iterable[Mapping[str, Any]], state: State) -> Item:
-        """Plain values: nodes, then instances with their runners below them. `state` is what the log came to."""
+        """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state."""
         if self.first_index is None:
             self._adopt(state, state.index)
-        is_cut = self.end is not None and self.end < state.index
-        last = self.end if is_cut and self.end is not None else state.index
+        is_truncated = self.end is not None and self.end < state.index
+        last = self.end if is_truncated and self.end is not None else state.index
         first = min(self.first_index or 0, last)
-        # A note says when its node wrote it, seldom after which record: where the end is cut off it has no place.
-        places = ((each, each.get("index")) for each in refused)
-        notes = [each for each, at in places if (first <= at <= last if isinstance(at, int) else not is_cut)]
-        found, marks = list(findings), self._marks(notes, last)
+        # Most journal entries have a timestamp but no index, so they cannot be positioned on a truncated timeline.
+        indexed_rejections = ((rejection, rejection.get("index")) for rejection in refused)
+        rejections_in_range = [
+            rejection
+            for rejection, index in indexed_rejections
+            if (first <= index <= last if isinstance(index, int) else not is_truncated)
+        ]
+        all_findings, rejections_by_runner = list(findings), self._marks(rejections_in_range, last)
         return {
             "first_index": first,
             "last_index": last,
             "first_at": moment(self.first_at),
             "last_at": moment(self.last_at),
             "left_out": self.left_out,
-            "lanes": [self._lane(key, found, marks) for key in self._in_order()],
+            "lanes": [self._lane(key, all_findings, rejections_by_runner) for key in self._in_order()],
         }
 
     def _adopt(self, state: State, index: int) -> None:
-        """What was there before the first event, which stands at `index`."""
+        """Open a span for each entity that exists before the first event, which is at `index`."""
         self.first_index = index if self.begin is None else max(self.begin, index)
         self._lanes |= {key: [span] for key, span in self._spans_of(state)}
 
     def _go_on_from(self, state: State, placed: Placed) -> None:
-        """Behind missing records a header brought another state: what that lacks is over, what it has goes on."""
-        brought = dict(self._spans_of(state))
+        """Reconcile the lanes with a snapshot after a log gap, keeping only unchanged spans open."""
+        snapshot_spans = dict(self._spans_of(state))
         for key in list(self._lanes):
-            now, other = self._open(key), brought.get(key)
-            if now is not None and other is not None and (now.status, now.attempt) == (other.status, other.attempt):
-                del brought[key]
+            current_span, new_span = self._open(key), snapshot_spans.get(key)
+            if (
+                current_span is not None
+                and new_span is not None
+                and (current_span.status, current_span.attempt) == (new_span.status, new_span.attempt)
+            ):
+                del snapshot_spans[key]
             else:
                 self._end(key, placed)
-        for key, span in brought.items():
+        for key, span in snapshot_spans.items():
             self._lanes.setdefault(key, []).append(span)
 
     def _spans_of(self, state: State) -> Iterator[tuple[Key, Span]]:
-        """What is in a state, as spans that last."""
+        """Yield an open span for each node, instance and runner in a state."""
         for name, node in state.nodes.items():
             yield ("node", name), Span(PRESENT, node.since_index)
         for instance in state.instances.values():
@@ -161,15 +168,15 @@ class Lanes:
             yield ("runner", name), Span(status, runner.since_index, runner.since, error=error, attempt=runner.attempt)
 
     def _place(self, instance: Instance) -> None:
-        self._homes.update((each, instance.instance_id) for each in instance.runner_ids)
+        self._homes.update((runner_id, instance.instance_id) for runner_id in instance.runner_ids)
 
     def _report(self, state: State, placed: Placed, event: RunnerStatusUpdated) -> None:
         key, status = ("runner", event.runner_id), event.runner_status.type.removeprefix("Runner")
         if status == "Shutdown":
             self._end(key, placed)
             return
-        now = self._open(key)
-        if now is None or (now.status, now.attempt) != (status, event.attempt):
+        current_span = self._open(key)
+        if current_span is None or (current_span.status, current_span.attempt) != (status, event.attempt):
             self._begin(key, status, state, placed, getattr(event.runner_status, "error_message", None), event.attempt)
 
     def _open(self, key: Key) -> Span | None:
@@ -191,57 +198,63 @@ class Lanes:
                 self._forget()
 
     def _forget(self) -> None:
-        """The oldest quarter of what is over goes, and every lane of which nothing is left; an instance goes right
-        after the last of what stands below it.
-        """
-        below: dict[str, float] = {}
-        for (sort, name), spans in self._lanes.items():
-            if sort == "runner" and (home := self._homes.get(name)) is not None:
+        """Evict the oldest quarter of the closed spans and drop empty lanes. Instances outlast their runners."""
+        latest_runner_start: dict[str, float] = {}
+        for (entity_type, name), spans in self._lanes.items():
+            if entity_type == "runner" and (instance_id := self._homes.get(name)) is not None:
                 newest = math.inf if spans[-1].to_index is None else spans[-1].from_index
-                below[home] = max(below.get(home, newest), newest)
-        ended = [
-            (max(each.from_index, below.get(name, -1) if sort == "instance" else -1), sort == "instance", id(each))
-            for (sort, name), spans in self._lanes.items()
-            for each in spans
-            if each.to_index is not None
+                latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, newest), newest)
+        closed_spans = [
+            (
+                max(span.from_index, latest_runner_start.get(name, -1) if entity_type == "instance" else -1),
+                entity_type == "instance",
+                id(span),
+            )
+            for (entity_type, name), spans in self._lanes.items()
+            for span in spans
+            if span.to_index is not None
         ]
-        gone = {each for *_, each in sorted(ended)[: SPANS_KEPT // 4]}
+        evicted_ids = {span_id for *_, span_id in sorted(closed_spans)[: SPANS_KEPT // 4]}
         for key, spans in list(self._lanes.items()):
-            spans[:] = [each for each in spans if id(each) not in gone]
+            spans[:] = [span for span in spans if id(span) not in evicted_ids]
             if not spans:
                 del self._lanes[key]
-        self._homes = {name: home for name, home in self._homes.items() if ("instance", home) in self._lanes}
-        self._ended -= len(gone)
-        self.left_out += len(gone)
+        self._homes = {
+            name: instance_id for name, instance_id in self._homes.items() if ("instance", instance_id) in self._lanes
+        }
+        self._ended -= len(evicted_ids)
+        self.left_out += len(evicted_ids)
 
     def _in_order(self) -> list[Key]:
         nodes = sorted(key for key in self._lanes if key[0] == "node")
-        below: dict[str, list[Key]] = {}
+        runners_by_instance: dict[str, list[Key]] = {}
         for key in sorted(key for key in self._lanes if key[0] == "runner"):
-            below.setdefault(self._homes.get(key[1], ""), []).append(key)
-        placed = sorted(
+            runners_by_instance.setdefault(self._homes.get(key[1], ""), []).append(key)
+        instances = sorted(
             (key for key in self._lanes if key[0] == "instance"), key=lambda key: self._lanes[key][0].from_index
         )
-        grouped = [each for key in placed for each in (key, *below.pop(key[1], ()))]
-        return [*nodes, *grouped, *(each for keys in below.values() for each in keys)]
+        grouped = [lane_key for key in instances for lane_key in (key, *runners_by_instance.pop(key[1], ()))]
+        return [*nodes, *grouped, *(lane_key for keys in runners_by_instance.values() for lane_key in keys)]
 
     def _marks(self, notes: Iterable[Mapping[str, Any]], last_index: int) -> dict[str, list[Item]]:
-        """The refused reports of each runner: the words of their reasons name it."""
-        marks: dict[str, list[Item]] = {name: [] for sort, name in self._lanes if sort == "runner"}
-        for note in notes:
-            index = place if isinstance(place := note.get("index"), int) else last_index
-            for name in marks.keys() & set(str(note.get("reason")).split()):
-                marks[name].append({"index": index, "why": str(note.get("reason"))})
-        return marks
+        """Group rejected reports by the runner IDs that appear as words in their reasons."""
+        rejections_by_runner: dict[str, list[Item]] = {
+            runner_id: [] for entity_type, runner_id in self._lanes if entity_type == "runner"
+        }
+        for rejection in notes:
+            index = recorded_index if isinstance(recorded_index := rejection.get("index"), int) else last_index
+            for runner_id in rejections_by_runner.keys() & set(str(rejection.get("reason")).split()):
+                rejections_by_runner[runner_id].append({"index": index, "why": str(rejection.get("reason"))})
+        return rejections_by_runner
 
     def _lane(self, key: Key, findings: list[Mapping[str, Any]], marks: Mapping[str, list[Item]]) -> Item:
-        sort, name = key
-        mine = [each for each in findings if each["id"] == name]
-        is_runner = sort == "runner"
+        entity_type, entity_id = key
+        lane_findings = [finding for finding in findings if finding["id"] == entity_id]
+        is_runner = entity_type == "runner"
         return {
-            "sort": sort,
-            "id": name,
-            "of": self._homes.get(name) if is_runner else None,
-            "spans": [each.item(mine) for each in self._lanes[key]],
-            "refused": marks[name][:SPANS_KEPT] if is_runner else [],
+            "sort": entity_type,
+            "id": entity_id,
+            "of": self._homes.get(entity_id) if is_runner else None,
+            "spans": [span.item(lane_findings) for span in self._lanes[key]],
+            "refused": marks[entity_id][:SPANS_KEPT] if is_runner else [],
         }

@@ -1,25 +1,11 @@
-"""The translator: our event for each foreign one, in order, and counts of what has no place in our state.
+"""Translate upstream exo (exo-explore/exo 0.3.70) events, and compare the replayed state with its `/state`.
 
-Agreement: whether our state is that of the public system, as far as both say the same: what its `/state` answers.
+Upstream logs have no timestamps or authors, and an event's index is its position. Each event type is "kept" (same event
+here), "mapped" (to a different event) or "counted" (no effect on our state). Translation mirrors upstream's `apply.py`
+for runners, instances, downloads, tasks and nodes.
 
-Its state is in camelCase and tagged. Compared are runners with their status, instances with who holds which layers,
-downloads with their bytes, tasks with their status, and nodes.
-
-Kinds: each event of the public system (version 0.3.70), and what becomes of it here.
-
-Kept: it is one of ours as well. Mapped: it becomes one of ours. Counted: no state of ours holds what it tells.
-
-Foreign events: what the public system (exo-explore/exo) records, in our own events.
-
-Its logs have neither times nor authors, and an index is a position. `KINDS` says of each kind of event that it knows
-(version 0.3.70) whether it is kept, mapped to one of ours, or only counted; the rest is unknown. What a kind does to
-the state is told by its own reducer (its `apply.py`), and copied here as far as runners, instances, downloads, tasks
-and nodes go.
-
-Values inside foreign events: tagged unions, instances with their shards, cards, edges.
-
-Whatever is missing, of another type or without end raises KeyError, TypeError, AttributeError, ValueError,
-OverflowError or RecursionError: see the translator.
+On malformed input, the parsers raise KeyError, TypeError, AttributeError, ValueError, OverflowError or RecursionError.
+`UpstreamTranslator.translate` converts them all to ValueError.
 """
 
 import re
@@ -56,30 +42,30 @@ Fields = Mapping[str, Any]
 
 
 def tagged(value: Any) -> tuple[str, Fields]:
-    """The tag of a tagged union, and what it stands before."""
+    """Split a `{tag: fields}` object into its tag and fields."""
     if not isinstance(value, dict) or len(cast("Fields", value)) != 1:
-        raise ValueError("what should be one tagged value is none")
-    name, inner = next(iter(cast("Fields", value).items()))
-    if not isinstance(inner, dict):
-        raise ValueError(f"{str(name)[:64]!a} holds no fields")
-    return str(name), cast("Fields", inner)
+        raise ValueError("expected an object with exactly one tag")
+    tag, payload = next(iter(cast("Fields", value).items()))
+    if not isinstance(payload, dict):
+        raise ValueError(f"{str(tag)[:64]!a} must contain an object")
+    return str(tag), cast("Fields", payload)
 
 
 def n_bytes(value: Any) -> int:
-    """A size; nothing is none."""
+    """Return the byte count of an upstream size object, or 0 if it is absent."""
     return int(value["in_bytes"]) if value else 0
 
 
 def instance_of(value: Any) -> Instance:
-    """Ranks in order, each with the node that its runner belongs on."""
-    _, inner = tagged(value)
-    assigned = inner["shard_assignments"]
-    nodes = {str(runner): str(node) for node, runner in assigned["node_to_runner"].items()}
+    """Convert an upstream instance, with its shards sorted by rank."""
+    _, payload = tagged(value)
+    assignments = payload["shard_assignments"]
+    nodes = {str(runner): str(node) for node, runner in assignments["node_to_runner"].items()}
     kinds: set[str] = set()
     shards: list[Shard] = []
     card: Fields = {}
-    for runner_id, each in assigned["runner_to_shard"].items():
-        kind, shard = tagged(each)
+    for runner_id, tagged_shard in assignments["runner_to_shard"].items():
+        kind, shard = tagged(tagged_shard)
         kinds.add(kind)
         card = shard["model_card"]
         shards.append(
@@ -94,7 +80,7 @@ def instance_of(value: Any) -> Instance:
             )
         )
     return Instance(
-        instance_id=inner["instance_id"],
+        instance_id=payload["instance_id"],
         model_card=card_of(card),
         strategy="tensor" if "TensorShardMetadata" in kinds else "pipeline",
         context_tokens=max(1, int(card.get("context_length") or 0)),
@@ -103,7 +89,7 @@ def instance_of(value: Any) -> Instance:
 
 
 def card_of(card: Fields) -> ModelCard:
-    """As much as a foreign card says; what placement would need beyond that stays at its least."""
+    """Convert an upstream model card, using minimum values for the fields it lacks."""
     return ModelCard(
         model_id=card["model_id"],
         n_layers=max(1, int(card["n_layers"])),
@@ -120,39 +106,39 @@ def card_of(card: Fields) -> ModelCard:
 
 
 def edge_of(fields: Fields) -> Edge | None:
-    """The end points of a connection; None for one that our state has no place for."""
+    """Convert an upstream socket connection to a topology edge. Return None for RDMA connections."""
     conn = fields["conn"]
     address = conn["edge"].get("sink_multiaddr")
-    if address is None:  # RDMA: between interfaces, which no state of ours holds
+    if address is None:  # RDMA edges link interfaces, which our state does not model
         return None
-    where = f"{address['ip_address']}:{address['port']}"
-    return Edge(source=conn["source"], sink=conn["sink"], address=where)
+    endpoint = f"{address['ip_address']}:{address['port']}"
+    return Edge(source=conn["source"], sink=conn["sink"], address=endpoint)
 
 
 Use = Literal["kept", "mapped", "counted"]
 KINDS: dict[str, tuple[Use, str]] = {
-    "TestEvent": ("counted", "does nothing there"),
+    "TestEvent": ("counted", "no effect upstream"),
     "TaskCreated": ("kept", "without the request's text"),
-    "TaskAcknowledged": ("counted", "does nothing there"),
+    "TaskAcknowledged": ("counted", "no effect upstream"),
     "TaskDeleted": ("kept", ""),
     "TaskStatusUpdated": ("kept", ""),
-    "TaskFailed": ("counted", "sets an error text there, and no status"),
-    "InstanceCreated": ("kept", "ring and jaccl alike; facts that a card lacks stay at their least"),
+    "TaskFailed": ("counted", "sets an error message upstream, but no status"),
+    "InstanceCreated": ("kept", "ring and jaccl alike; missing card fields get minimum values"),
     "InstanceDeleted": ("kept", ""),
-    "RunnerStatusUpdated": ("kept", "without attempts; prefill ports are counted when they are left"),
+    "RunnerStatusUpdated": ("kept", "without attempts; leaked prefill ports are counted"),
     "RunnerDeleted": ("mapped", "RunnerStatusUpdated with RunnerShutdown (logs before March 2026)"),
     "NodeTimedOut": ("kept", ""),
-    "NodeGatheredInfo": ("mapped", "memory, name, system and backends of a node, put together"),
-    "NodeDownloadProgress": ("kept", "one entry a node and model"),
-    "ChunkGenerated": ("counted", "text, which no state holds"),
-    "InputChunkReceived": ("counted", "text, which no state holds"),
-    "TopologyEdgeCreated": ("kept", "socket edges; RDMA edges have no place in the state"),
+    "NodeGatheredInfo": ("mapped", "memory, name, system and backends of a node, merged"),
+    "NodeDownloadProgress": ("kept", "one entry per node and model"),
+    "ChunkGenerated": ("counted", "text is not part of the state"),
+    "InputChunkReceived": ("counted", "text is not part of the state"),
+    "TopologyEdgeCreated": ("kept", "socket edges; RDMA edges are not modeled"),
     "TopologyEdgeDeleted": ("kept", "socket edges"),
-    "CustomModelCardAdded": ("counted", "cards of a person's own"),
+    "CustomModelCardAdded": ("counted", "user-defined model cards"),
     "CustomModelCardDeleted": ("counted", ""),
-    "TracesCollected": ("counted", "times of work"),
-    "TracesMerged": ("counted", "times of work"),
-    "InstanceLinkCreated": ("counted", "which instances prefill for which"),
+    "TracesCollected": ("counted", "profiling traces"),
+    "TracesMerged": ("counted", "profiling traces"),
+    "InstanceLinkCreated": ("counted", "links prefill and decode instances"),
     "InstanceLinkDeleted": ("counted", ""),
 }
 
@@ -161,29 +147,33 @@ Facts = dict[str, dict[str, object]]
 
 
 def index_of(theirs: Fields) -> int:
-    """The last event that is in it. Raises ValueError when it is no state."""
+    """Return the index of the last event applied to an upstream state. Raise ValueError if it is invalid."""
     index = theirs.get("lastEventAppliedIdx")
     if not isinstance(index, int) or index < -1:
-        raise ValueError("lastEventAppliedIdx is missing, or no index")
+        raise ValueError("lastEventAppliedIdx is missing or invalid")
     return index
 
 
 def differences(state: State, theirs: Fields) -> list[dict[str, object]]:
-    """Each thing that is different: its path, what we have and what they have (None: nothing).
+    """Return each differing node, runner, instance, download or task with both values (None if absent).
 
     Raises:
-        ValueError: what they have is not what a state of theirs is.
+        ValueError: the upstream state is malformed.
     """
-    ours = _ours(state)
+    replayed = _ours(state)
     try:
-        others = _theirs(theirs)
+        upstream = _theirs(theirs)
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"a part of it is missing, or of another kind ({type(error).__name__}: {error})") from None
+        raise ValueError(f"missing or invalid field ({type(error).__name__}: {error})") from None
     return [
-        {"path": f"{part}.{name}", "ours": ours[part].get(name), "theirs": others[part].get(name)}
-        for part in ours
-        for name in sorted(ours[part].keys() | others[part].keys())
-        if ours[part].get(name) != others[part].get(name)
+        {
+            "path": f"{section}.{entity_id}",
+            "ours": replayed[section].get(entity_id),
+            "theirs": upstream[section].get(entity_id),
+        }
+        for section in replayed
+        for entity_id in sorted(replayed[section].keys() | upstream[section].keys())
+        if replayed[section].get(entity_id) != upstream[section].get(entity_id)
     ]
 
 
@@ -191,73 +181,75 @@ def _ours(state: State) -> Facts:
     return {
         "nodes": dict.fromkeys(state.nodes, "known"),
         "runners": {
-            runner_id: [each.status.type, getattr(each.status, "error_message", None)]
-            for runner_id, each in state.runners.items()
+            runner_id: [runner.status.type, getattr(runner.status, "error_message", None)]
+            for runner_id, runner in state.runners.items()
         },
         "instances": {
             instance_id: [
-                each.model_card.model_id,
-                sorted([s.node_id, s.runner_id, s.start_layer, s.end_layer] for s in each.shards),
+                instance.model_card.model_id,
+                sorted([s.node_id, s.runner_id, s.start_layer, s.end_layer] for s in instance.shards),
             ]
-            for instance_id, each in state.instances.items()
+            for instance_id, instance in state.instances.items()
         },
         "downloads": {
-            f"{node_id}/{model_id}": [str(each.kind), each.downloaded_bytes, each.total_bytes]
+            f"{node_id}/{model_id}": [str(progress.kind), progress.downloaded_bytes, progress.total_bytes]
             for node_id, models in state.downloads.items()
-            for model_id, each in models.items()
+            for model_id, progress in models.items()
         },
         "tasks": {
-            task_id: [each.type, str(each.task_status), each.instance_id] for task_id, each in state.tasks.items()
+            task_id: [task.type, str(task.task_status), task.instance_id] for task_id, task in state.tasks.items()
         },
     }
 
 
 def _theirs(theirs: Fields) -> Facts:
-    runners = {str(name): tagged(each) for name, each in theirs["runners"].items()}
-    tasks = {str(name): tagged(each) for name, each in theirs["tasks"].items()}
+    runners = {str(name): tagged(value) for name, value in theirs["runners"].items()}
+    tasks = {str(name): tagged(value) for name, value in theirs["tasks"].items()}
     return {
         "nodes": dict.fromkeys(map(str, theirs["topology"]["nodes"]), "known"),
-        "runners": {name: [kind, inner.get("errorMessage")] for name, (kind, inner) in runners.items()},
-        "instances": {str(name): _instance(tagged(each)[1]) for name, each in theirs["instances"].items()},
+        "runners": {name: [kind, payload.get("errorMessage")] for name, (kind, payload) in runners.items()},
+        "instances": {str(name): _instance(tagged(value)[1]) for name, value in theirs["instances"].items()},
         "downloads": dict(_downloads(theirs["downloads"])),
-        "tasks": {name: [kind, inner["taskStatus"], inner["instanceId"]] for name, (kind, inner) in tasks.items()},
+        "tasks": {
+            name: [kind, payload["taskStatus"], payload["instanceId"]] for name, (kind, payload) in tasks.items()
+        },
     }
 
 
 def _instance(inner: Fields) -> list[object]:
-    assigned = inner["shardAssignments"]
+    assignments = inner["shardAssignments"]
     shards: list[list[Any]] = []
-    for node_id, runner_id in assigned["nodeToRunner"].items():
-        _, shard = tagged(assigned["runnerToShard"][runner_id])
+    for node_id, runner_id in assignments["nodeToRunner"].items():
+        _, shard = tagged(assignments["runnerToShard"][runner_id])
         shards.append([node_id, runner_id, shard["startLayer"], shard["endLayer"]])
-    return [assigned["modelId"], sorted(shards)]
+    return [assignments["modelId"], sorted(shards)]
 
 
 def _downloads(nodes: Fields) -> Iterator[tuple[str, list[object]]]:
     for node_id, entries in nodes.items():
         for entry in entries:
-            kind, inner = tagged(entry)
-            progress = inner.get("downloadProgress", inner)
+            kind, payload = tagged(entry)
+            progress = payload.get("downloadProgress", payload)
             total = progress["total"]["inBytes"]
-            done = total if kind == "DownloadCompleted" else progress["downloaded"]["inBytes"]
-            _, shard = tagged(inner["shardMetadata"])
-            yield f"{node_id}/{shard['modelCard']['modelId']}", [kind, done, total]
+            downloaded_bytes = total if kind == "DownloadCompleted" else progress["downloaded"]["inBytes"]
+            _, shard = tagged(payload["shardMetadata"])
+            yield f"{node_id}/{shard['modelCard']['modelId']}", [kind, downloaded_bytes, total]
 
 
 COMMANDS_KEPT = 10_000
 _API = "http://localhost:52415"
-_PLAIN = re.compile(r"[A-Za-z0-9-]{1,64}")  # it becomes a part of a command line
+_PLAIN = re.compile(r"[A-Za-z0-9-]{1,64}")  # the ID is interpolated into a shell command
 
 
 class UnknownKindError(ValueError):
-    """An event that the public system did not have when this was written."""
+    """The event type is not in UPSTREAM_EVENT_TYPES."""
 
 
 class Translator:
-    """Gives our event for each foreign one, in order. `notes` counts what is seen and has no place in our state."""
+    """Translate upstream events in log order. `counters` tallies information that our state does not model."""
 
     def __init__(self) -> None:
-        """Nothing was seen yet."""
+        """Start at the beginning of a log."""
         self.notes: Counter[str] = Counter()
         self._facts: dict[str, NodeFacts] = {}
         self._identities: set[str] = set()
@@ -266,37 +258,37 @@ class Translator:
         self._commands: dict[str, str] = {}
 
     def advice(self, kind: str, subject: str) -> dict[str, str | None]:
-        """The `remedy` of a finding in the public system, whose API listens on port 52415, and the `look`."""
+        """Return a finding's "remedy" and "look" (inspection command) for upstream's HTTP API."""
         if kind == "orphan_task" and (command_id := self._commands.get(subject)):
             return {"remedy": f"curl -X POST {_API}/v1/cancel/{command_id}", "look": None}
         if kind in {"no_progress", "overwritten_instance"}:
             return {"remedy": f"curl -X DELETE {shlex.quote(f'{_API}/instance/{subject}')}", "look": None}
         path = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}.get(kind, "")
-        look = f"curl {shlex.quote(f'{_API}/state{path}')}"
-        return {"remedy": "restart every node: no request takes it away", "look": look}
+        inspect_command = f"curl {shlex.quote(f'{_API}/state{path}')}"
+        return {"remedy": "restart every node: no API request can remove it", "look": inspect_command}
 
     def translate(self, kind: str, fields: Fields) -> Event | None:
-        """Our event, or None for a kind that is only counted.
+        """Translate one upstream event. Return None if it has no equivalent.
 
         Raises:
-            UnknownKindError: there is no such kind.
-            ValueError: its fields are not what they are in that kind.
+            UnknownKindError: the event type is unknown.
+            ValueError: the event's fields are malformed.
         """
         if kind not in KINDS:
-            raise UnknownKindError(f"{kind[:64]!a} is no event of the public system")
-        make = _MAKERS.get(kind)
-        if make is None:
+            raise UnknownKindError(f"{kind[:64]!a} is not a known upstream exo event")
+        translate_event = _MAKERS.get(kind)
+        if translate_event is None:
             self.notes[f"{kind}_events"] += 1
             return None
         try:
-            return make(self, fields)
+            return translate_event(self, fields)
         except (KeyError, TypeError, AttributeError, StopIteration, OverflowError, RecursionError) as error:
-            raise ValueError(f"{kind} without what belongs to it ({type(error).__name__}: {error})") from None
+            raise ValueError(f"{kind} has a missing or invalid field ({type(error).__name__}: {error})") from None
 
-    # What nothing in our state holds -----------------------------------------------------------------------------
+    # Upstream details that our state does not model
 
     def remember_command(self, task_id: str, command_id: object) -> None:
-        """By which command a task can be cancelled, for as long as the last COMMANDS_KEPT are known."""
+        """Store the command ID needed to cancel a task, retaining the last MAX_COMMAND_IDS."""
         if isinstance(command_id, str) and _PLAIN.fullmatch(command_id):
             self._commands[task_id] = command_id
             if len(self._commands) > COMMANDS_KEPT:
@@ -305,8 +297,8 @@ class Translator:
     def _gathered(self, fields: Fields) -> Event | None:
         node_id = str(fields["node_id"])
         info = cast("Fields", fields["info"])
-        known = self._facts.get(node_id) or _no_facts(node_id)
-        self._facts[node_id] = facts = NodeFacts.model_validate(dict(known) | self._told(node_id, info))
+        old_facts = self._facts.get(node_id) or _no_facts(node_id)
+        self._facts[node_id] = facts = NodeFacts.model_validate(dict(old_facts) | self._told(node_id, info))
         return NodeGatheredInfo(node_id=node_id, facts=facts)
 
     def _told(self, node_id: str, info: Fields) -> dict[str, object]:
@@ -316,38 +308,38 @@ class Translator:
                 "memory_bytes": memory["ram_total"]["in_bytes"],
                 "memory_available_bytes": memory["ram_available"]["in_bytes"],
             }
-        name, inner = next(iter(info.items()))
+        name, payload = next(iter(info.items()))
         match name:
             case "MiscData":
                 self._identities.add(node_id)
-                return {"name": str(inner["friendly_name"])[:128]}
+                return {"name": str(payload["friendly_name"])[:128]}
             case "StaticNodeInformation":
                 self._identities.add(node_id)
-                return {"platform": f"{inner.get('model_id')} {inner.get('os_version')}"[:64]}
+                return {"platform": f"{payload.get('model_id')} {payload.get('os_version')}"[:64]}
             case "NodeBackends":
                 self._identities.add(node_id)
-                return {"backends": tuple(str(each) for each in inner["backends"])}
+                return {"backends": tuple(str(backend) for backend in payload["backends"])}
             case _:
                 return {}
 
     def _timed_out(self, fields: Fields) -> Event:
         node_id = str(fields["node_id"])
         self._facts.pop(node_id, None)
-        # Its identity and backends stay in the state of the public system, one of each for every start of a node.
+        # Upstream never removes a node's identity and backends, so it leaks one entry per node start.
         self.notes["identities_left"] += node_id in self._identities
         return NodeTimedOut(node_id=node_id)
 
     def _status(self, fields: Fields) -> Event:
         runner_id = str(fields["runner_id"])
-        kind, inner = tagged(fields["runner_status"])
+        kind, payload = tagged(fields["runner_status"])
         if kind not in TRANSITIONS:
-            raise ValueError(f"{kind[:64]!a} is no status of a runner")
+            raise ValueError(f"{kind[:64]!a} is not a valid runner status")
         if kind == "RunnerReady":
-            self._note_port(runner_id, inner.get("prefill_server_port"))
+            self._note_port(runner_id, payload.get("prefill_server_port"))
         if kind == "RunnerShutdown":
             self._ports.discard(runner_id)
-        kept = _STATUS_FIELDS.get(kind, ())
-        status: dict[str, object] = {"type": kind, **{name: inner[name] for name in kept if name in inner}}
+        field_names = _STATUS_FIELDS.get(kind, ())
+        status: dict[str, object] = {"type": kind, **{name: payload[name] for name in field_names if name in payload}}
         return RunnerStatusUpdated.model_validate({"runner_id": runner_id, "runner_status": status})
 
     def _note_port(self, runner_id: str, port: object) -> None:
@@ -357,24 +349,24 @@ class Translator:
             self.notes["ports_left"] += 1
 
     def _download(self, fields: Fields) -> Event:
-        kind, inner = tagged(fields["download_progress"])
-        _, shard = tagged(inner["shard_metadata"])
-        model_id, node_id = str(shard["model_card"]["model_id"]), str(inner["node_id"])
-        part = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
-        # Two shards of one model on one node are one entry there.
-        self.notes["downloads_merged"] += self._shards.get((node_id, model_id), part) != part
-        self._shards[node_id, model_id] = part
-        sizes = inner.get("download_progress") or inner
+        kind, payload = tagged(fields["download_progress"])
+        _, shard = tagged(payload["shard_metadata"])
+        model_id, node_id = str(shard["model_card"]["model_id"]), str(payload["node_id"])
+        shard_key = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
+        # Upstream merges two shards of the same model on one node into a single entry.
+        self.notes["downloads_merged"] += self._shards.get((node_id, model_id), shard_key) != shard_key
+        self._shards[node_id, model_id] = shard_key
+        sizes = payload.get("download_progress") or payload
         total = n_bytes(sizes.get("total"))
-        done = total if kind == DownloadKind.COMPLETED else n_bytes(sizes.get("downloaded"))
+        downloaded_bytes = total if kind == DownloadKind.COMPLETED else n_bytes(sizes.get("downloaded"))
         return NodeDownloadProgress(
             download_progress=DownloadProgress(
                 node_id=node_id,
                 model_id=model_id,
                 kind=DownloadKind(kind),
-                downloaded_bytes=done,
+                downloaded_bytes=downloaded_bytes,
                 total_bytes=total,
-                error_message=inner.get("error_message"),
+                error_message=payload.get("error_message"),
             )
         )
 
@@ -388,16 +380,16 @@ def _created(_: Translator, fields: Fields) -> Event:
 
 
 def _task(translator: Translator, fields: Fields) -> Event:
-    kind, inner = tagged(fields["task"])
-    translator.remember_command(str(inner["task_id"]), inner.get("command_id"))
+    kind, payload = tagged(fields["task"])
+    translator.remember_command(str(payload["task_id"]), payload.get("command_id"))
     task: dict[str, object] = {
         "type": kind,
-        "task_id": inner["task_id"],
-        "task_status": inner["task_status"],
-        "instance_id": inner["instance_id"],
+        "task_id": payload["task_id"],
+        "task_status": payload["task_status"],
+        "instance_id": payload["instance_id"],
     }
     for name in _TASK_FIELDS.get(kind, ()):
-        task[name] = _TASK_FACTS[name](inner)
+        task[name] = _TASK_FACTS[name](payload)
     return TaskCreated.model_validate({"task_id": fields["task_id"], "task": task})
 
 
@@ -422,8 +414,8 @@ def _edge_deleted(_: Translator, fields: Fields) -> Event | None:
 
 _TASK_FACTS: dict[str, Callable[[Fields], object]] = {
     "runner_id": _bound_runner,
-    "model_id": lambda inner: tagged(inner["shard_metadata"])[1]["model_card"]["model_id"],
-    "cancelled_task_id": lambda inner: inner["cancelled_task_id"],
+    "model_id": lambda payload: tagged(payload["shard_metadata"])[1]["model_card"]["model_id"],
+    "cancelled_task_id": lambda payload: payload["cancelled_task_id"],
 }
 _TASK_FIELDS = {
     "CreateRunner": ("runner_id",),
@@ -447,7 +439,7 @@ _MAKERS: dict[str, Callable[[Translator, Fields], Event | None]] = {
         instance_id=fields["instance_id"], reason=DeleteReason.UNKNOWN
     ),
     "RunnerStatusUpdated": Translator._status,
-    # Of logs before March 2026: what a shutdown is now.
+    # Logs from before March 2026 use this event instead of RunnerShutdown.
     "RunnerDeleted": lambda _, fields: RunnerStatusUpdated(
         runner_id=fields["runner_id"], runner_status=RunnerShutdown()
     ),
