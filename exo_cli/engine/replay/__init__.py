@@ -1,7 +1,6 @@
-"""Replaying: reading a recorded log and folding it, for `exo replay`. It never writes, and needs no node.
+"""Read and replay event logs for `exo replay`, without modifying them or needing a running node.
 
-`source` says where a log lies and what it is, `feeding` brings it into the fold of `core.replay`, `questions` has what
-is asked of it on the way.
+`source` opens a log and feeds it to `core.replay`; `query` collects the requested results along the way.
 """
 
 import shlex
@@ -34,40 +33,42 @@ def replay(
     questions: Questions | None = None,
     cache: Path | None = None,
 ) -> dict[str, object]:
-    """The state that a log adds up to (at an index, negative from the end, or a time), what is wrong in it, the answers
-    to questions, and the exit code: 12, 13 or 1 first. In `cache` the sidecars of long logs lie.
+    """Replay a log and return its state, findings, query results and exit code.
+
+    `at` stops the replay at a timestamp or index (negative counts from the end). `cache` is the directory for the
+    sidecar indexes of large logs.
 
     Raises:
-        NotFoundError: no log there, or it has no such index; nothing is called as was asked.
-        UsageError: a time, and the log has none.
-        BadDataError: nothing at all, damage in the middle, an unknown event, a newer format.
-        UnavailableError: a running system does not answer, or breaks off.
+        NotFoundError: the log, index or queried entity does not exist.
+        UsageError: `at` is a timestamp but the log has none.
+        BadDataError: the log is empty, corrupt, too new or contains an unknown event.
+        UnavailableError: the upstream server is unreachable or its response is truncated.
     """
     questions = questions or Questions()
     at = questions.settle(path, at)
-    is_quick = questions.are_quick(at) and not (check or skip_bad or skip_unknown)
+    use_sidecar = questions.are_quick(at) and not (check or skip_bad or skip_unknown)
     with Source(path) as source:
-        if is_quick and cache is not None and (sidecar := sidecar_of(source, cache)) is not None:
+        if use_sidecar and cache is not None and (sidecar := sidecar_of(source, cache)) is not None:
             with closing(sidecar):
                 try:
                     return _quickly(source, sidecar, path, at, questions, strict=strict)
                 except (sqlite3.Error, zstandard.ZstdError, ValueError):
-                    sidecar.discard()  # damaged in the middle, which shows when that is read: the log itself is there
-        is_plain = questions.are_plain(at) and not (check or skip_bad or skip_unknown)
-        if is_plain and (fold := fold_in_parts(source)) is not None:
+                    sidecar.discard()  # corrupt sidecar: fall back to reading the log
+        final_state_only = questions.are_plain(at) and not (check or skip_bad or skip_unknown)
+        if final_state_only and (fold := fold_in_parts(source)) is not None:
             questions.begin(fold, at)
             return _answer(fold, fold.result(), questions, path, _exit_code(fold, check=False, strict=strict))
         if source.remote is not None and at is None and source.remote.index >= 0:
-            at = source.remote.index  # its log may have grown since it told its state
-        # A story is told with what is wrong about its subject, and lanes are drawn with it.
-        checked = check or questions.lanes or questions.explain is not None
-        fold = fold_of(source, check=checked)
-        point = questions.begin(fold, at)
+            at = source.remote.index  # the log may have grown since the state was fetched
+        # Entity histories and timelines both include findings.
+        needs_checks = check or questions.lanes or questions.explain is not None
+        fold = fold_of(source, check=needs_checks)
+        stop_index = questions.begin(fold, at)
         fold_source(fold, source, Lenient(skip_bad, skip_unknown), strict=strict)
     if isinstance(at, str) and not fold.timed:
         raise no_times()
-    if point is not None and fold.state.index != point:
-        raise _not_there(path, fold, point)
+    if stop_index is not None and fold.state.index != stop_index:
+        raise _not_there(path, fold, stop_index)
     if questions.end is not None and fold.state.index > questions.end:
         raise _not_there(path, fold, questions.end)
     item, code = fold.result(), _exit_code(fold, check, strict)
@@ -78,7 +79,7 @@ def replay(
 
 
 def _compared(fold: Fold, remote: Remote) -> list[dict[str, object]]:
-    """Where our state is not what a running system says that its own is."""
+    """Return the differences between the replayed state and the state an upstream server reports."""
     try:
         return differences(fold.state, remote.state)
     except ValueError as error:
@@ -88,18 +89,18 @@ def _compared(fold: Fold, remote: Remote) -> list[dict[str, object]]:
 def _quickly(
     source: Source, sidecar: Sidecar, path: str, at: int | str | None, questions: Questions, *, strict: bool
 ) -> dict[str, object]:
-    """The same, from the nearest state that the sidecar has."""
+    """Replay a log from the nearest checkpoint in its sidecar index."""
     fold = Fold()
-    point = questions.begin(fold, at)
+    stop_index = questions.begin(fold, at)
     time = moment(moment_in(at)) if isinstance(at, str) else None
-    checkpoint = sidecar.before(record=point, time=time)
+    checkpoint = sidecar.before(record=stop_index, time=time)
     if checkpoint is None:
-        raise NotFoundError(f"the log {path} has nothing at {at}", f"exo replay {shlex.quote(path)}")
+        raise NotFoundError(f"the log {path} has no record at {at}", f"exo replay {shlex.quote(path)}")
     fold.resume(load(checkpoint.state), checkpoint.mark)
     questions.recall(sidecar)
     fold_lines(fold, source, Lenient(skip_bad=False, skip_unknown=False), start_in(source, checkpoint))
-    if point is not None and fold.state.index != point:
-        raise _not_there(path, fold, point)
+    if stop_index is not None and fold.state.index != stop_index:
+        raise _not_there(path, fold, stop_index)
     item = fold.result()
     if questions.explain is not None:
         item |= {name: sidecar.get(name) for name in ("findings", "notes")}
@@ -109,8 +110,8 @@ def _quickly(
 def _answer(
     fold: Fold, item: dict[str, object], questions: Questions, path: str, exit_code: ExitCode
 ) -> dict[str, object]:
-    answers = questions.answers(fold, item, path)
-    return {"revision": fold.state.index, "item": item | answers, "exit_code": int(exit_code)}
+    query_results = questions.answers(fold, item, path)
+    return {"revision": fold.state.index, "item": item | query_results, "exit_code": int(exit_code)}
 
 
 def _not_there(path: str, fold: Fold, at: int) -> NotFoundError:
@@ -119,17 +120,17 @@ def _not_there(path: str, fold: Fold, at: int) -> NotFoundError:
             f"the log {path} begins at record {fold.state.index + 1}, after {at}", f"exo replay {shown(path)}"
         )
     if fold.is_done:
-        where = f"behind record {fold.state.index}" if fold.state.index < at else f"before {fold.state.index + 1}"
+        location = f"after record {fold.state.index}" if fold.state.index < at else f"before {fold.state.index + 1}"
         return NotFoundError(
-            f"the log {path} has no record {at}: it has a gap {where}", f"exo replay {shown(path)} --check"
+            f"the log {path} has no record {at}: it has a gap {location}", f"exo replay {shown(path)} --check"
         )
     return NotFoundError(
-        f"the log {path} has no record {at}, its last one is {fold.state.index}", f"exo replay {shown(path)}"
+        f"the log {path} has no record {at}; the last record is {fold.state.index}", f"exo replay {shown(path)}"
     )
 
 
 def _exit_code(fold: Fold, check: bool, strict: bool) -> ExitCode:
-    """The first that holds, of: a torn tail where none may be, another state than recorded, findings."""
+    """Return the exit code, in order of precedence: torn tail (if strict), state divergence, findings."""
     if strict and fold.torn_tail is not None:
         return ExitCode.BAD_DATA
     if fold.diverged:

@@ -1,4 +1,4 @@
-"""Checking beside: a process of its own that checks a log and prints what it found, while another indexes it."""
+"""Subprocess that checks a log's invariants while its parent builds the sidecar index."""
 
 import json
 import os
@@ -9,11 +9,11 @@ from exo_cli.engine.replay.source import Source
 
 
 def main(path: str) -> None:
-    """Print findings and notes as JSON; ends when nobody waits for them any more. Raises what `replay` raises."""
-    parent = os.getppid()
+    """Check a log and print its findings and notes as JSON. Exit early if the parent process dies."""
+    parent_pid = os.getppid()
 
     def look(_lines: int, _part: float | None) -> None:
-        if os.getppid() != parent:
+        if os.getppid() != parent_pid:
             sys.exit(1)
 
     Source.on_progress = look

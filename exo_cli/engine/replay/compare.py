@@ -1,7 +1,7 @@
-"""Comparing: the logs and journals of several nodes, read side by side.
+"""Compare the logs of several nodes.
 
-Of a node's home also what it put aside (`abandoned/`) and its journal are read: what a node knew and could not report
-stands in no log.
+For a node's home directory, the `abandoned/` logs and the journal are read too, because failures that a node could not
+report appear in no log.
 """
 
 import json
@@ -25,62 +25,66 @@ from exo_cli.engine.replay.query import Questions, concerns, node_of, notes_of
 from exo_cli.engine.replay.source import Lenient, Source, is_pipe
 from exo_cli.engine.system.files import shown
 
-# A journal is a ring of 16 MiB; of failures that it tells of, so many are looked up.
+# The journal is a 16 MiB ring; only its most recent failures are looked up.
 FAILURES_KEPT = 10_000
 
 
 def compare(paths: Sequence[str], *, check: bool, lenient: Lenient) -> dict[str, object]:
-    """The alignment, the history that counts, what is wrong (in it only with `check`), and the exit code: 10 where
-    current logs differ, 1 when something is found and `check`.
+    """Return a comparison of the logs, the authoritative history, findings and an exit code.
+
+    The exit code is 10 if current logs diverge. With `check`, the history's invariants are checked and findings give
+    exit code 1.
 
     Raises:
-        UsageError: our logs and recordings together, one of them twice, or one that can be read only once.
+        UsageError: a log is repeated or is a pipe, or native and upstream logs are mixed.
         NotFoundError, BadDataError: see `replay`.
     """
     if len(set(map(_real, paths))) < len(paths):
-        raise UsageError("one log is given twice", "exo replay --help")
+        raise UsageError("the same log was given more than once", "exo replay --help")
     if any(map(is_pipe, paths)):
-        raise UsageError("what is compared is read twice: a pipe cannot be", "exo replay --help")
+        raise UsageError("cannot compare a pipe: each log must be read twice", "exo replay --help")
     with ExitStack() as stack:
         sources = [stack.enter_context(Source(path)) for path in paths]
-        if len({each.is_recording for each in sources}) > 1:
-            raise UsageError("exo's own logs and recordings cannot be compared", "exo replay --help")
-        kept = [Copy(path) for path in paths]
-        put_aside = [folder for each in sources for folder in _abandoned(each)]
-        sources += [stack.enter_context(Source(str(each))) for each in put_aside]
-        alignment = Alignment([*kept, *(Copy(str(each), is_kept=False) for each in put_aside)])
+        if len({source.is_recording for source in sources}) > 1:
+            raise UsageError("cannot compare native logs with upstream exo logs", "exo replay --help")
+        current_logs = [Copy(path) for path in paths]
+        abandoned_dirs = [directory for source in sources for directory in _abandoned(source)]
+        sources += [stack.enter_context(Source(str(directory))) for directory in abandoned_dirs]
+        diff = Alignment([*current_logs, *(Copy(str(directory), is_kept=False) for directory in abandoned_dirs)])
         unreported = Unreported([failure for path in paths for failure in _failures(path)])
-        logs = [_positions(copy, each, lenient) for copy, each in zip(alignment.copies, sources, strict=True)]
+        logs = [_positions(summary, source, lenient) for summary, source in zip(diff.copies, sources, strict=True)]
         for row in in_step(logs):
-            unreported.see(row, alignment.see(row))
-    head = alignment.head
-    folded = replay(head.path, check=check, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown)
-    history = cast("dict[str, Any]", folded["item"])
-    found = [each.item() for each in unreported.findings(load(history["state"]))]
-    item = alignment.item() | {"history": head.path, "findings": [*found, *history["findings"]]}
+            unreported.see(row, diff.see(row))
+    authoritative = diff.head
+    result = replay(authoritative.path, check=check, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown)
+    history = cast("dict[str, Any]", result["item"])
+    findings = [finding.item() for finding in unreported.findings(load(history["state"]))]
+    item = diff.item() | {"history": authoritative.path, "findings": [*findings, *history["findings"]]}
     item |= {name: history[name] for name in ("events", "state_hash", "notes")}
-    if folded["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}:
-        code = folded["exit_code"]
-    elif alignment.difference:
+    if result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}:
+        code = result["exit_code"]
+    elif diff.difference:
         code = ExitCode.DIFFERS
     else:
-        code = ExitCode.FAILED if check and (found or folded["exit_code"]) else ExitCode.OK
-    return {"revision": head.last_index, "item": item, "exit_code": code}
+        code = ExitCode.FAILED if check and (findings or result["exit_code"]) else ExitCode.OK
+    return {"revision": authoritative.last_index, "item": item, "exit_code": code}
 
 
 def explain(paths: Sequence[str], name: str, *, check: bool, lenient: Lenient) -> dict[str, object]:
-    """The story of one thing in the history that counts, with what the journals of all nodes say about it.
+    """Return an entity's history from the authoritative log, with related entries from every node's journal.
 
-    Raises as `compare` and `replay`.
+    Raises the same errors as `compare_logs` and `replay`.
     """
-    compared = cast("dict[str, Any]", compare(paths, check=False, lenient=lenient)["item"])
-    head = str(compared["history"])
-    questions = Questions(explain=name, beside=tuple(each for each in paths if each != head))
-    told = replay(head, check=check, questions=questions, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown)
-    story = cast("dict[str, Any]", told["item"])["story"]
-    unreported = (each for each in compared["findings"] if each["kind"] == UNREPORTED)
-    story["findings"] += [each for each in unreported if concerns(each, story["id"])]
-    return told
+    comparison = cast("dict[str, Any]", compare(paths, check=False, lenient=lenient)["item"])
+    authoritative_path = str(comparison["history"])
+    query = Questions(explain=name, beside=tuple(path for path in paths if path != authoritative_path))
+    result = replay(
+        authoritative_path, check=check, questions=query, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown
+    )
+    history = cast("dict[str, Any]", result["item"])["story"]
+    unreported = (finding for finding in comparison["findings"] if finding["kind"] == UNREPORTED)
+    history["findings"] += [finding for finding in unreported if concerns(finding, history["id"])]
+    return result
 
 
 def _real(path: str) -> str:
@@ -88,26 +92,26 @@ def _real(path: str) -> str:
 
 
 def _abandoned(source: Source) -> list[Path]:
-    """The folders beside a log in which its node put older histories."""
-    below = source.folder / "abandoned" if source.folder is not None else None
-    if below is None or not below.is_dir():
+    """Return the directories under `abandoned/` that contain log segments."""
+    abandoned_dir = source.folder / "abandoned" if source.folder is not None else None
+    if abandoned_dir is None or not abandoned_dir.is_dir():
         return []
-    return sorted(each for each in below.iterdir() if each.is_dir() and segments_of(each))
+    return sorted(path for path in abandoned_dir.iterdir() if path.is_dir() and segments_of(path))
 
 
 def _positions(copy: Copy, source: Source, lenient: Lenient) -> Iterator[Position]:
-    """The records of one log; what its headers say of it, into the copy."""
+    """Iterate over a log's records, copying its header metadata into `summary`."""
     return _foreign(source) if source.is_recording else _ours(copy, source, lenient)
 
 
 def _ours(copy: Copy, source: Source, lenient: Lenient) -> Iterator[Position]:
-    for seen in source.lines(lenient):
-        if isinstance(seen, Torn):
+    for entry in source.lines(lenient):
+        if isinstance(entry, Torn):
             copy.torn = True
-        elif isinstance(seen, Entry) and isinstance(seen.line, Header):
-            _introduce(copy, seen.line)
-        elif isinstance(seen, Entry) and isinstance(seen.line, Record):
-            line = seen.line
+        elif isinstance(entry, Entry) and isinstance(entry.line, Header):
+            _introduce(copy, entry.line)
+        elif isinstance(entry, Entry) and isinstance(entry.line, Record):
+            line = entry.line
             if isinstance(line.event, TermStarted):
                 copy.cluster_id = line.event.cluster_id
             content = (line.term, line.at, line.by, line.cause, line.event)
@@ -123,43 +127,43 @@ def _introduce(copy: Copy, header: Header) -> None:
 
 
 def _foreign(source: Source) -> Iterator[Position]:
-    """A recording's events; the term of all is 0, and an event's place its index."""
-    for index, seen in enumerate(source.events()):
-        if isinstance(seen, Torn):
+    """Yield an upstream log's events, with term 0 and their position as the index."""
+    for index, entry in enumerate(source.events()):
+        if isinstance(entry, Torn):
             return
         try:
-            text = _text_of(seen)
+            text = _text_of(entry)
         except RecursionError:
-            why = f"{source.name}: event {index} (byte {seen.offset}) is nested too deeply"
+            why = f"{source.name}: event {index} (byte {entry.offset}) is nested too deeply"
             raise BadDataError(why, f"ls -l {shown(source.name)}") from None
-        yield Position(index, 0, (seen.kind, text), seen.kind, text)
+        yield Position(index, 0, (entry.kind, text), entry.kind, text)
 
 
 def _text_of(seen: Foreign) -> str:
-    """What an event says: the same for the same fields, in whatever order they come."""
+    """Serialize an event's fields with sorted keys, for comparison."""
     try:
         return json.dumps(seen.fields, default=str, sort_keys=True)
-    except TypeError:  # keys that are no text, as only msgpack can have them
+    except TypeError:  # msgpack allows non-string keys
         return repr(seen.fields)
 
 
 def _failures(path: str) -> Iterator[Failure]:
-    """What the journal beside a log says that failed."""
-    notes = list(notes_of(path, "failed", "refused"))
-    if not notes:
+    """Yield the failures recorded in the journal of the node that owns a log."""
+    entries = list(notes_of(path, "failed", "refused"))
+    if not entries:
         return
     node_id = node_of(path) or shlex.quote(path)
-    refused = [str(each.get("reason", "")) for each in notes if each["kind"] == "refused"]
-    for note in [each for each in notes if each["kind"] == "failed"][-FAILURES_KEPT:]:
-        name, index, attempt = note.get("id"), note.get("index"), note.get("attempt")
-        if isinstance(name, str) and isinstance(index, int) and isinstance(attempt, int | None):
+    rejections = [str(entry.get("reason", "")) for entry in entries if entry["kind"] == "refused"]
+    for failure in [entry for entry in entries if entry["kind"] == "failed"][-FAILURES_KEPT:]:
+        entity_id, index, attempt = failure.get("id"), failure.get("index"), failure.get("attempt")
+        if isinstance(entity_id, str) and isinstance(index, int) and isinstance(attempt, int | None):
             yield Failure(
                 node_id=node_id,
-                id=name,
+                id=entity_id,
                 attempt=attempt,
-                instance_id=str(note.get("instance", "")),
-                at=str(note.get("at")),
+                instance_id=str(failure.get("instance", "")),
+                at=str(failure.get("at")),
                 index=index,
-                error=str(note.get("error", "")),
-                refused=tuple(dict.fromkeys(each for each in refused if name in each))[:3],
+                error=str(failure.get("error", "")),
+                refused=tuple(dict.fromkeys(reason for reason in rejections if entity_id in reason))[:3],
             )

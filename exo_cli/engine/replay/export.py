@@ -1,8 +1,7 @@
-"""Exporting: a log, or a part of one, as one file in our own format; redacted when it is to leave the house.
+"""Export all or part of a log to one file in the native format, optionally redacted.
 
-Our own lines are copied as they are. What the public system recorded gets the times and authors that it never had (all
-the same), and where one of its events has no place in our state, a record that changes nothing (VotersChanged) keeps
-the count. What was passed over is missing in the export, as a gap.
+Native lines are copied unchanged, and skipped records leave a gap. Upstream events get a placeholder time and author.
+Those without an equivalent become a no-op VotersChanged record, which preserves the indexes.
 """
 
 import shlex
@@ -38,31 +37,32 @@ _NO_HEADER = Header(
 def export(
     path: str, file: str, *, redact: bool, first: int | None = None, last: int | None = None, lenient: Lenient
 ) -> dict[str, object]:
-    """Write the records of a log from `first` to `last` (negative: from the end) into a new file; how many `events`
-    there are, and the `torn_tail` that was left out.
+    """Write records `first` to `last` (negative counts from the end) to a new file.
+
+    Return the number of "events" written and the omitted "torn_tail", if any.
 
     Raises:
-        UsageError: the file is there already.
-        FailedError: it cannot be written.
+        UsageError: the file already exists.
+        FailedError: the file cannot be written.
         NotFoundError, BadDataError, UnavailableError: see `replay`.
     """
     if not file:
-        raise UsageError("--export needs a name for the file", "exo replay LOG --export log.exo")
+        raise UsageError("--export requires a file name", "exo replay LOG --export log.exo")
     _, first, last = from_the_end(path, None, first, last)
     with Source(path) as source, _opened(file) as stream:
-        lines = Lines(stream, Redaction() if redact else None, first)
-        fold = CopyingRecordingFold(lines) if source.is_recording else CopyingFold(lines)
+        writer = Lines(stream, Redaction() if redact else None, first)
+        fold = CopyingRecordingFold(writer) if source.is_recording else CopyingFold(writer)
         if last is not None:
             fold.stop_at(last)
         fold_source(fold, source, lenient)
-        if not lines.records:
-            raise BadDataError(f"{path} holds no records there", f"exo replay {shlex.quote(path)}")
-    return {"events": lines.records, "torn_tail": fold.torn_tail}
+        if not writer.records:
+            raise BadDataError(f"{path} has no records in the requested range", f"exo replay {shlex.quote(path)}")
+    return {"events": writer.records, "torn_tail": fold.torn_tail}
 
 
 @contextmanager
 def _opened(file: str) -> Iterator[BinaryIO]:
-    """The standard output, or a new file, packed if it is called so."""
+    """Open stdout for "-", or create a file, compressed if its name ends in .zst."""
     if file == STANDARD_INPUT:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
@@ -70,17 +70,17 @@ def _opened(file: str) -> Iterator[BinaryIO]:
     path = Path(file)
     refuse_existing(path, f"ls -l {shown(path)}")
     refuse_beside_segments(path)
-    with whole_file(path) as plain:
+    with whole_file(path) as stream:
         if path.suffix != PACKED:
-            yield plain
+            yield stream
             return
-        with zstandard.ZstdCompressor(write_checksum=True).stream_writer(plain, closefd=False) as packed:
-            yield cast("BinaryIO", packed)
+        with zstandard.ZstdCompressor(write_checksum=True).stream_writer(stream, closefd=False) as compressed_stream:
+            yield cast("BinaryIO", compressed_stream)
 
 
 @dataclass
 class Lines:
-    """The lines that are written: from record `first` on, redacted or not. `records` counts those of events."""
+    """Write log lines from record `first` onward, optionally redacted."""
 
     file: BinaryIO
     redaction: Redaction | None
@@ -89,7 +89,7 @@ class Lines:
     has_begun: bool = False
 
     def header(self, header: Header, state: State, *, diverged: bool) -> None:
-        """A header of the log's own, with the state that was folded. Whether its hash was the right one is kept."""
+        """Write a segment header. Redaction recomputes the state hash but preserves a mismatch."""
         if self.redaction is not None:
             header = self.redaction.header(header, state)
             header = header.model_copy(
@@ -99,34 +99,34 @@ class Lines:
         self.file.write(encode_header(header))
 
     def closing(self, closing: Closing, state: State, *, diverged: bool) -> None:
-        """The same of a closing."""
+        """Write a segment's closing line. Redaction recomputes the state hash but preserves a mismatch."""
         if self.redaction is not None:
-            right = _OTHER_HASH if diverged else self.redaction.state(state).hash()
-            closing = closing.model_copy(update={"state_hash": right})
+            state_hash = _OTHER_HASH if diverged else self.redaction.state(state).hash()
+            closing = closing.model_copy(update={"state_hash": state_hash})
         self.file.write(encode_closing(closing))
 
     def record(self, record: Record, state: State, like: Header) -> None:
-        """A record, and before the first a header at the state that it meets."""
+        """Write a record if it is in range, preceded by a header with `state` if none was written yet."""
         if self.first is not None and record.index < self.first:
             return
         if not self.has_begun:
             base = {"base_index": state.index, "base_term": state.term, "state": state.dump()}
-            at_base = like.model_copy(update={**base, "state_hash": state.hash(), "adopted_from": None})
-            self.header(at_base, state, diverged=False)
+            base_header = like.model_copy(update={**base, "state_hash": state.hash(), "adopted_from": None})
+            self.header(base_header, state, diverged=False)
         self.records += 1
         self.file.write(encode_record(record if self.redaction is None else self.redaction.record(record)))
 
 
 class CopyingFold(Fold):
-    """The fold of our own log, whose lines are written on the way."""
+    """Replay a native log and copy its lines to an export."""
 
     def __init__(self, lines: Lines) -> None:
-        """Nothing was fed yet."""
+        """Start from an empty state and export to `writer`."""
         super().__init__()
         self._lines, self._header_before = lines, _NO_HEADER
 
     def feed(self, line: Line, size: int = 0) -> None:
-        """See `Fold.feed`."""
+        """Apply a log line and export it if it is in range."""
         if isinstance(line, Record):
             if not self.is_done and line.index <= self._stop_index:
                 self._lines.record(line, self.state, self._header_before)
@@ -146,23 +146,23 @@ class CopyingFold(Fold):
 
 
 class CopyingRecordingFold(RecordingFold):
-    """The fold of a recording, whose events are written as records on the way."""
+    """Replay an upstream log and export its events as native records."""
 
     def __init__(self, lines: Lines) -> None:
-        """Nothing was fed yet."""
+        """Start from an empty state and export to `writer`."""
         super().__init__()
         self._lines, self._like = lines, _NO_HEADER.model_copy(update={"timed": False})
         self.watch(self._put)
         self.on_counted = lambda _kind, _index, _size: self._fill()
 
     def pass_over(self, *, unknown: bool) -> None:
-        """See `RecordingFold.pass_over`."""
+        """Skip an unusable event and export a no-op record in its place."""
         self._fill()
         super().pass_over(unknown=unknown)
 
     def _fill(self) -> None:
-        nothing = VotersChanged(voters=self.state.voters)
-        self._put(self.state, Placed(self.state.index + 1, nothing), 0)
+        noop = VotersChanged(voters=self.state.voters)
+        self._put(self.state, Placed(self.state.index + 1, noop), 0)
 
     def _put(self, state: State, placed: Placed, _size: int) -> None:
         self._lines.record(placed.record(), state, self._like)

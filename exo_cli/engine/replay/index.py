@@ -1,10 +1,7 @@
-"""Indexing: the sidecar of a long log, made by one pass over it while another process checks it.
+"""SQLite sidecar indexes for fast queries on large logs. They are a cache and may be deleted at any time.
 
-The sidecar of a long log: what makes questions to it immediate. It lies in the cache and may be deleted any time.
-
-It holds states on the way (checkpoints), where each thing is spoken of (postings), each event as people see it (rows,
-in packed blocks), and what the checks found. It is good for as long as the log's files are what they were: name,
-length, time of change and inode of each. However a log is called, its files have one name here: the resolved one.
+A sidecar holds state checkpoints, a posting list per entity, compressed blocks of rendered event rows, and findings. It
+is valid while the resolved path, size, mtime and inode of every log file are unchanged.
 """
 
 import hashlib
@@ -32,12 +29,12 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import Entry, Start
 from exo_cli.engine.replay.source import Lenient, Source
 
-# One more with every change of what is kept between two releases: of marks, rows, or the rules behind the findings.
-VERSION = 5
+# Increment whenever the stored content changes: fold metadata, rendered text or invariant rules.
+VERSION = 6
 BLOCK_ROWS = 256
 SIDECARS_KEPT = 8
-_RECORD_MAX = (1 << 63) - 1  # of SQLite's numbers
-_LEFT_SECONDS = 3600.0  # after which a draft belongs to nobody
+_RECORD_MAX = (1 << 63) - 1  # SQLite's largest integer
+_LEFT_SECONDS = 3600.0  # older temporary files are considered abandoned
 _TABLES = """
 CREATE TABLE fact (name TEXT PRIMARY KEY, value TEXT);
 CREATE TABLE checkpoint (record INTEGER PRIMARY KEY, latest TEXT, path BLOB, start INTEGER, line INTEGER, mark TEXT,
@@ -48,7 +45,7 @@ CREATE TABLE posting (sort TEXT, name TEXT, records BLOB);
 
 
 class Checkpoint(NamedTuple):
-    """A fold on its way: behind which line it is, the latest time that it has seen, its state, its mark."""
+    """A resumable replay position: file offset, latest timestamp, fold metadata and state."""
 
     start: Start
     latest: str
@@ -57,24 +54,24 @@ class Checkpoint(NamedTuple):
 
 
 def identity_of(files: Iterable[Path]) -> str:
-    """What says that the files are those that they were."""
+    """Return a cache key built from the sidecar version, the exo version and the files' metadata."""
     stats = [(str(path.resolve()), path.stat()) for path in files]
     return json.dumps(
-        [VERSION, __version__, *([path, each.st_size, each.st_mtime_ns, each.st_ino] for path, each in stats)]
+        [VERSION, __version__, *([path, stat.st_size, stat.st_mtime_ns, stat.st_ino] for path, stat in stats)]
     )
 
 
 def place_of(folder: Path, files: Iterable[Path]) -> Path:
-    """Where the sidecar of such files lies."""
+    """Return the path of a log's sidecar in the cache directory."""
     first = next(iter(files), Path())
     return folder / f"{hashlib.sha256(os.fsencode(first.resolve())).hexdigest()[:32]}.sqlite"
 
 
 class Sidecar:
-    """One, open for reading or just made. Raises sqlite3.Error for what is damaged."""
+    """An open sidecar database. Methods raise sqlite3.Error if it is corrupt."""
 
     def __init__(self, path: Path) -> None:
-        """Open what is there; `make` begins an empty one."""
+        """Open the database. Call `create_schema` to initialize a new one."""
         self._packer, self._unpacker = (
             zstandard.ZstdCompressor(level=1, write_checksum=True),
             zstandard.ZstdDecompressor(),
@@ -82,77 +79,77 @@ class Sidecar:
         self._path, self._base = path, sqlite3.connect(path, isolation_level=None)
 
     def make(self) -> None:
-        """Begin with nothing in it. A crash in the middle leaves a draft, so nothing is synced."""
+        """Create the tables and begin a transaction. Syncing is off because a crash leaves only a temporary file."""
         self._base.execute("PRAGMA journal_mode = OFF")
         self._base.execute("PRAGMA synchronous = OFF")
         self._base.executescript(_TABLES)
         self._base.execute("BEGIN")
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the database connection."""
         self._base.close()
 
     def discard(self) -> None:
-        """Take the file away; it may still be read through this one."""
+        """Delete the sidecar file. The open connection remains readable."""
         self._path.unlink(missing_ok=True)
 
     def set(self, name: str, value: object) -> None:
-        """Keep a fact."""
+        """Store a JSON metadata value."""
         self._base.execute("INSERT INTO fact VALUES (?, ?)", (name, json.dumps(value)))
 
     def get(self, name: str) -> Any:
-        """A fact; None when it is not there."""
-        found = self._base.execute("SELECT value FROM fact WHERE name = ?", (name,)).fetchone()
-        return None if found is None else json.loads(found[0])
+        """Return a metadata value, or None if it is missing."""
+        db_row = self._base.execute("SELECT value FROM fact WHERE name = ?", (name,)).fetchone()
+        return None if db_row is None else json.loads(db_row[0])
 
     def add_checkpoint(self, point: Checkpoint) -> None:
-        """Keep one."""
+        """Store a checkpoint with its state compressed."""
         start, state = point.start, self._pack(point.state)
-        path = os.fsencode(start.path)  # which may be no text
+        path = os.fsencode(start.path)  # paths need not be valid UTF-8
         values = (start.record, point.latest, path, start.offset, start.number, json.dumps(point.mark), state)
         self._base.execute("INSERT INTO checkpoint VALUES (?, ?, ?, ?, ?, ?, ?)", values)
 
     def add_block(self, first_record: int, rows: list[dict[str, object]]) -> None:
-        """Keep the rows of BLOCK_ROWS records on end."""
+        """Store the event rows of up to BLOCK_ROWS consecutive records."""
         self._base.execute("INSERT INTO block VALUES (?, ?)", (first_record, self._pack(rows)))
 
     def add_postings(self, postings: dict[Thing, "array[int]"]) -> None:
-        """Keep at which records each thing is spoken of."""
-        rows = ((sort, name, records.tobytes()) for (sort, name), records in postings.items())
+        """Store the record indexes that relate to each entity."""
+        rows = ((entity_type, name, records.tobytes()) for (entity_type, name), records in postings.items())
         self._base.executemany("INSERT INTO posting VALUES (?, ?, ?)", rows)
 
     def finish(self) -> None:
-        """All is in: make it ready to be asked."""
+        """Index the postings by entity ID and commit."""
         self._base.execute("CREATE INDEX of_name ON posting (name)")
         self._base.execute("COMMIT")
 
     def before(self, *, record: int | None = None, time: str | None = None) -> Checkpoint | None:
-        """The last checkpoint that is not behind a record, or had seen nothing later than a time; else the last."""
+        """Return the last checkpoint at or before `record` or `time`, or the last overall if neither is given."""
         query = "SELECT record, latest, path, start, line, mark, state FROM checkpoint"
         order = " ORDER BY record DESC LIMIT 1"
         if record is not None:
-            found = self._base.execute(f"{query} WHERE record <= ?{order}", (min(record, _RECORD_MAX),)).fetchone()
+            db_row = self._base.execute(f"{query} WHERE record <= ?{order}", (min(record, _RECORD_MAX),)).fetchone()
         elif time is not None:
-            found = self._base.execute(f"{query} WHERE latest <= ?{order}", (time,)).fetchone()
+            db_row = self._base.execute(f"{query} WHERE latest <= ?{order}", (time,)).fetchone()
         else:
-            found = self._base.execute(query + order).fetchone()
-        if found is None:
+            db_row = self._base.execute(query + order).fetchone()
+        if db_row is None:
             return None
-        start = Start(os.fsdecode(found[2]), found[3], found[4], found[0])
-        return Checkpoint(start, found[1], json.loads(found[5]), self._unpack(found[6]))
+        start = Start(os.fsdecode(db_row[2]), db_row[3], db_row[4], db_row[0])
+        return Checkpoint(start, db_row[1], json.loads(db_row[5]), self._unpack(db_row[6]))
 
     def postings(self, beginning: str) -> dict[Thing, "array[int]"]:
-        """The things whose name begins so, in the order in which they were first spoken of."""
-        found: dict[Thing, array[int]] = {}
+        """Return the posting lists of entities whose ID starts with a prefix, in order of first appearance."""
+        postings: dict[Thing, array[int]] = {}
         where = "WHERE name >= ? AND name < ? ORDER BY rowid"
-        for sort, name, data in self._base.execute(
+        for entity_type, name, data in self._base.execute(
             f"SELECT sort, name, records FROM posting {where}", (beginning, beginning + "\U0010ffff")
         ):
-            found.setdefault((sort, name), array("q")).frombytes(data)
-        return found
+            postings.setdefault((entity_type, name), array("q")).frombytes(data)
+        return postings
 
     def rows(self, records: Iterable[int]) -> Iterator[dict[str, object]]:
-        """The rows of some records, which are in order."""
+        """Yield the event rows for ascending record indexes."""
         first, rows = -1, list[dict[str, object]]()
         for record in records:
             if not first <= record < first + len(rows):
@@ -169,31 +166,31 @@ class Sidecar:
 
 
 def prune(folder: Path) -> None:
-    """Take away the sidecars that were not asked for the longest."""
+    """Delete stale temporary files and the least recently used sidecars beyond MAX_SIDECARS."""
     with suppress(OSError):
-        now = time.clock_gettime(time.CLOCK_REALTIME)  # the clock of the files
-        for draft in folder.glob("*.tmp"):
-            if now - draft.stat().st_mtime > _LEFT_SECONDS:
-                draft.unlink()  # of a process that was killed while it made one
-        known = sorted(folder.glob("*.sqlite"), key=lambda path: path.stat().st_mtime, reverse=True)
-        for path in known[SIDECARS_KEPT:]:
+        now = time.clock_gettime(time.CLOCK_REALTIME)  # mtimes use the wall clock
+        for temp_path in folder.glob("*.tmp"):
+            if now - temp_path.stat().st_mtime > _LEFT_SECONDS:
+                temp_path.unlink()  # left by a process killed while indexing
+        sidecars = sorted(folder.glob("*.sqlite"), key=lambda path: path.stat().st_mtime, reverse=True)
+        for path in sidecars[SIDECARS_KEPT:]:
             path.unlink()
 
 
-# What takes less than this to fold is folded.
+# Smaller logs are replayed directly.
 LONG_BYTES = 16 << 20
-# A log that was written to a moment ago is written to again before the next question comes.
+# A recently modified log is likely to change again before the next query, invalidating its sidecar.
 QUIET_SECONDS = 60.0
 STRIDE = 4096
 _POSTINGS = 1 << 18
 
 
 class _UnfitError(Exception):
-    """The log's records do not follow one another: it has no place for each, and no sidecar."""
+    """The log cannot be indexed because its record indexes are not consecutive."""
 
 
 class _Indexer:
-    """What the pass collects; it is let go of piece by piece, so that its memory does not grow with the log."""
+    """A replay observer that writes rows and postings to a sidecar in batches, keeping memory bounded."""
 
     def __init__(self, sidecar: Sidecar) -> None:
         self.sidecar = sidecar
@@ -208,11 +205,11 @@ class _Indexer:
         if self.next is not None and placed.index != self.next:
             raise _UnfitError
         self.next = placed.index + 1
-        told = row(state, placed)
-        self.latest = max(self.latest, str(told["at"]))
-        self.rows.append(told)
-        for thing in dict.fromkeys(about(state, placed.event)):
-            self.postings.setdefault(thing, array("q")).append(placed.index)
+        event_row = row(state, placed)
+        self.latest = max(self.latest, str(event_row["at"]))
+        self.rows.append(event_row)
+        for entity in dict.fromkeys(about(state, placed.event)):
+            self.postings.setdefault(entity, array("q")).append(placed.index)
             self.n_postings += 1
         if len(self.rows) == BLOCK_ROWS:
             self.flush_rows()
@@ -229,7 +226,7 @@ class _Indexer:
         self.postings, self.n_postings = {}, 0
 
     def point(self, fold: Fold, seen: Entry) -> None:
-        """Keep how far it is behind this line, once for each record."""
+        """Save a checkpoint after a log line, at most once per record index."""
         if fold.state.index == self.pointed:
             return
         self.pointed = fold.state.index
@@ -239,38 +236,38 @@ class _Indexer:
 
 
 def sidecar_of(source: Source, cache: Path) -> Sidecar | None:
-    """The sidecar of a log, made if need be; None when the log is too short for one, or unfit, or written to."""
+    """Open a log's sidecar, building it if needed. Return None for small, changing or unindexable logs."""
     files = source.files
     if source.is_recording or not files or sum(path.stat().st_size for path in files) < LONG_BYTES:
         return None
-    place, identity = place_of(cache, files), identity_of(files)
-    if (known := _opened(place, identity)) is not None:
-        return known
+    sidecar_path, fingerprint = place_of(cache, files), identity_of(files)
+    if (sidecar := _opened(sidecar_path, fingerprint)) is not None:
+        return sidecar
     if _is_written_to(files):
         return None
     try:
         cache.mkdir(parents=True, exist_ok=True)
-        draft = place.with_suffix(f".{os.getpid()}.tmp")
+        temp_path = sidecar_path.with_suffix(f".{os.getpid()}.tmp")
         try:
-            if not _made(source, draft, identity) or identity_of(files) != identity:
+            if not _made(source, temp_path, fingerprint) or identity_of(files) != fingerprint:
                 return None
-            draft.replace(place)
+            temp_path.replace(sidecar_path)
         finally:
-            draft.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
     except (OSError, sqlite3.Error, OverflowError, BadDataError, NotFoundError, BadLineError):
-        return None  # no room for one, no folder, or a log of which only a part can be read or counted
+        return None  # the cache is full or unwritable, or the log is partly unreadable
     prune(cache)
-    return _opened(place, identity)
+    return _opened(sidecar_path, fingerprint)
 
 
 def start_in(source: Source, checkpoint: Checkpoint) -> Start:
-    """Where a checkpoint is in a log, by the name that its file has there. Raises ValueError when it is gone."""
-    [path] = [each for each in source.files if str(each.resolve()) == checkpoint.start.path]
+    """Return a checkpoint's position using the source's own file path. Raise ValueError if the file is missing."""
+    [path] = [file for file in source.files if str(file.resolve()) == checkpoint.start.path]
     return checkpoint.start._replace(path=str(path))
 
 
 def _is_written_to(files: list[Path]) -> bool:
-    # The clock of the files is the wall clock; a wrong guess costs time alone.
+    # Mtimes use the wall clock. A wrong result affects only performance.
     now = time.clock_gettime(time.CLOCK_REALTIME)
     return now - max(path.stat().st_mtime for path in files) < QUIET_SECONDS
 
@@ -288,20 +285,20 @@ def _opened(place: Path, identity: str) -> Sidecar | None:
 
 
 def _made(source: Source, draft: Path, identity: str) -> bool:
-    """Both passes, side by side; whether they came to their ends."""
+    """Index a log while a subprocess checks its invariants. Return whether both succeeded."""
     command = [sys.executable, "-P", "-m", "exo_cli.engine.replay.check_worker", source.given]
-    with closing(Sidecar(draft)) as sidecar, _begun(command) as checking:
+    with closing(Sidecar(draft)) as sidecar, _begun(command) as worker:
         try:
             sidecar.make()
             _index(source, sidecar)
-            told = checking.communicate()[0]
+            output = worker.communicate()[0]
         except _UnfitError:
             return False
         finally:
-            checking.kill()
-        if checking.returncode != 0:
+            worker.kill()
+        if worker.returncode != 0:
             return False
-        for name, value in json.loads(told).items():
+        for name, value in json.loads(output).items():
             sidecar.set(name, value)
         sidecar.set("identity", identity)
         sidecar.finish()
@@ -309,21 +306,21 @@ def _made(source: Source, draft: Path, identity: str) -> bool:
 
 
 def _begun(command: list[str]) -> "subprocess.Popen[bytes]":
-    # What it would say of damage, the one that indexes comes upon as well.
+    # Discard stderr: the indexing pass encounters the same corruption.
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
 
 def _index(source: Source, sidecar: Sidecar) -> None:
     fold, indexer, last = Fold(), _Indexer(sidecar), None
     fold.watch(indexer.see)
-    for seen in source.lines(Lenient(skip_bad=False, skip_unknown=False)):
-        if type(seen) is Entry:
-            if last is not None and isinstance(seen.line, Closing):
-                indexer.point(fold, last)  # who stops at this record does not hear what the closing says of it
-            fold.feed(seen.line, seen.size)
-            if last is None or (isinstance(seen.line, Record) and seen.line.index % STRIDE == 0):
-                indexer.point(fold, seen)
-            last = seen
+    for entry in source.lines(Lenient(skip_bad=False, skip_unknown=False)):
+        if type(entry) is Entry:
+            if last is not None and isinstance(entry.line, Closing):
+                indexer.point(fold, last)  # a replay that stops here must not see the closing's hash check
+            fold.feed(entry.line, entry.size)
+            if last is None or (isinstance(entry.line, Record) and entry.line.index % STRIDE == 0):
+                indexer.point(fold, entry)
+            last = entry
     if last is not None:
         indexer.point(fold, last)
     indexer.flush_rows()

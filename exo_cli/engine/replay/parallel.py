@@ -1,7 +1,7 @@
-"""Parts: the plain fold of a long log in several processes, each over some segments, from the snapshot at their head.
+"""Replay a large log in parallel, each worker starting from the snapshot in its first segment's header.
 
-That is an answer only when the parts fit together: each ends, by index and hash, where the next one's header begins.
-Otherwise there is something to be told, and the log is folded as ever, one record after another.
+The result is valid only if each partition ends at the index and state hash where the next begins. Otherwise the caller
+falls back to a sequential replay, which reports the problem.
 """
 
 import json
@@ -24,102 +24,109 @@ from exo_cli.engine.log.sources import PACKED
 from exo_cli.engine.replay.source import Source
 from exo_cli.engine.system.resources import cores
 
-# Below this, starting processes takes as long as they spare.
+# Below this size, process startup costs more than parallelism saves.
 LONG_BYTES = 48 << 20
 _PARTS_MAX = 8
 _TICK_RECORDS = 4096
 
 
 def fold_in_parts(source: Source) -> Fold | None:
-    """The fold of a whole log; None where it does not pay, or something in it has to be told."""
+    """Replay a whole log in worker processes. Return None if that would not be faster or a worker hits a problem."""
     if source.folder is None or len(source.files) < 4:
         return None
     files = source.files
     sizes = [_unpacked_bytes(path) for path in files]
-    n_parts = min(cores(), _PARTS_MAX, len(files) // 2)
-    if n_parts < 2 or sum(sizes) < LONG_BYTES:
+    n_partitions = min(cores(), _PARTS_MAX, len(files) // 2)
+    if n_partitions < 2 or sum(sizes) < LONG_BYTES:
         return None
-    ends = [each * n_parts // (sum(sizes) + 1) for each in accumulate(sizes)]
-    borders = [0, *(ends.index(number) for number in range(1, n_parts) if number in ends), len(files)]
-    # Each part is told the file behind it too: its header is what the part has to come to.
-    parts = [list(map(str, files[start : end + 1])) for start, end in pairwise(borders)]
-    told = _run(parts)
-    return None if told is None else _joined(told)
+    file_partitions = [cumulative_bytes * n_partitions // (sum(sizes) + 1) for cumulative_bytes in accumulate(sizes)]
+    boundaries = [
+        0,
+        *(file_partitions.index(number) for number in range(1, n_partitions) if number in file_partitions),
+        len(files),
+    ]
+    # Each partition also gets the next segment, whose header it must match.
+    partitions = [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
+    results = _run(partitions)
+    return None if results is None else _joined(results)
 
 
 def _unpacked_bytes(path: Path) -> int:
-    """A guess: records pack to a tenth."""
+    """Estimate a segment's uncompressed size, assuming 10:1 compression."""
     return path.stat().st_size * (10 if path.suffix == PACKED else 1)
 
 
 def _run(parts: Sequence[Sequence[str]]) -> list[dict[str, Any]] | None:
-    """What each part came to; None when one has something to tell, or no process can be had for it."""
+    """Run one worker per partition and return their results, or None if any fails or cannot start."""
     with ExitStack() as stack:
-        answers = [stack.enter_context(tempfile.TemporaryFile()) for _ in parts]
-        ticks, tick = os.pipe()
-        stack.callback(os.close, ticks)
+        outputs = [stack.enter_context(tempfile.TemporaryFile()) for _ in parts]
+        progress_read_fd, progress_write_fd = os.pipe()
+        stack.callback(os.close, progress_read_fd)
         processes: list[subprocess.Popen[bytes]] = []
         try:
-            for number, (part, answer) in enumerate(zip(parts, answers, strict=True)):
-                words = [str(tick), "--last" if number == len(parts) - 1 else "--not-last", *part]
-                command = [sys.executable, "-P", "-m", "exo_cli.engine.replay.parallel", *words]
-                process = subprocess.Popen(command, stdout=answer, stderr=subprocess.DEVNULL, pass_fds=[tick])
+            for number, (partition, output) in enumerate(zip(parts, outputs, strict=True)):
+                argv = [str(progress_write_fd), "--last" if number == len(parts) - 1 else "--not-last", *partition]
+                command = [sys.executable, "-P", "-m", "exo_cli.engine.replay.parallel", *argv]
+                process = subprocess.Popen(
+                    command, stdout=output, stderr=subprocess.DEVNULL, pass_fds=[progress_write_fd]
+                )
                 stack.callback(process.wait)
                 stack.callback(process.kill)
                 processes.append(process)
         except OSError:
             return None
         finally:
-            os.close(tick)
-        _tell_progress(ticks)
+            os.close(progress_write_fd)
+        _tell_progress(progress_read_fd)
         if any(process.wait() for process in processes):
             return None
-        for answer in answers:
-            answer.seek(0)
-        return [json.load(answer) for answer in answers]
+        for output in outputs:
+            output.seek(0)
+        return [json.load(output) for output in outputs]
 
 
 def _tell_progress(ticks: int) -> None:
-    """Until all of them have ended: a byte comes for every so many records that one has read."""
+    """Report progress until all workers exit. Each writes one byte per _TICK_RECORDS records."""
     n_ticks = 0
-    while came := os.read(ticks, 4096):
-        n_ticks += len(came)
+    while data := os.read(ticks, 4096):
+        n_ticks += len(data)
         if Source.on_progress is not None:
             Source.on_progress(n_ticks * _TICK_RECORDS, None)
 
 
 def _joined(told: Sequence[dict[str, Any]]) -> Fold:
-    """The fold of the last part, with what the others counted."""
-    fold, mark = Fold(), told[-1]["mark"]
-    marks = [each["mark"] for each in told]
-    mark |= {
-        "events": sum(each["events"] for each in marks),
-        "first_index": next((each["first_index"] for each in marks if each["events"]), None),
-        "last_at": next((each["last_at"] for each in reversed(marks) if each["last_at"]), None),
+    """Restore the last partition's fold, with counters combined from all partitions."""
+    fold, merged = Fold(), told[-1]["mark"]
+    all_metadata = [result["mark"] for result in told]
+    merged |= {
+        "events": sum(metadata["events"] for metadata in all_metadata),
+        "first_index": next((metadata["first_index"] for metadata in all_metadata if metadata["events"]), None),
+        "last_at": next((metadata["last_at"] for metadata in reversed(all_metadata) if metadata["last_at"]), None),
     }
-    fold.resume(load(told[-1]["state"]), mark)
+    fold.resume(load(told[-1]["state"]), merged)
     if (torn := told[-1]["torn_tail"]) is not None:
         fold.tear(torn["path"], torn["offset"], torn["bytes"])
     return fold
 
 
 def fold_part(files: Sequence[Path], *, is_last: bool, tick: Callable[[], object]) -> dict[str, Any] | None:
-    """One part; None when something in it has to be told. Of the file behind it (of none, when it is the last) only the
-    header is looked at.
+    """Replay one partition. Return None on a finding, a hash mismatch or a torn record in mid-log.
+
+    Unless `is_last`, the final file belongs to the next partition and only its header is read.
     """
     fold = Fold()
     for number, path in enumerate(files):
-        is_behind = not is_last and number == len(files) - 1
-        for seen in scan(path):
-            if isinstance(seen, Torn):
+        is_next_partition = not is_last and number == len(files) - 1
+        for entry in scan(path):
+            if isinstance(entry, Torn):
                 if not (is_last and number == len(files) - 1):
                     return None
-                fold.tear(seen.path, seen.offset, seen.bytes)
-            elif isinstance(seen, Entry):
-                fold.feed(seen.line, seen.size)
-                if not seen.number % _TICK_RECORDS:
+                fold.tear(entry.path, entry.offset, entry.bytes)
+            elif isinstance(entry, Entry):
+                fold.feed(entry.line, entry.size)
+                if not entry.number % _TICK_RECORDS:
                     tick()
-                if is_behind and isinstance(seen.line, Header):
+                if is_next_partition and isinstance(entry.line, Header):
                     break
     item = fold.result()
     if item["findings"] or fold.diverged:
@@ -128,17 +135,17 @@ def fold_part(files: Sequence[Path], *, is_last: bool, tick: Callable[[], object
 
 
 def main(words: Sequence[str]) -> int:
-    """Print what a part came to as JSON; a byte into the pipe that is named first for every so many records."""
-    pipe, last, *files = words
+    """Replay a partition and print the result as JSON. Arguments: PROGRESS_FD --last|--not-last FILE..."""
+    progress_fd, last_flag, *files = words
     try:
-        told = fold_part(
-            [Path(each) for each in files], is_last=last == "--last", tick=lambda: os.write(int(pipe), b".")
+        result = fold_part(
+            [Path(file) for file in files], is_last=last_flag == "--last", tick=lambda: os.write(int(progress_fd), b".")
         )
     except (ExoError, BadLineError, OSError):
         return 1
-    if told is None:
+    if result is None:
         return 1
-    json.dump(told, sys.stdout)
+    json.dump(result, sys.stdout)
     return 0
 
 

@@ -1,6 +1,6 @@
-"""Questions: what is asked of a log beside its state: a story, its events, what it is made of, a part of its state.
+"""Replay queries: entity histories, filtered events, statistics, timelines and planner explanations.
 
-Journals: what a node knew or turned down and no log has, and what its runners said: it lies beside the log.
+Histories also draw on the node's journal and runner output, which hold information that never reached the log.
 """
 
 import json
@@ -30,7 +30,7 @@ LAST_LINES = 10
 _TAIL_BYTES = 1 << 16
 _JOURNAL = ("journal.older.jsonl", "journal.jsonl")
 _KINDS = ("refused", "hello refused", "snapshot refused", "failed")
-# The fields of a note that name things.
+# Journal entry fields that may contain entity IDs.
 _NAMING = ("id", "instance", "reason", "why", "address")
 _RUNNER_FAILED = re.compile(r"(\S+): \w+ -> RunnerFailed.*\(attempt ([0-9]+)\)", re.DOTALL)
 _DOWNLOAD_FAILED = re.compile(r"(\S+) on (\S+): DownloadFailed")
@@ -39,65 +39,69 @@ Row = dict[str, object]
 
 
 def notes_of(path: str, *kinds: str) -> Iterator[Row]:
-    """The lines of these kinds in the journal of the node whose log it is, oldest first; what is no line of one is
-    passed over.
-    """
+    """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
     home = home_of(path)
-    for file in (home / "state" / "journal" / each for each in _JOURNAL) if home else ():
+    for file in (home / "state" / "journal" / filename for filename in _JOURNAL) if home else ():
         with suppress(OSError), file.open(errors="replace") as lines:
             for line in lines:
                 with suppress(ValueError, RecursionError):
-                    note = json.loads(line)
-                    if isinstance(note, dict) and cast("Row", note).get("kind") in kinds:
-                        yield note
+                    entry = json.loads(line)
+                    if isinstance(entry, dict) and cast("Row", entry).get("kind") in kinds:
+                        yield entry
 
 
 def node_of(path: str) -> str | None:
-    """The node whose log it is, as its first header says."""
+    """Return the node ID from a log's first header, if any."""
     with Source(path) as source:
-        for seen in source.lines(Lenient(skip_bad=True, skip_unknown=True)):
-            if isinstance(seen, Entry) and isinstance(seen.line, Header):
-                return seen.line.node_id
+        for entry in source.lines(Lenient(skip_bad=True, skip_unknown=True)):
+            if isinstance(entry, Entry) and isinstance(entry.line, Header):
+                return entry.line.node_id
     return None
 
 
 def untold(path: str, names: Collection[str], moments: Sequence[Row], whole_from: int) -> Iterator[Row]:
-    """What that node turned down, or knew and could not report, of things that are called so: it never reached the log.
+    """Yield the journal's rejections and unreported failures for the given entities.
 
-    A node's own failures are its story too. `moments` are the story that the log has, and from record `whole_from` on
-    nothing of it is left out: what failed before may have been told.
+    If the log's own node is one of them, include all its failures. `event_rows` is the logged history, complete from
+    `complete_from_index`; earlier failures are skipped because they may have been logged.
     """
-    notes = list(notes_of(path, *_KINDS))
-    is_own = bool(notes) and node_of(path) in names
-    names, told = (
-        {*names, *(str(each.get("id")) for each in notes if is_own and each["kind"] == "failed")},
+    entries = list(notes_of(path, *_KINDS))
+    is_log_owner = bool(entries) and node_of(path) in names
+    names, logged_failures = (
+        {*names, *(str(entry.get("id")) for entry in entries if is_log_owner and entry["kind"] == "failed")},
         _told(moments),
     )
-    for note in notes:
-        if names.isdisjoint(ids_in(" ".join(str(note.get(field, "")) for field in _NAMING))):
+    for entry in entries:
+        if names.isdisjoint(ids_in(" ".join(str(entry.get(field, "")) for field in _NAMING))):
             continue
-        if note["kind"] != "failed":
-            yield note
+        if entry["kind"] != "failed":
+            yield entry
             continue
-        index, attempt = note.get("index"), note.get("attempt")
-        if isinstance(index, int) and index + 1 >= whole_from and (str(note.get("id")), str(attempt)) not in told:
-            which = "" if attempt is None else f" (attempt {attempt})"
-            yield note | {"reason": f"{note.get('id')}{which} failed: {note.get('error') or 'no reason given'}"}
+        index, attempt = entry.get("index"), entry.get("attempt")
+        if (
+            isinstance(index, int)
+            and index + 1 >= whole_from
+            and (str(entry.get("id")), str(attempt)) not in logged_failures
+        ):
+            attempt_note = "" if attempt is None else f" (attempt {attempt})"
+            yield entry | {
+                "reason": f"{entry.get('id')}{attempt_note} failed: {entry.get('error') or 'no reason given'}"
+            }
 
 
 def _told(moments: Sequence[Row]) -> set[tuple[str, str]]:
-    """The failures that a log has, as id and attempt, going by what `history.told` says of one."""
-    told: set[tuple[str, str]] = set()
-    for what in (str(each["what"]) for each in moments):
-        if found := _RUNNER_FAILED.match(what):
-            told.add((found[1], found[2]))
-        elif found := _DOWNLOAD_FAILED.match(what):
-            told.add((f"{found[2]}/{found[1]}", str(None)))
-    return told
+    """Extract the ID and attempt of each failure from the text of `history.describe_event`."""
+    logged_failures: set[tuple[str, str]] = set()
+    for description in (str(event_row["what"]) for event_row in moments):
+        if match := _RUNNER_FAILED.match(description):
+            logged_failures.add((match[1], match[2]))
+        elif match := _DOWNLOAD_FAILED.match(description):
+            logged_failures.add((f"{match[2]}/{match[1]}", str(None)))
+    return logged_failures
 
 
 def last_lines(path: str, runner_id: str) -> list[str]:
-    """What the process of a runner said last."""
+    """Return the last lines of a runner's output, or an empty list if it is unavailable."""
     home = home_of(path)
     file = Path("/nonexistent") if home is None else home / "state" / "runners" / f"{runner_id}.log"
     if instance_id_in(runner_id) == "" or "/" in runner_id:
@@ -113,10 +117,11 @@ FILTERS = ("type", "id", "node", "client", "term")
 
 @dataclass
 class Questions:
-    """What is asked. `first` and `last` (negative: from the end) bound what is told of; the log is taken to end at
-    `last`, but for lanes, whose findings may need what comes after it.
+    """The results to collect during a replay.
 
-    `beside` are logs of other nodes, whose journals may say more about a thing.
+    `first` and `last` bound the reported records (negative counts from the end). Replay stops at `last`, except for a
+    timeline, whose findings may depend on later records. `peer_logs` are other nodes' logs whose journals are also
+    searched.
     """
 
     explain: str | None = None
@@ -136,18 +141,18 @@ class Questions:
     _wanted: dict[str, set[str]] = field(default_factory=dict[str, set[str]], init=False)
 
     def settle(self, path: str, at: int | str | None) -> int | str | None:
-        """Count what is negative from the end of the log, before it is opened; `at`, so counted."""
+        """Resolve negative `first` and `last` in place and return the resolved `at`. Call before opening the log."""
         at, self.first, self.last = from_the_end(path, at, self.first, self.last)
         return at
 
     @property
     def end(self) -> int | None:
-        """The index behind which nothing is folded, whether the log has it or not."""
+        """The last index to replay, which may lie beyond the end of the log."""
         return None if self.lanes else self.last
 
     def begin(self, fold: Fold, at: int | str | None) -> int | None:
-        """Have the fold tell what is needed; the index that it has to come to, when there is one."""
-        point = self._stop(fold, at)
+        """Register observers and a stop point on a fold. Return the index it must reach, if any."""
+        stop_index = self._stop(fold, at)
         if self.explain is not None:
             self._history = History(self.explain)
             fold.watch(self._remember)
@@ -158,12 +163,12 @@ class Questions:
                 fold.on_counted = self._count_kind
         if self.lanes:
             self._lanes = Lanes(self.first, self.last)
-            fold.watch(lambda state, placed, _size: self._lanes.see(state, placed))
+            fold.watch(lambda state, entry, _size: self._lanes.see(state, entry))
         if self.on_event is not None:
             for key, value in map(_filter, self.filters):
                 self._wanted.setdefault(key, set()).add(value)
             fold.watch(self._tell)
-        return point
+        return stop_index
 
     def _stop(self, fold: Fold, at: int | str | None) -> int | None:
         if isinstance(at, str):
@@ -186,8 +191,8 @@ class Questions:
             return
         if self._is_in_range(placed.index):
             self._history.see(state, placed)
-        elif any(name.startswith(self._history.wanted) for _, name in about(state, placed.event)):
-            self._named_before = placed.index  # and not behind: the fold ends at `last`
+        elif any(entity_id.startswith(self._history.wanted) for _, entity_id in about(state, placed.event)):
+            self._named_before = placed.index  # cannot be after the range: replay stops at `last`
 
     def _count(self, state: State, placed: Placed, size: int) -> None:
         if self._statistics is not None and self._is_in_range(placed.index):
@@ -202,7 +207,7 @@ class Questions:
             self.on_event(row(state, placed))
 
     def _passes(self, state: State, placed: Placed) -> bool:
-        facts = {
+        attributes = {
             "type": placed.event.type,
             "node": placed.by.node if placed.by else "",
             "client": (placed.by.client if placed.by else None) or "",
@@ -210,19 +215,19 @@ class Questions:
         }
         for key, values in self._wanted.items():
             if key == "id":
-                if values.isdisjoint(name for _, name in about(state, placed.event)):
+                if values.isdisjoint(entity_id for _, entity_id in about(state, placed.event)):
                     return False
-            elif facts[key] not in values:
+            elif attributes[key] not in values:
                 return False
         return True
 
     def are_quick(self, at: int | str | None) -> bool:
-        """Whether a sidecar has the answers: nothing is told of each event, nor what was wrong at a point."""
-        asks = (at is None) if self.explain is not None else (at is not None or self.why is not None)
-        return asks and not self._need_each_event
+        """Return whether a sidecar can serve the query. It has no per-event output or point-in-time findings."""
+        is_supported = (at is None) if self.explain is not None else (at is not None or self.why is not None)
+        return is_supported and not self._need_each_event
 
     def are_plain(self, at: int | str | None) -> bool:
-        """Whether only the state at the end is asked for."""
+        """Return whether the query needs only the state at the end of the log."""
         return at is None and self.explain is None and not self._need_each_event
 
     @property
@@ -230,78 +235,78 @@ class Questions:
         return self.stats or self.lanes or self.on_event is not None or self.last is not None
 
     def recall(self, sidecar: Sidecar) -> None:
-        """Have the history from the sidecar instead of from each event."""
+        """Load the entity history from a sidecar instead of observing every event."""
         if self._history is None:
             return
-        at: dict[int, list[Thing]] = {}
-        for thing, records in sidecar.postings(self._history.wanted).items():
+        entities_by_index: dict[int, list[Thing]] = {}
+        for entity, records in sidecar.postings(self._history.wanted).items():
             for record in records:
                 if self._is_in_range(record):
-                    at.setdefault(record, []).append(thing)
+                    entities_by_index.setdefault(record, []).append(entity)
                 else:
                     self._named_before = max(record, self._named_before or 0)
-        for record in sorted(at):
-            self._history.take(at[record], {"index": record})
+        for record in sorted(entities_by_index):
+            self._history.take(entities_by_index[record], {"index": record})
         self._history.fill(sidecar.rows)
 
     def answers(self, fold: Fold, item: Row, path: str) -> Row:
-        """What was found out, to stand beside the state."""
-        answers: Row = {}
+        """Return the query results to merge into the replay output."""
+        results: Row = {}
         if self._history is not None:
             if not self._history.things and self._named_before is not None:
                 raise NotFoundError(
-                    f"nothing from record {self.first} on is about {self._history.wanted!a}: "
-                    f"the last that is, is record {self._named_before}",
+                    f"no record from {self.first} onward mentions {self._history.wanted!a}: "
+                    f"it last appears in record {self._named_before}",
                     f"exo replay {shown(path)} --explain {shown(self._history.wanted)}",
                 )
-            answers["story"] = _story(self._history, fold, item, (path, *self.beside), self.first or 0)
+            results["story"] = _story(self._history, fold, item, (path, *self.beside), self.first or 0)
         if self.why is not None:
-            answers["why"] = _reasons(fold, self.why, self.node, fold.last_at)
+            results["why"] = _reasons(fold, self.why, self.node, fold.last_at)
         if self._statistics is not None:
-            answers["statistics"] = self._statistics.item()
+            results["statistics"] = self._statistics.item()
         if self.lanes:
-            found = cast("list[Row]", item["findings"])
-            answers["lanes"] = self._lanes.item(found, notes_of(path, "refused"), fold.state)
-        return answers
+            findings = cast("list[Row]", item["findings"])
+            results["lanes"] = self._lanes.item(findings, notes_of(path, "refused"), fold.state)
+        return results
 
 
 def no_times() -> UsageError:
-    """A time was given where events have none."""
-    return UsageError("the public system's recordings have no times: give an index", "exo replay --help")
+    """Build the error for `--at TIME` on a log without timestamps."""
+    return UsageError("upstream exo logs have no timestamps: use a record index", "exo replay --help")
 
 
 def from_the_end(
     path: str, at: int | str | None, first: int | None, last: int | None
 ) -> tuple[int | str | None, int | None, int | None]:
-    """Negative indexes counted from the last record: -1 is the last one."""
-    numbers = [at, first, last]
-    if any(isinstance(each, int) and each < 0 for each in numbers):
+    """Convert negative indexes to absolute ones, where -1 is the log's last record."""
+    indexes = [at, first, last]
+    if any(isinstance(index, int) and index < 0 for index in indexes):
         if is_pipe(path):
-            raise UsageError("an index from the end needs a file, not a pipe", "exo replay --help")
+            raise UsageError("a negative index requires a file, not a pipe", "exo replay --help")
         last = last_index(path)
         if last is None:
-            raise BadDataError(f"{path} holds no event log", f"ls -l {shown(path)}")
-        if (beyond := min(each for each in numbers if isinstance(each, int))) < -last - 1:
-            known = f"{-beyond} records, its last one is {last}" if last >= 0 else "records yet"
-            raise NotFoundError(f"the log {path} has no {known}", f"exo replay {shown(path)}")
-        numbers = [last + 1 + each if isinstance(each, int) and each < 0 else each for each in numbers]
-    return numbers[0], cast("int | None", numbers[1]), cast("int | None", numbers[2])
+            raise BadDataError(f"{path} contains no event log", f"ls -l {shown(path)}")
+        if (lowest := min(index for index in indexes if isinstance(index, int))) < -last - 1:
+            detail = f"fewer than {-lowest} records; the last record is {last}" if last >= 0 else "no records yet"
+            raise NotFoundError(f"the log {path} has {detail}", f"exo replay {shown(path)}")
+        indexes = [last + 1 + index if isinstance(index, int) and index < 0 else index for index in indexes]
+    return indexes[0], cast("int | None", indexes[1]), cast("int | None", indexes[2])
 
 
 def moment_in(text: str) -> datetime:
-    """A time as `--at` takes it: RFC 3339; without a zone it is UTC. Raises UsageError."""
+    """Parse an RFC 3339 timestamp, defaulting to UTC. Raise UsageError if it is invalid."""
     try:
-        moment = datetime.fromisoformat(text)
+        timestamp = datetime.fromisoformat(text)
     except ValueError:
-        raise UsageError(f"neither an index nor a time: {text!a}", "exo replay LOG --at 2026-01-31T12:00:00Z") from None
-    return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+        raise UsageError(f"invalid index or timestamp: {text!a}", "exo replay LOG --at 2026-01-31T12:00:00Z") from None
+    return timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)
 
 
 def _filter(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
     if not equals or key not in FILTERS:
         raise UsageError(
-            f"not a filter: {text!a} (KEY=VALUE, KEY one of {', '.join(FILTERS)})",
+            f"invalid filter: {text!a} (expected KEY=VALUE, where KEY is one of {', '.join(FILTERS)})",
             "exo replay LOG --filter type=RunnerStatusUpdated",
         )
     return key, value
@@ -311,47 +316,49 @@ def _reasons(fold: Fold, wanted: str, node: str | None, at: datetime | None) -> 
     rows = reason_items(fold.state, wanted, at, node=node or "", foreign=not fold.timed)
     if not rows:
         raise NotFoundError(
-            f"no instance that is placed, and no runner of one, is called {wanted!a}: the planner has no part in it",
+            f"no placed instance or runner matches {wanted!a}, so no planner rule applies",
             f"exo replay LOG --explain {wanted}",
         )
     return rows
 
 
 def _story(history: History, fold: Fold, item: Row, paths: Sequence[str], first: int) -> Row:
-    things = history.exact
-    names = dict.fromkeys(name for _, name in things)
-    if not names:
-        raise NotFoundError(f"nothing in the log is called {history.wanted!a}", "exo replay LOG --stats")
-    if len(names) > 1:
-        lines = "".join(f"\n  {name}" for name in list(names)[:20])
+    entities = history.exact
+    entity_ids = dict.fromkeys(entity_id for _, entity_id in entities)
+    if not entity_ids:
+        raise NotFoundError(f"no ID in the log matches {history.wanted!a}", "exo replay LOG --stats")
+    if len(entity_ids) > 1:
+        lines = "".join(f"\n  {entity_id}" for entity_id in list(entity_ids)[:20])
         raise UsageError(f"{history.wanted!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
-    [name] = names
-    findings = [each for each in cast("list[Row]", item["findings"]) if concerns(each, name)]
-    moments, called = history.of(name), _with_runners(fold.state, name)
-    whole_from = max(first, history.resumes_at or 0)
+    [entity_id] = entity_ids
+    findings = [finding for finding in cast("list[Row]", item["findings"]) if concerns(finding, entity_id)]
+    event_rows, related_ids = history.of(entity_id), _with_runners(fold.state, entity_id)
+    complete_from_index = max(first, history.resumes_at or 0)
     return {
-        "id": name,
-        "sorts": [sort for sort, _ in things],
-        "moments": moments,
+        "id": entity_id,
+        "sorts": [entity_type for entity_type, _ in entities],
+        "moments": event_rows,
         "left_out": history.left_out,
         "left_out_before": history.resumes_at,
-        "now": concluded(fold.state, things[0], ended_before=any(_is_end(each, name) for each in moments)),
+        "now": concluded(
+            fold.state, entities[0], ended_before=any(_is_end(event_row, entity_id) for event_row in event_rows)
+        ),
         "findings": findings,
-        "refused": [note for path in paths for note in untold(path, called, moments, whole_from)],
-        "output": next((said for path in paths if (said := last_lines(path, name))), list[str]()),
+        "refused": [entry for path in paths for entry in untold(path, related_ids, event_rows, complete_from_index)],
+        "output": next((output for path in paths if (output := last_lines(path, entity_id))), list[str]()),
     }
 
 
 def concerns(finding: Row, name: str) -> bool:
-    """Whether a finding is about it, or has to do with it."""
+    """Return whether a finding is about an entity or one of its runners, or mentions its ID."""
     subject = str(finding["id"])
     return name in (subject, instance_id_in(subject)) or name in ids_in(f"{subject} {finding['why']}")
 
 
 def _with_runners(state: State, name: str) -> set[str]:
-    """It, and the runners that a node or an instance has."""
-    shards = (each for instance in state.instances.values() for each in instance.shards)
-    return {name, *(each.runner_id for each in shards if name in (each.node_id, instance_id_in(each.runner_id)))}
+    """Return an entity's ID together with its runners' IDs, if it is a node or instance."""
+    shards = (shard for instance in state.instances.values() for shard in instance.shards)
+    return {name, *(shard.runner_id for shard in shards if name in (shard.node_id, instance_id_in(shard.runner_id)))}
 
 
 def _is_end(moment: Row, runner_id: str) -> bool:

@@ -1,11 +1,4 @@
-"""Feeding: all that a source holds into a fold, and what becomes of what cannot be used.
-
-The source of a replay: what somebody calls a log, where it lies, and what lies beside it in a node's home.
-
-Remote: the event log and the state of a running public system, over its HTTP API.
-
-The state is asked for first: the log that comes after it holds everything that is in it.
-"""
+"""Open an event log from a file, directory, pipe or upstream exo server, and feed it to a fold."""
 
 import json
 import shlex
@@ -34,14 +27,14 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.replay.upstream import Fields
 
 
-# Of silence: a long log takes longer as a whole.
+# Applies to each read, since downloading a large log can take longer.
 SILENCE_SECONDS = 20.0
 STATE_LIMIT_BYTES = 256 << 20
 _SCHEMES = ("http://", "https://")
 
 
 def is_url(path: str) -> bool:
-    """Whether it is one, and no file."""
+    """Return whether a log path is an HTTP or HTTPS URL."""
     return path.startswith(_SCHEMES)
 
 
@@ -53,22 +46,22 @@ def _host_in(url: str) -> str | None:
 
 
 class Remote:
-    """A running public system."""
+    """Read the state and event log of a running upstream exo server over HTTP."""
 
     def __init__(self, url: str) -> None:
-        """Ask it for its state.
+        """Fetch the state first, so that the log fetched later includes every event applied to it.
 
         Raises:
-            UsageError: no URL of a host.
-            UnavailableError: nobody there, or it does not answer.
-            BadDataError: what answers is something else.
+            UsageError: the URL has no host.
+            UnavailableError: the server is unreachable or times out.
+            BadDataError: the response is not an upstream exo state.
         """
         if not _host_in(url):
             raise UsageError(f"no host in {url!a}", "exo replay http://localhost:52415")
         self.url = url.rstrip("/").removesuffix("/events").removesuffix("/state")
         self._events: HTTPResponse | None = None
-        with _told(self.url), self._get("/state") as answer:
-            body = answer.read(STATE_LIMIT_BYTES)
+        with _told(self.url), self._get("/state") as response:
+            body = response.read(STATE_LIMIT_BYTES)
         try:
             self.state: Fields = cast("Fields", _an_object(json.loads(body)))
             self.index = index_of(self.state)
@@ -76,26 +69,26 @@ class Remote:
             raise self.not_it("/state", str(error).splitlines()[0]) from None
 
     def read(self, n_bytes: int = -1) -> bytes:
-        """The next bytes of its log, which is asked for at the first."""
+        """Read bytes from `/events`, sending the request on the first call."""
         with _told(self.url):
             self._events = self._events or self._get("/events")
             return self._events.read(n_bytes)
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the event stream."""
         if self._events is not None:
             self._events.close()
 
     def cut_off(self, index: int) -> UnavailableError:
-        """The error for a log that ends before all that is in the state has come."""
+        """Build the error for an event stream that ends before the state's index."""
         return UnavailableError(
             f"{self.url}/events ended after event {index} of {self.index}", f"exo replay {shlex.quote(self.url)}"
         )
 
     def not_it(self, path: str, why: str) -> BadDataError:
-        """The error for an answer that the public system does not give."""
+        """Build the error for a response that does not match upstream exo's API."""
         return BadDataError(
-            f"{self.url}{path} is not what exo-explore/exo answers: {why}", f"curl {self._quoted(path)}"
+            f"{self.url}{path} did not return a valid upstream exo response: {why}", f"curl {self._quoted(path)}"
         )
 
     def _get(self, path: str) -> HTTPResponse:
@@ -112,22 +105,22 @@ class Remote:
 
 @contextmanager
 def _told(url: str) -> Iterator[None]:
-    """What goes wrong on the way, in a line."""
+    """Convert network and HTTP errors to a one-line UnavailableError."""
     try:
         yield
     except (OSError, HTTPException, ValueError) as error:
-        why = str(error.reason if isinstance(error, URLError) else error) or type(error).__name__
-        raise UnavailableError(f"{url} does not answer: {why}", f"curl {shlex.quote(url)}/state") from None
+        reason = str(error.reason if isinstance(error, URLError) else error) or type(error).__name__
+        raise UnavailableError(f"cannot reach {url}: {reason}", f"curl {shlex.quote(url)}/state") from None
 
 
 def _an_object(value: Any) -> Any:
     if not isinstance(value, dict):
-        raise ValueError("it is no object")
+        raise ValueError("expected a JSON object")
     return value
 
 
 STANDARD_INPUT = "-"
-# Below a node's home (EXO_HOME), below its data folder, or the folder itself.
+# The path may be the log directory itself, a data directory or a node's home (EXO_HOME).
 _LOG_FOLDERS = ("", "log", "data/log")
 _HOMES_SHOWN = 16
 _LAST_BYTES = 1 << 17
@@ -136,7 +129,7 @@ _STEPS_BEGINNING = b'{"kind":"exo-record"'
 
 
 class Lenient(NamedTuple):
-    """What is passed over instead of refused."""
+    """Whether to skip corrupt records and unknown events instead of failing."""
 
     skip_bad: bool
     skip_unknown: bool
@@ -146,13 +139,13 @@ _Read = TypeVar("_Read", Seen, Foreign | Torn)
 
 
 class Source:
-    """What somebody called a log: one stream, or a folder of segments; of a running system also its state."""
+    """An open event log: a single stream, a directory of segments or an upstream exo server."""
 
-    # Told now and then how much of a log was read: lines, and the part of its bytes where that is known.
+    # Called periodically with the number of lines read and, if known, the fraction of bytes read.
     on_progress: ClassVar[Callable[[int, float | None], None] | None] = None
 
     def __init__(self, path: str) -> None:
-        """Open it, and look at what it is."""
+        """Open a log and detect its format."""
         self.given = path
         self.name, self.folder, self.stream = path, None, None
         self.remote = Remote(path) if is_url(path) else None
@@ -161,75 +154,75 @@ class Source:
         elif path == STANDARD_INPUT:
             self.name = "<stdin>"
             self.stream = piped_source(sys.stdin.buffer, self.name)
-        elif (folder := _segments_below(path)) is not None:
-            self.folder = folder
+        elif (directory := _segments_below(path)) is not None:
+            self.folder = directory
         else:
             self.stream = open_source(Path(path))
         try:
             self.form = "ours" if self.stream is None else format_of(self.stream)
             if self.stream is not None and peeked(self.stream).startswith(_STEPS_BEGINNING):
                 hint = f"exo replay {shlex.quote(path)} --rerun"
-                raise BadDataError(f"{self.name} is what --record wrote of a node, and no event log", hint)
+                raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
         except BadDataError:
             self.close()
             raise
 
     @property
     def is_recording(self) -> bool:
-        """Whether the public system wrote it."""
+        """Whether upstream exo wrote the log."""
         return self.form != "ours"
 
     @property
     def is_packed(self) -> bool:
-        """Whether it is one file, and that is compressed."""
+        """Whether the log is a single compressed file."""
         return isinstance(getattr(self.stream, "raw", None), Unpacked)
 
     @property
     def files(self) -> list[Path]:
-        """The files that it is read from; none of a stream."""
+        """The log's files; empty for a pipe or URL."""
         if self.folder is not None:
             return segments_of(self.folder)
         return [Path(self.name)] if Path(self.name).is_file() else []
 
     def lines(self, lenient: Lenient, start: Start | None = None) -> Iterator[Seen]:
-        """Our own lines; only those behind `start`, when it is given."""
-        # A file may be read again and again; a stream, once.
+        """Iterate over the lines of a native log, resuming from `start` if given."""
+        # Prefer the file, which can be reread, to the stream.
         source = self.folder or next(iter(self.files), self.stream)
-        assert source is not None, "one or the other"
-        seen = scan(source, self.name, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown, start=start)
-        return seen if Source.on_progress is None else self._told(seen, Source.on_progress)
+        assert source is not None, "a source has a directory or a stream"
+        entries = scan(source, self.name, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown, start=start)
+        return entries if Source.on_progress is None else self._told(entries, Source.on_progress)
 
     def events(self) -> Iterator[Foreign | Torn]:
-        """Foreign events."""
-        assert self.stream is not None, "a folder holds our own"
-        seen = recorded(self.stream, self.form, self.name)
-        return seen if Source.on_progress is None else self._told(seen, Source.on_progress)
+        """Iterate over the events of an upstream exo log."""
+        assert self.stream is not None, "upstream logs are never directories"
+        entries = recorded(self.stream, self.form, self.name)
+        return entries if Source.on_progress is None else self._told(entries, Source.on_progress)
 
     def _told(self, seen: Iterator[_Read], tell: Callable[[int, float | None], None]) -> Iterator[_Read]:
-        """The same; on the way somebody is told how far it is."""
+        """Yield entries unchanged, periodically reporting progress."""
         sizes = {str(path): path.stat().st_size for path in self.files}
-        for number, each in enumerate(seen):
-            if not number % _TOLD_LINES:
-                tell(number, self._part(getattr(each, "path", self.name), each.offset, sizes))
-            yield each
+        for n_lines, entry in enumerate(seen):
+            if not n_lines % _TOLD_LINES:
+                tell(n_lines, self._part(getattr(entry, "path", self.name), entry.offset, sizes))
+            yield entry
 
     def _part(self, path: str, offset: int, sizes: dict[str, int]) -> float | None:
-        """Inside of a packed file nobody knows how far it is."""
+        """Return the fraction of the log's bytes read, or None for a stream or a single compressed file."""
         if path not in sizes or (self.is_packed and self.folder is None):
             return None
-        before = sum(size for name, size in sizes.items() if name < path)
-        return (before + (0 if path.endswith(PACKED) else offset)) / max(1, sum(sizes.values()))
+        preceding_bytes = sum(size for name, size in sizes.items() if name < path)
+        return (preceding_bytes + (0 if path.endswith(PACKED) else offset)) / max(1, sum(sizes.values()))
 
     def __enter__(self) -> "Source":
-        """It closes when the block ends."""
+        """Return the open source."""
         return self
 
-    def __exit__(self, *_ended: object) -> None:
-        """See `close`."""
+    def __exit__(self, *_exc_info: object) -> None:
+        """Close the source."""
         self.close()
 
     def close(self) -> None:
-        """Let go of a file."""
+        """Close the underlying file or connection."""
         if self.stream is not None:
             self.stream.close()
         if self.remote is not None:
@@ -237,143 +230,148 @@ class Source:
 
 
 def _segments_below(path: str) -> Path | None:
-    """The folder of segments that a folder means; None when it is no folder."""
-    given = Path(path)
-    if path == STANDARD_INPUT or not given.is_dir():
+    """Return the segment directory at or under `path`, or None if `path` is not a directory."""
+    location = Path(path)
+    if path == STANDARD_INPUT or not location.is_dir():
         return None
-    if (found := _log_in(given)) is None:
-        if homes := _homes_in(given):
-            called = " ".join(shlex.quote(str(each)) for each in homes)
-            raise BadDataError(f"{given} holds no event log, but folders in it do", f"exo replay {called} --check")
-        raise BadDataError(f"{given} holds no event log", f"ls {shlex.quote(path)}", "exo node show")
-    return found
+    if (log_dir := _log_in(location)) is None:
+        if homes := _homes_in(location):
+            arguments = " ".join(shlex.quote(str(home)) for home in homes)
+            raise BadDataError(
+                f"{location} contains no event log, but its subdirectories do", f"exo replay {arguments} --check"
+            )
+        raise BadDataError(f"{location} contains no event log", f"ls {shlex.quote(path)}", "exo node show")
+    return log_dir
 
 
 def _log_in(folder: Path) -> Path | None:
-    folders = (folder / each for each in _LOG_FOLDERS)
-    return next((each for each in folders if each.is_dir() and segments_of(each)), None)
+    candidates = (folder / path for path in _LOG_FOLDERS)
+    return next((path for path in candidates if path.is_dir() and segments_of(path)), None)
 
 
 def _homes_in(folder: Path) -> list[Path]:
-    """The folders right below that hold a log, of as many nodes as anybody compares."""
+    """Return up to _MAX_SUGGESTED_HOMES immediate subdirectories that contain a log."""
     with suppress(OSError):
-        below = sorted(each for each in folder.iterdir() if each.is_dir())
-        return [each for each in below if _log_in(each) is not None][:_HOMES_SHOWN]
+        subdirs = sorted(path for path in folder.iterdir() if path.is_dir())
+        return [path for path in subdirs if _log_in(path) is not None][:_HOMES_SHOWN]
     return []
 
 
 def home_of(path: str) -> Path | None:
-    """The node's home that a log lies in: what its journal and its runners have said is there too."""
-    given = Path(path).absolute()
-    if (given / "data" / "log").is_dir():
-        return given
-    above = (given if given.is_dir() else given.parent, *given.parents)
-    return next((each.parent.parent for each in above if each.parts[-2:] == ("data", "log")), None)
+    """Return the node home that contains a log, along with its journal and runner output, if any."""
+    location = Path(path).absolute()
+    if (location / "data" / "log").is_dir():
+        return location
+    ancestors = (location if location.is_dir() else location.parent, *location.parents)
+    return next((ancestor.parent.parent for ancestor in ancestors if ancestor.parts[-2:] == ("data", "log")), None)
 
 
 def is_pipe(path: str) -> bool:
-    """Whether it can be read only once, and may have no end: a pipe, the standard input, a device."""
-    given = Path(path)
-    return path == STANDARD_INPUT or (not is_url(path) and given.exists() and not (given.is_file() or given.is_dir()))
+    """Return whether a path is stdin, a pipe or a device, and so can be read only once."""
+    location = Path(path)
+    return path == STANDARD_INPUT or (
+        not is_url(path) and location.exists() and not (location.is_file() or location.is_dir())
+    )
 
 
 def last_index(path: str) -> int | None:
-    """The index of the last record as a fold comes to it, found from the end where that can be; -1 before the first.
-    None on a pipe, or when nothing of a log is there.
+    """Return the index of a log's last record, reading only the tail where possible.
+
+    Return -1 for a log without records, and None for a pipe or when no log is found.
     """
     if is_pipe(path):
         return None
     with Source(path) as source:
         if source.is_recording:
-            return sum(isinstance(each, Foreign) for each in source.events()) - 1
-        for file in reversed(source.files):  # the newest may have nothing yet, or half a header
-            # Most likely it is among the last lines; half a line that these begin with is passed over as damage.
-            near_the_end = Start(str(file), max(0, file.stat().st_size - _LAST_BYTES), number=0, record=-1)
-            for start in (near_the_end, None):
-                found = _last_in(scan(file, skip_bad=True, skip_unknown=True, start=start))
-                if found is not None:
-                    return found
+            return sum(isinstance(entry, Foreign) for entry in source.events()) - 1
+        for file in reversed(source.files):  # the newest segment may be empty or have a torn header
+            # Try the tail first. Its leading partial line is skipped as corrupt.
+            tail_start = Start(str(file), max(0, file.stat().st_size - _LAST_BYTES), number=0, record=-1)
+            for start in (tail_start, None):
+                index = _last_in(scan(file, skip_bad=True, skip_unknown=True, start=start))
+                if index is not None:
+                    return index
     return None
 
 
 def _last_in(lines: Iterator[Seen]) -> int | None:
-    found: int | None = None
-    for seen in lines:
-        if isinstance(seen, Entry):
-            found = seen.line.base_index if isinstance(seen.line, Header) else seen.line.index
-        elif isinstance(seen, Skipped) and seen.unknown and found is not None:
-            found += 1
-    return found
+    index: int | None = None
+    for entry in lines:
+        if isinstance(entry, Entry):
+            index = entry.line.base_index if isinstance(entry.line, Header) else entry.line.index
+        elif isinstance(entry, Skipped) and entry.unknown and index is not None:
+            index += 1
+    return index
 
 
 def fold_of(source: Source, *, check: bool = False) -> Fold:
-    """The fold that a source needs; it was fed nothing."""
+    """Create an empty fold for the source's format, native or upstream."""
     return RecordingFold(check=check) if source.is_recording else Fold(check=check)
 
 
 def fold_source(fold: Fold, source: Source, lenient: Lenient, *, strict: bool = False) -> None:
-    """Feed all. Unknown events of a recording are counted, unless `strict`.
+    """Feed a whole log to a fold. Unknown upstream events are counted and skipped unless `strict`.
 
     Raises:
-        BadDataError: there is nothing of a log, or something that cannot be used.
-        UnavailableError: the log of a running system broke off.
+        BadDataError: the source contains no log or an invalid record.
+        UnavailableError: the upstream server's event stream was truncated.
     """
     if isinstance(fold, RecordingFold):
-        has_any = fold_recording(fold, source, Lenient(lenient.skip_bad, lenient.skip_unknown or not strict))
+        has_entries = fold_recording(fold, source, Lenient(lenient.skip_bad, lenient.skip_unknown or not strict))
     else:
-        has_any = fold_lines(fold, source, lenient)
+        has_entries = fold_lines(fold, source, lenient)
     if source.remote is not None and fold.state.index < source.remote.index and not fold.is_done:
         raise source.remote.cut_off(fold.state.index)
-    if not has_any:
+    if not has_entries:
         hint = f"ls -l {shown(source.name)}" if source.files else "exo replay --help"
-        raise BadDataError(f"{source.name} holds no event log", hint)
+        raise BadDataError(f"{source.name} contains no event log", hint)
 
 
 def fold_lines(fold: Fold, source: Source, lenient: Lenient, start: Start | None = None) -> bool:
-    """Feed all of it, or what is behind `start`; whether there was anything of a log."""
-    feed, has_any = fold.feed, False
-    for seen in source.lines(lenient, start):
-        if type(seen) is not Entry:
-            _pass(fold, seen)
+    """Feed a native log to a fold, from `start` if given. Return whether any entry was read."""
+    feed, has_entries = fold.feed, False
+    for entry in source.lines(lenient, start):
+        if type(entry) is not Entry:
+            _pass(fold, entry)
             continue
-        has_any = True
+        has_entries = True
         try:
-            feed(seen[0], seen[4])  # by their places, which is quicker
+            feed(entry[0], entry[4])  # line and size; indexing is faster than attribute access
         except BadLineError as error:
             if not lenient.skip_bad:
-                raise _damaged(seen, error) from None
+                raise _damaged(entry, error) from None
             fold.skip(unknown=False)
         if fold.is_done:
             break
-    return has_any
+    return has_entries
 
 
 def fold_recording(fold: RecordingFold, source: Source, lenient: Lenient) -> bool:
-    """The same of a recording."""
-    has_any = False
-    for seen in source.events():
-        if isinstance(seen, Torn):
-            _pass(fold, seen)
+    """Feed an upstream exo log to a fold. Return whether any event was read."""
+    has_entries = False
+    for entry in source.events():
+        if isinstance(entry, Torn):
+            _pass(fold, entry)
             break
-        has_any = True
+        has_entries = True
         try:
-            fold.feed_foreign(seen.kind, seen.fields, seen.size)
+            fold.feed_foreign(entry.kind, entry.fields, entry.size)
         except ValueError as error:
             is_unknown = isinstance(error, UnknownKindError)
             if not (lenient.skip_unknown if is_unknown else lenient.skip_bad):
-                raise _unusable(source.name, fold, seen, error) from None
+                raise _unusable(source.name, fold, entry, error) from None
             fold.pass_over(unknown=is_unknown)
         if fold.is_done:
             break
-    return has_any
+    return has_entries
 
 
 def _unusable(name: str, fold: Fold, seen: Foreign, error: ValueError) -> BadDataError:
     index = fold.state.index + 1
     details: dict[str, object] = {"path": name, "record": index, "byte": seen.offset}
-    why = first_problem(error) if isinstance(error, ValidationError) else str(error).splitlines()[0]
+    reason = first_problem(error) if isinstance(error, ValidationError) else str(error).splitlines()[0]
     return BadDataError(
-        f"{name}: record {index} (byte {seen.offset}) cannot be used: {why}",
+        f"{name}: record {index} (byte {seen.offset}) is invalid: {reason}",
         f"exo replay --{'skip-unknown' if isinstance(error, UnknownKindError) else 'skip-bad'} {shlex.quote(name)}",
         details=details,
     )
@@ -393,7 +391,5 @@ def _pass(fold: Fold, seen: Seen) -> None:
 
 def _damaged(seen: Entry, error: BadLineError) -> BadDataError:
     details: dict[str, object] = {"path": seen.path, "line": seen.number, "byte": seen.offset}
-    place = f"{seen.path}: line {seen.number}, byte {seen.offset}"
-    return BadDataError(
-        f"{place} cannot be used: {error}", f"exo replay --skip-bad {shown(seen.path)}", details=details
-    )
+    location = f"{seen.path}: line {seen.number}, byte {seen.offset}"
+    return BadDataError(f"{location} is invalid: {error}", f"exo replay --skip-bad {shown(seen.path)}", details=details)
