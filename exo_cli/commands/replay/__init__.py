@@ -1,10 +1,4 @@
-"""`exo replay LOG`: the state that a recorded log adds up to, what is wrong in it, and the story of one thing.
-
-`options` has the options, `asked` what was given, `ways` which way of answering that is: each has a module of its own,
-imported when asked.
-
-Progress: how far the reading of a long log is, for a person who waits.
-"""
+"""The `exo replay` command. Its options select a mode, whose module is imported lazily."""
 
 import errno
 import time
@@ -26,16 +20,16 @@ _BAR = 30
 
 @contextmanager
 def progress_shown(console: Console) -> Iterator[None]:
-    """Have it drawn, once reading takes longer than a second, until the block ends; nothing where nobody looks."""
+    """Show read progress on a terminal once the block has run for PROGRESS_DELAY_SECONDS."""
     if not console.redraws:
         yield
         return
     from exo_cli.engine.replay.source import Source
 
-    began = time.monotonic()
+    start_time = time.monotonic()
 
     def tell(lines: int, part: float | None) -> None:
-        if time.monotonic() - began >= PATIENCE_SECONDS:
+        if time.monotonic() - start_time >= PATIENCE_SECONDS:
             console.progress(progress_line(lines, part))
 
     Source.on_progress = tell
@@ -47,9 +41,9 @@ def progress_shown(console: Console) -> Iterator[None]:
 
 
 def progress_line(lines: int, part: float | None) -> str:
-    """A bar where it is known how much there is, and the records that were read."""
-    done = "" if part is None else f"{'#' * int(_BAR * part):<{_BAR}} {part:4.0%}  "
-    return f"{done}{lines:,} records read"
+    """Format the number of records read, with a progress bar if the total size is known."""
+    bar = "" if part is None else f"{'#' * int(_BAR * part):<{_BAR}} {part:4.0%}  "
+    return f"{bar}{lines:,} records read"
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -87,23 +81,23 @@ def replay(
     skip_unknown: options.SkipUnknown = False,
     output: options.Output = ReplayFormat.TEXT,
 ) -> None:
-    """Fold a recorded event log through the reducer again.
+    """Replay an event log to inspect and debug cluster state.
 
-    Begin with --check: what is stale or contradictory in the log, since when, why, and what to run. Then --explain ID
-    tells how it came to that, --why ID what it waits for when nothing moves, --stats what floods, --timeline or --html
-    what was in which state when. Without any of them: what the log adds up to. Nothing is ever written to a log. What
-    the public system recorded (events.bin, events.bin.zst, the array of its /events) is read as well.
+    Start with --check to find stale or inconsistent state, with its cause and a suggested fix. Then use --explain ID
+    for the events that led to it, --why ID for what a stalled runner is waiting on, --stats for event floods, and
+    --timeline or --html for status over time. Without options, print a summary of the final state. The log is never
+    modified. Upstream exo logs (events.bin, events.bin.zst or the JSON from /events) are also supported.
     """
-    given = dict(locals())
-    host = Host.of(given.pop("ctx"))
-    given |= {name: tuple(given[name] or ()) for name in ("filters", "without", "added")}
-    given["logs"] = tuple(logs or (str(host.config.log),))
-    given["output"] = host.format_among(output, is_given=is_given(ctx, "output"))
-    asked = Asked(host=host, untyped=frozenset(untyped(ctx)), **given)
-    module, _, function = way_of(asked).function.partition(":")
+    values = dict(locals())
+    host = Host.of(values.pop("ctx"))
+    values |= {name: tuple(values[name] or ()) for name in ("filters", "without", "added")}
+    values["logs"] = tuple(logs or (str(host.config.log),))
+    values["output"] = host.format_among(output, is_given=is_given(ctx, "output"))
+    args = Asked(host=host, untyped=frozenset(untyped(ctx)), **values)
+    module, _, function = way_of(args).function.partition(":")
     try:
         with progress_shown(host.console):
-            code = getattr(import_module(f"{__name__}.{module}"), function)(asked)
+            code = getattr(import_module(f"{__name__}.{module}"), function)(args)
     except OSError as error:
         if error.filename is None or error.errno in {errno.ENOSPC, errno.EDQUOT}:
             raise  # of standard output, or of a full disk

@@ -1,9 +1,4 @@
-"""Trying: what a log would show with other events, the least of it that shows a fault, where something began.
-
-Rerunning: whether the inputs of a recorded node have the effects today that they had then.
-
-Reducing: where another reducer and ours part ways.
-"""
+"""Debugging modes of `exo replay`: edit, shrink, bisect, rerun and reducer comparison."""
 
 from contextlib import suppress
 
@@ -13,32 +8,32 @@ from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.replay import experiments
 from exo_cli.engine.replay.experiments import part
-from exo_cli.engine.replay.experiments import rerun as step_again
+from exo_cli.engine.replay.experiments import rerun as rerun_recording
 from exo_cli.engine.replay.source import Lenient
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import visible
 
 
-def tell(asked: Asked) -> int:
-    """Print the record and what is different behind it."""
+def run_reducer_diff(asked: Asked) -> int:
+    """Print the first record at which a custom reducer diverges, and the resulting state differences."""
     console = asked.host.console
-    parted: Message = part(asked.path, asked.reducer or "", Lenient(asked.skip_bad, asked.skip_unknown))
-    warn_of_torn_tail(asked.host, parted["item"])
+    result: Message = part(asked.path, asked.reducer or "", Lenient(asked.skip_bad, asked.skip_unknown))
+    warn_of_torn_tail(asked.host, result["item"])
     if asked.output is ReplayFormat.TEXT:
-        for line in replay.parting_lines(parted["item"]):
+        for line in replay.parting_lines(result["item"]):
             console.data(line)
     else:
-        asked.say(views.item_document("Parting", parted["revision"], parted["item"]))
-    return int(parted["exit_code"])
+        asked.say(views.item_document("Parting", result["revision"], result["item"]))
+    return int(result["exit_code"])
 
 
-def rerun(asked: Asked) -> int:
-    """Print the first difference, or that there is none."""
+def run_rerun(asked: Asked) -> int:
+    """Rerun a node recording and print the first difference in its effects, if any."""
     console = asked.host.console
     if asked.path == str(asked.host.config.log):
-        raise UsageError("--rerun takes a recording of exo node start --record", "exo replay FILE --rerun")
-    told: Message = step_again(asked.path)
-    item: Message = told["item"]
+        raise UsageError("--rerun requires a recording from exo node start --record", "exo replay FILE --rerun")
+    result: Message = rerun_recording(asked.path)
+    item: Message = result["item"]
     if item["torn_tail"]:
         console.say(f"warning: the recording ends in the middle of a line ({item['torn_tail']})")
     if asked.output is ReplayFormat.TEXT:
@@ -46,35 +41,35 @@ def rerun(asked: Asked) -> int:
             console.data(visible(line))
     else:
         asked.say(views.item_document("Rerun", None, item))
-    return int(told["exit_code"])
+    return int(result["exit_code"])
 
 
-def shrink(asked: Asked) -> int:
-    """Print the test."""
-    finding, placed, test = experiments.shrink(asked.path, asked.shrink or "")
-    asked.host.console.say(f"{finding.kind} of {finding.id}: {len(placed)} events are enough")
+def run_shrink(asked: Asked) -> int:
+    """Print a test that reproduces a finding with a minimal set of events."""
+    finding, events, test = experiments.shrink(asked.path, asked.shrink or "")
+    asked.host.console.say(f"{finding.kind} of {finding.id}: reduced to {len(events)} events")
     asked.host.console.text(test)
     return 0
 
 
-def bisect(asked: Asked) -> int:
-    """Print the index."""
+def run_bisect(asked: Asked) -> int:
+    """Print the index of the first record at which the --bisect condition holds."""
     asked.host.console.data(str(experiments.bisect(asked.path, asked.bisect or "")))
     return 0
 
 
-def edit(asked: Asked) -> int:
-    """Print what is found in the edited log, and what is no longer."""
+def run_edit(asked: Asked) -> int:
+    """Apply --with and --without, then print the removed, new and remaining findings."""
     console = asked.host.console
-    told: Message = experiments.trial(asked.path, asked.without, [_addition(each) for each in asked.added])
+    result: Message = experiments.trial(asked.path, asked.without, [_addition(spec) for spec in asked.added])
     if asked.output is ReplayFormat.TEXT:
         for name in ("vanished", "new", "findings"):
-            console.data(f"{name}: {len(told[name])}")
-            for each in told[name]:
-                console.data(replay.finding_line(each))
+            console.data(f"{name}: {len(result[name])}")
+            for finding in result[name]:
+                console.data(replay.finding_line(finding))
     else:
-        asked.say(views.item_document("Trial", None, told))
-    return 1 if told["grave"] else 0
+        asked.say(views.item_document("Trial", None, result))
+    return 1 if result["grave"] else 0
 
 
 def _addition(text: str) -> tuple[int, str]:
@@ -82,4 +77,4 @@ def _addition(text: str) -> tuple[int, str]:
     with suppress(ValueError):
         if file and (number := int(index)) >= 0:
             return number, file
-    raise UsageError(f"not INDEX=FILE: {text!a}", "exo replay LOG --with 97=event.json")
+    raise UsageError(f"invalid --with value {text!a}: expected INDEX=FILE", "exo replay LOG --with 97=event.json")

@@ -1,9 +1,4 @@
-"""Ways of answering: which options choose each, which others it takes, and the function that answers.
-
-What was asked of `exo replay`: its options as one value.
-
-The options of `exo replay`: what each is called, and what its help says.
-"""
+"""Option definitions and mode selection for `exo replay`."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
@@ -17,7 +12,7 @@ from exo_cli.engine.core.errors import UsageError
 
 
 class ReplayFormat(StrEnum):
-    """Text for people; for scripts one JSON document, or JSON Lines, which come while a long log is read."""
+    """Output format: text, one JSON document, or JSON Lines streamed while the log is read."""
 
     TEXT = "text"
     JSON = "json"
@@ -28,82 +23,84 @@ Logs = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="LOG",
-        help="A file of events, a folder of them, a node's home, http://HOST:PORT of the public system, or - for "
-        "stdin. Several are compared, and take only --check and --explain.",
-        show_default="this machine's node's",
+        help="Log file, log directory, node home, upstream exo URL (http://HOST:PORT), or - for "
+        "stdin. Multiple logs are compared, and support only --check and --explain.",
+        show_default="the local node's log",
     ),
 ]
 At = Annotated[
-    str | None, typer.Option(metavar="INDEX|TIME", help="Stop after this record; -1 is the last, -2 before it.")
+    str | None, typer.Option(metavar="INDEX|TIME", help="Stop at this record or time; -1 is the last record.")
 ]
-First = Annotated[int | None, typer.Option("--from", metavar="INDEX", help="Only records from this one on.")]
-Last = Annotated[int | None, typer.Option("--to", metavar="INDEX", help="Only records up to this one.")]
+First = Annotated[int | None, typer.Option("--from", metavar="INDEX", help="First record to include.")]
+Last = Annotated[int | None, typer.Option("--to", metavar="INDEX", help="Last record to include.")]
 Show = Annotated[
-    str | None, typer.Option(metavar="PART", help="Print a part of the state: runners, tasks, nodes.ID.facts, ...")
+    str | None, typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.ID.facts).")
 ]
 Explain = Annotated[
     str | None,
-    typer.Option(metavar="ID", help="The story of a runner, instance, task, node or model: who did what, when."),
+    typer.Option(metavar="ID", help="Show the history of a runner, instance, task, node or model."),
 ]
 Why = Annotated[
     str | None,
     typer.Option(
         "--why",
         metavar="ID",
-        help="Why nothing happens to a runner, instance or node that is still placed: each rule's verdict.",
+        help="Show each planner rule's verdict for a stalled runner, instance or node.",
     ),
 ]
-Node = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Of --why: only runners of this node.")]
-Events = Annotated[bool, typer.Option("--events", help="Print the events, one a line.")]
+Node = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Limit --why to runners on this node.")]
+Events = Annotated[bool, typer.Option("--events", help="Print events, one per line.")]
 Filters = Annotated[
     list[str] | None,
     typer.Option(
         "--filter",
         metavar="KEY=VALUE",
-        help="Only events whose type, id, node, client or term is this; of one KEY given again, any.",
+        help="Filter events by type, id, node, client or term. Repeat a KEY to match any of its values.",
     ),
 ]
-Follow = Annotated[bool, typer.Option("--follow", "-f", help="Print the events that come, and what goes wrong.")]
-Stats = Annotated[bool, typer.Option("--stats", help="Count by type, node and hour, and name what floods.")]
-Step = Annotated[bool, typer.Option("--step", help="Walk through the events by keys, with the state beside them.")]
+Follow = Annotated[bool, typer.Option("--follow", "-f", help="Stream new events and findings.")]
+Stats = Annotated[bool, typer.Option("--stats", help="Count events by type, node and hour, and detect floods.")]
+Step = Annotated[bool, typer.Option("--step", help="Step through events and state interactively.")]
 Without = Annotated[
-    list[int] | None, typer.Option("--without", metavar="INDEX", help="What is found when this record is left out.")
+    list[int] | None, typer.Option("--without", metavar="INDEX", help="Check the log with this record removed.")
 ]
 With = Annotated[
     list[str] | None,
-    typer.Option("--with", metavar="INDEX=FILE", help="What is found with the event in FILE put in before INDEX."),
+    typer.Option("--with", metavar="INDEX=FILE", help="Check the log with the event in FILE inserted before INDEX."),
 ]
 Shrink = Annotated[
     str | None,
-    typer.Option(metavar="FINDING", help="A test with the least events that show a finding (KIND:ID), on stdout."),
+    typer.Option(metavar="FINDING", help="Print a minimal test that reproduces a finding (KIND:ID)."),
 ]
 Bisect = Annotated[
     str | None,
-    typer.Option(metavar="CONDITION", help="The first record at which 'PATH op VALUE' holds, or a finding began."),
+    typer.Option(metavar="CONDITION", help="Find the first record where 'PATH op VALUE' holds or a finding starts."),
 ]
 Reducer = Annotated[
     str | None,
-    typer.Option(metavar="MODULE:FUNCTION", help="Fold with another reducer too, and say where the two part ways."),
+    typer.Option(metavar="MODULE:FUNCTION", help="Show where a custom reducer diverges from the built-in one."),
 ]
-Export = Annotated[str | None, typer.Option(metavar="FILE", help="Write the events to FILE in exo's own format.")]
-Redact = Annotated[bool, typer.Option("--redact", help="Of --export: short names for ids, no hosts, addresses, texts.")]
+Export = Annotated[str | None, typer.Option(metavar="FILE", help="Export events to FILE in the native log format.")]
+Redact = Annotated[
+    bool, typer.Option("--redact", help="With --export, anonymize IDs and remove hosts, addresses and text.")
+]
 Rerun = Annotated[
-    bool, typer.Option("--rerun", help="Step a recording of node start --record again, and name what differs.")
+    bool, typer.Option("--rerun", help="Rerun a recording from node start --record and report differences.")
 ]
-Timeline = Annotated[bool, typer.Option("--timeline", help="Draw what was in which state when.")]
-Html = Annotated[str | None, typer.Option("--html", metavar="FILE", help="The same as a page to look at in a browser.")]
+Timeline = Annotated[bool, typer.Option("--timeline", help="Show node, instance and runner status over time.")]
+Html = Annotated[str | None, typer.Option("--html", metavar="FILE", help="Write the timeline to FILE as an HTML page.")]
 Check = Annotated[
-    bool, typer.Option("--check", help="Find what is stale or contradictory; end with 1 if there is something.")
+    bool, typer.Option("--check", help="Check for stale or inconsistent state; exit with 1 if any is found.")
 ]
-Strict = Annotated[bool, typer.Option("--strict", help="A torn tail is an error too.")]
-SkipBad = Annotated[bool, typer.Option("--skip-bad", help="Pass over damaged records.")]
-SkipUnknown = Annotated[bool, typer.Option("--skip-unknown", help="Pass over unknown events.")]
-Output = Annotated[ReplayFormat, typer.Option("--output", "-o", help="Format of the answer.")]
+Strict = Annotated[bool, typer.Option("--strict", help="Treat a truncated final record as an error.")]
+SkipBad = Annotated[bool, typer.Option("--skip-bad", help="Skip corrupt records.")]
+SkipUnknown = Annotated[bool, typer.Option("--skip-unknown", help="Skip unknown events.")]
+Output = Annotated[ReplayFormat, typer.Option("--output", "-o", help="Output format.")]
 
 
 @dataclass(frozen=True)
 class Asked:
-    """The options as they were given."""
+    """Parsed `exo replay` arguments. Option fields are named after the command's parameters."""
 
     host: Host
     logs: tuple[str, ...]
@@ -135,41 +132,41 @@ class Asked:
     skip_unknown: bool = False
     output: ReplayFormat = ReplayFormat.TEXT
     untyped: frozenset[str] = frozenset()
-    """Options that nobody typed: they say nothing beside one that has no use for them."""
+    """Options not given on the command line. They are ignored if the selected mode does not accept them."""
 
     @property
     def path(self) -> str:
-        """The one log; Raises UsageError when there are several."""
+        """The path of the single log. Raises UsageError if several were given."""
         if len(self.logs) > 1:
-            raise UsageError("this takes one log", "exo replay --help")
+            raise UsageError("this option accepts only one log", "exo replay --help")
         return self.logs[0]
 
     @property
     def lenient(self) -> dict[str, bool]:
-        """What is passed over, as `replaying.replay` takes it."""
+        """The strict and skip options, as keyword arguments for `replay`."""
         return {"strict": self.strict, "skip_bad": self.skip_bad, "skip_unknown": self.skip_unknown}
 
     @property
     def is_telling(self) -> bool:
-        """Whether the events themselves are printed."""
+        """Whether individual events are printed."""
         return self.events or bool(self.filters)
 
     def say(self, value: object) -> None:
-        """Print a JSON value, which is one line when lines were asked for."""
+        """Print a JSON value, on one line for JSON Lines output."""
         console = self.host.console
         (console.json_line if self.output is ReplayFormat.JSONL else console.document)(value)
 
     def is_given(self, name: str) -> bool:
-        """Whether an option is not what it is by itself."""
-        default = next(each.default for each in fields(self) if each.name == name)
+        """Return whether an option differs from its default."""
+        default = next(field.default for field in fields(self) if field.name == name)
         return bool(getattr(self, name) != default)
 
     @property
     def point(self) -> int | str | None:
-        """Where to stop: an index as a number; anything else is judged as a time."""
+        """The --at value: an integer index, or a string to parse as a timestamp."""
         try:
             return None if self.at is None else int(self.at)
-        except ValueError:  # no number, or one with thousands of digits
+        except ValueError:  # not a number, or over Python's digit limit
             return self.at
 
 
@@ -178,7 +175,7 @@ _NAMES: Final = {"first": "--from", "last": "--to", "filters": "--filter", "adde
 
 
 class Way(NamedTuple):
-    """`function` stands in a module beside this one, which is imported when it is asked for."""
+    """A replay mode and its options. `handler` is a lazily imported "module:function" in this package."""
 
     function: str
     chosen_by: tuple[str, ...]
@@ -186,68 +183,71 @@ class Way(NamedTuple):
 
 
 TELLING: Final = Way(
-    "report:tell",
+    "report:run_report",
     (),
     ("at", "first", "last", "explain", "why", "node", "events", "filters", "stats", "check", "strict", "output",
      *_LENIENT),
 )  # fmt: skip
-# Of these options, which say nothing there without one of some others, and an example.
+# Option -> (options of which report mode requires at least one, usage example).
 BELONGING: Final = {
     "node": (("why",), "--why ID --node NODE"),
     "first": (("events", "filters", "explain", "stats"), "--events --from INDEX"),
 }
-COMPARING: Final = Way("report:compare_logs", (), ("explain", "check", "strict", "output", *_LENIENT))
+COMPARING: Final = Way("report:run_compare", (), ("explain", "check", "strict", "output", *_LENIENT))
 WAYS: Final = (
-    Way("report:show", ("show",), ("at", "last", "strict", "output", *_LENIENT)),
-    Way("report:follow", ("follow",), ("first", "events", "filters", "output")),
-    Way("debug:edit", ("without", "added"), ("output",)),
-    Way("debug:shrink", ("shrink",), ()),
-    Way("debug:bisect", ("bisect",), ()),
-    Way("debug:tell", ("reducer",), ("output", *_LENIENT)),
-    Way("timeline:step", ("step",), ("at", *_LENIENT)),
-    Way("report:write", ("export",), ("redact", "first", "last", *_LENIENT)),
-    Way("debug:rerun", ("rerun",), ("output",)),
+    Way("report:run_show", ("show",), ("at", "last", "strict", "output", *_LENIENT)),
+    Way("report:run_follow", ("follow",), ("first", "events", "filters", "output")),
+    Way("debug:run_edit", ("without", "added"), ("output",)),
+    Way("debug:run_shrink", ("shrink",), ()),
+    Way("debug:run_bisect", ("bisect",), ()),
+    Way("debug:run_reducer_diff", ("reducer",), ("output", *_LENIENT)),
+    Way("timeline:run_stepper", ("step",), ("at", *_LENIENT)),
+    Way("report:run_export", ("export",), ("redact", "first", "last", *_LENIENT)),
+    Way("debug:run_rerun", ("rerun",), ("output",)),
     Way(
-        "timeline:look", ("timeline", "html"),
+        "timeline:run_timeline", ("timeline", "html"),
         ("at", "first", "last", "check", "strict", "output", *_LENIENT),
     ),
 )  # fmt: skip
 
 
 def way_of(asked: Asked) -> Way:
-    """The way that the options choose.
+    """Return the mode that the options select.
 
     Raises:
-        UsageError: two of them, or one with an option that it does not take.
+        UsageError: the options select two modes, or the mode does not accept one of them.
     """
-    names = [each.name for each in fields(Asked) if each.name not in {"host", "logs", "untyped"}]
-    there = [name for name in names if asked.is_given(name)]
-    given = [name for name in there if name not in asked.untyped] or there
-    chosen = [way for way in WAYS if any(name in given for name in way.chosen_by)]
-    way = chosen[0] if chosen else COMPARING if len(asked.logs) > 1 else TELLING
-    others = [name for name in given if name not in (*way.chosen_by, *way.takes)]
-    if not others:
-        if way is TELLING:
-            _refuse_what_is_alone(given)
-        return way
-    if way is COMPARING:
-        raise UsageError("of several logs only --check or --explain can be asked", "exo replay LOG LOG --explain ID")
-    if way is TELLING:
-        owner = next(each for each in WAYS if others[0] in each.takes)
-        raise UsageError(f"{_option(others[0])} belongs to {_option(owner.chosen_by[0])}", "exo replay --help")
-    choosing = next(name for name in given if name in way.chosen_by)
-    takes = ", ".join(map(_option, way.takes)) or "nothing"
+    names = [field.name for field in fields(Asked) if field.name not in {"host", "logs", "untyped"}]
+    non_default = [name for name in names if asked.is_given(name)]
+    active_options = [name for name in non_default if name not in asked.untyped] or non_default
+    matching_modes = [mode for mode in WAYS if any(name in active_options for name in mode.chosen_by)]
+    mode = matching_modes[0] if matching_modes else COMPARING if len(asked.logs) > 1 else TELLING
+    unsupported = [name for name in active_options if name not in (*mode.chosen_by, *mode.takes)]
+    if not unsupported:
+        if mode is TELLING:
+            _refuse_what_is_alone(active_options)
+        return mode
+    if mode is COMPARING:
+        raise UsageError(
+            "only --check and --explain are supported with multiple logs", "exo replay LOG LOG --explain ID"
+        )
+    if mode is TELLING:
+        owner = next(candidate for candidate in WAYS if unsupported[0] in candidate.takes)
+        raise UsageError(f"{_option(unsupported[0])} requires {_option(owner.chosen_by[0])}", "exo replay --help")
+    selector = next(name for name in active_options if name in mode.chosen_by)
+    accepted_flags = ", ".join(map(_option, mode.takes)) or "none"
     raise UsageError(
-        f"{_option(choosing)} and {_option(others[0])} do not go together: beside it goes {takes}", "exo replay --help"
+        f"{_option(selector)} cannot be combined with {_option(unsupported[0])} (compatible options: {accepted_flags})",
+        "exo replay --help",
     )
 
 
 def _refuse_what_is_alone(given: Sequence[str]) -> None:
-    for name, (owners, example) in BELONGING.items():
-        if name in given and not set(owners) & set(given):
-            *most, last = map(_option, owners)
-            said = f"{', '.join(most)} or {last}" if most else last
-            raise UsageError(f"{_option(name)} belongs to {said}", f"exo replay LOG {example}")
+    for name, (required, example) in BELONGING.items():
+        if name in given and not set(required) & set(given):
+            *leading, last = map(_option, required)
+            alternatives = f"{', '.join(leading)} or {last}" if leading else last
+            raise UsageError(f"{_option(name)} requires {alternatives}", f"exo replay LOG {example}")
 
 
 def _option(name: str) -> str:

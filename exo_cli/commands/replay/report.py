@@ -1,11 +1,4 @@
-"""Following: the events of a running node's log as they come, and what goes wrong.
-
-Exporting: the events of a log as a file of our own, to keep or to send to somebody.
-
-Telling: what a log adds up to, and what it says of what was asked.
-
-Comparing: the logs of several nodes side by side.
-"""
+"""Reporting modes of `exo replay`: summary and queries, log comparison, export and follow."""
 
 from collections.abc import Callable
 
@@ -25,35 +18,35 @@ from exo_cli.ui import views
 from exo_cli.ui.console import visible
 
 
-def compare_logs(asked: Asked) -> int:
-    """Print how far each is, where they part, and what no log says; or the story of one thing in them."""
-    lenient = Lenient(asked.skip_bad, asked.skip_unknown or not asked.strict)
+def run_compare(asked: Asked) -> int:
+    """Print each log's lag, divergence and unreported failures, or with --explain an entity's history."""
+    skip_policy = Lenient(asked.skip_bad, asked.skip_unknown or not asked.strict)
     if asked.explain is not None:
-        return _explain(asked, asked.explain, lenient)
-    compared: Message = compare(asked.logs, check=asked.check, lenient=lenient)
-    item: Message = compared["item"]
+        return _explain(asked, asked.explain, skip_policy)
+    result: Message = compare(asked.logs, check=asked.check, lenient=skip_policy)
+    item: Message = result["item"]
     if asked.output is ReplayFormat.TEXT:
         _summarize_comparison(asked, item)
     else:
-        asked.say(views.item_document("Alignment", compared["revision"], item))
-    return int(compared["exit_code"])
+        asked.say(views.item_document("Alignment", result["revision"], item))
+    return int(result["exit_code"])
 
 
 def _explain(asked: Asked, name: str, lenient: Lenient) -> int:
-    told: Message = explain(asked.logs, name, check=asked.check, lenient=lenient)
+    result: Message = explain(asked.logs, name, check=asked.check, lenient=lenient)
     if asked.output is not ReplayFormat.TEXT:
-        asked.say(views.item_document("Replay", told["revision"], told["item"]))
-        return int(told["exit_code"])
-    for line in ui_replay.story_lines(told["item"]["story"]):
+        asked.say(views.item_document("Replay", result["revision"], result["item"]))
+        return int(result["exit_code"])
+    for line in ui_replay.story_lines(result["item"]["story"]):
         asked.host.console.data(line)
-    return int(told["exit_code"])
+    return int(result["exit_code"])
 
 
 def _summarize_comparison(asked: Asked, item: Message) -> None:
     console = asked.host.console
-    # What a node put aside when it joined for the first time has nothing in it.
-    shown = [each for each in item["logs"] if each["kept"] or each["last_index"] >= 0]
-    console.table(views.table(ui_replay.ALIGNED, shown))
+    # Hide the empty log that a node abandons when it first joins a cluster.
+    visible_logs = [log for log in item["logs"] if log["kept"] or log["last_index"] >= 0]
+    console.table(views.table(ui_replay.ALIGNED, visible_logs))
     console.data("")
     for line in ui_replay.alignment_lines(item):
         console.data(line)
@@ -61,10 +54,10 @@ def _summarize_comparison(asked: Asked, item: Message) -> None:
         console.data(line)
 
 
-def tell(asked: Asked) -> int:
-    """Fold it, print what was asked, one after the other, and return the exit code."""
-    moments: list[Message] = []
-    questions = Questions(
+def run_report(asked: Asked) -> int:
+    """Replay the log, print the summary or query results, and return the exit code."""
+    event_rows: list[Message] = []
+    query = Questions(
         explain=asked.explain,
         why=asked.why,
         node=asked.node,
@@ -72,53 +65,53 @@ def tell(asked: Asked) -> int:
         filters=asked.filters,
         first=asked.first,
         last=asked.last,
-        on_event=_hearer(asked, moments) if asked.is_telling else None,
+        on_event=_hearer(asked, event_rows) if asked.is_telling else None,
     )
-    folded = _fold(asked, questions)
-    item: Message = folded["item"]
+    result = _fold(asked, query)
+    item: Message = result["item"]
     if asked.output is ReplayFormat.TEXT:
         _summarise(asked, item)
     elif asked.is_telling and asked.output is ReplayFormat.JSONL:
         _say_lines(asked, item)
     else:
-        item |= {"moments": moments} if asked.is_telling else {}
-        asked.say(views.item_document("Replay", folded.get("revision"), item))
-    return int(folded["exit_code"])
+        item |= {"moments": event_rows} if asked.is_telling else {}
+        asked.say(views.item_document("Replay", result.get("revision"), item))
+    return int(result["exit_code"])
 
 
 def _hearer(asked: Asked, moments: list[Message]) -> Callable[[Message], None]:
-    """What is done with an event: it is printed at once, or kept for the one document."""
+    """Return a callback that prints each event, or collects it in `event_rows` for JSON output."""
     if asked.output is ReplayFormat.JSON:
         return moments.append
     return lambda row: say_event(asked.host, row, asked.output)
 
 
-def show(asked: Asked) -> int:
-    """Print a part of the state, as JSON."""
-    folded = _fold(asked, Questions(last=asked.last))
-    if (part := at(folded["item"]["state"], asked.show or "")) is None:
-        raise NotFoundError(f"nothing stands at {asked.show!a} in the state", "exo replay LOG -o json")
+def run_show(asked: Asked) -> int:
+    """Print the part of the state selected by --show as JSON."""
+    result = _fold(asked, Questions(last=asked.last))
+    if (part := at(result["item"]["state"], asked.show or "")) is None:
+        raise NotFoundError(f"path {asked.show!a} not found in the state", "exo replay LOG -o json")
     asked.say(part)
-    return int(folded["exit_code"])
+    return int(result["exit_code"])
 
 
 def _fold(asked: Asked, questions: Questions) -> Message:
     cache = asked.host.config.sidecars
-    folded: Message = replay(
+    result: Message = replay(
         asked.path, at=asked.point, check=asked.check, questions=questions, cache=cache, **asked.lenient
     )
-    warn_of_torn_tail(asked.host, folded["item"])
-    return folded
+    warn_of_torn_tail(asked.host, result["item"])
+    return result
 
 
 def warn_of_torn_tail(host: Host, item: Message) -> None:
-    """Say that the last record is not whole."""
+    """Print a warning if the log's last record is truncated."""
     if item.get("torn_tail"):
         host.console.say(f"warning: the log ends in the middle of a record: {views.said(item['torn_tail'])}")
 
 
 def say_event(host: Host, row: Message, output: ReplayFormat) -> None:
-    """Print an event as a line, of text or JSON."""
+    """Print an event as one line of text or JSON."""
     if output is ReplayFormat.TEXT:
         host.console.data(ui_replay.event_line(row))
     else:
@@ -126,7 +119,7 @@ def say_event(host: Host, row: Message, output: ReplayFormat) -> None:
 
 
 def _say_lines(asked: Asked, item: Message) -> None:
-    """What was asked beside the events, behind them: an object a line, under its name."""
+    """Print each query result and finding as a single-key JSON object on its own line."""
     for name in ("story", "why", "statistics"):
         if name in item:
             asked.host.console.json_line({name: item[name]})
@@ -136,8 +129,8 @@ def _say_lines(asked: Asked, item: Message) -> None:
 
 def _summarise(asked: Asked, item: Message) -> None:
     console = asked.host.console
-    if (story := item.get("story")) is not None:
-        for line in ui_replay.story_lines(story):
+    if (history := item.get("story")) is not None:
+        for line in ui_replay.story_lines(history):
             console.data(line)
     if (reasons := item.get("why")) is not None:
         for line in ui_replay.reason_lines(reasons):
@@ -148,10 +141,10 @@ def _summarise(asked: Asked, item: Message) -> None:
             console.data("")
         for line in ui_replay.flood_lines(statistics, asked.logs):
             console.data(line)
-    has_answer = asked.is_telling or bool(item.keys() & {"story", "why", "statistics"})
-    if has_answer and not asked.check:
+    has_query_output = asked.is_telling or bool(item.keys() & {"story", "why", "statistics"})
+    if has_query_output and not asked.check:
         return
-    if has_answer and statistics is None:
+    if has_query_output and statistics is None:
         console.data("")
     console.table(ui_replay.replay_summary(item, checked=asked.check), headers=False)
     for line in (
@@ -161,31 +154,31 @@ def _summarise(asked: Asked, item: Message) -> None:
         console.data(line)
 
 
-def write(asked: Asked) -> int:
-    """Write it, and say how much it was."""
+def run_export(asked: Asked) -> int:
+    """Export the log and report the number of events written."""
     file = asked.export or ""
-    lenient = Lenient(asked.skip_bad, asked.skip_unknown)
-    item = export(asked.path, file, redact=asked.redact, first=asked.first, last=asked.last, lenient=lenient)
+    skip_policy = Lenient(asked.skip_bad, asked.skip_unknown)
+    item = export(asked.path, file, redact=asked.redact, first=asked.first, last=asked.last, lenient=skip_policy)
     warn_of_torn_tail(asked.host, item)
     asked.host.console.say(f"{item['events']} events written to {'stdout' if file == '-' else file}")
     return 0
 
 
-def follow(asked: Asked) -> int:
-    """Print until interrupted; a finding when it begins, and when it is over."""
+def run_follow(asked: Asked) -> int:
+    """Print new events, and findings as they start and resolve, until interrupted."""
     host, output = asked.host, ReplayFormat.TEXT if asked.output is ReplayFormat.TEXT else ReplayFormat.JSONL
 
     def say_finding(finding: Message) -> None:
         if output is ReplayFormat.JSONL:
             host.console.json_line({"finding": finding})
             return
-        # What is wrong at one point is never over: it is told once, with its remedy.
+        # A single-record finding is never resolved, so it is printed once, with its remedy.
         state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
         host.console.data(f"{state:>8}{ui_replay.finding_line(finding)}")
         if state == "finding":
             for line in ui_replay.advice_lines(finding):
                 host.console.data(visible(line))
 
-    questions = Questions(filters=asked.filters, first=asked.first, on_event=lambda row: say_event(host, row, output))
-    replay_follow.follow(asked.path, questions, say_finding)
+    query = Questions(filters=asked.filters, first=asked.first, on_event=lambda row: say_event(host, row, output))
+    replay_follow.follow(asked.path, query, say_finding)
     return 0

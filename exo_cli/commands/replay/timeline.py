@@ -1,9 +1,4 @@
-"""Looking: what was in which state when, drawn for the terminal or as a page.
-
-Stepping: walking through the records of a log by keys, with the state beside them.
-
-Keeping: a page put into a file, and never in place of anything but a page of ours.
-"""
+"""Visual modes of `exo replay`: the terminal timeline, the HTML page and the interactive stepper."""
 
 import os
 import shlex
@@ -29,27 +24,27 @@ _ELSEWHERE = "exo replay LOG --html other.html"
 
 
 def refuse_what_is_there(file: str, logs: tuple[str, ...]) -> None:
-    """See that a page may be put there, which is better said before a long log is read.
+    """Check that the HTML page may be written to `file`, so the command can fail before reading a large log.
 
     Raises:
-        UsageError: a folder, a log, something that no page of ours is.
-        FailedError: it cannot be looked at.
+        UsageError: the target is a directory, a log or an existing file other than a replay page.
+        FailedError: the target is inaccessible.
     """
     target = Path(os.path.realpath(file))
     try:
-        if any(each.exists() and target.exists() and target.samefile(each) for each in map(Path, logs)):
+        if any(log_path.exists() and target.exists() and target.samefile(log_path) for log_path in map(Path, logs)):
             raise UsageError(f"{shown(target)} is the log itself", _ELSEWHERE)
         if target.is_dir():
-            raise UsageError(f"{shown(target)} is a folder", f"exo replay LOG --html {shown(target / 'log.html')}")
+            raise UsageError(f"{shown(target)} is a directory", f"exo replay LOG --html {shown(target / 'log.html')}")
         refuse_beside_segments(target)
         if not (target.is_file() and _is_page(target)):
-            refuse_existing(target, _ELSEWHERE, ", and is no page of exo replay")
+            refuse_existing(target, _ELSEWHERE, " and is not an exo replay page")
     except OSError as error:
         raise unwritable(target, error.strerror or str(error)) from None
 
 
 def keep(page: str, file: str, logs: tuple[str, ...]) -> None:
-    """Write it. Raises as above."""
+    """Validate the target and write the HTML page atomically."""
     refuse_what_is_there(file, logs)
     with whole_file(Path(file), replace=True) as stream:
         stream.write(page.encode("ascii"))
@@ -65,51 +60,56 @@ _STEPS = {"right": 1, "down": 1, "l": 1, "j": 1, " ": 1, "left": -1, "up": -1, "
           "page down": PAGE, "page up": -PAGE}  # fmt: skip
 
 
-def step(asked: Asked) -> int:
-    """Draw, and go where the keys say, until somebody leaves."""
+def run_stepper(asked: Asked) -> int:
+    """Open the interactive stepper at the --at record and run it until the user quits."""
     if not Screen.is_there():
-        raise UsageError("--step needs a terminal on both sides", "exo replay LOG --events")
+        raise UsageError("--step requires stdin and stdout to be a terminal", "exo replay LOG --events")
     index, _, _ = from_the_end(asked.path, asked.point, None, None)
     if isinstance(index, str):
-        raise UsageError("--step goes to an index, not to a time", "exo replay LOG --step --at 97")
-    recorded = experiments.recorded(asked.path, skip_bad=asked.skip_bad, skip_unknown=asked.skip_unknown)
-    if not recorded.placed:
-        raise BadDataError(f"{asked.path} holds no records", "exo replay --help")
-    walk = Walk(recorded, recorded.judge(recorded.placed).in_order())
-    place = 0 if index is None else walk.place_of(index)
-    if place is None:
-        last = recorded.placed[-1].index
-        raise NotFoundError(f"the log has no record {index}, its last one is {last}", "exo replay LOG --step --at -1")
+        raise UsageError("--step requires --at to be an index, not a timestamp", "exo replay LOG --step --at 97")
+    log = experiments.recorded(asked.path, skip_bad=asked.skip_bad, skip_unknown=asked.skip_unknown)
+    if not log.placed:
+        raise BadDataError(f"{asked.path} contains no records", "exo replay --help")
+    cursor = Walk(log, log.judge(log.placed).in_order())
+    position = 0 if index is None else cursor.place_of(index)
+    if position is None:
+        last = log.placed[-1].index
+        raise NotFoundError(
+            f"the log has no record {index}; the last record is {last}", "exo replay LOG --step --at -1"
+        )
     asked.host.console.end_progress()
     with Screen() as screen:
-        _go(screen, walk, place)
+        _go(screen, cursor, position)
     return 0
 
 
 def _go(screen: Screen, walk: Walk, place: int) -> None:
-    wanted, prompt, note = "", None, ""
+    search_text, prompt, note = "", None, ""
     while True:
         columns, lines = screen.measure()
-        stand = walk.stand(place, min(AROUND, max(1, lines // 6)))
-        where = f"record {stand.rows[stand.here]['index']} ({place + 1} of {len(walk)}){note}"
-        screen.draw(walk_lines(stand, where, columns, lines, prompt))
-        key, note, step = screen.key(), "", None
+        view = walk.stand(place, min(AROUND, max(1, lines // 6)))
+        status_line = f"record {view.rows[view.here]['index']} ({place + 1} of {len(walk)}){note}"
+        screen.draw(walk_lines(view, status_line, columns, lines, prompt))
+        key, note, direction = screen.key(), "", None
         if key == "gone" or (key == "q" and prompt is None):
             return
         if prompt is not None:
-            prompt, wanted, step = _typed(prompt, wanted, key)
+            prompt, search_text, direction = _typed(prompt, search_text, key)
         else:
             prompt = "" if key == "/" else None
-            step = {"n": 1, "N": -1}.get(key) if wanted else None
+            direction = {"n": 1, "N": -1}.get(key) if search_text else None
             place = {"home": 0, "g": 0, "end": len(walk) - 1, "G": len(walk) - 1}.get(key, place + _STEPS.get(key, 0))
             place = min(max(place, 0), len(walk) - 1)
-        if step is not None:
-            found = walk.find(wanted, place, step)
-            place, note = (place, f": nowhere {wanted!a}") if found is None else (found, "")
+        if direction is not None:
+            match_position = walk.find(search_text, place, direction)
+            place, note = (place, f": no match for {search_text!a}") if match_position is None else (match_position, "")
 
 
 def _typed(prompt: str, wanted: str, key: str) -> tuple[str | None, str, int | None]:
-    """What a key does to what is typed behind the slash: it, what is looked for, and in which direction from now."""
+    """Apply a key press to the search prompt.
+
+    Return the prompt (None once closed), the search text and the search direction (None for no search).
+    """
     match key:
         case "enter":
             return None, prompt or wanted, 1 if prompt or wanted else None
@@ -124,41 +124,43 @@ def _typed(prompt: str, wanted: str, key: str) -> tuple[str | None, str, int | N
 STANDARD_OUTPUT = "-"
 
 
-def look(asked: Asked) -> int:
-    """Fold it, draw it, and return the exit code of the fold."""
+def run_timeline(asked: Asked) -> int:
+    """Replay the log, render its timeline as text or HTML, and return the replay's exit code."""
     _refuse_what_is_not_drawn(asked)
     path = asked.path
     if asked.html is not None and asked.html != STANDARD_OUTPUT:
         refuse_what_is_there(asked.html, asked.logs)
-    questions = Questions(lanes=True, first=asked.first, last=asked.last)
-    folded: Message = replay(
-        path, at=asked.point, check=asked.check, questions=questions, cache=asked.host.config.sidecars, **asked.lenient
+    query = Questions(lanes=True, first=asked.first, last=asked.last)
+    result: Message = replay(
+        path, at=asked.point, check=asked.check, questions=query, cache=asked.host.config.sidecars, **asked.lenient
     )
-    item: Message = folded["item"]
+    item: Message = result["item"]
     warn_of_torn_tail(asked.host, item)
     lanes: Message = item["lanes"]
-    end = item["last_index"] if questions.last is None else questions.last
-    if questions.first is not None and questions.first > min(end, item["last_index"]):
+    end = item["last_index"] if query.last is None else query.last
+    if query.first is not None and query.first > min(end, item["last_index"]):
         raise NotFoundError(
-            f"the log {path} has no records from {questions.first} to {end}: its last one is {item['last_index']}",
+            f"the log {path} has no records from {query.first} to {end}; the last record is {item['last_index']}",
             f"exo replay {shlex.quote(path)}",
         )
     if asked.html is not None:
         _write(asked, asked.html, replay_timeline.page(_name_of(path), lanes, item["findings"]))
     if asked.timeline:
-        _draw(asked, folded, lanes, item["findings"])
-    return int(folded["exit_code"])
+        _draw(asked, result, lanes, item["findings"])
+    return int(result["exit_code"])
 
 
 def _refuse_what_is_not_drawn(asked: Asked) -> None:
     if asked.html is not None and not asked.timeline and asked.output is not ReplayFormat.TEXT:
-        raise UsageError("--output goes with --timeline, not with --html", "exo replay LOG --timeline -o json")
+        raise UsageError("--output applies to --timeline, not to --html", "exo replay LOG --timeline -o json")
     if asked.html == STANDARD_OUTPUT and asked.timeline:
-        raise UsageError("--timeline and --html - would both be on stdout", "exo replay LOG --timeline --html log.html")
+        raise UsageError(
+            "--timeline and --html - cannot both write to stdout", "exo replay LOG --timeline --html log.html"
+        )
 
 
 def _name_of(path: str) -> str:
-    """What the log is called: a file or a folder by its name, a running system by its address."""
+    """Return a log's title: its file or directory name, its URL, or "standard input"."""
     if path == STANDARD_INPUT:
         return "standard input"
     return path if is_url(path) else Path(path).absolute().name or path
@@ -169,7 +171,7 @@ def _write(asked: Asked, file: str, page: str) -> None:
         asked.host.console.text(page)
         return
     keep(page, file, asked.logs)
-    asked.host.console.say(f"the page is {file}: open it in a browser")
+    asked.host.console.say(f"timeline written to {file}; open it in a browser")
 
 
 def _draw(asked: Asked, folded: Message, lanes: Message, findings: list[Message]) -> None:
