@@ -1,1 +1,1 @@
-"""The pure core: no clock, randomness, files, sockets, threads or models. Time and ids are arguments."""
+"""The sans-IO core: no clock, randomness, files, sockets, threads or inference. Time and IDs are passed in."""

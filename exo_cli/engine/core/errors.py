@@ -1,7 +1,7 @@
-"""What can go wrong, as values: exit codes, refusals, and the errors that reach the edge.
+"""Exit codes, rejections and user-facing errors.
 
-In core a refused wish is a value (`Refused`), an impossible state is an assertion. `ExoError` and its children are
-raised only by the shell and the command line; each has one line, evidence and a hint that can be run.
+The core returns a `Rejection` for an invalid command and asserts on impossible states. Only the I/O layers and the CLI
+raise `ExoError` subclasses.
 """
 
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class ExitCode(IntEnum):
-    """What the process ends with; exo-exit-codes(7) has the same table."""
+    """Process exit codes, as documented in exo-exit-codes(7)."""
 
     OK = 0
     FAILED = 1
@@ -34,7 +34,7 @@ class ExitCode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A wish or a report that the decider turned down: a stable code, one sentence, and what to run instead."""
+    """The result of a rejected command or report: a stable code, a one-line reason and a suggested command."""
 
     code: str
     reason: str
@@ -44,7 +44,7 @@ class Refused:
 
 
 class ExoError(Exception):
-    """Abstract: one line for people, a code for scripts, hints that can be run. Raise a child."""
+    """Abstract base of user-facing errors: a one-line message, a machine-readable code and runnable hints."""
 
     code = "failed"
     exit_code = ExitCode.FAILED
@@ -57,9 +57,9 @@ class ExoError(Exception):
         exit_code: ExitCode | None = None,
         details: dict[str, object] | None = None,
     ) -> None:
-        """Keep the line, its hints, and what overrides the class (an answer from a node carries its own code)."""
+        """Create an error. `code` and `exit_code` override the class defaults, e.g. for an error sent by a node."""
         if type(self) is ExoError:
-            raise TypeError("ExoError is abstract: raise one of its children")
+            raise TypeError("ExoError is abstract: raise a subclass")
         super().__init__(message)
         self.message = message
         self.hints = hints
@@ -69,41 +69,41 @@ class ExoError(Exception):
 
 
 class FailedError(ExoError):
-    """The node refused, or the operation failed, and none below fits."""
+    """A rejection or failure that has no more specific class."""
 
 
 class UsageError(ExoError):
-    """A bad flag or argument."""
+    """An invalid flag or argument."""
 
     code, exit_code = "usage", ExitCode.USAGE
 
 
 class NotFoundError(ExoError):
-    """The named thing does not exist."""
+    """The requested resource does not exist."""
 
     code, exit_code = "not_found", ExitCode.NOT_FOUND
 
 
 class AuthError(ExoError):
-    """No permission, or a wrong key."""
+    """Permission was denied or a key is invalid."""
 
     code, exit_code = "auth", ExitCode.AUTH
 
 
 class UnavailableError(ExoError):
-    """No node or no master can be reached, or a stream was lost."""
+    """The node or master is unreachable, or a stream was lost."""
 
     code, exit_code = "unavailable", ExitCode.UNAVAILABLE
 
 
 class WaitTimeoutError(ExoError):
-    """A deadline passed; the message says what was last seen."""
+    """A wait timed out. The message includes the last observed status."""
 
     code, exit_code = "timeout", ExitCode.TIMEOUT
 
 
 class BadStateError(ExoError):
-    """What was waited for reached a terminal failure, or a generation ended in error."""
+    """An awaited resource failed permanently, or a generation ended with an error."""
 
     code, exit_code = "bad_state", ExitCode.BAD_STATE
 
@@ -115,64 +115,64 @@ class InfeasibleError(ExoError):
 
 
 class ConflictError(ExoError):
-    """A name or a revision is taken by something different."""
+    """A name or revision conflicts with an existing one."""
 
     code, exit_code = "conflict", ExitCode.CONFLICT
 
 
 class BadDataError(ExoError):
-    """An unreadable, damaged or newer file."""
+    """A file is unreadable, corrupt or in a newer format."""
 
     code, exit_code = "bad_data", ExitCode.BAD_DATA
 
 
 class InternalError(ExoError):
-    """A bug of ours, or a plugin that raised."""
+    """A bug in exo, or an exception raised by a plugin."""
 
     code, exit_code = "internal", ExitCode.INTERNAL
 
 
 class Refusing(Protocol):
-    """What says no as a value: `Refused` in a process, and its like between nodes."""
+    """The fields shared by `Rejection` and its wire form, `ErrorResponse`."""
 
     @property
     def code(self) -> str:
-        """For scripts."""
+        """The stable, machine-readable error code."""
 
     @property
     def reason(self) -> str:
-        """For people."""
+        """The human-readable error message."""
 
     @property
     def hint(self) -> str | None:
-        """What to run instead."""
+        """A suggested command to run."""
 
     @property
     def exit_code(self) -> int:
-        """What a command ends with."""
+        """The process exit code."""
 
     @property
     def details(self) -> dict[str, object]:
-        """For programs."""
+        """Machine-readable context for the error."""
 
 
 _KINDS: dict[int, type[ExoError]] = {int(kind.exit_code): kind for kind in ExoError.__subclasses__()}
 
 
 def kind_of(exit_code: int) -> type[ExoError]:
-    """The class of an error by its exit code; what has no class of its own failed."""
+    """Return the `ExoError` subclass for an exit code, defaulting to `FailedError`."""
     return _KINDS.get(exit_code, FailedError)
 
 
 def error_for(refusing: Refusing) -> ExoError:
-    """A refusal as the error to raise at the edge. An exit code of a newer version is a failure."""
-    known = ExitCode(refusing.exit_code) if refusing.exit_code in set(ExitCode) else ExitCode.FAILED
+    """Convert a rejection to an exception. Unknown exit codes from newer versions become `FAILED`."""
+    exit_code = ExitCode(refusing.exit_code) if refusing.exit_code in set(ExitCode) else ExitCode.FAILED
     hints = (refusing.hint,) if refusing.hint else ()
-    kind = kind_of(known)
-    return kind(refusing.reason, *hints, code=refusing.code, exit_code=known, details=dict(refusing.details))
+    error_class = kind_of(exit_code)
+    return error_class(refusing.reason, *hints, code=refusing.code, exit_code=exit_code, details=dict(refusing.details))
 
 
 def first_problem(error: "ValidationError") -> str:
-    """The first thing that is wrong with a value, in one line."""
+    """Format the first pydantic validation error as `FIELD: problem`."""
     problem = error.errors()[0]
     return f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}"[:300].removeprefix(": ")

@@ -1,7 +1,4 @@
-"""Events: what happened, in the field's names. A record is an event with its place in the log.
-
-The reducer knows what each does to the state, the decider who may say it.
-"""
+"""Cluster events and the log records that contain them. The decider emits events; the reducer applies them."""
 
 from datetime import datetime
 from enum import StrEnum
@@ -18,14 +15,14 @@ from exo_cli.engine.core.topology import Edge, NodeFacts
 
 
 class DeleteReason(StrEnum):
-    """Why an instance ended."""
+    """The reason an instance was deleted."""
 
     REQUESTED = "requested"
     NODE_LOST = "node_lost"
     IDLE = "idle"
     EVICTED = "evicted"
-    MOVED = "moved"  # another instance stands in for it
-    UNKNOWN = "unknown"  # of the public system's logs, which do not say
+    MOVED = "moved"  # replaced by another instance
+    UNKNOWN = "unknown"  # upstream exo logs record no reason
 
 
 class InstanceCreated(Value):
@@ -36,7 +33,7 @@ class InstanceCreated(Value):
 
 
 class InstanceDeleted(Value):
-    """A model was taken off; its runners shut down and its streams end."""
+    """An instance was deleted. Its runners shut down and its streams end."""
 
     type: Literal["InstanceDeleted"] = "InstanceDeleted"
     instance_id: AnId
@@ -44,7 +41,7 @@ class InstanceDeleted(Value):
 
 
 class KeepAliveChanged(Value):
-    """How long an instance stays without a chat, in seconds; None: until somebody deletes it."""
+    """An instance's idle timeout changed. A null `keep_alive_seconds` disables it."""
 
     type: Literal["KeepAliveChanged"] = "KeepAliveChanged"
     instance_id: AnId
@@ -52,7 +49,10 @@ class KeepAliveChanged(Value):
 
 
 class RunnerStatusUpdated(Value):
-    """A runner's status. `RunnerShutdown` removes the runner. `attempt` is the incarnation (null in foreign logs)."""
+    """A runner's status changed. `RunnerShutdown` removes the runner from the state.
+
+    `attempt` identifies the process incarnation; it is null in upstream exo logs.
+    """
 
     type: Literal["RunnerStatusUpdated"] = "RunnerStatusUpdated"
     runner_id: AnId
@@ -69,7 +69,7 @@ class TaskCreated(Value):
 
 
 class TaskStatusUpdated(Value):
-    """A task's status, with what is known at its end."""
+    """A task's status changed. The optional fields are set when the task finishes."""
 
     type: Literal["TaskStatusUpdated"] = "TaskStatusUpdated"
     task_id: AnId
@@ -81,14 +81,14 @@ class TaskStatusUpdated(Value):
 
 
 class TaskDeleted(Value):
-    """A task left the state (its story stays in the log)."""
+    """A task was removed from the state. Its events remain in the log."""
 
     type: Literal["TaskDeleted"] = "TaskDeleted"
     task_id: AnId
 
 
 class DownloadKind(StrEnum):
-    """Where a download stands."""
+    """The status of a download."""
 
     PENDING = "DownloadPending"
     ONGOING = "DownloadOngoing"
@@ -97,9 +97,10 @@ class DownloadKind(StrEnum):
 
 
 class DownloadProgress(Value):
-    """A model's files on a node, in bytes. `permanent` says of a failure that no further try can help.
+    """The progress of a model download on one node.
 
-    `layers`: those that could be run, where the node has no more of the model; None in older logs, and of a whole one.
+    `permanent` marks a failure as not retryable. `layers` lists the available layer ranges of a partial model; it is
+    null for a complete model and in older logs.
     """
 
     node_id: AnId
@@ -112,26 +113,26 @@ class DownloadProgress(Value):
     layers: Runs | None = None
 
     def serves(self, layers: range | None) -> bool:
-        """Whether the node has the files of these layers; None: of the whole model."""
+        """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""
         if self.layers is None or layers is None:
             return self.layers is None and self.kind == DownloadKind.COMPLETED
         return is_among(layers, self.layers)
 
     @property
     def name(self) -> str:
-        """What this download is called in stories and findings: `node/org/model`."""
+        """The download's identifier in event traces and findings: `node/org/model`."""
         return f"{self.node_id}/{self.model_id}"
 
 
 class NodeDownloadProgress(Value):
-    """A download began, moved, ended or failed; at most once a second, when changed."""
+    """A download started, progressed, completed or failed. Emitted on change, at most once per second."""
 
     type: Literal["NodeDownloadProgress"] = "NodeDownloadProgress"
     download_progress: DownloadProgress
 
 
 class NodeJoined(Value):
-    """A node became part of the cluster, or came back with a new incarnation."""
+    """A node joined the cluster, or rejoined with a new incarnation."""
 
     type: Literal["NodeJoined"] = "NodeJoined"
     node_id: AnId
@@ -140,7 +141,7 @@ class NodeJoined(Value):
 
 
 class NodeGatheredInfo(Value):
-    """Facts of a node changed."""
+    """A node's resources or capabilities changed."""
 
     type: Literal["NodeGatheredInfo"] = "NodeGatheredInfo"
     node_id: AnId
@@ -148,7 +149,7 @@ class NodeGatheredInfo(Value):
 
 
 class NodeTimedOut(Value):
-    """A node was silent past its deadline, or left; everything keyed by it goes."""
+    """A node missed its heartbeat deadline or left. Its node entry, downloads and edges are removed."""
 
     type: Literal["NodeTimedOut"] = "NodeTimedOut"
     node_id: AnId
@@ -156,9 +157,9 @@ class NodeTimedOut(Value):
 
 
 class NodeCordoned(Value):
-    """A node gets no new instances, and what is there moves to others.
+    """A node was cordoned: it receives no new instances, and existing ones migrate to other nodes.
 
-    `ends_after_seconds`: what is still there then ends; None: it may take as long as it does.
+    `ends_after_seconds` is the drain deadline, after which remaining instances are evicted; null means no deadline.
     """
 
     type: Literal["NodeCordoned"] = "NodeCordoned"
@@ -167,28 +168,28 @@ class NodeCordoned(Value):
 
 
 class NodeUncordoned(Value):
-    """A node is there for everything again."""
+    """A node became schedulable again."""
 
     type: Literal["NodeUncordoned"] = "NodeUncordoned"
     node_id: AnId
 
 
 class TopologyEdgeCreated(Value):
-    """One node can reach another."""
+    """One node became reachable from another."""
 
     type: Literal["TopologyEdgeCreated"] = "TopologyEdgeCreated"
     edge: Edge
 
 
 class TopologyEdgeDeleted(Value):
-    """It no longer can."""
+    """One node is no longer reachable from another."""
 
     type: Literal["TopologyEdgeDeleted"] = "TopologyEdgeDeleted"
     edge: Edge
 
 
 class TermStarted(Value):
-    """A master began its term: the first record of every term."""
+    """A master started its term. This is the first record of every term."""
 
     type: Literal["TermStarted"] = "TermStarted"
     master: AnId
@@ -196,20 +197,20 @@ class TermStarted(Value):
 
 
 class VotersChanged(Value):
-    """Who votes."""
+    """The set of voting nodes changed."""
 
     type: Literal["VotersChanged"] = "VotersChanged"
     voters: tuple[AnId, ...]
 
 
 class MajorityRequired(Value):
-    """From now on the cluster goes on with most of its voters, or not at all."""
+    """The cluster entered strict mode: it makes progress only with a quorum of voters."""
 
     type: Literal["MajorityRequired"] = "MajorityRequired"
 
 
 class SuccessorNamed(Value):
-    """A node is to be master next, and at once; the next term ends the wish."""
+    """A leadership transfer to a node was requested. The next term clears the request."""
 
     type: Literal["SuccessorNamed"] = "SuccessorNamed"
     node_id: AnId
@@ -240,7 +241,7 @@ Event = Annotated[
 
 
 class By(Value):
-    """Who made an event happen: the node that asked or reported, and for a command its client, user and id."""
+    """The origin of an event: the submitting node and, for a command, its client, user and ID."""
 
     node: AnId
     client: str | None = Field(default=None, max_length=64)
@@ -249,9 +250,10 @@ class By(Value):
 
 
 class Record(Value):
-    """An event at its place: `index` from 0 without gaps, the `term` of the master that ordered it, `at` its clock.
+    """A log entry: an event with its `index` (contiguous from 0) and the `term` of the master that appended it.
 
-    `cause` is the index that this one followed from. Nothing orders by `at`: it can step back at a change of master.
+    `cause` is the index of the record that led to this one. `at` is the master's wall-clock time; it can go backward
+    when the master changes, so it is never used for ordering.
     """
 
     index: int = Field(ge=0)

@@ -1,7 +1,7 @@
-"""Identifiers: what they look like, how they are derived, and the one place where a foreign one is judged.
+"""Identifier types, derivation and validation.
 
-Ids are opaque strings. Those of instances and runners derive from the command that made them, so that a repeated
-command names the same things (idempotence is then a law, not a promise).
+IDs are opaque strings. Instance and runner IDs derive from the ID of the command that created them, which makes retries
+idempotent.
 """
 
 import base64
@@ -22,63 +22,63 @@ AnId = Annotated[str, _ID]
 
 _MODEL_LENGTH = 200
 _WORD = re.compile(r"[\w.:/@-]+")
-# As the hub has it. Two hyphens or dots in a row stand nowhere: in a folder's name `--` is the slash.
+# Hugging Face naming rules. `..` and `--` are forbidden; `--` encodes the slash in directory names.
 _PART = r"[A-Za-z0-9_](?:[A-Za-z0-9._-]{0,94}[A-Za-z0-9_])?"
 _MODEL = re.compile(rf"(?!.*(?:--|\.\.))(?:{_PART}/)?{_PART}(?:@{_PART})?")
 
 
 def derived(prefix: str, *parts: str) -> str:
-    """`prefix-` and 12 characters (60 bits) of the hash of the parts: the same parts give the same id."""
+    """Return a deterministic ID: `prefix-` followed by 12 characters (60 bits) of the hash of `parts`."""
     digest = hashlib.sha256("\x1f".join(parts).encode()).digest()
     return f"{prefix}-{base64.b32encode(digest)[:12].decode().lower()}"
 
 
 def instance_id_for(command_id: str) -> InstanceId:
-    """The id of the instance that a place command makes."""
+    """Return the ID of the instance that a place command creates."""
     return InstanceId(derived("i", command_id))
 
 
 def runner_id_for(instance_id: str, rank: int) -> RunnerId:
-    """The id of the runner of one rank; it survives re-creation, `attempt` tells incarnations apart."""
+    """Return the runner ID for a rank. It is stable across restarts; `attempt` distinguishes incarnations."""
     return RunnerId(f"{instance_id}-{rank}")
 
 
 def instance_id_in(runner_id: str) -> InstanceId:
-    """The way back from `runner_id_for`; it does not need the instance to be there still."""
+    """Extract the instance ID from a runner ID, even if the instance no longer exists."""
     return InstanceId(runner_id.rpartition("-")[0])
 
 
 def ids_in(text: str) -> set[str]:
-    """Every word of a text that may be an id; of a download (`node/org/model`) also its two parts."""
-    words = {each.rstrip(".:") for each in _WORD.findall(text)}
-    parts = (each.partition("/") for each in words if "/" in each)
+    """Return all candidate IDs in `text`. A download name (`node/org/model`) also yields its node and model IDs."""
+    words = {word.rstrip(".:") for word in _WORD.findall(text)}
+    parts = (word.partition("/") for word in words if "/" in word)
     return words.union(*((node_id, model_id) for node_id, _, model_id in parts))
 
 
 def model_name_fault(name: str) -> str | None:
-    """Why `name` is no model name (`name`, `org/name`, `org/name@revision`), or None when it is one.
+    """Return an error message unless `name` has the form `name`, `org/name` or `org/name@revision`.
 
-    The same judgement serves the command line, the wire and the log; nothing that passes can leave a folder.
+    The CLI, the wire protocol and the log share this check. A valid name cannot cause path traversal.
     """
     if len(name) <= _MODEL_LENGTH and _MODEL.fullmatch(name):
         return None
     if not name:
-        return "a model name is empty"
+        return "model name is empty"
     if len(name) > _MODEL_LENGTH:
-        return f"a model name has {len(name)} characters, at most {_MODEL_LENGTH} are allowed"
+        return f"model name is too long ({len(name)} characters, maximum {_MODEL_LENGTH})"
     parts = re.split(r"[/@]", name)
     if name in {".", ".."} or name.endswith("/"):
-        return f"{name!a} is not a model name (a folder is written ./folder or as a whole path)"
+        return f"{name!a} is not a model name (for a directory, use ./DIR or an absolute path)"
     if any(part.strip(".") == "" for part in parts) or ".." in name:
-        return f"{name!a} is not a model name (a part of it is empty or has dots only)"
+        return f"{name!a} is not a model name (a component is empty, is '.' or contains '..')"
     return f"{name!a} is not a model name (expected name or org/name[@revision])"
 
 
 def _judged(name: str) -> str:
-    if fault := model_name_fault(name):
-        raise ValueError(fault)
+    if error := model_name_fault(name):
+        raise ValueError(error)
     return name
 
 
 AModelName = Annotated[str, AfterValidator(_judged)]
-"""A model's name in what comes from people, peers, logs and files."""
+"""A validated model name, for input from users, peers, logs and files."""

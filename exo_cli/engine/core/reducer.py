@@ -1,9 +1,7 @@
-"""The reducer: what each event does to the state. It is as plain as the log and judges nothing.
+"""The reducer: applies events to the cluster state.
 
-It also folds logs whose events should never have happened, so that stale state shows honestly; refusing is the
-decider's job. `apply` changes the state it is given; `applied` is the pure form for laws and what-if folds.
-
-Failing: what is kept of failures, so that a back-off survives everything; the fifth in a row is terminal.
+Validation is the decider's job. The reducer also applies events that should never have been logged, so that replay
+exposes stale state. Failure counts are kept in the replicated state so that backoff survives restarts and failover.
 """
 
 from collections.abc import Callable, Mapping
@@ -68,7 +66,7 @@ FAILURES_MAX = 5
 
 
 def give_another_go(state: State, runner_id: str) -> None:
-    """Shutting the terminally failed runner down (not a sibling of it) is how its instance is started again."""
+    """Allow an instance to restart if `runner_id`, which just shut down, caused its terminal failure."""
     instance = state.instance_of_runner(runner_id)
     failures = state.failures.get(instance.instance_id) if instance is not None else None
     if instance is not None and failures is not None and failures.terminal and failures.runner_id == runner_id:
@@ -78,13 +76,13 @@ def give_another_go(state: State, runner_id: str) -> None:
 def raise_failures(
     state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
 ) -> None:
-    """A runner failed: one more, unless a sibling told of the same fault."""
+    """Increment an instance's consecutive failure count. The failure is terminal at `FAILURES_MAX`."""
     instance_id = instance.instance_id
-    siblings = [state.runners.get(each) for each in instance.runner_ids if each != runner_id]
-    if any(each is not None and isinstance(each.status, RunnerFailed) for each in siblings):
-        return  # one fault, seen by two ranks, counts once
-    earlier = state.failures.get(instance_id)
-    count = earlier.count + 1 if earlier is not None and not _has_held(earlier, at) else 1
+    siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
+    if any(sibling is not None and isinstance(sibling.status, RunnerFailed) for sibling in siblings):
+        return  # a failure reported by several ranks counts once
+    previous = state.failures.get(instance_id)
+    count = previous.count + 1 if previous is not None and not _has_held(previous, at) else 1
     state.failures[instance_id] = Failures(
         count=count,
         last_index=index,
@@ -97,7 +95,7 @@ def raise_failures(
 
 
 def note_service(state: State, instance: Instance, status: RunnerStatus, at: datetime | None) -> None:
-    """What serves for a minute, at rest or at work, clears what went wrong before it."""
+    """Track how long an instance has been ready or running, and clear its failures after `STABLE_SECONDS`."""
     failures = state.failures.get(instance.instance_id)
     if failures is None or failures.terminal:
         return
@@ -115,7 +113,7 @@ def _has_held(failures: Failures, at: datetime | None) -> bool:
 
 
 _AT_THE_END = ("tokens", "seconds", "finish_reason", "error_message")
-# Statuses that say no more than their name: the state shares one of each, and the decoded ones are let go of at once.
+# Statuses without fields are interned, so that decoded copies can be freed immediately.
 _PLAIN: dict[type[RunnerStatus], RunnerStatus] = {
     kind: kind()
     for kind in (
@@ -131,7 +129,7 @@ _PLAIN: dict[type[RunnerStatus], RunnerStatus] = {
 
 
 def apply(state: State, record: Record) -> None:
-    """Fold one record into the state, in place."""
+    """Apply a record to the state in place."""
     state.index, state.term = record.index, record.term
     event = record.event
     _FOLDS[type(event)](state, event, record.index, record.at)
@@ -140,37 +138,37 @@ def apply(state: State, record: Record) -> None:
 
 
 def applied(state: State, record: Record) -> State:
-    """The state after one record; the given one stays as it was."""
-    twin = state.copy()
-    apply(twin, record)
-    return twin
+    """Return the state after applying a record, without modifying `state`."""
+    new_state = state.copy()
+    apply(new_state, record)
+    return new_state
 
 
 def fold_event(state: State, event: Event, index: int, at: datetime | None) -> None:
-    """What the event itself does (foreign logs have no terms, no authors and no times)."""
+    """Apply a bare event to the state in place. Upstream exo logs have no terms, origins or timestamps."""
     _FOLDS[type(event)](state, event, index, at)
 
 
 def _runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
-    """By far the most frequent event of a log, so what is seldom needed (failures) is looked up only when it is."""
+    """Update or remove a runner. This is the hot path, so failures are looked up only when needed."""
     runner_id, status = event.runner_id, _PLAIN.get(type(event.runner_status), event.runner_status)
     if type(status) is RunnerShutdown:
-        # The one path by which a runner leaves the state, whoever reports it.
+        # This is the only place that removes a runner from the state.
         state.runners.pop(runner_id, None)
         if state.failures:
             give_another_go(state, runner_id)
         return
-    known = state.runners.get(runner_id)
+    previous = state.runners.get(runner_id)
     if type(status) is RunnerFailed:
         if (instance := state.instance_of_runner(runner_id)) is not None:
             raise_failures(state, instance, runner_id, status, index, at)
     elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
         note_service(state, instance, status, at)
-    endpoint = known.ring_endpoint if known is not None and known.attempt == event.attempt else None
+    endpoint = previous.ring_endpoint if previous is not None and previous.attempt == event.attempt else None
     if type(status) is RunnerIdle:
         endpoint = status.ring_endpoint
-    if known is not None and type(known.status) is type(status) and known.attempt == event.attempt:
-        state.runners[runner_id] = Runner(status, event.attempt, known.since_index, known.since, endpoint)
+    if previous is not None and type(previous.status) is type(status) and previous.attempt == event.attempt:
+        state.runners[runner_id] = Runner(status, event.attempt, previous.since_index, previous.since, endpoint)
     else:
         state.runners[runner_id] = Runner(status, event.attempt, index, at, endpoint)
 
@@ -187,8 +185,8 @@ def _note_use(state: State, instance_id: str, at: datetime | None) -> None:
 
 def _keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
     if (instance := state.instances.get(event.instance_id)) is not None:
-        told = {"keep_alive_seconds": event.keep_alive_seconds}
-        state.instances[event.instance_id] = changed(instance, told)
+        updates = {"keep_alive_seconds": event.keep_alive_seconds}
+        state.instances[event.instance_id] = changed(instance, updates)
 
 
 def _instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
@@ -221,10 +219,10 @@ def _task_status_updated(state: State, event: TaskStatusUpdated, index: int, at:
     task = state.tasks.get(event.task_id)
     if task is None:
         return
-    told: dict[str, object] = {"task_status": event.task_status}
+    updates: dict[str, object] = {"task_status": event.task_status}
     if type(task) in GENERATIONS:
-        told |= {name: value for name in _AT_THE_END if (value := getattr(event, name)) is not None}
-    state.tasks[event.task_id] = changed(task, told)
+        updates |= {name: value for name in _AT_THE_END if (value := getattr(event, name)) is not None}
+    state.tasks[event.task_id] = changed(task, updates)
 
 
 def _task_deleted(state: State, event: TaskDeleted, index: int, at: datetime | None) -> None:
@@ -242,20 +240,20 @@ def _node_joined(state: State, event: NodeJoined, index: int, at: datetime | Non
 
 
 def _node_gathered_info(state: State, event: NodeGatheredInfo, index: int, at: datetime | None) -> None:
-    known = state.nodes.get(event.node_id) or Node(facts=event.facts, since_index=index)
-    state.nodes[event.node_id] = known.model_copy(update={"facts": event.facts})
+    node = state.nodes.get(event.node_id) or Node(facts=event.facts, since_index=index)
+    state.nodes[event.node_id] = node.model_copy(update={"facts": event.facts})
 
 
 def _node_timed_out(state: State, event: NodeTimedOut, index: int, at: datetime | None) -> None:
-    """What is keyed by the node goes at once; its runners and instances end by events of their own.
+    """Remove a lost node with its downloads and edges. Separate events remove its runners and instances.
 
-    Its cordon stays: a machine that is mended is off for a while, and gets nothing new before somebody says so.
+    Its cordon persists, so that a machine returning from maintenance stays unschedulable until it is uncordoned.
     """
     state.nodes.pop(event.node_id, None)
     state.downloads.pop(event.node_id, None)
     state.successor = "" if state.successor == event.node_id else state.successor
-    gone = [key for key, edge in state.edges.items() if event.node_id in (edge.source, edge.sink)]
-    for key in gone:
+    stale_edges = [key for key, edge in state.edges.items() if event.node_id in (edge.source, edge.sink)]
+    for key in stale_edges:
         del state.edges[key]
 
 
@@ -295,7 +293,7 @@ def _successor_named(state: State, event: SuccessorNamed, index: int, at: dateti
     state.successor = event.node_id if event.node_id != state.master else ""
 
 
-# A table, because a million of these are folded at a time. The tests see that every event is in it.
+# Table dispatch keeps the replay of millions of events fast. A test checks that every event type has a handler.
 _FOLDS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
     InstanceCreated: _instance_created,
     InstanceDeleted: _instance_deleted,
@@ -324,9 +322,9 @@ def _remember_outcome(state: State, command_id: str, record: Record) -> None:
     subject = event.instance.instance_id if isinstance(event, InstanceCreated) else None
     subject = event.instance_id if isinstance(event, InstanceDeleted) else subject
     changed = {InstanceCreated: "created", InstanceDeleted: "deleted"}.get(type(event), "changed")
-    earlier = state.outcomes.pop(command_id, None)
-    if earlier is not None and earlier.subject is not None:
-        subject, changed = earlier.subject, earlier.changed
+    previous = state.outcomes.pop(command_id, None)
+    if previous is not None and previous.subject is not None:
+        subject, changed = previous.subject, previous.changed
     state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
     if len(state.outcomes) > OUTCOMES_KEPT:
         del state.outcomes[next(iter(state.outcomes))]

@@ -1,8 +1,8 @@
 """Runner statuses and their transition table.
 
-A runner is the child process that holds one shard. Its statuses are reported by its supervisor, with the `attempt`
-(the incarnation of the process). Within an attempt a status only moves forwards along TRANSITIONS; reports may be
-coalesced, so any status that can be reached is legal. `RunnerShutdown` removes the runner from the state.
+A runner is the child process that holds one shard. Its supervisor reports each status with an `attempt`, the process
+incarnation. Within an attempt, the status follows `TRANSITIONS`; reports may be coalesced, so any reachable status is
+valid. `RunnerShutdown` removes the runner from the state.
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 
 class Value(BaseModel):
-    """What crosses a boundary: frozen, nothing unknown, tagged by `type` where it stands in a union."""
+    """Base of serialized types: immutable, with unknown fields rejected. Union members are tagged by `type`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -22,36 +22,39 @@ _set = object.__setattr__
 
 
 def changed(value: _V, told: Mapping[str, object]) -> _V:
-    """What `value.model_copy(update=told)` gives, in half the time: there is one for every chat of a log."""
-    twin = object.__new__(type(value))
-    _set(twin, "__dict__", {**value.__dict__, **told})
-    _set(twin, "__pydantic_fields_set__", value.__pydantic_fields_set__ | told.keys())
-    _set(twin, "__pydantic_extra__", None)
-    _set(twin, "__pydantic_private__", None)
-    return twin
+    """Return a copy of `value` with the field updates in `told`.
+
+    This is twice as fast as `model_copy(update=...)`, which matters because replay calls it for every task.
+    """
+    clone = object.__new__(type(value))
+    _set(clone, "__dict__", {**value.__dict__, **told})
+    _set(clone, "__pydantic_fields_set__", value.__pydantic_fields_set__ | told.keys())
+    _set(clone, "__pydantic_extra__", None)
+    _set(clone, "__pydantic_private__", None)
+    return clone
 
 
 class RunnerIdle(Value):
-    """The process runs and holds nothing. `ring_endpoint` is where this rank listens for its group (`host:port`)."""
+    """The process has started and has no model loaded. It listens for other ranks at `ring_endpoint` (`host:port`)."""
 
     type: Literal["RunnerIdle"] = "RunnerIdle"
     ring_endpoint: str | None = None
 
 
 class RunnerConnecting(Value):
-    """Joining its group."""
+    """The runner is connecting to the other ranks."""
 
     type: Literal["RunnerConnecting"] = "RunnerConnecting"
 
 
 class RunnerConnected(Value):
-    """Member of a group of all ranks."""
+    """The runner has joined the process group of all ranks."""
 
     type: Literal["RunnerConnected"] = "RunnerConnected"
 
 
 class RunnerLoading(Value):
-    """Reading weights: `layers_loaded` of `total_layers` of this shard."""
+    """The runner is loading weights. The layer counts refer to its shard."""
 
     type: Literal["RunnerLoading"] = "RunnerLoading"
     layers_loaded: int = 0
@@ -65,37 +68,37 @@ class RunnerLoaded(Value):
 
 
 class RunnerWarmingUp(Value):
-    """Running the same path as a request once."""
+    """The runner is executing a warmup request."""
 
     type: Literal["RunnerWarmingUp"] = "RunnerWarmingUp"
 
 
 class RunnerReady(Value):
-    """A request would be answered."""
+    """The runner is ready to serve requests."""
 
     type: Literal["RunnerReady"] = "RunnerReady"
 
 
 class RunnerRunning(Value):
-    """At work on at least one request (reported when it lasts a second)."""
+    """The runner is serving at least one request. Reported after one second of activity."""
 
     type: Literal["RunnerRunning"] = "RunnerRunning"
 
 
 class RunnerShuttingDown(Value):
-    """Asked to end."""
+    """The runner was told to shut down."""
 
     type: Literal["RunnerShuttingDown"] = "RunnerShuttingDown"
 
 
 class RunnerShutdown(Value):
-    """The process is gone and reaped."""
+    """The process has exited and was reaped."""
 
     type: Literal["RunnerShutdown"] = "RunnerShutdown"
 
 
 class RunnerFailed(Value):
-    """The process died, or said why it cannot go on. `phase` is the status in which it happened."""
+    """The process died or reported a fatal error. `phase` is its status at the time."""
 
     type: Literal["RunnerFailed"] = "RunnerFailed"
     error_message: str | None = None
@@ -139,14 +142,14 @@ TRANSITIONS: dict[str, tuple[str, ...]] = {
 def _reachable() -> dict[str, frozenset[str]]:
     closure: dict[str, frozenset[str]] = {}
     for start in TRANSITIONS:
-        seen: set[str] = set()
-        todo = [start]
-        while todo:
-            for following in TRANSITIONS[todo.pop()]:
-                if following not in seen:
-                    seen.add(following)
-                    todo.append(following)
-        closure[start] = frozenset(seen)
+        visited: set[str] = set()
+        stack = [start]
+        while stack:
+            for successor in TRANSITIONS[stack.pop()]:
+                if successor not in visited:
+                    visited.add(successor)
+                    stack.append(successor)
+        closure[start] = frozenset(visited)
     return closure
 
 
@@ -154,7 +157,7 @@ REACHABLE = _reachable()
 
 
 def may_follow(earlier: str, later: str) -> bool:
-    """Whether a report of status `later` can be true after `earlier` in one attempt (steps between may be missing)."""
+    """Return whether status `later` is reachable from `earlier` within one attempt, allowing skipped steps."""
     return later in REACHABLE[earlier] or (earlier == later == "RunnerLoading")
 
 

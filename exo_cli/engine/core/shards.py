@@ -1,7 +1,7 @@
-"""Shards and instances: which part of which model belongs on which node.
+"""Instances (placed models) and their shards.
 
-An instance is one placed model; its shards cover the model exactly once (pipeline: consecutive layers; tensor: every
-rank has all layers and a part of each). Layer ranges are half-open: [start_layer, end_layer).
+An instance's shards cover the model exactly once: consecutive layers per rank with pipeline parallelism, or a slice of
+every layer with tensor parallelism. Layer ranges are half-open: [start_layer, end_layer).
 """
 
 from typing import Annotated, Literal
@@ -15,9 +15,9 @@ from exo_cli.engine.core.strategies import STRATEGIES
 
 
 def known_strategy(strategy: str) -> str:
-    """The name itself. Raises ValueError."""
+    """Return `strategy` if it is registered, otherwise raise ValueError."""
     if strategy not in STRATEGIES:
-        raise ValueError(f"there is no such strategy (known: {', '.join(STRATEGIES)})")
+        raise ValueError(f"unknown strategy (available: {', '.join(STRATEGIES)})")
     return strategy
 
 
@@ -26,10 +26,10 @@ Precision = Literal["stored", "float32"]
 
 
 class Shard(Value):
-    """One runner's part. `rank` of `world_size`; layers [start_layer, end_layer) of `n_layers`.
+    """The part of a model assigned to one runner: layers [start_layer, end_layer) of `n_layers`.
 
-    `memory_bytes`: what it was placed for. `precision`: how its weights are held where its node has a choice, see
-    `NodeFacts.widens`. Both are None in older logs.
+    `memory_bytes` is the memory reserved at placement. `precision` is the in-memory weight format on nodes that can
+    upcast (see `NodeFacts.widens`). Both are null in older logs.
     """
 
     runner_id: AnId
@@ -49,15 +49,15 @@ class Shard(Value):
 
     @property
     def part(self) -> range | None:
-        """The layers whose weights it needs; None where that is all of the model."""
+        """The layers whose weights this shard needs, or None if it needs the whole model."""
         return None if len(self.layers) == self.n_layers else self.layers
 
 
 class Instance(Value):
-    """One placed model: its card, how it is split, and its shards in order of rank.
+    """A placed model: its card, its sharding strategy and its shards in rank order.
 
-    `keep_alive_seconds`: how long it stays without a chat; None: until somebody deletes it. `replaces`: the instance
-    that it was placed for, which goes once this one is ready.
+    `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
+    delete once this one is ready.
     """
 
     instance_id: AnId
@@ -70,19 +70,19 @@ class Instance(Value):
     replaces: AnId | None = None
 
     def shard_on(self, node_id: str) -> Shard | None:
-        """The shard of this instance on a node (at most one)."""
+        """Return this instance's shard on a node, if any. A node holds at most one."""
         return next((shard for shard in self.shards if shard.node_id == node_id), None)
 
     def shard_of(self, runner_id: str) -> Shard | None:
-        """The shard that a runner holds."""
+        """Return the shard assigned to a runner, if any."""
         return next((shard for shard in self.shards if shard.runner_id == runner_id), None)
 
     @property
     def runner_ids(self) -> tuple[RunnerId, ...]:
-        """The runners, in order of rank."""
+        """The runner IDs in rank order."""
         return tuple(RunnerId(shard.runner_id) for shard in self.shards)
 
     @property
     def node_ids(self) -> tuple[NodeId, ...]:
-        """The nodes, in order of rank."""
+        """The node IDs in rank order."""
         return tuple(NodeId(shard.node_id) for shard in self.shards)

@@ -1,7 +1,7 @@
-"""State: what is, after folding the events so far.
+"""The replicated cluster state.
 
-Maps are plain dicts in insertion order (ids are never reused), owned by the replica that folds them and changed in
-place by the reducer alone; whoever wants to keep one takes a `copy()` (the values are frozen).
+The maps are insertion-ordered dicts with immutable values; IDs are never reused. The replica owns the state and only
+the reducer mutates it, so call `copy()` to retain a snapshot.
 """
 
 import hashlib
@@ -29,16 +29,16 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True)
 def _quick(cls: type[_T]) -> type[_T]:
-    """A dataclass that is frozen for the type checker alone: at run time that would triple what it costs to make."""
+    """Create a dataclass that is frozen only for type checkers; `frozen=True` would triple construction time."""
     return dataclass(slots=True)(cls)
 
 
 @_quick
 class Runner:
-    """A runner in the state: its status, the attempt that reported it, since when (index and the master's clock).
+    """A runner's status, the attempt that reported it, and the log index and time at which the status began.
 
-    `ring_endpoint` (`host:port`) is where its rank listens for the group; it came with RunnerIdle and stays known.
-    The reducer makes one for nearly every record, which is why it is no pydantic model.
+    `ring_endpoint` (`host:port`), where the runner listens for other ranks, is retained from `RunnerIdle`. This is a
+    dataclass for speed: the reducer creates one for nearly every record.
     """
 
     __pydantic_config__ = ConfigDict(extra="forbid")
@@ -51,7 +51,7 @@ class Runner:
 
 
 class Node(Value):
-    """A node in the state: its facts and the incarnation (start of its process) that it joined with."""
+    """A cluster member: its resources and the process incarnation that it joined with."""
 
     facts: NodeFacts
     incarnation: int = 0
@@ -59,15 +59,16 @@ class Node(Value):
 
 
 class Cordon(Value):
-    """A node is to be left: since when by the master's clock, and after how many seconds what is still there ends."""
+    """A node's cordon: its start time (the master's clock) and the delay before remaining instances are evicted."""
 
     since: datetime | None = None
     ends_after_seconds: float | None = None
 
 
 class Failures(Value):
-    """What went wrong with an instance's runners since they last served for a minute: count, last error, its rank and
-    phase. `serving_since`: when they came to serve after that.
+    """The consecutive runner failures of an instance, cleared after it has served for a minute.
+
+    `runner_id` and `phase` describe the latest failure. `serving_since` is when the instance resumed serving.
     """
 
     count: int = Field(ge=1)
@@ -81,7 +82,7 @@ class Failures(Value):
 
 
 class Outcome(Value):
-    """How a command ended: the same id asked again gets the same answer. `index` is its last record (-1: none)."""
+    """A command's result, retained to deduplicate retries. `index` is its last record, or -1 if it produced none."""
 
     index: int
     subject: str | None = None
@@ -89,7 +90,7 @@ class Outcome(Value):
 
 
 class Ending(Value):
-    """Why an instance ended, what is needed to place its model again as it was, and its nodes, in order of rank."""
+    """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order."""
 
     reason: DeleteReason
     model_id: AModelName
@@ -99,11 +100,13 @@ class Ending(Value):
 
 @dataclass(slots=True)
 class State:
-    """Everything that the events so far add up to.
+    """The cluster state after applying all records up to `index`.
 
-    `used_at`: when each instance was placed, or a chat of it last began or ended. `endings`: the last instances that
-    ended. The hash is of neither: older logs have the hashes that they had. `cordons`: by node; one that is away keeps
-    its own. `successor`: the node that is to be master next. `is_strict`: without most of its voters the cluster waits.
+    `used_at` is when each instance was placed or last started or finished a request. `endings` holds the tombstones of
+    recently deleted instances. Both are excluded from the hash, so that older logs keep their hashes.
+
+    `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
+    transfer. `is_strict` means that the cluster requires a quorum to make progress.
     """
 
     index: int = -1
@@ -127,57 +130,59 @@ class State:
     is_strict: bool = False
 
     def copy(self) -> "State":
-        """A state of its own: maps are copied, the frozen values in them are shared."""
-        twin = State(self.index, self.term, self.cluster_id, self.master, self.voters)
-        twin.successor, twin.is_strict = self.successor, self.is_strict
+        """Return an independent copy of the state that shares only immutable values."""
+        clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
+        clone.successor, clone.is_strict = self.successor, self.is_strict
         for name in _MAPS:
-            setattr(twin, name, dict(cast("dict[str, object]", getattr(self, name))))
-        twin.downloads = {node: dict(models) for node, models in self.downloads.items()}
-        return twin
+            setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
+        clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
+        return clone
 
     def is_all(self, node_id: str) -> bool:
-        """Whether no other node is in the cluster, nor votes in it: some that were lost still do."""
+        """Return whether the cluster has no member or voter other than `node_id`. Lost nodes may still be voters."""
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
-        """The instance whose shard this runner holds."""
+        """Return the instance that a runner belongs to, or None if there is none."""
         instance_id = instance_id_in(runner_id)
         instance = self.instances.get(instance_id)
         if instance is not None and instance.shard_of(runner_id):
             return instance
         if instance is None and instance_id in self.past_instances:
             return None
-        return next((each for each in self.instances.values() if each.shard_of(runner_id)), None)
+        return next((candidate for candidate in self.instances.values() if candidate.shard_of(runner_id)), None)
 
     def shard_of_runner(self, runner_id: str) -> Shard | None:
-        """The shard that this runner holds; None when its instance is gone."""
+        """Return a runner's shard, or None if its instance was deleted."""
         instance = self.instance_of_runner(runner_id)
         return instance.shard_of(runner_id) if instance is not None else None
 
     def node_of_runner(self, runner_id: str) -> str | None:
-        """The node that has this runner, also when its instance is gone; None when that is long ago."""
+        """Return the ID of a runner's node. For a deleted instance, return None once its tombstone is evicted."""
         if (shard := self.shard_of_runner(runner_id)) is not None:
             return shard.node_id
         instance_id = instance_id_in(runner_id)
-        ending = self.endings.get(instance_id)
-        nodes = enumerate(ending.node_ids if ending else ())
+        tombstone = self.endings.get(instance_id)
+        nodes = enumerate(tombstone.node_ids if tombstone else ())
         return next((node_id for rank, node_id in nodes if runner_id == runner_id_for(instance_id, rank)), None)
 
     def ended_unasked(self, instance_id: str) -> bool:
-        """Whether an instance went though nobody wanted it gone: its model may be placed again for who needs it."""
-        ending = self.endings.get(instance_id)
-        return ending is not None and ending.reason is not DeleteReason.REQUESTED
+        """Return whether an instance was deleted without a user request, so that it may be placed again on demand."""
+        tombstone = self.endings.get(instance_id)
+        return tombstone is not None and tombstone.reason is not DeleteReason.REQUESTED
 
     def last_ending(self, model_id: str) -> Ending | None:
-        """How the last instance of a model ended."""
-        return next((each for each in reversed(self.endings.values()) if each.model_id == model_id), None)
+        """Return the tombstone of a model's most recently deleted instance, if any."""
+        return next(
+            (tombstone for tombstone in reversed(self.endings.values()) if tombstone.model_id == model_id), None
+        )
 
     def dump(self) -> dict[str, object]:
-        """Plain values, as a snapshot and `exo replay` show them."""
+        """Serialize the state to JSON-compatible values, as used by snapshots and `exo replay`."""
         return cast("dict[str, object]", ADAPTER.dump_python(self, mode="json", exclude_none=True))
 
     def hash(self) -> str:
-        """sha256 of the state as JSON with sorted keys, without spaces and without clock times."""
+        """Return the SHA-256 of the state's canonical JSON (sorted keys, no whitespace, no timestamps)."""
         text = json.dumps(without_times(self.dump()), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         return hashlib.sha256(text.encode()).hexdigest()
 
@@ -185,24 +190,24 @@ class State:
 ADAPTER: TypeAdapter[State] = TypeAdapter(State)
 _MAPS = tuple(entry.name for entry in fields(State) if entry.default_factory is not MISSING)
 _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "endings"})
-# Not of the hash while there is nothing in them, as in older logs.
+# Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 
 
 def load(dumped: object) -> State:
-    """The state of a snapshot. Raises pydantic's ValidationError when it is not one."""
+    """Deserialize a state snapshot. Raise pydantic's ValidationError if it is invalid."""
     return ADAPTER.validate_python(dumped)
 
 
 def without_times(value: object) -> object:
-    """What `dump` gives, without clock times and what older versions do not keep: the hash is not of those."""
+    """Return a dumped state without the fields that the hash ignores: timestamps and those older versions lack."""
     if isinstance(value, dict):
         mapping = cast("dict[str, object]", value)
         return {
-            key: without_times(inner)
-            for key, inner in mapping.items()
-            if key not in _NOT_HASHED and (inner or key not in _HASHED_IF_SET)
+            key: without_times(child)
+            for key, child in mapping.items()
+            if key not in _NOT_HASHED and (child or key not in _HASHED_IF_SET)
         }
     if isinstance(value, list):
-        return [without_times(inner) for inner in cast("list[object]", value)]
+        return [without_times(child) for child in cast("list[object]", value)]
     return value

@@ -1,8 +1,7 @@
-"""Tasks: work on behalf of somebody, and the steps that bring a runner up.
+"""Generation tasks, runner lifecycle tasks and request parameters.
 
-The names are the field's. Generation tasks (text, image, image edits) are history in the log: digests and counts,
-never a prompt. The worker's steps (create, download, connect, load, warm up, cancel, shut down) are what the planner
-answers with; only logs of the public system hold them as tasks.
+Generation tasks (text, image, image edit) are logged with digests and counts, never with prompts. Lifecycle tasks
+(create, download, connect, load, warm up, cancel, shut down) are planner actions; only upstream exo logs them.
 """
 
 from collections.abc import Mapping
@@ -18,7 +17,7 @@ from exo_cli.engine.core.tools import Offer, ToolCall
 
 
 class TaskStatus(StrEnum):
-    """Where a task stands; the last four are terminal."""
+    """The status of a task. All but Pending and Running are terminal."""
 
     PENDING = "Pending"
     RUNNING = "Running"
@@ -27,7 +26,7 @@ class TaskStatus(StrEnum):
     FAILED = "Failed"
     CANCELLED = "Cancelled"
 
-    # An enum's own is written in Python, and every record of a task is looked up by its status.
+    # `Enum.__hash__` is implemented in Python, and every task record needs a lookup by status.
     __hash__ = str.__hash__
 
 
@@ -35,10 +34,10 @@ OPEN = frozenset({TaskStatus.PENDING, TaskStatus.RUNNING})
 
 
 class Sampling(Value):
-    """Sampling settings of a request. How to choose is as the model's makers advise where it is None, else as `PLAIN`.
+    """Sampling parameters. Unset values fall back to the model's recommended settings, then to built-in defaults.
 
-    `seed` None draws a fresh one, which is then reported with the answer. `repetition_penalty` divides the odds of what
-    stands in the last `repetition_context` tokens, the prompt's too; the other two take from what the answer has said.
+    Without `seed`, a random one is drawn and returned with the response. `repetition_penalty` applies to the last
+    `repetition_context` tokens, including the prompt. The presence and frequency penalties count only generated tokens.
     """
 
     temperature: float | None = Field(default=None, ge=0, le=10)
@@ -53,7 +52,7 @@ class Sampling(Value):
     seed: int | None = Field(default=None, ge=0, lt=2**32)
 
     def or_else(self, other: "Sampling") -> "Sampling":
-        """These settings, and where they say nothing those of another."""
+        """Return these parameters with unset values filled in from `other`."""
         return other.model_copy(update=self.model_dump(exclude_none=True))
 
 
@@ -84,19 +83,19 @@ class _Generation(Value):
 
 
 class TextGeneration(_Generation):
-    """A chat or a completion. `digest` is of the prompt, whose text goes point to point and is never logged."""
+    """A chat or completion task. `digest` is a hash of the prompt, which is sent point to point and never logged."""
 
     type: Literal["TextGeneration"] = "TextGeneration"
 
 
 class ImageGeneration(_Generation):
-    """An image from a prompt."""
+    """A task that generates images from a prompt."""
 
     type: Literal["ImageGeneration"] = "ImageGeneration"
 
 
 class ImageEdits(_Generation):
-    """An image changed by a prompt."""
+    """A task that edits an image according to a prompt."""
 
     type: Literal["ImageEdits"] = "ImageEdits"
 
@@ -115,35 +114,35 @@ class CreateRunner(_Step):
 
 
 class DownloadModel(_Step):
-    """Bring the files of a model to this node."""
+    """Download a model's files to this node."""
 
     type: Literal["DownloadModel"] = "DownloadModel"
     model_id: str = ""
 
 
 class ConnectToGroup(_Step):
-    """Join the group of all ranks."""
+    """Connect a runner to the other ranks of its instance."""
 
     type: Literal["ConnectToGroup"] = "ConnectToGroup"
     runner_id: AnId | None = None
 
 
 class LoadModel(_Step):
-    """Read the weights of the shard."""
+    """Load the weights of a runner's shard."""
 
     type: Literal["LoadModel"] = "LoadModel"
     runner_id: AnId | None = None
 
 
 class StartWarmup(_Step):
-    """Run the path of a request once."""
+    """Run a warmup request."""
 
     type: Literal["StartWarmup"] = "StartWarmup"
     runner_id: AnId | None = None
 
 
 class CancelTask(_Step):
-    """Stop one task on a runner."""
+    """Cancel a task on a runner."""
 
     type: Literal["CancelTask"] = "CancelTask"
     cancelled_task_id: AnId
@@ -151,7 +150,7 @@ class CancelTask(_Step):
 
 
 class Shutdown(_Step):
-    """End a runner."""
+    """Shut down a runner."""
 
     type: Literal["Shutdown"] = "Shutdown"
     runner_id: AnId
@@ -181,16 +180,17 @@ Task = Annotated[
 
 
 def runner_of(task: Task) -> str | None:
-    """The runner that a step is for; chats and downloads are for none."""
+    """Return the runner that a lifecycle task targets, or None for generation and download tasks."""
     if type(task) in GENERATIONS or isinstance(task, DownloadModel):
         return None
     return cast("CreateRunner", task).runner_id
 
 
 class ChatMessage(Value):
-    """One turn of a conversation.
+    """One message of a conversation.
 
-    The assistant's may have `calls` and the `reasoning` that led there; one of a tool says whose result it is.
+    An assistant message may include tool `calls` and `reasoning`. A tool message names the call it answers in
+    `call_id`.
     """
 
     role: Literal["system", "developer", "user", "assistant", "tool"]
@@ -201,18 +201,20 @@ class ChatMessage(Value):
 
 
 SCHEMA_CHARACTERS = 1 << 16
-"""A schema is made into a grammar first: of this size it takes two seconds at most."""
+"""A JSON schema of this size compiles to a grammar in at most two seconds."""
 Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100)]]
-"""A token's number, and what is added to its logit."""
+"""A token ID and the bias added to its logit."""
 
 
 class ChatParams(Offer):
-    """What a chat asks for. It goes point to point, is never logged, and never leaves rank 0.
+    """The parameters of a chat request. They are sent point to point, are never logged and never leave rank 0.
 
-    `think` None leaves it to the model; one that cannot think, or cannot stop it, does as it can. The answer is JSON of
-    `json_schema`, where there is one; then the model neither thinks nor calls. `top_logprobs` asks how likely each
-    token was, and so many others in its place. `logit_bias` is not with the sampling because that is logged, and words
-    can be read out of it. `raw` has the model go on with the text of the messages as it is, without a template.
+    Attributes:
+        think: Enable or disable reasoning if the model supports that. None uses the model's default.
+        logit_bias: Kept out of `sampling`, which is logged, because token IDs can reveal content.
+        json_schema: Constrain the output to this schema. Disables reasoning and tool calls.
+        top_logprobs: Return each token's logprob and this many alternatives.
+        raw: Continue the text of the messages without applying the chat template.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -226,14 +228,14 @@ class ChatParams(Offer):
 
     @property
     def kind(self) -> GenerationKind:
-        """Which task is admitted and logged for it."""
+        """The task type that is admitted and logged for this request."""
         return "TextGeneration"
 
 
 class ImageParams(Value):
-    """What an image request asks for: `n` images of a prompt or, where `image` (base64) is given, that one changed.
+    """The parameters of an image request: generate `n` images, or edit `image` (base64) if it is set.
 
-    It travels as `ChatParams` does.
+    Like `ChatParams`, they are sent point to point and never logged.
     """
 
     prompt: str = Field(min_length=1, max_length=32_000)
@@ -241,11 +243,11 @@ class ImageParams(Value):
     size: ImageSize = "auto"
     image: ImageData | None = None
     seed: int | None = Field(default=None, ge=0, lt=2**32)
-    sampling: ClassVar[None] = None  # those of a chat are logged, an image has none of them
+    sampling: ClassVar[None] = None  # image requests have no sampling parameters to log
 
     @property
     def kind(self) -> GenerationKind:
-        """Which task is admitted and logged for it."""
+        """The task type that is admitted and logged for this request."""
         return "ImageGeneration" if self.image is None else "ImageEdits"
 
 

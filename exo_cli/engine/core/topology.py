@@ -1,6 +1,6 @@
-"""Facts about machines, and which of them can reach which.
+"""Node resources and connectivity.
 
-All facts of a node nest in one `NodeFacts`, so that a lost node drops them all at once.
+All attributes of a node are nested in one `NodeFacts`, so that they are removed together when the node is lost.
 """
 
 from pydantic import Field
@@ -10,14 +10,16 @@ from exo_cli.engine.core.runners import Value
 
 
 class NodeFacts(Value):
-    """What a node says of itself when it joins, and again when it changed by more than a sixteenth. Bytes.
+    """A node's resources and capabilities, reported when it joins and after significant changes.
 
-    `model_memory_bytes`: what its runners may take together, with what they hold now; None from earlier versions.
-    `bytes_per_second`: how fast it reads weights; `link_megabits`: how fast the network is that it listens on. None of
-    both where nobody knows. `trusts_code`: it runs code that comes with a model; None: it does not. `votes`: False of
-    one that comes and goes; None: it votes when it is needed.
-    `founds_strict`: a cluster that it founds waits where most voters are silent. `widens`: a CPU there holds weights in
-    float32 where it has room.
+    Attributes:
+        model_memory_bytes: The memory budget of all its runners, including current use. Null from older versions.
+        bytes_per_second: The memory bandwidth for reading weights, if known.
+        link_megabits: The link speed of the listening interface in Mbit/s, if known.
+        trusts_code: Whether the node runs a model's remote code. Null means false.
+        votes: False for a non-voting node. Null means that it votes when needed.
+        founds_strict: Whether a cluster created by this node requires a quorum.
+        widens: Whether its CPU backend upcasts weights to float32 when memory allows.
     """
 
     name: str = Field(max_length=128)
@@ -51,8 +53,8 @@ _MEMORY = ("memory_available_bytes", "model_memory_bytes")
 
 
 def changed_enough(old: NodeFacts, new: NodeFacts) -> bool:
-    """Whether a change is worth an event: free memory by more than a sixteenth of all, anything else at all."""
+    """Return whether available memory changed by more than 1/16 of the total, or any other field changed."""
     if old.model_copy(update={name: getattr(new, name) for name in _MEMORY}) != new:
         return True
-    steps: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY]
-    return max(steps) * 16 > max(1, new.memory_bytes)
+    deltas: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY]
+    return max(deltas) * 16 > max(1, new.memory_bytes)
