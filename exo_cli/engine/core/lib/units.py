@@ -1,4 +1,4 @@
-"""Quantities, as people read and write them."""
+"""Parsing and formatting of durations, byte sizes and logit biases."""
 
 import re
 
@@ -6,27 +6,27 @@ _SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def seconds_of(text: str) -> int | None:
-    """`90`, `90s`, `10m`, `1h` or `2d` in seconds; None when it is nothing like that, or nothing at all."""
-    found = re.fullmatch(r"([0-9]{1,6})([smhd]?)", text)
-    return int(found[1]) * _SECONDS[found[2]] or None if found else None
+    """Parse `90`, `90s`, `10m`, `1h` or `2d` into seconds. Return None if the duration is invalid or zero."""
+    match = re.fullmatch(r"([0-9]{1,6})([smhd]?)", text)
+    return int(match[1]) * _SECONDS[match[2]] or None if match else None
 
 
 def bytes_of(text: str) -> int | None:
-    """`500MB`, `2GB` or `1.5GiB` in bytes; None when it is nothing like that, or nothing at all."""
-    found = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,3})?)([kMGT]?)(i?)B", text)
-    if found is None:
+    """Parse `500MB`, `2GB` or `1.5GiB` into bytes. Return None if the size is invalid or zero."""
+    match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,3})?)([kMGT]?)(i?)B", text)
+    if match is None:
         return None
-    return int(float(found[1]) * (1024 if found[3] else 1000) ** " kMGT".index(found[2] or " ")) or None
+    return int(float(match[1]) * (1024 if match[3] else 1000) ** " kMGT".index(match[2] or " ")) or None
 
 
 def duration_said(seconds: int) -> str:
-    """Seconds as `seconds_of` reads them: `10m`."""
+    """Format a duration in the largest unit that divides it, e.g. `10m`. Inverse of `parse_duration`."""
     unit = next(unit for unit in reversed(_SECONDS) if seconds % _SECONDS[unit] == 0)
     return f"{seconds // _SECONDS[unit]}{unit}"
 
 
 def bytes_said(value: object) -> str:
-    """Bytes for people: `3.2 GiB`."""
+    """Format a byte count in binary units, e.g. `3.2 GiB`. Return `-` for a non-numeric value."""
     if not isinstance(value, int | float):
         return "-"
     size = float(value)
@@ -38,6 +38,6 @@ def bytes_said(value: object) -> str:
 
 
 def bias_of(text: str) -> tuple[int, float] | None:
-    """`198=-100`: a token and what is added to its odds; None when it is nothing like that."""
-    found = re.fullmatch(r"([0-9]{1,9})=([+-]?(?:[0-9]{1,3}(?:\.[0-9]*)?|\.[0-9]+))", text)
-    return (int(found[1]), float(found[2])) if found else None
+    """Parse `TOKEN_ID=BIAS`, e.g. `198=-100`. Return None if the text is invalid."""
+    match = re.fullmatch(r"([0-9]{1,9})=([+-]?(?:[0-9]{1,3}(?:\.[0-9]*)?|\.[0-9]+))", text)
+    return (int(match[1]), float(match[2])) if match else None

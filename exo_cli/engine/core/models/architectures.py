@@ -1,7 +1,7 @@
-"""Families of models whose parts are known, by the `model_type` of their config.json: those that can be split.
+"""Model architectures that can be sharded, keyed by `model_type` in config.json.
 
-A row is added together with its tiny model in tests/engine/inference/tiny_models.py: alone, split and by mlx_lm itself it has to
-compute the same.
+Each entry needs a tiny model in tests/engine/inference/tiny_models.py, which must produce the same output unsharded,
+sharded and under plain mlx_lm.
 """
 
 from collections.abc import Mapping
@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """`module`: where mlx_lm has it. `has_shard`: whether mlx_lm can cut its layers into equal parts.
+    """The capabilities of an architecture. `module` names its implementation in `mlx_lm.models`.
 
-    `has_rows`: whether they compute for several requests at once. Those of gemma2 take the mask of one for another's.
+    gemma2 does not support batching because its layers apply one request's attention mask to another.
     """
 
     module: str

@@ -1,11 +1,7 @@
-"""Needs: which of a model's files a node needs: those with the layers of its shard, and code only where that is run.
+"""Map layers to weight files, and select the files that a shard needs.
 
-The hub process and the runner's child ask here too, so nothing slow is imported.
-
-Layers: to which of them a model's weights belong, and which files hold them, where the names of the weights tell it.
-
-What is in no layer (the embedding, the last norm, the head) goes with layer 0: rank 0 has all of it. The hub process
-asks here too, so nothing slow is imported.
+Weights outside any layer (embedding, final norm, LM head) count as layer 0, because rank 0 holds them. The download and
+runner subprocesses import this module, so keep its imports light.
 """
 
 import re
@@ -15,62 +11,62 @@ from dataclasses import dataclass
 from exo_cli.engine.core.models.architectures import FAMILIES
 
 Runs = tuple[tuple[int, int], ...]
-"""Layers as half-open ranges, rising."""
+"""Half-open layer ranges in ascending order."""
 
 _LAYER = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
 _FOREIGN_PACKING = "hf_quant_config.json"
 
 
 def is_known(config: Mapping[str, object]) -> bool:
-    """Whether a model is of a family that can be split. One with code of its own is what that says."""
+    """Return whether a model has a shardable architecture and does not override it with remote code."""
     return "model_file" not in config and config.get("model_type") in FAMILIES
 
 
 def text_facts(config: Mapping[str, object]) -> Mapping[str, object]:
-    """What a config says of the model of text: where there are others beside it, that is a part of its own."""
-    inner = config.get("text_config")
-    return {**config, **inner} if isinstance(inner, dict) else config
+    """Return the language model's config, merging in the nested `text_config` of a multimodal model."""
+    text_config = config.get("text_config")
+    return {**config, **text_config} if isinstance(text_config, dict) else config
 
 
 def has_plain_weights(config: Mapping[str, object], has: Callable[[str], bool]) -> bool:
-    """Whether weights are packed in no way or in mlx's own; the many ways of others are mlx_lm's to know.
+    """Return whether the weights are unquantized or use MLX affine quantization. Other formats are left to mlx_lm.
 
-    `has(file)`: whether there is such a file beside them.
+    `has_file(name)` reports whether the model contains the named file.
     """
-    packing, inner = config.get("quantization"), config.get("text_config")
-    foreign = config.get("quantization_config", packing) != packing
-    foreign = foreign or (isinstance(inner, dict) and "quantization_config" in inner)
-    odd = isinstance(packing, dict) and packing.get("mode", "affine") != "affine"
-    return not (foreign or odd or config.get("quantize_activations") or has(_FOREIGN_PACKING))
+    quantization, text_config = config.get("quantization"), config.get("text_config")
+    is_third_party = config.get("quantization_config", quantization) != quantization
+    is_third_party = is_third_party or (isinstance(text_config, dict) and "quantization_config" in text_config)
+    is_non_affine = isinstance(quantization, dict) and quantization.get("mode", "affine") != "affine"
+    return not (is_third_party or is_non_affine or config.get("quantize_activations") or has(_FOREIGN_PACKING))
 
 
 def layer_of(weight: str) -> int:
-    """The layer that a weight belongs to, by its name."""
-    found = _LAYER.search(weight)
-    return int(found[1]) if found else 0
+    """Return the layer index in a weight's name, or 0 if it has none."""
+    match = _LAYER.search(weight)
+    return int(match[1]) if match else 0
 
 
 def layers_by_file(places: Mapping[str, str]) -> dict[str, list[int]]:
-    """Of which layers each file has weights; `places` says in which file each weight is."""
-    found = dict[str, set[int]]()
+    """Return the layers stored in each file, given a map from weight name to file name."""
+    file_layers = dict[str, set[int]]()
     for weight, file in places.items():
-        found.setdefault(file, set()).add(layer_of(weight))
-    return {file: sorted(layers) for file, layers in sorted(found.items())}
+        file_layers.setdefault(file, set()).add(layer_of(weight))
+    return {file: sorted(layers) for file, layers in sorted(file_layers.items())}
 
 
 def runs(layers: Iterable[int]) -> Runs:
-    """Some layers as ranges."""
-    found = list[tuple[int, int]]()
+    """Merge layer indexes into contiguous half-open ranges."""
+    ranges = list[tuple[int, int]]()
     for layer in sorted(layers):
-        if found and found[-1][1] == layer:
-            found[-1] = (found[-1][0], layer + 1)
+        if ranges and ranges[-1][1] == layer:
+            ranges[-1] = (ranges[-1][0], layer + 1)
         else:
-            found.append((layer, layer + 1))
-    return tuple(found)
+            ranges.append((layer, layer + 1))
+    return tuple(ranges)
 
 
 def is_among(layers: range, some: Runs) -> bool:
-    """Whether all of these layers are among some."""
+    """Return whether `layers` lies entirely within one of `ranges`."""
     return any(start <= layers.start and layers.stop <= end for start, end in some)
 
 
@@ -80,46 +76,46 @@ _WORD = re.compile(r"(?:all|(\d+):(\d+))(\+code)?")
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """What of a model is to be here. `layers`: those of the shard, None for all; `code`: also what it has to be run."""
+    """The model files that a node needs: the weights of `layers` (None for all), plus remote code if `code` is set."""
 
     layers: range | None = None
     code: bool = False
 
     def has(self, file: str, held: Collection[int] | None = None) -> bool:
-        """Whether a file is among it that has weights of the layers `held`; None: it has none, or nobody knows."""
+        """Return whether a file is selected. `file_layers` is None if it has no weights or its layers are unknown."""
         if is_code(file):
             return self.code
         return self.layers is None or held is None or any(layer in self.layers for layer in held)
 
     @property
     def word(self) -> str:
-        """It as one word, for another process."""
+        """The selection encoded as a subprocess argument, e.g. `all` or `0:16+code`."""
         layers = "all" if self.layers is None else f"{self.layers.start}:{self.layers.stop}"
         return layers + "+code" * self.code
 
 
 def need_in(word: str) -> Need:
-    """What such a word means.
+    """Parse the encoding produced by `FileSelection.argument`.
 
     Raises:
-        ValueError: nothing.
+        ValueError: The argument is malformed.
     """
-    if (found := _WORD.fullmatch(word)) is None:
-        raise ValueError(f"{word!a} is no need")
-    start, end, code = found.groups()
+    if (match := _WORD.fullmatch(word)) is None:
+        raise ValueError(f"invalid file selection {word!a}")
+    start, end, code = match.groups()
     return Need(None if start is None else range(int(start), int(end)), code is not None)
 
 
 def is_code(file: str) -> bool:
-    """Whether a file is one that could be run."""
+    """Return whether a file is Python source."""
     return file.endswith(".py")
 
 
 def has_own_code(config: Mapping[str, object], tokenizer: Mapping[str, object]) -> bool:
-    """Whether a model wants code of its own run, as its config.json or tokenizer_config.json say."""
+    """Return whether a model's config.json or tokenizer_config.json refers to custom code."""
     return "model_file" in config or "auto_map" in tokenizer
 
 
 def own_code_refused(name: str) -> str:
-    """The one sentence about such a model on a node that does not trust it."""
-    return f"{name} brings program code of its own, which runs only on a node started with {TRUST}"
+    """Return the error message for a model that requires remote code on a node that does not trust it."""
+    return f"{name} requires remote code, which runs only on a node started with {TRUST}"

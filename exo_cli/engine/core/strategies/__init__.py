@@ -1,7 +1,4 @@
-"""Strategies: how a model is split. The table; for each of them one module says whether it can, and who gets what.
-
-The command line takes the names from here, so that the modules are imported when their rules are asked for.
-"""
+"""The registry of sharding strategies. Their modules load lazily, because the CLI needs only the names."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -14,27 +11,27 @@ if TYPE_CHECKING:
 
 
 class Strategy(Protocol):
-    """The rules of one way to split a model. A module is one, if it has these."""
+    """The placement rules of a sharding strategy, implemented by a module."""
 
     families: frozenset[str]
-    """Those that mlx can split so."""
+    """The architectures that the MLX engine can shard with this strategy."""
 
     def fault(self, card: "ModelCard", n_nodes: int) -> str | None:
-        """Why a card cannot be split over n nodes, or None."""
+        """Return an error message if the model cannot be sharded across `n_nodes`, otherwise None."""
 
     def parts(self, n_nodes: int) -> int:
-        """Into how many parts each layer is cut for n nodes, of which every node gets one."""
+        """Return the number of slices that each layer is split into on `n_nodes`."""
 
     def together(self, counts: Iterable[int]) -> int:
-        """How many layers nodes carry that can hold so many each."""
+        """Return how many layers a group of nodes can hold, given each node's capacity in layers."""
 
     def split(self, n_layers: int, weights: Sequence[float], most: Sequence[int]) -> list[range] | None:
-        """Layers [start, end) for each node, by weight and with at most so many each, or None."""
+        """Assign each node a layer range according to `weights` and within its capacity. Return None if infeasible."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """`rules`: the module that is a `Strategy`. `ranks`: the one with which ranks work together, see `parallel`."""
+    """A strategy's module paths: `placement` implements `Strategy`, and `runtime` the distributed forward pass."""
 
     rules: str
     ranks: str
@@ -48,5 +45,5 @@ STRATEGIES: dict[str, Row] = {
 
 @cache
 def rules_of(strategy: str) -> Strategy:
-    """The rules of a strategy in the table."""
+    """Import and return the placement rules of a registered strategy."""
     return cast("Strategy", import_module(STRATEGIES[strategy].rules))

@@ -1,6 +1,7 @@
-"""Tensor: every rank has a part of each layer, so all parts have to be alike.
+"""Tensor parallelism: each rank holds an equal slice of every layer.
 
-Attention is cut by heads, what follows it by the numbers between its matrices; packed weights only between groups.
+Attention is split by heads and the MLP by its intermediate dimension. Quantized weights are split only at group
+boundaries.
 """
 
 from collections.abc import Iterable, Sequence
@@ -8,44 +9,45 @@ from collections.abc import Iterable, Sequence
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.architectures import FAMILIES
 
-families = frozenset(name for name, family in FAMILIES.items() if family.has_shard)
+families = frozenset(name for name, architecture in FAMILIES.items() if architecture.has_shard)
 
 
 def fault(card: ModelCard, n_nodes: int) -> str | None:
-    """Why the layers of the card cannot be cut into `n_nodes` equal parts, or None."""
+    """Return an error message if the model's layers cannot be split evenly across `n_nodes`, otherwise None."""
     if n_nodes < 2:
-        return "tensor splits a model over two nodes or more"
+        return "tensor parallelism requires at least two nodes"
     sizes = {
         "a hidden size": card.hidden_size,
         "attention heads": card.n_heads,
-        "key and value heads": card.n_kv_heads,
-        "an inner size": card.inner_size or 0,
+        "KV heads": card.n_kv_heads,
+        "an intermediate size": card.inner_size or 0,
     }
-    for what, size in sizes.items():
+    for dimension, size in sizes.items():
         if size % n_nodes:
-            count = f"{what} of {size}" if what.startswith(("a ", "an ")) else f"{size} {what}"
-            return f"{card.model_id} has {count}, which {n_nodes} nodes cannot share equally"
-    if group := card.group_size:
-        for row in (card.n_heads * card.head_dim, card.inner_size or 0):
-            if row % (group * n_nodes):
+            description = f"{dimension} of {size}" if dimension.startswith(("a ", "an ")) else f"{size} {dimension}"
+            return f"{card.model_id} has {description}, which cannot be split evenly across {n_nodes} nodes"
+    if group_size := card.group_size:
+        for input_dim in (card.n_heads * card.head_dim, card.inner_size or 0):
+            if input_dim % (group_size * n_nodes):
                 return (
-                    f"{card.model_id} has {row} packed weights in groups of {group}, which {n_nodes} nodes cannot share"
+                    f"{card.model_id} has a dimension of {input_dim} quantized in groups of {group_size}, "
+                    f"which cannot be split evenly across {n_nodes} nodes"
                 )
     return None
 
 
 def parts(n_nodes: int) -> int:
-    """One for each."""
+    """Return `n_nodes`, because each node holds one slice of every layer."""
     return n_nodes
 
 
 def together(counts: Iterable[int]) -> int:
-    """What everybody can hold its part of."""
+    """Return the smallest layer capacity, because each node holds a slice of every layer."""
     return min(counts)
 
 
 def split(n_layers: int, weights: Sequence[float], most: Sequence[int]) -> list[range] | None:
-    """All layers for everybody, if everybody has room for its part of them."""
+    """Assign all layers to every rank. Return None if there are fewer than two ranks or one lacks capacity."""
     if len(weights) < 2 or n_layers < 1 or min(most) < n_layers:
         return None
     return [range(n_layers)] * len(weights)
