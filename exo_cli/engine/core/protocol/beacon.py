@@ -1,7 +1,7 @@
-"""Beacons: datagrams by which nodes with one secret find each other. Each says where its sender is, and nothing else.
+"""Discovery beacons: signed datagrams that announce a node's address to nodes with the same cluster secret.
 
-Whoever has not the secret can neither make one nor change it; one that is long over is as good as none. An address
-proves nothing: whoever is greeted there has to show the secret itself.
+A beacon cannot be forged or modified without the secret, and expired beacons are ignored. The address itself is not
+trusted: the peer must still authenticate when contacted.
 """
 
 import hmac
@@ -12,28 +12,27 @@ from exo_cli.engine.core.protocol.secret import Secret
 
 LIMIT_BYTES = 512
 FRESH_SECONDS = 3600.0
-"""So far the clocks of two machines may be apart."""
 _MARK = b"exo-beacon-1"
 _HEAD = struct.Struct(f">{len(_MARK)}s16sd")
 _SIGNED_FROM = len(_MARK) + 16
 
 
 def beacon_key(secret: Secret) -> bytes:
-    """The key of a cluster's beacons: it opens nothing else."""
+    """Derive the key used only for signing beacons from the cluster secret."""
     return hmac.digest(secret.key, b"exo beacon", "sha256")
 
 
 def seal(key: bytes, address: str, seconds: float) -> bytes:
-    """The datagram that says at this time (since 1970) that its sender is at `address`."""
+    """Build a signed beacon that announces `address` at Unix time `now`."""
     body = struct.pack(">d", seconds) + address.encode()
     return _MARK + _mark_of(key, body) + body
 
 
 def opened(key: bytes, datagram: bytes, seconds: float) -> str:
-    """The address in a datagram, which may be any text.
+    """Verify a beacon's signature and age, and return its address as unvalidated text.
 
     Raises:
-        ForeignMessageError: `beacon_malformed`, `beacon_other_cluster` (another secret, or forged), or `beacon_old`.
+        InvalidMessageError: `beacon_malformed`, `beacon_other_cluster` (wrong secret or forged) or `beacon_old`.
     """
     if not _HEAD.size < len(datagram) <= LIMIT_BYTES or not datagram.startswith(_MARK):
         raise ForeignMessageError("beacon_malformed")

@@ -1,6 +1,7 @@
-"""Intents: what is asked for. Wishes of people (place, delete, restart, forget) and reports of machines.
+"""Commands: user requests (place, delete, restart, forget) and status reports from nodes.
 
-Both are Commands: one kind of input, one decider, one place where a wish or a stale report is refused.
+Both go through the decider, the single place that rejects invalid or stale input. The `type` tags are part of the wire
+format and may differ from the class names.
 """
 
 from datetime import datetime
@@ -18,11 +19,13 @@ from exo_cli.engine.core.topology import NodeFacts
 
 
 class PlaceInstance(Value):
-    """Put a model on machines. Declarative: placed already and fitting the wish is `unchanged`, unless `new`.
+    """Place a model on nodes. If a matching instance exists, the outcome is `unchanged` unless `new` is set.
 
-    `layers`: how many each of `nodes` gets, in order of rank. `planned_at`: it carries out a plan that was made at that
-    index, and is a conflict where that no longer fits. `evict`: what nobody uses may be deleted for it.
-    `keep_alive_seconds`: of a new instance, see there.
+    Attributes:
+        layers: The number of layers for each of `nodes`, in rank order.
+        planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
+        evict: Allow deleting idle instances to free memory.
+        keep_alive_seconds: The idle timeout of a newly created instance.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -41,14 +44,14 @@ class PlaceInstance(Value):
 
 
 class DeleteInstance(Value):
-    """Take an instance off."""
+    """Delete an instance."""
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
     instance_id: AnId
 
 
 class KeepInstance(Value):
-    """Let an instance stay without a chat for so long; None: until somebody deletes it."""
+    """Set an instance's idle timeout. None disables it."""
 
     type: Literal["KeepInstance"] = "KeepInstance"
     instance_id: AnId
@@ -56,7 +59,7 @@ class KeepInstance(Value):
 
 
 class UnloadInstance(Value):
-    """Take an instance off that nobody has used for as long as it is kept, `at` this time by the master's clock."""
+    """Delete an instance if its idle timeout has expired by `at` (the master's clock)."""
 
     type: Literal["UnloadInstance"] = "UnloadInstance"
     instance_id: AnId
@@ -64,7 +67,7 @@ class UnloadInstance(Value):
 
 
 class CordonNode(Value):
-    """Let a node have no new instances, and move what is there. `ends_after_seconds`: as in `NodeCordoned`."""
+    """Mark a node unschedulable and migrate its instances. See `NodeCordoned` for `ends_after_seconds`."""
 
     type: Literal["CordonNode"] = "CordonNode"
     node_id: AnId
@@ -72,21 +75,21 @@ class CordonNode(Value):
 
 
 class UncordonNode(Value):
-    """Let a node be there for everything again; what has only begun to move stays where it is."""
+    """Mark a node schedulable again, and cancel migrations whose replacement is not ready yet."""
 
     type: Literal["UncordonNode"] = "UncordonNode"
     node_id: AnId
 
 
 class PromoteNode(Value):
-    """Let a node be master now."""
+    """Transfer leadership to a node."""
 
     type: Literal["PromoteNode"] = "PromoteNode"
     node_id: AnId
 
 
 class MoveInstance(Value):
-    """Take the next step of moving an instance off a cordoned node, `at` this time by the master's clock."""
+    """Advance an instance's migration off a cordoned node by one step. `at` is the master's clock."""
 
     type: Literal["MoveInstance"] = "MoveInstance"
     instance_id: AnId
@@ -94,9 +97,9 @@ class MoveInstance(Value):
 
 
 class RestartInstance(Value):
-    """Shut all runners of an instance down, so that they come back fresh.
+    """Shut down all runners of an instance so that they are recreated.
 
-    Of its failures only a terminal one is cleared; lesser ones count on, until its runners have served for a while.
+    This clears only a terminal failure. Otherwise the failure count persists until the runners are stable.
     """
 
     type: Literal["RestartInstance"] = "RestartInstance"
@@ -104,14 +107,14 @@ class RestartInstance(Value):
 
 
 class ForgetRunner(Value):
-    """Report the shutdown of a runner on its behalf: its node is gone, or it is silent past its deadline."""
+    """Record a shutdown on behalf of a runner whose node is lost or did not report in time."""
 
     type: Literal["ForgetRunner"] = "ForgetRunner"
     runner_id: AnId
 
 
 class ReportNode(Value):
-    """A node joined (or came back with a new incarnation), or its facts changed."""
+    """Report that a node joined, rejoined with a new incarnation, or changed its `NodeFacts`."""
 
     type: Literal["ReportNode"] = "ReportNode"
     node_id: AnId
@@ -120,7 +123,7 @@ class ReportNode(Value):
 
 
 class ReportSilence(Value):
-    """A node has not been heard past its deadline."""
+    """Report that a node missed its heartbeat deadline or left."""
 
     type: Literal["ReportSilence"] = "ReportSilence"
     node_id: AnId
@@ -128,7 +131,7 @@ class ReportSilence(Value):
 
 
 class ReportRunner(Value):
-    """A runner's status, from its supervisor."""
+    """Report a runner's status, as observed by its supervisor."""
 
     type: Literal["ReportRunner"] = "ReportRunner"
     node_id: AnId
@@ -138,14 +141,14 @@ class ReportRunner(Value):
 
 
 class ReportDownload(Value):
-    """Where a download on a node stands."""
+    """Report the progress of a download."""
 
     type: Literal["ReportDownload"] = "ReportDownload"
     progress: DownloadProgress
 
 
 class ReportTask(Value):
-    """History of a task that rank 0's node admitted. `begins` false: its beginning was reported before."""
+    """Report the start (`begins`), the end (`ends`) or both of a task admitted by rank 0's node."""
 
     type: Literal["ReportTask"] = "ReportTask"
     task: Annotated[GenerationTask, Field(discriminator="type")]
@@ -174,7 +177,7 @@ Command = Annotated[
 
 
 class Submission(Value):
-    """A command with its id and who made it. The id makes a repetition harmless."""
+    """A command with its origin and its ID, which serves as the idempotency key."""
 
     command_id: AnId
     by: By

@@ -1,9 +1,7 @@
-"""Invitations: a short code with which one machine gets into a cluster, what is said at the door, and who is let in.
+"""Join codes, pairing messages and the invitation state machine.
 
-A code has two characters that name the invitation, which anybody may see, and six that nobody may guess. There are 113
-million of those, and three tries: one in 38 million guesses right. `Invitations` decides and keeps no secret but the
-code; time is an argument. At most one invitation is open at a time. It ends when it was used, when its time is over,
-after three wrong tries, or when there is a newer one.
+A join code has a public two-character invitation ID and six secret characters. With 113 million combinations and three
+attempts, guessing succeeds with a probability of 1 in 38 million.
 """
 
 from collections import OrderedDict
@@ -19,7 +17,7 @@ from exo_cli.engine.core.runners import Value
 DOOR_PORT = 7100
 OPEN_SECONDS = 600.0
 TRIES = 3
-# Without vowels, so that no code is a word, and without what looks like something else.
+# Excludes vowels, so that codes never spell words, and easily confused characters.
 ALPHABET = "3467bcdfghjkmnprstvwxz"
 _NAME, _WHOLE = 2, 8
 _KEPT = 64
@@ -30,31 +28,31 @@ Base64 = Annotated[str, Field(max_length=64, pattern=r"^[A-Za-z0-9+/]+=*$")]
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """What somebody types on the other machine."""
+    """The one-time code that a user enters on the joining machine."""
 
     text: str = field(repr=False)
 
     @property
     def name(self) -> str:
-        """Which invitation it belongs to; no secret."""
+        """The public prefix that identifies the invitation."""
         return self.text[:_NAME]
 
     @property
     def said(self) -> str:
-        """As people read it: `k7mr-3xwt`."""
+        """The code with a hyphen for readability, e.g. `k7mr-3xwt`."""
         return f"{self.text[:4]}-{self.text[4:]}"
 
 
 def parse_code(typed: str) -> Code:
-    """A code as somebody typed it, with or without hyphens. Raises ValueError, which does not say what was typed."""
+    """Parse a join code, ignoring case, spaces and hyphens. Raise ValueError, without echoing the input, if invalid."""
     text = typed.strip().lower().replace("-", "").replace(" ", "")
     if len(text) != _WHOLE or not set(text) <= set(ALPHABET):
-        raise ValueError("a code has 8 letters and digits, like k7mr-3xwt")
+        raise ValueError("a join code must have 8 letters and digits, e.g. k7mr-3xwt")
     return Code(text)
 
 
 class Knock(Value):
-    """Who wants in begins: the invitation that it means, and its half of the exchange."""
+    """The joiner's first message: the invitation ID and its PAKE message (`half`)."""
 
     exo: Literal[1] = 1
     invitation: str = Field(max_length=_NAME)
@@ -62,32 +60,35 @@ class Knock(Value):
 
 
 class Half(Value):
-    """The door's half of the exchange. From here on both have a key, the same if they mean the same code."""
+    """The listener's PAKE message (`half`). Both sides derive the same key only if their join codes match."""
 
     half: Base64
 
 
 class Proof(Value):
-    """Who wants in shows that it has the key."""
+    """The joiner's proof that it derived the session key."""
 
     proof: Base64
 
 
 class Sealed(Value):
-    """What only who has the key can read: a `Handover`."""
+    """`ClusterCredentials` encrypted with the session key."""
 
     sealed: str = Field(max_length=1 << 15)
 
 
 class Closed(Value):
-    """Nobody is let in with this code. `tries`: how many are left for the right one."""
+    """A rejected pairing attempt. `tries` is the number of attempts left.
+
+    `closed` is the reason: "wrong" code, already "used", "old" (expired or superseded) or "closed" (no attempts left).
+    """
 
     closed: Why
     tries: int = Field(default=0, ge=0)
 
 
 class Handover(Value):
-    """What a machine needs to be a node of the cluster. `port`: of the node whose door it is."""
+    """The secret and addresses needed to join a cluster. `port` is the inviting node's peer port."""
 
     secret: str = Field(max_length=128, repr=False)
     cluster_id: AnId
@@ -97,7 +98,7 @@ class Handover(Value):
 
 @dataclass(slots=True)
 class Invitation:
-    """One that is open. `ends_at`: seconds of the clock that `Invitations` is told. `trying`: not judged yet."""
+    """An active invitation. `expires_at` is in seconds on the clock passed to `InvitationManager`."""
 
     code: Code
     ends_at: float
@@ -106,30 +107,33 @@ class Invitation:
 
 
 class Invitations:
-    """See the module."""
+    """Issues invitations and limits pairing attempts. It holds no secret other than the join code.
+
+    At most one invitation is active. It closes when it is used, expires, is superseded or has three failed attempts.
+    """
 
     def __init__(self) -> None:
-        """Nobody is invited."""
+        """Start with no active invitation."""
         self._newest: Invitation | None = None
         self._over = OrderedDict[str, Why]()
 
     def invite(self, draw: Callable[[], Code], now: float) -> Invitation:
-        """Invite one machine, with a code whose name no other had of late. The invitation before ends."""
-        if (before := self.open(now)) is not None:
-            self._end(before, "old")
+        """Replace the active invitation with a new one whose ID was not used recently."""
+        if (previous := self.open(now)) is not None:
+            self._end(previous, "old")
         while (code := draw()).name in self._over:
             pass
         self._newest = Invitation(code, now + OPEN_SECONDS)
         return self._newest
 
     def open(self, now: float) -> Invitation | None:
-        """The one that is open."""
+        """Return the active invitation, or None if there is none or it has expired."""
         if self._newest is not None and now >= self._newest.ends_at:
             self._end(self._newest, "old")
         return self._newest
 
     def knock(self, name: str, now: float) -> Invitation | Closed:
-        """Somebody means this invitation. To be answered is a try, whatever comes of it."""
+        """Start a pairing attempt, or reject it. Every started attempt counts against the limit."""
         invitation = self.open(now)
         if invitation is None or invitation.code.name != name:
             return Closed(closed=self._over.get(name, "wrong"))
@@ -140,7 +144,10 @@ class Invitations:
         return invitation
 
     def judge(self, invitation: Invitation, now: float, *, is_right: bool) -> Closed | None:
-        """A try has ended; None: let it in, and nobody else. Two at once with the right code are one too many."""
+        """Record an attempt's result. Return None to admit the joiner, otherwise a rejection.
+
+        Of several concurrent attempts with the correct code, only the first is admitted.
+        """
         invitation.trying -= 1
         if self.open(now) is not invitation:
             return Closed(closed=self._over.get(invitation.code.name, "old"))

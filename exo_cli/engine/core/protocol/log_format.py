@@ -1,7 +1,6 @@
-"""The written form of the event log: its lines.
+"""Encoding and validation of event log lines.
 
-A line is one JSON object that ends in `,"crc":"<8 hex>"}`; the crc is zlib's over the bytes before `,"crc"`. A log is
-judged here, at the edge: what does not validate is refused with a reason.
+Each line is a JSON object that ends in `,"crc":"<8 hex>"}`. The checksum is the CRC-32 of the bytes before `,"crc"`.
 """
 
 import json
@@ -23,11 +22,11 @@ LINE_LIMIT_BYTES = 64 << 20
 
 
 class BadLineError(ValueError):
-    """A log line that cannot be used; the text says why, in one line."""
+    """A log line is invalid. The message gives the reason in one line."""
 
 
 class UnknownEventError(BadLineError):
-    """A whole, undamaged record of an event type that this version does not know."""
+    """An intact record has an event type that this version does not know."""
 
 
 class NewerFormatError(BadLineError):
@@ -35,9 +34,9 @@ class NewerFormatError(BadLineError):
 
 
 class Header(Value):
-    """The first line of a segment: whose log it is, and the state at its base (a snapshot).
+    """The first line of a segment: the cluster and node IDs, and a snapshot of the state at `base_index`.
 
-    `timed` is false, and only then written, where the records have no times (events of a public system's recording).
+    `timed` is written only if false, meaning that the records have no timestamps (logs imported from upstream exo).
     """
 
     kind: Literal["exo-log"] = "exo-log"
@@ -54,7 +53,7 @@ class Header(Value):
 
 
 class Closing(Value):
-    """The line that a clean stop writes: what the state hash was at `index`."""
+    """The line written on clean shutdown, with the state hash at `index`."""
 
     kind: Literal["closing"] = "closing"
     index: int = Field(ge=-1)
@@ -65,7 +64,7 @@ class Closing(Value):
 Line = Header | Record | Closing
 _BY: TypeAdapter[By] = TypeAdapter(By)
 _EVENT: TypeAdapter[Event] = TypeAdapter(Event)
-# Without the method around it, which costs as much as a tenth of the validation.
+# Call the validator directly: the `model_validate_json` wrapper adds about 10% overhead.
 _VALIDATE_RECORD: Callable[[bytes], Record] = Record.__pydantic_validator__.validate_json
 _CRC = b',"crc":"'
 _TAIL = len(_CRC) + 8 + 2
@@ -73,13 +72,13 @@ _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 
 
 def sealed(body: bytes) -> bytes:
-    """A JSON object's bytes (ending in a brace) as a log line: crc put in, newline at the end."""
+    """Turn a serialized JSON object into a log line by adding the `crc` field and a newline."""
     head = body[:-1]
     return b'%b,"crc":"%08x"}\n' % (head, zlib.crc32(head))
 
 
 def encode_record(record: Record) -> bytes:
-    """The log line of a record, newline included."""
+    """Encode a record as a newline-terminated log line."""
     at = record.at.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     cause = "null" if record.cause is None else str(record.cause)
     body = b'{"index":%d,"term":%d,"at":"%b","by":%b,"cause":%b,"event":%b}' % (
@@ -94,31 +93,31 @@ def encode_record(record: Record) -> bytes:
 
 
 def encode_header(header: Header) -> bytes:
-    """The first line of a segment."""
+    """Encode the first line of a segment."""
     return sealed(header.model_dump_json(exclude={"timed"} if header.timed else None).encode())
 
 
 def encode_closing(closing: Closing) -> bytes:
-    """The last line of a cleanly closed segment."""
+    """Encode the last line of a cleanly closed segment."""
     return sealed(closing.model_dump_json().encode())
 
 
 def decode_line(line: bytes) -> Line:
-    """The header, record or closing of one line (with or without its newline).
+    """Decode a header, record or footer line. The trailing newline is optional.
 
     Raises:
-        UnknownEventError: whole, but of an event type that is not known here.
-        NewerFormatError: a header of a newer format.
-        BadLineError: anything else that is wrong, with the reason.
+        UnknownEventError: The record is intact but its event type is unknown.
+        NewerFormatError: The header has a newer format version.
+        BadLineError: The line is invalid for any other reason.
     """
     if (body := _record_in(line)) is not None:
         return _record(body)
     line = line.rstrip(b"\n")
     head, tail = line[:-_TAIL], line[-_TAIL:]
     if not tail.startswith(_CRC) or not tail.endswith(b'"}'):
-        raise BadLineError("the line is cut or has no crc")
+        raise BadLineError("line is truncated or has no crc")
     if b"%08x" % zlib.crc32(head) != tail[len(_CRC) : -2]:
-        raise BadLineError("the crc does not match the bytes")
+        raise BadLineError("crc mismatch")
     body = head + b"}"
     if body.startswith(b'{"index"'):
         return _record(body)
@@ -126,10 +125,10 @@ def decode_line(line: bytes) -> Line:
 
 
 def decode_lines(lines: Sequence[bytes]) -> list[Line | BadLineError]:
-    """The same of several, with the error in the place of a bad one.
+    """Decode a batch of lines, returning an error in place of each invalid one.
 
-    Nearly always all are whole records. It is quickest to go over them step by step: the validator is a large program,
-    and to call it between other things costs half as much again.
+    The fast path for intact records checks all CRCs first and then validates all bodies. Interleaving the two is about
+    50% slower because of the validator's code size.
     """
     bodies = [_record_in(line) for line in lines]
     if None not in bodies:
@@ -146,42 +145,42 @@ def _decoded(line: bytes) -> Line | BadLineError:
 
 
 def _record_in(line: bytes) -> bytes | None:
-    """The JSON of a whole record, which nearly every line is; None: it has to be looked at closely."""
+    """Return the JSON body of an intact record line, or None if the line needs the slow path."""
     head = line[: -_TAIL - 1]
-    is_whole = line.startswith(b'{"index"') and line.endswith(b',"crc":"%08x"}\n' % zlib.crc32(head))
-    return head + b"}" if is_whole else None
+    is_intact = line.startswith(b'{"index"') and line.endswith(b',"crc":"%08x"}\n' % zlib.crc32(head))
+    return head + b"}" if is_intact else None
 
 
 def _record(body: bytes) -> Record:
     try:
         return _VALIDATE_RECORD(body)
     except ValidationError as error:
-        first = error.errors()[0]
-        if first["type"] in {"union_tag_invalid", "union_tag_not_found"} and first["loc"][:1] == ("event",):
-            name = first.get("ctx", {}).get("tag", "without a type")
+        first_error = error.errors()[0]
+        if first_error["type"] in {"union_tag_invalid", "union_tag_not_found"} and first_error["loc"][:1] == ("event",):
+            name = first_error.get("ctx", {}).get("tag", "without a type")
             raise UnknownEventError(f"unknown event type {name!a}") from None
-        raise BadLineError(f"not a record: {first_problem(error)}") from None
+        raise BadLineError(f"invalid record: {first_problem(error)}") from None
     except ValueError as error:
-        raise BadLineError(f"not a record: {error}") from None
+        raise BadLineError(f"invalid record: {error}") from None
 
 
 def _other(body: bytes) -> Header | Closing:
     try:
-        plain = json.loads(body)
+        document = json.loads(body)
         if _SURROGATE.search(body):
-            json.dumps(plain, ensure_ascii=False).encode()  # raises for one that is alone: no state could be hashed
-        if isinstance(plain, dict):
-            fields = cast("dict[str, object]", plain)
+            json.dumps(document, ensure_ascii=False).encode()  # raises on a lone surrogate, which breaks the state hash
+        if isinstance(document, dict):
+            fields = cast("dict[str, object]", document)
             if fields.get("kind") == "exo-log":
-                if isinstance(written := fields.get("format"), int) and written > FORMAT:
-                    raise NewerFormatError(f"the log has format {written}, this version reads up to {FORMAT}")
+                if isinstance(version := fields.get("format"), int) and version > FORMAT:
+                    raise NewerFormatError(f"unsupported log format {version} (this version reads up to {FORMAT})")
                 return Header.model_validate(fields)
             if fields.get("kind") == "closing":
                 return Closing.model_validate(fields)
     except BadLineError:
         raise
     except ValidationError as error:
-        raise BadLineError(f"not a log line: {first_problem(error)}") from None
+        raise BadLineError(f"invalid log line: {first_problem(error)}") from None
     except (ValueError, RecursionError) as error:
-        raise BadLineError(f"not a log line: {error}") from None
+        raise BadLineError(f"invalid log line: {error}") from None
     raise BadLineError("neither a header nor a record")

@@ -1,7 +1,7 @@
-"""The messages between nodes, and how they are written.
+"""Peer messages and their wire encoding.
 
-A message is an `Envelope` around one of `Message`. It is judged here, at the edge: what does not validate, comes from
-another cluster or speaks another protocol is refused with a reason, and nothing of it is used.
+Every `Message` travels in an `Envelope`. A message that is malformed, belongs to another cluster or uses another
+protocol version is rejected whole. The `type` tags are part of the wire format and may differ from the class names.
 """
 
 import json
@@ -19,16 +19,16 @@ from exo_cli.engine.core.tasks import GenerationKind, GenerationParams
 from exo_cli.engine.core.topology import NodeFacts
 
 PROTOCOL = 1
-HINT_CHARACTERS = 8000  # a command with a path in it, or with the names of a hundred nodes
+HINT_CHARACTERS = 8000  # fits a command with a path or a hundred node names
 BUSY_TOLD = MISSES_TOLD = 1024
-WAIT_SECONDS = 5.0  # so long who gives pieces may have an asker rest
-_END = b"\0"  # between a message and the bytes behind it; JSON has no such byte
+WAIT_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
+_END = b"\0"  # separates JSON from a binary payload; NUL never occurs in JSON
 
 
 class Hello(Value):
-    """A node asks to join, or says that it is back.
+    """A request to join or rejoin a cluster.
 
-    `term`: the last of its cluster that it takes part in. `leads`, `since`: as in its pulse.
+    `term` is the latest term that the sender participates in. See `PeerHeartbeat` for `leads` and `since`.
     """
 
     type: Literal["Hello"] = "Hello"
@@ -40,7 +40,7 @@ class Hello(Value):
 
 
 class Welcome(Value):
-    """The answer to a Hello: who is master and where, and who else is known (node id -> address)."""
+    """The response to `Hello`: the current master, its address and the known peers (node ID -> address)."""
 
     type: Literal["Welcome"] = "Welcome"
     cluster_id: AnId
@@ -49,11 +49,11 @@ class Welcome(Value):
     term: int
     head: int
     peers: dict[str, str] = Field(default_factory=dict)
-    stays: bool | None = None  # told to the master of another cluster: this one is not given up for it
+    stays: bool | None = None  # tells another cluster's master that this cluster will not merge into it
 
 
 class Refusal(Value):
-    """A no between nodes: a stable code, a sentence, a hint."""
+    """A rejection sent to a peer: a stable code, a one-line reason and a hint."""
 
     type: Literal["Refusal"] = "Refusal"
     code: str = Field(max_length=64)
@@ -64,7 +64,7 @@ class Refusal(Value):
 
 
 class GetSnapshot(Value):
-    """Ask for the state at the head."""
+    """A request for the state at the head of the log."""
 
     type: Literal["GetSnapshot"] = "GetSnapshot"
 
@@ -80,7 +80,7 @@ class Snapshot(Value):
 
 
 class GetTail(Value):
-    """Ask for records from `first_index` on; the asker's record before it has `previous_term`."""
+    """A request for the records from `first_index` on. `previous_term` is the term of the sender's preceding record."""
 
     type: Literal["GetTail"] = "GetTail"
     first_index: int = Field(ge=0)
@@ -88,7 +88,10 @@ class GetTail(Value):
 
 
 class Tail(Value):
-    """Log lines in order (or none when up to date), head and term of the master. `snapshot_needed`: not so far back."""
+    """The requested log lines (empty if the follower is up to date), with the master's head index and term.
+
+    `snapshot_needed` means that the follower cannot catch up from the master's log.
+    """
 
     type: Literal["Tail"] = "Tail"
     lines: tuple[str, ...] = ()
@@ -98,7 +101,7 @@ class Tail(Value):
 
 
 class Submit(Value):
-    """Commands and reports for the master of a term, in order; each is answered."""
+    """An ordered batch of commands for the master of `term`."""
 
     type: Literal["Submit"] = "Submit"
     term: int
@@ -106,14 +109,14 @@ class Submit(Value):
 
 
 class Vote(Value):
-    """The last vote that a node gave: for whom, and in which term. It is on disk before anybody hears of it."""
+    """A node's most recent vote. It is persisted before it is sent."""
 
     term: int = -1
     candidate: str = Field(default="", max_length=128)
 
 
 class AskVote(Value):
-    """A node whose log ends at (last_term, last_index) wants to be master of a term; in a `trial` no vote is given."""
+    """A candidate's request for a vote in `term`, with its last log position. `trial` marks a pre-vote."""
 
     type: Literal["AskVote"] = "AskVote"
     term: int
@@ -123,7 +126,7 @@ class AskVote(Value):
 
 
 class Voted(Value):
-    """The answer to an AskVote of that term. `taken`: the last term that the voter takes part in."""
+    """The response to a `VoteRequest`. `taken` is the latest term that the voter participates in."""
 
     type: Literal["Voted"] = "Voted"
     term: int
@@ -133,9 +136,10 @@ class Voted(Value):
 
 
 class Answer(Value):
-    """How one submission ended: committed at `index`, refused, or unknown (ask again with the same id).
+    """The result of a submission: committed at `index`, rejected, or unknown (retry with the same ID).
 
-    `replicated`: the cluster has it, whichever node is lost. Else other nodes were slow to say so, or there are none.
+    `replicated` means that the result survives the loss of any one node. It is false if there are no followers or they
+    did not acknowledge in time.
     """
 
     type: Literal["Answer"] = "Answer"
@@ -149,14 +153,14 @@ class Answer(Value):
 
 
 class Answers(Value):
-    """The answers to a Submit, in order."""
+    """The results of a `SubmitRequest`, in submission order."""
 
     type: Literal["Answers"] = "Answers"
     answers: tuple[Answer, ...]
 
 
 class Batch(Value):
-    """Committed log lines of consecutive indexes, from the master to whoever follows."""
+    """Consecutive committed log lines, published by the master to its followers."""
 
     type: Literal["Batch"] = "Batch"
     term: int
@@ -164,9 +168,9 @@ class Batch(Value):
 
 
 class Heartbeat(Value):
-    """The master's pulse: the head of the log, and now and then the state hash at an index.
+    """The master's heartbeat: its head index and, periodically, the state hash at `hash_index`.
 
-    `held`: up to this index every node that lives has the log.
+    `held` is the highest index replicated to every live node.
     """
 
     type: Literal["Heartbeat"] = "Heartbeat"
@@ -179,10 +183,13 @@ class Heartbeat(Value):
 
 
 class Pulse(Value):
-    """Any node's pulse: it lives, where it can be reached, how far it has followed, and live figures.
+    """The heartbeat that every node publishes: its address, log position and load.
 
-    `leads`: it is master, `since` that term, and so many nodes follow it, itself included. `busy`: the instances whose
-    chats it answers as rank 0; None: of none. `misses`: the nodes that it does not hear, or that miss the master.
+    Attributes:
+        leads: If the sender is master, the number of nodes that follow it, including itself; otherwise 0.
+        since: The term in which the sender became master.
+        busy: The instances with running requests for which the sender is rank 0, or None if there are none.
+        misses: The nodes that the sender receives no heartbeats from, or that have lost contact with the master.
     """
 
     type: Literal["Pulse"] = "Pulse"
@@ -198,7 +205,7 @@ class Pulse(Value):
 
 
 class Control(Value):
-    """A command line's request to a node that is not on its machine: a method of the control surface."""
+    """A control RPC from the CLI to a remote node."""
 
     type: Literal["Control"] = "Control"
     method: str = Field(max_length=64)
@@ -206,7 +213,7 @@ class Control(Value):
 
 
 class ControlReply(Value):
-    """Its answer: a result, or a stream to follow with `Next`."""
+    """The response to a `ControlRequest`: a result, or a stream to read with `PollRequest`."""
 
     type: Literal["ControlReply"] = "ControlReply"
     result: dict[str, object] | None = None
@@ -214,7 +221,7 @@ class ControlReply(Value):
 
 
 class OpenChat(Value):
-    """Rank 0's node is asked to admit a chat, or an image request; the stream is followed with `Next`."""
+    """A request for rank 0's node to admit a chat or image task. The output is read with `PollRequest`."""
 
     type: Literal["OpenChat"] = "OpenChat"
     task_id: AnId
@@ -224,10 +231,9 @@ class OpenChat(Value):
 
 
 class Admit(Value):
-    """Rank 0's node tells another rank's node that a task has its place in the line.
+    """A notification from rank 0's node to another rank's node that a task was queued.
 
-    Each lets one more task in there. The order of work is rank 0's: the others serve tasks in the order in which it
-    works on them.
+    Each message admits one more task on the receiver. Rank 0 determines the execution order for all ranks.
     """
 
     type: Literal["Admit"] = "Admit"
@@ -237,16 +243,16 @@ class Admit(Value):
 
 
 class CancelChat(Value):
-    """Stop a task. Unknown ids are ignored."""
+    """A request to cancel a task. Unknown IDs are ignored."""
 
     type: Literal["CancelChat"] = "CancelChat"
     task_id: AnId
 
 
 class Next(Value):
-    """Frames after the given sequence numbers, of several streams at once; waits up to `wait_seconds` for news.
+    """A long poll, of up to `wait_seconds`, for the frames after a given sequence number in each stream.
 
-    Asking for what follows n lets go of everything up to n: this is the back-pressure and the repair of losses.
+    Polling after n acknowledges all frames up to n, which provides both backpressure and retransmission.
     """
 
     type: Literal["Next"] = "Next"
@@ -255,7 +261,7 @@ class Next(Value):
 
 
 class Frames(Value):
-    """What came since, by stream; a stream that is not known (any more) is listed under `unknown`."""
+    """New frames by stream ID. `unknown` lists the streams that do not exist or have expired."""
 
     type: Literal["Frames"] = "Frames"
     frames: dict[str, tuple[Frame, ...]] = Field(default_factory=dict)
@@ -264,7 +270,10 @@ class Frames(Value):
 
 
 class GetModel(Value):
-    """Ask what another node has of a model at a commit, which the asker lacks. `waits`: it could ask the hub itself."""
+    """A request for the files that a peer has of a model commit.
+
+    `waits` means that the sender could download them from the hub itself.
+    """
 
     type: Literal["GetModel"] = "GetModel"
     model_id: AModelName
@@ -273,9 +282,9 @@ class GetModel(Value):
 
 
 class ModelParts(Value):
-    """What is here: the manifest of the commit, and how many bytes of each file can be had.
+    """A peer's manifest for a model commit, with the bytes available per file (`here`) and its status (`doing`).
 
-    `layers`: for which of them, [start, end), the rest is brought; None: for all.
+    `layers` is the half-open range that the peer is downloading, or None for all layers.
     """
 
     type: Literal["ModelParts"] = "ModelParts"
@@ -286,7 +295,7 @@ class ModelParts(Value):
 
 
 class GetPiece(Value):
-    """Ask for bytes of a file from `start` on."""
+    """A request for a chunk of a model file at byte offset `start`."""
 
     type: Literal["GetPiece"] = "GetPiece"
     model_id: AModelName
@@ -296,9 +305,9 @@ class GetPiece(Value):
 
 
 class Piece(Value):
-    """Those bytes; none when there are no more. The asker rests for `wait_seconds` before it asks for the next.
+    """A chunk of a file, empty if no more is available. The receiver waits `wait_seconds` before its next request.
 
-    The bytes stand behind the JSON: inside, writing and reading them would take ten times as long.
+    `content` follows the JSON as raw bytes; embedding it would make encoding and decoding ten times slower.
     """
 
     type: Literal["Piece"] = "Piece"
@@ -307,7 +316,7 @@ class Piece(Value):
 
 
 class Fine(Value):
-    """Done; nothing to say."""
+    """An empty success response."""
 
     type: Literal["Fine"] = "Fine"
 
@@ -344,7 +353,7 @@ Message = Annotated[
 
 
 class Envelope(Value):
-    """Every message between nodes. `cluster` is empty only in a Hello of a newcomer and in the answers to it."""
+    """A peer message with its sender's identity. `cluster` is empty only in a new node's `Hello` and its responses."""
 
     v: int = PROTOCOL
     cluster: str = Field(default="", max_length=64)
@@ -355,49 +364,52 @@ class Envelope(Value):
 
 
 class ForeignMessageError(ValueError):
-    """A message that is not ours to use; `reason` is the key under which it is counted."""
+    """A received message must be dropped. `reason` is the name of the drop counter."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
-        """Keep the key and the detail."""
+        """Create an error from a counter name and an optional description."""
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
 
 
 def pack(envelope: Envelope) -> bytes:
-    """The bytes of a message."""
-    written = envelope.model_dump_json(exclude_none=True).encode()
-    return written + _END + envelope.body.content if isinstance(envelope.body, Piece) else written
+    """Serialize an envelope as JSON, followed by the binary payload for a `FileChunk`."""
+    json_bytes = envelope.model_dump_json(exclude_none=True).encode()
+    return json_bytes + _END + envelope.body.content if isinstance(envelope.body, Piece) else json_bytes
 
 
 def unpack(payload: bytes) -> Envelope:
-    """The message in these bytes.
+    """Parse and validate a serialized envelope.
 
     Raises:
-        ForeignMessageError: `protocol` (another version, named), or `malformed`.
+        InvalidMessageError: `protocol` (version mismatch) or `malformed`.
     """
-    written, end, content = payload.partition(_END)
+    json_bytes, separator, content = payload.partition(_END)
     try:
-        envelope = Envelope.model_validate_json(written)
+        envelope = Envelope.model_validate_json(json_bytes)
     except ValidationError as error:
-        raise _foreign(written, error) from None
+        raise _foreign(json_bytes, error) from None
     except (ValueError, RecursionError) as error:
         raise ForeignMessageError("malformed", str(error)[:200]) from None
     if envelope.v != PROTOCOL:
         raise _other_protocol(envelope.v)
-    if isinstance(envelope.body, Piece) != bool(end):
-        raise ForeignMessageError("malformed", "bytes behind a message that has none, or none behind one that has")
-    return changed(envelope, {"body": changed(envelope.body, {"content": content})}) if end else envelope
+    if isinstance(envelope.body, Piece) != bool(separator):
+        raise ForeignMessageError("malformed", "unexpected or missing binary payload")
+    return changed(envelope, {"body": changed(envelope.body, {"content": content})}) if separator else envelope
 
 
 def _other_protocol(spoken: object) -> ForeignMessageError:
-    return ForeignMessageError("protocol", f"it speaks protocol {spoken!a:.40}, this node {PROTOCOL}")
+    return ForeignMessageError("protocol", f"peer uses protocol {spoken!a:.40}, this node uses {PROTOCOL}")
 
 
 def _foreign(payload: bytes, error: ValidationError) -> ForeignMessageError:
     try:
-        plain = json.loads(payload)
+        document = json.loads(payload)
     except (ValueError, RecursionError):
-        return ForeignMessageError("malformed", "not JSON")
-    if isinstance(plain, dict) and (spoken := cast("dict[str, object]", plain).get("v", PROTOCOL)) != PROTOCOL:
-        return _other_protocol(spoken)
+        return ForeignMessageError("malformed", "invalid JSON")
+    if (
+        isinstance(document, dict)
+        and (peer_version := cast("dict[str, object]", document).get("v", PROTOCOL)) != PROTOCOL
+    ):
+        return _other_protocol(peer_version)
     return ForeignMessageError("malformed", first_problem(error))

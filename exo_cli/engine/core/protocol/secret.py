@@ -1,4 +1,4 @@
-"""The secret of a cluster: 32 bytes that each of its nodes has, and nobody else. Whoever has them can do all it can."""
+"""The cluster secret: a 32-byte key, shared by all nodes, that grants full access to the cluster."""
 
 import base64
 import binascii
@@ -9,14 +9,14 @@ _PREFIX = "exo-secret-1-"
 
 
 class Secret:
-    """The bytes, which no log, error or `repr` shows."""
+    """A wrapper that keeps the cluster key out of logs, errors and `repr`."""
 
     __slots__ = ("key",)
 
     def __init__(self, key: bytes) -> None:
-        """Keep them. Raises ValueError: not that many."""
+        """Wrap `key`. Raise ValueError if it has the wrong length."""
         if len(key) != BYTES:
-            raise ValueError(f"a secret has {BYTES} bytes, not {len(key)}")
+            raise ValueError(f"secret must be {BYTES} bytes, got {len(key)}")
         self.key = key
 
     def __eq__(self, other: object) -> bool:
@@ -30,22 +30,22 @@ class Secret:
 
     @property
     def fingerprint(self) -> str:
-        """What people may compare, and what says nothing of the secret: 8 hexadecimal digits."""
+        """Eight hex digits that let users compare secrets without revealing them."""
         return hashlib.sha256(b"exo fingerprint" + self.key).hexdigest()[:8]
 
     @property
     def text(self) -> str:
-        """As its file holds it."""
+        """The encoded secret, as stored in the secret file."""
         return _PREFIX + base64.urlsafe_b64encode(self.key).decode().rstrip("=")
 
 
 def parse_secret(text: str) -> Secret:
-    """The way back from `text`. Raises ValueError, which does not say what was written there."""
+    """Parse the encoding produced by `Secret.text`. Raise ValueError, without echoing the input, if invalid."""
     prefix, encoded = text[: len(_PREFIX)], text[len(_PREFIX) :].strip()
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         key = b""
     if prefix != _PREFIX or len(key) != BYTES:
-        raise ValueError("it holds no secret of a cluster")
+        raise ValueError("not a valid cluster secret")
     return Secret(key)

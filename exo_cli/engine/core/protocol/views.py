@@ -1,4 +1,4 @@
-"""Items: the state in the shapes that scripts rely on. Pure, from frozen records; bytes, seconds and RFC 3339 raw."""
+"""Stable JSON views of runners and instances. Sizes are in bytes, durations in seconds and times in RFC 3339."""
 
 from datetime import datetime
 
@@ -11,28 +11,28 @@ from exo_cli.engine.core.state import State
 Item = dict[str, object]
 _WORDS = {
     "RunnerIdle": "has started",
-    "RunnerConnecting": "connects to its group",
+    "RunnerConnecting": "is connecting",
     "RunnerConnected": "is connected",
-    "RunnerLoading": "loads",
+    "RunnerLoading": "is loading",
     "RunnerLoaded": "has loaded",
-    "RunnerWarmingUp": "warms up",
+    "RunnerWarmingUp": "is warming up",
     "RunnerReady": "is ready",
     "RunnerRunning": "is ready",
-    "RunnerShuttingDown": "is ending",
-    "RunnerShutdown": "has ended",
+    "RunnerShuttingDown": "is shutting down",
+    "RunnerShutdown": "has shut down",
     "RunnerFailed": "has failed",
 }
 
 
 def runner_items(state: State) -> list[Item]:
-    """`exo runners`: one item a runner, placed or left over, in order of instance and rank."""
+    """Return the JSON view of every runner, ordered by instance and rank, with orphaned runners last."""
     items: list[Item] = []
-    seen: set[str] = set()
+    placed_ids: set[str] = set()
     for instance in state.instances.values():
         for runner_id in instance.runner_ids:
-            seen.add(runner_id)
+            placed_ids.add(runner_id)
             items.append(_runner_item(state, runner_id, instance))
-    items += [_runner_item(state, runner_id, None) for runner_id in state.runners if runner_id not in seen]
+    items += [_runner_item(state, runner_id, None) for runner_id in state.runners if runner_id not in placed_ids]
     return items
 
 
@@ -43,8 +43,8 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
     error = getattr(runner.status, "error_message", None) if runner else None
     if instance and shard and not error:
         error = _download_error(state, shard.node_id, instance.model_card.model_id)
-    before = failures.last_error if failures is not None and failures.runner_id == runner_id else None
-    is_well = runner is not None and runner.status.type in SERVING
+    previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
+    is_serving = runner is not None and runner.status.type in SERVING
     return {
         "runner_id": runner_id,
         "instance_id": instance.instance_id if instance else instance_id_in(runner_id),
@@ -57,23 +57,23 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
         "layers": [shard.start_layer, shard.end_layer] if shard else None,
         "status": runner.status.type if runner else None,
         "since": moment(runner.since) if runner else None,
-        "error": error or (None if is_well else before),
-        "last_error": error or before,
+        "error": error or (None if is_serving else previous_error),
+        "last_error": error or previous_error,
         "failures": failures.count if failures else 0,
         "given_up": failures is not None and failures.terminal,
     }
 
 
 def instance_items(state: State) -> list[Item]:
-    """All placed models."""
+    """Return the JSON view of every instance."""
     return [instance_item(state, instance) for instance in state.instances.values()]
 
 
 def instance_item(state: State, instance: Instance) -> Item:
-    """One placed model, and how far it is: pending, downloading, loading, ready or failed."""
+    """Return the JSON view of an instance, including its status and progress."""
     failures = state.failures.get(instance.instance_id)
     status, progress = instance_status(state, instance)
-    broken = (_download_error(state, node_id, instance.model_card.model_id) for node_id in instance.node_ids)
+    download_errors = (_download_error(state, node_id, instance.model_card.model_id) for node_id in instance.node_ids)
     return {
         "instance_id": instance.instance_id,
         "model": instance.model_card.model_id,
@@ -85,25 +85,25 @@ def instance_item(state: State, instance: Instance) -> Item:
         "runners": list(instance.runner_ids),
         "nodes": list(instance.node_ids),
         "progress": progress,
-        "error": next(filter(None, broken), failures.last_error if failures else None),
+        "error": next(filter(None, download_errors), failures.last_error if failures else None),
     }
 
 
 def going_item(state: State, instance_id: str) -> Item:
-    """An instance that was deleted, while its runners end."""
-    left = [each for each in state.runners if instance_id_in(each) == instance_id]
+    """Return the JSON view of a deleted instance whose runners may still be shutting down."""
+    runner_ids = [runner_id for runner_id in state.runners if instance_id_in(runner_id) == instance_id]
     return {
         "instance_id": instance_id,
         "status": "deleting",
-        "progress": f"{len(left)} runners are ending" if left else "deleted",
-        "runners": left,
+        "progress": f"{len(runner_ids)} runners shutting down" if runner_ids else "deleted",
+        "runners": runner_ids,
     }
 
 
 def going_items(state: State) -> list[Item]:
-    """All of those."""
-    going = dict.fromkeys(instance_id_in(runner_id) for runner_id in state.runners)
-    return [going_item(state, instance_id) for instance_id in going if instance_id not in state.instances]
+    """Return the JSON view of every deleted instance that still has runners."""
+    instance_ids = dict.fromkeys(instance_id_in(runner_id) for runner_id in state.runners)
+    return [going_item(state, instance_id) for instance_id in instance_ids if instance_id not in state.instances]
 
 
 def _download_error(state: State, node_id: str, model_id: str) -> str | None:
@@ -114,7 +114,7 @@ def _download_error(state: State, node_id: str, model_id: str) -> str | None:
 
 
 def instance_status(state: State, instance: Instance) -> tuple[str, str]:
-    """One word, and a few for people about what is going on."""
+    """Return an instance's status (pending, downloading, loading, ready or failed) and a progress message."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return "failed", f"failed {failures.count} times in a row: {failures.last_error}"
@@ -123,23 +123,25 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     if ready == len(runners):
         return "ready", f"{ready}/{len(runners)} runners ready"
     model_id = instance.model_card.model_id
-    downloads = [each for node_id in instance.node_ids if (each := state.downloads.get(node_id, {}).get(model_id))]
-    # What no further try can help stands before what still moves.
-    for progress in sorted(downloads, key=lambda each: not each.permanent):
+    downloads = [entry for node_id in instance.node_ids if (entry := state.downloads.get(node_id, {}).get(model_id))]
+    # Permanent failures take precedence over downloads in progress.
+    for progress in sorted(downloads, key=lambda download: not download.permanent):
         if progress.kind == DownloadKind.ONGOING:
-            part = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
-            return "downloading", f"downloading {part} % on {progress.node_id}"
+            percent = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
+            return "downloading", f"downloading {percent} % on {progress.node_id}"
         if error := _download_error(state, progress.node_id, model_id):
             return "failed" if progress.permanent else "downloading", error
     for runner in runners:
         if runner is not None and isinstance(runner.status, RunnerLoading):
             return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
-    known = [f"rank {rank} {_WORDS[each.status.type]}" for rank, each in enumerate(runners) if each is not None]
+    rank_statuses = [
+        f"rank {rank} {_WORDS[runner.status.type]}" for rank, runner in enumerate(runners) if runner is not None
+    ]
     if failures is not None:
-        return "loading", f"starting again after: {failures.last_error}"
-    return ("loading" if known else "pending"), ", ".join(known) or "waiting for its runners"
+        return "loading", f"restarting after: {failures.last_error}"
+    return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
 
 
 def moment(at: datetime | None) -> str | None:
-    """A time as scripts read it."""
+    """Format a timestamp as RFC 3339 with millisecond precision."""
     return None if at is None else at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
