@@ -1,10 +1,7 @@
-"""The decider: what follows from a command in a given state. Events, or a refusal with its reason and a hint.
+"""The decider: validates a command against the state and returns events or a rejection.
 
-It is the only place where a wish or a report is turned down, so it is the only place that keeps stale state out:
-a report of a runner whose instance is gone, of an older attempt, or against the transition table never becomes an
-event. A repeated command gives the same answer.
-
-Ruling: what follows from wishes about who is master. The decider's half about that; see there.
+This is the only guard against stale state: a runner report for a deleted instance, from an older attempt or with an
+invalid transition never becomes an event. A repeated command gets the same result.
 """
 
 from collections.abc import Collection, Iterator
@@ -51,28 +48,28 @@ from exo_cli.engine.core.topology import changed_enough
 
 
 def waiting(silent: list[str]) -> Refused:
-    """A strict cluster does nothing before most of its voters are back."""
-    why = f"most voters are silent ({', '.join(silent)}): this cluster was founded with --strict, and waits for them"
-    return Refused("unavailable", why, "exo node list", ExitCode.UNAVAILABLE)
+    """Build the rejection that a strict cluster returns until it regains its quorum."""
+    reason = f"no quorum (unreachable voters: {', '.join(silent)}); this cluster was created with --strict"
+    return Refused("unavailable", reason, "exo node list", ExitCode.UNAVAILABLE)
 
 
 def promoted(state: State, wish: PromoteNode) -> Decision:
-    """A node is to be master next; it sees that in its own log, and stands."""
+    """Start a leadership transfer. The target node starts an election when it applies the event."""
     node = state.nodes.get(wish.node_id)
     if node is None:
-        return Refused("not_found", f"no node {wish.node_id!a}", "exo node list", ExitCode.NOT_FOUND)
+        return Refused("not_found", f"node {wish.node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
     if wish.node_id in (state.successor or state.master, ""):
         return ()
     if node.facts.votes is False:
-        why = f"node {wish.node_id} ({node.facts.name}) was started with --no-vote, and is not to be master"
-        return Refused("conflict", why, "exo node list", ExitCode.CONFLICT)
+        reason = f"node {wish.node_id} ({node.facts.name}) was started with --no-vote and cannot become master"
+        return Refused("conflict", reason, "exo node list", ExitCode.CONFLICT)
     return (SuccessorNamed(node_id=wish.node_id),)
 
 
 def decide(state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
-    """Events in order (none: nothing to change), or a refusal.
+    """Return the ordered events that a command produces (empty for a no-op), or a rejection.
 
-    `busy`: the instances with open chats, by what their nodes say; the log may not have heard of those yet.
+    `busy` lists the instances whose nodes report running requests, which may not be in the log yet.
     """
     match command:
         case PlaceInstance():
@@ -110,7 +107,7 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
 
 
 def _orphaned(state: State, node_id: str, why: str) -> list[Event]:
-    """The end, on its behalf, of every task that a node had admitted as rank 0: nobody else will report it."""
+    """Return events that fail and delete the tasks a node admitted as rank 0, since it can no longer report them."""
     events: list[Event] = []
     for task_id, task in state.tasks.items():
         instance = state.instances.get(task.instance_id)
@@ -123,7 +120,7 @@ def _orphaned(state: State, node_id: str, why: str) -> list[Event]:
 
 
 def _runners_on(state: State, node_id: str) -> list[Event]:
-    """Shutdowns, on its behalf, of every runner that a node had."""
+    """Return a shutdown event for every runner on a node."""
     return [
         instances.shutdown(runner_id, runner.attempt)
         for runner_id, runner in state.runners.items()
@@ -132,17 +129,19 @@ def _runners_on(state: State, node_id: str) -> list[Event]:
 
 
 def _node(state: State, report: ReportNode) -> Decision:
-    known = state.nodes.get(report.node_id)
-    if known is not None and known.incarnation > report.incarnation:
-        return Refused("stale", f"node {report.node_id} is known with a newer incarnation", None, ExitCode.CONFLICT)
-    if known is not None and known.incarnation == report.incarnation:
-        if not changed_enough(known.facts, report.facts):
+    current = state.nodes.get(report.node_id)
+    if current is not None and current.incarnation > report.incarnation:
+        return Refused(
+            "stale", f"node {report.node_id} has already joined with a newer incarnation", None, ExitCode.CONFLICT
+        )
+    if current is not None and current.incarnation == report.incarnation:
+        if not changed_enough(current.facts, report.facts):
             return ()
         return (NodeGatheredInfo(node_id=report.node_id, facts=report.facts),)
     joined = NodeJoined(node_id=report.node_id, facts=report.facts, incarnation=report.incarnation)
-    # The runners of the process before ended with it. The joining is last: what a torn write loses is decided again.
+    # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     return (
-        *_orphaned(state, report.node_id, f"node {report.node_id} started anew"),
+        *_orphaned(state, report.node_id, f"node {report.node_id} restarted"),
         *_runners_on(state, report.node_id),
         joined,
     )
@@ -153,39 +152,39 @@ def _silence(state: State, report: ReportSilence) -> Decision:
         return ()
     events: list[Event] = _orphaned(state, report.node_id, f"node {report.node_id} was lost")
     events += _runners_on(state, report.node_id)
-    ended = {event.task_id for event in events if isinstance(event, TaskDeleted)}
+    deleted_task_ids = {event.task_id for event in events if isinstance(event, TaskDeleted)}
     for instance in state.instances.values():
         if report.node_id in instance.node_ids:
-            ending = instances.ended(state, instance.instance_id, DeleteReason.NODE_LOST)
-            events += [each for each in ending if getattr(each, "task_id", None) not in ended]
-    # The node goes last: what a torn write loses is decided again.
+            deletion_events = instances.ended(state, instance.instance_id, DeleteReason.NODE_LOST)
+            events += [event for event in deletion_events if getattr(event, "task_id", None) not in deleted_task_ids]
+    # `NodeTimedOut` goes last, so that a torn write is retried.
     return (*events, NodeTimedOut(node_id=report.node_id, reason=report.reason))
 
 
 def _runner(state: State, report: ReportRunner) -> Decision:
-    known = state.runners.get(report.runner_id)
+    current = state.runners.get(report.runner_id)
     shard = state.shard_of_runner(report.runner_id)
-    is_end = isinstance(report.status, RunnerShutdown)
-    if known is None and is_end:
-        return _stale(report, "it is not in the state")
-    if known is not None and known.attempt is not None and report.attempt < known.attempt:
-        return _stale(report, f"attempt {report.attempt} is older than {known.attempt}")
-    if shard is None and not is_end:
-        return _stale(report, "its instance is gone")
+    is_shutdown = isinstance(report.status, RunnerShutdown)
+    if current is None and is_shutdown:
+        return _stale(report, "unknown runner")
+    if current is not None and current.attempt is not None and report.attempt < current.attempt:
+        return _stale(report, f"attempt {report.attempt} is older than {current.attempt}")
+    if shard is None and not is_shutdown:
+        return _stale(report, "its instance was deleted")
     if shard is not None and shard.node_id != report.node_id:
         return _stale(report, f"it belongs to node {shard.node_id}")
     if report.node_id not in state.nodes:
         return _stale(report, f"node {report.node_id} is not a member")
-    if known is not None and known.attempt == report.attempt:
-        if known.status == report.status:
+    if current is not None and current.attempt == report.attempt:
+        if current.status == report.status:
             return ()
-        if not may_follow(known.status.type, report.status.type):
-            return _stale(report, f"{report.status.type} cannot follow {known.status.type}")
+        if not may_follow(current.status.type, report.status.type):
+            return _stale(report, f"{report.status.type} cannot follow {current.status.type}")
     return (RunnerStatusUpdated(runner_id=report.runner_id, runner_status=report.status, attempt=report.attempt),)
 
 
 def _stale(report: ReportRunner, why: str) -> Refused:
-    return Refused("stale", f"report {report.status.type} of runner {report.runner_id} is refused: {why}")
+    return Refused("stale", f"{report.status.type} report for runner {report.runner_id} was rejected: {why}")
 
 
 def _download(state: State, report: ReportDownload) -> Decision:
@@ -198,22 +197,22 @@ def _download(state: State, report: ReportDownload) -> Decision:
 
 
 def _task(state: State, report: ReportTask) -> Decision:
-    """History of a chat. Late records are accepted for any instance ever seen, but only with their end."""
+    """Log the start or end of a task. For a deleted instance, accept only reports that end the task."""
     task, task_id = report.task, report.task.task_id
-    gone = task.instance_id not in state.instances
-    if gone and task.instance_id not in state.past_instances:
-        return Refused("stale", f"task {task_id} names an instance that was never seen")
-    if gone and not report.ends:
-        return Refused("stale", f"task {task_id} is open on an instance that is gone")
-    known = state.tasks.get(task_id)
+    is_instance_deleted = task.instance_id not in state.instances
+    if is_instance_deleted and task.instance_id not in state.past_instances:
+        return Refused("stale", f"task {task_id} refers to an unknown instance")
+    if is_instance_deleted and not report.ends:
+        return Refused("stale", f"task {task_id} is running on a deleted instance")
+    current = state.tasks.get(task_id)
     events: list[Event] = []
-    if known is None:
+    if current is None:
         if not report.begins:
-            return Refused("stale", f"task {task_id} has ended before")
-        began = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_NOT_YET}) if report.ends else task
-        events.append(TaskCreated(task_id=task_id, task=began))
+            return Refused("stale", f"task {task_id} has already finished")
+        initial_task = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_NOT_YET}) if report.ends else task
+        events.append(TaskCreated(task_id=task_id, task=initial_task))
     if report.ends:
-        if known is None or known.task_status in OPEN:
+        if current is None or current.task_status in OPEN:
             events.append(
                 TaskStatusUpdated(
                     task_id=task_id,
@@ -232,7 +231,7 @@ _NOT_YET = {"tokens": None, "seconds": None, "finish_reason": None, "error_messa
 
 
 def unsettled(state: State) -> Iterator[tuple[str, Command]]:
-    """What is left of instances that are gone, each with what its node should report: runners, cancelled tasks."""
+    """Yield `(ID, cleanup command)` for each runner and task whose instance was deleted."""
     for runner_id in state.runners:
         if state.instance_of_runner(runner_id) is None:
             yield runner_id, ForgetRunner(runner_id=runner_id)

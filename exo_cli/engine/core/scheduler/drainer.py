@@ -1,7 +1,7 @@
-"""Moving: what is on a cordoned node becomes ready elsewhere first, and ends there when nobody is answered by it.
+"""Node draining: start a replacement for each instance on a cordoned node, then delete the original once it is idle.
 
-The wish is in the log, so whoever is master carries it out, and nothing hangs on who asked. Each step is a command of
-the master's own (`MoveInstance`), judged like any other.
+Cordons are in the log, so a drain survives master failover and client disconnects. The master submits each step as a
+`MigrateInstance` command, which is validated like any other.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -22,64 +22,66 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import OPEN
 
 QUIET_SECONDS = 2.0
-"""So long nobody is answered by an instance before it goes: by then every node has heard of the one that is ready."""
+"""How long a replaced instance must be idle before deletion, so that every node learns of its replacement."""
 
 
-# What is decided -----------------------------------------------------------------------------------------------------
+# Command handlers
 
 
 def cordoned(state: State, wish: CordonNode) -> Decision:
-    """A node is to be left."""
-    known = state.cordons.get(wish.node_id)
-    if known is None and wish.node_id not in state.nodes:
+    """Cordon a node, or update the drain deadline of an existing cordon."""
+    cordon = state.cordons.get(wish.node_id)
+    if cordon is None and wish.node_id not in state.nodes:
         return _no_node(wish.node_id)
-    if known is not None and wish.ends_after_seconds in (None, known.ends_after_seconds):
+    if cordon is not None and wish.ends_after_seconds in (None, cordon.ends_after_seconds):
         return ()
     return (NodeCordoned(node_id=wish.node_id, ends_after_seconds=wish.ends_after_seconds),)
 
 
 def uncordoned(state: State, wish: UncordonNode) -> Decision:
-    """A node is there for everything again. What is not ready elsewhere yet is not needed there any more."""
+    """Uncordon a node, and delete the replacements for its instances that are not ready yet."""
     if wish.node_id not in state.cordons:
         return () if wish.node_id in state.nodes else _no_node(wish.node_id)
-    others = state.cordons.keys() - {wish.node_id}
-    stays = [each for each in on_node(state, wish.node_id) if not others & set(each.node_ids)]
-    coming = [other for each in stays if (other := replacement_of(state, each.instance_id))]
-    ends = [
-        event
-        for each in coming
-        if not serves(state, each)
-        for event in ended(state, each.instance_id, DeleteReason.EVICTED)
+    other_cordons = state.cordons.keys() - {wish.node_id}
+    retained = [instance for instance in on_node(state, wish.node_id) if not other_cordons & set(instance.node_ids)]
+    replacements = [
+        replacement for instance in retained if (replacement := replacement_of(state, instance.instance_id))
     ]
-    return (*ends, NodeUncordoned(node_id=wish.node_id))
+    deletion_events = [
+        event
+        for instance in replacements
+        if not serves(state, instance)
+        for event in ended(state, instance.instance_id, DeleteReason.EVICTED)
+    ]
+    return (*deletion_events, NodeUncordoned(node_id=wish.node_id))
 
 
 def _no_node(node_id: str) -> Refused:
-    return Refused("not_found", f"no node {node_id!a}", "exo node list", ExitCode.NOT_FOUND)
+    return Refused("not_found", f"node {node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
 
 
 def moved(state: State, wish: MoveInstance, command_id: str, busy: Collection[str]) -> Decision:
-    """The next step of a move: a replacement is placed, or what it replaces ends; nothing while one has to wait."""
+    """Advance a migration: place a replacement, delete the original instance, or return no events to wait."""
     instance = state.instances.get(wish.instance_id)
     if instance is None or not is_leaving(state, instance):
         return ()
     if is_overdue(state, instance, wish.at):
         return ended(state, wish.instance_id, DeleteReason.EVICTED)
-    other = replacement_of(state, wish.instance_id)
-    if other is None:
+    replacement = replacement_of(state, wish.instance_id)
+    if replacement is None:
         plan = elsewhere(state, instance)
         if isinstance(plan, Refused):
             return plan
-        placed = changed(plan.instance(command_id), {"replaces": wish.instance_id})
-        return (InstanceCreated(instance=placed),)
-    if not serves(state, other) or is_used(state, instance, busy):
+        new_instance = changed(plan.instance(command_id), {"replaces": wish.instance_id})
+        return (InstanceCreated(instance=new_instance),)
+    if not serves(state, replacement) or is_used(state, instance, busy):
         return ()
     return ended(state, wish.instance_id, DeleteReason.MOVED)
 
 
 def elsewhere(state: State, instance: Instance) -> Plan | Refused:
-    """Where an instance could be besides: on as many nodes as it has, else on any number of them."""
-    wish = PlaceInstance(
+    """Plan a replacement instance, preferring the original's strategy and node count and falling back to any."""
+    command = PlaceInstance(
         model_card=instance.model_card,
         strategy=instance.strategy,
         engine=instance.engine,
@@ -88,10 +90,10 @@ def elsewhere(state: State, instance: Instance) -> Plan | Refused:
         keep_alive_seconds=instance.keep_alive_seconds,
         new=True,
     )
-    plan = choose(state, wish)
-    if not _fits(plan) and wish.min_nodes > 1:
-        other = choose(state, changed(wish, {"strategy": None, "min_nodes": 1}))
-        plan = other if _fits(other) else plan
+    plan = choose(state, command)
+    if not _fits(plan) and command.min_nodes > 1:
+        fallback = choose(state, changed(command, {"strategy": None, "min_nodes": 1}))
+        plan = fallback if _fits(fallback) else plan
     if isinstance(plan, Refused) or not plan.missing_bytes:
         return plan
     return Refused("infeasible", fit_of(plan).lines[0], "exo node list", ExitCode.INFEASIBLE)
@@ -101,21 +103,21 @@ def _fits(plan: Plan | Refused) -> bool:
     return isinstance(plan, Plan) and not plan.missing_bytes
 
 
-# What is left to do --------------------------------------------------------------------------------------------------
+# Drain progress
 
 
 def on_node(state: State, node_id: str) -> list[Instance]:
-    """The instances with a runner on a node. What has failed for good has none, and nobody waits for it."""
+    """Return the instances with a runner on a node, except terminally failed ones, which do not block a drain."""
     return [
-        each
-        for each in state.instances.values()
-        if each.shard_on(node_id) is not None and not has_given_up(state, each)
+        instance
+        for instance in state.instances.values()
+        if instance.shard_on(node_id) is not None and not has_given_up(state, instance)
     ]
 
 
 @dataclass(frozen=True, slots=True)
 class Hindrance:
-    """Why an instance is still on a cordoned node. `lasts`: nothing that is under way will change it."""
+    """The reason an instance is still on a cordoned node. `is_permanent` means that waiting will not resolve it."""
 
     instance: Instance
     why: str
@@ -123,54 +125,58 @@ class Hindrance:
 
 
 def hindrances(state: State, node_id: str) -> list[Hindrance]:
-    """Everything that is still on a node."""
-    return [_hindrance(state, each) for each in on_node(state, node_id)]
+    """Return a blocker for each instance that remains on a node."""
+    return [_hindrance(state, instance) for instance in on_node(state, node_id)]
 
 
 def _hindrance(state: State, instance: Instance) -> Hindrance:
-    other = replacement_of(state, instance.instance_id)
-    if other is None:
+    replacement = replacement_of(state, instance.instance_id)
+    if replacement is None:
         plan = elsewhere(state, instance)
         if isinstance(plan, Refused):
-            return Hindrance(instance, f"there is no room for it elsewhere: {plan.reason}", lasts=True)
-        return Hindrance(instance, "is about to be placed elsewhere")
-    status, progress = instance_status(state, other)
-    where = f"{other.instance_id} on {', '.join(other.node_ids)}"
+            return Hindrance(instance, f"no capacity on other nodes: {plan.reason}", lasts=True)
+        return Hindrance(instance, "waiting for a replacement to be placed")
+    status, progress = instance_status(state, replacement)
+    target = f"{replacement.instance_id} on {', '.join(replacement.node_ids)}"
     if status != "ready":
-        return Hindrance(instance, f"waits for {where}: {progress}", lasts=status == "failed")
-    name = instance.instance_id
-    count = sum(task.instance_id == name and task.task_status in OPEN for task in state.tasks.values())
-    chats = f"{count} open {'chat' if count == 1 else 'chats'}" if count else "its last chats"
-    return Hindrance(instance, f"waits for {chats}; new ones go to {where}")
+        return Hindrance(instance, f"waiting for {target}: {progress}", lasts=status == "failed")
+    instance_id = instance.instance_id
+    count = sum(task.instance_id == instance_id and task.task_status in OPEN for task in state.tasks.values())
+    requests = f"{count} running {'request' if count == 1 else 'requests'}" if count else "its last requests"
+    return Hindrance(instance, f"waiting for {requests}; new requests go to {target}")
 
 
 class Moves:
-    """What a master remembers of them. Another one begins anew, which costs a moment."""
+    """Schedules migration steps on the master. Its state is not replicated; failover only restarts the grace period."""
 
     def __init__(self) -> None:
-        """`_quiet`: since when nobody is answered by what may go; `_tried`: where in the log there was no room."""
+        """Track, per instance, when it became idle and the log index of the last placement attempt."""
         self._quiet: dict[str, float] = {}
         self._tried: dict[str, int] = {}
 
     def due(
         self, state: State, busy: Callable[[], Collection[str]], seconds: float, at: datetime
     ) -> Iterator[MoveInstance]:
-        """The steps that can be taken now. `seconds`: of a clock that never steps back; `at`: the master's clock."""
-        leaving = [each for each in state.instances.values() if is_leaving(state, each)] if self._may_be(state) else []
-        used, quiet = busy() if leaving else (), dict[str, float]()
-        self._tried = {each.instance_id: self._tried.get(each.instance_id, -1) for each in leaving}
-        for instance in leaving:
-            name, other = instance.instance_id, replacement_of(state, instance.instance_id)
+        """Yield the migration steps that are due. `now` is monotonic seconds; `at` is the master's wall-clock time."""
+        draining = (
+            [instance for instance in state.instances.values() if is_leaving(state, instance)]
+            if self._may_be(state)
+            else []
+        )
+        busy_ids, idle_since = busy() if draining else (), dict[str, float]()
+        self._tried = {instance.instance_id: self._tried.get(instance.instance_id, -1) for instance in draining}
+        for instance in draining:
+            instance_id, replacement = instance.instance_id, replacement_of(state, instance.instance_id)
             is_due = is_overdue(state, instance, at)
-            if other is None and not has_given_up(state, instance) and self._tried[name] != state.index:
-                self._tried[name] = state.index
+            if replacement is None and not has_given_up(state, instance) and self._tried[instance_id] != state.index:
+                self._tried[instance_id] = state.index
                 is_due |= isinstance(elsewhere(state, instance), Plan)
-            elif other is not None and serves(state, other) and not is_used(state, instance, used):
-                quiet[name] = self._quiet.get(name, seconds)
-                is_due |= seconds - quiet[name] >= QUIET_SECONDS
+            elif replacement is not None and serves(state, replacement) and not is_used(state, instance, busy_ids):
+                idle_since[instance_id] = self._quiet.get(instance_id, seconds)
+                is_due |= seconds - idle_since[instance_id] >= QUIET_SECONDS
             if is_due:
-                yield MoveInstance(instance_id=name, at=at)
-        self._quiet = quiet
+                yield MoveInstance(instance_id=instance_id, at=at)
+        self._quiet = idle_since
 
     def _may_be(self, state: State) -> bool:
-        return bool(state.cordons) or any(each.replaces in state.instances for each in state.instances.values())
+        return bool(state.cordons) or any(instance.replaces in state.instances for instance in state.instances.values())

@@ -1,13 +1,8 @@
-"""The planner: what this machine should do next. A pure function whose rules are tried in order.
+"""The planner: a pure function that selects a node's next action from an ordered list of rules.
 
-It compares the state with what this node really runs (`Local`), and answers with one action or None. It never waits
-for a runner: an action that is under way is marked in `Local` by whoever carries it out. Rank order: ranks 0..n-2
-connect first and n-1 last; ranks 1..n-1 warm up first and 0 last. The rules and their cases are the field's (P1 to
-P21); where the public system raises or locks up there, this one does not.
-
-A keyed back-off: how long to leave a thing alone after it failed. Takes the time as an argument.
-
-Actions: what the planner answers with. The worker's steps, or a generation task to hand to its runner.
+It compares the cluster state with the node's `LocalState`. It never blocks: the caller marks actions in progress in
+`LocalState`. The last rank connects last, and rank 0 warms up last. The rules follow upstream exo's planner, except in
+the cases where that one raises or deadlocks.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,7 +32,7 @@ Action = (
 
 
 class CancelDownload(Value):
-    """Stop bringing a model that nobody wants here any more; what has come stays. No runner is concerned."""
+    """Cancel a download that this node no longer needs, keeping the data received so far."""
 
     type: Literal["CancelDownload"] = "CancelDownload"
     model_id: str
@@ -45,10 +40,7 @@ class CancelDownload(Value):
 
 @dataclass(slots=True)
 class KeyedBackoff:
-    """After the n-th failure in a row a key waits `base_seconds` * 2^(n-1), at most `cap_seconds`.
-
-    0.5, 1, 2, 4, 8, 10, 10 ... with the defaults. Success resets a key; `forbid` leaves it alone until then.
-    """
+    """Per-key exponential backoff: the n-th consecutive failure waits `base_seconds * 2^(n-1)`, up to `cap_seconds`."""
 
     base_seconds: float = 0.5
     cap_seconds: float = 10.0
@@ -60,41 +52,44 @@ class KeyedBackoff:
         self._failed[key] = (count, now + min(self.cap_seconds, self.base_seconds * 2.0 ** min(count - 1, 60)))
 
     def forbid(self, key: str) -> None:
-        """No further try can help."""
+        """Record a permanent failure, which blocks retries until `reset`."""
         self._failed[key] = (self.attempts(key) + 1, inf)
 
     def may_proceed(self, key: str, now: float) -> bool:
-        """Whether the key may be tried at `now`."""
+        """Return whether the key's backoff has expired at `now`."""
         return now >= self.until(key)
 
     def until(self, key: str) -> float:
-        """The time from which on the key may be tried (-inf when it never failed)."""
+        """Return the earliest time at which the key may be retried, or -inf if it has no failures."""
         return self._failed[key][1] if key in self._failed else -inf
 
     def attempts(self, key: str) -> int:
-        """How often it failed in a row."""
+        """Return the key's number of consecutive failures."""
         return self._failed[key][0] if key in self._failed else 0
 
     def reset(self, key: str) -> None:
-        """Forget its failures."""
+        """Clear the key's failures."""
         self._failed.pop(key, None)
 
     def keys(self) -> set[str]:
-        """What failed and was not reset."""
+        """Return the keys that have recorded failures."""
         return set(self._failed)
 
     def next_time(self, now: float) -> float:
-        """When the next key becomes free again (inf: none waits)."""
-        return min((until for _, until in self._failed.values() if until > now), default=inf)
+        """Return the next time after `now` at which a backoff expires, or inf if there is none."""
+        return min((retry_at for _, retry_at in self._failed.values() if retry_at > now), default=inf)
 
 
 @dataclass(slots=True)
 class LocalRunner:
-    """A runner process of this node.
+    """A runner process on this node.
 
-    `status` None: started, nothing heard yet. `asked`: an order it has not obeyed. `unsettled`: reports of it that the
-    master has not answered yet. `group`: the attempts of its siblings whose endpoints it was told to connect to.
-    `is_unknown`: all its reports were refused, as when its instance was lost and placed anew at once.
+    Attributes:
+        status: None until the process first reports.
+        pending_command: A command that was sent to the runner and has not taken effect yet.
+        unacked_reports: The number of its status reports that the master has not acknowledged.
+        is_unknown: The master rejected all its reports, e.g. because its instance was lost and immediately replaced.
+        group_attempts: The attempt of each sibling that it was told to connect to.
     """
 
     runner_id: str
@@ -110,20 +105,20 @@ class LocalRunner:
 
     @property
     def shard(self) -> Shard:
-        """Its part of the model."""
+        """The shard assigned to this runner."""
         shard = self.instance.shard_of(self.runner_id)
         assert shard is not None, f"{self.runner_id} is no runner of {self.instance.instance_id}"
         return shard
 
     @property
     def kind(self) -> str:
-        """The name of its status."""
+        """The runner's status name, or "starting" before its first report."""
         return self.status.type if self.status else "starting"
 
 
 @dataclass(slots=True)
 class Local:
-    """What this node really has: processes, downloads under way, and what is backed off until when."""
+    """A node's unreplicated state: runner processes, active downloads and backoff timers."""
 
     node_id: str
     runners: dict[str, LocalRunner] = field(default_factory=dict[str, LocalRunner])
@@ -134,7 +129,7 @@ class Local:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What the rules look at: the local truth, the state, who is admitted, and the time (monotonic seconds)."""
+    """The inputs to the planner rules. `now` is in monotonic seconds."""
 
     local: Local
     state: State
@@ -142,25 +137,28 @@ class View:
     now: float
 
     def status_of(self, runner_id: str) -> str | None:
-        """The name of a runner's status: the process here knows better than the state, which hears of it later."""
-        if (mine := self.local.runners.get(runner_id)) is not None:
-            return mine.kind
+        """Return a runner's status name, preferring the local process over the cluster state, which lags behind."""
+        if (local_runner := self.local.runners.get(runner_id)) is not None:
+            return local_runner.kind
         runner = self.state.runners.get(runner_id)
         return runner.status.type if runner else None
 
     def statuses(self, instance: Instance) -> list[str | None]:
-        """The names of all its runners' statuses, in order of rank (None: not in the state)."""
+        """Return the status names of an instance's runners in rank order, with None for unknown runners."""
         return [self.status_of(runner_id) for runner_id in instance.runner_ids]
 
     def has_files(self, instance: Instance, node_id: str) -> bool:
-        """Whether a node has all files that its shard of an instance needs."""
+        """Return whether a node has all the files for its shard of an instance."""
         progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         shard = instance.shard_on(node_id)
         return progress is not None and progress.serves(shard.part if shard else None)
 
 
 def plan(local: Local, state: State, admitted: Mapping[str, GenerationTask], now: float) -> Action | None:
-    """The next action, or None. `admitted`: the tasks that this node admitted, or heard of from rank 0."""
+    """Return the action of the first rule that fires, or None.
+
+    `admitted` holds the tasks that this node admitted or that rank 0 announced to it.
+    """
     view = View(local, state, admitted, now)
     return next((action for rule in RULES.values() for action in rule(view)), None)
 
@@ -170,8 +168,8 @@ def _cancel_tasks(view: View) -> Iterator[Action]:
         if task.task_status != TaskStatus.CANCELLED:
             continue
         for runner in view.local.runners.values():
-            mine = runner.instance.instance_id == task.instance_id
-            if mine and task_id in runner.forwarded and task_id not in runner.cancelled:
+            is_same_instance = runner.instance.instance_id == task.instance_id
+            if is_same_instance and task_id in runner.forwarded and task_id not in runner.cancelled:
                 yield CancelTask(instance_id=task.instance_id, cancelled_task_id=task_id, runner_id=runner.runner_id)
 
 
@@ -188,49 +186,58 @@ def _must_end(view: View, runner: LocalRunner) -> bool:
     failures = view.state.failures.get(instance_id)
     if isinstance(runner.status, RunnerFailed):
         if runner.unsettled:
-            return False  # whether it was one failure too many is known once the report is in the log
-        # The last of too many failures stays to be seen, without a process, until somebody restarts or deletes it.
+            return False  # whether the failure is terminal is known only once the report is logged
+        # A terminally failed runner stays visible, without a process, until its instance is restarted or deleted.
         return failures is None or not failures.terminal or failures.runner_id != runner.runner_id
-    siblings = [each for each in runner.instance.runner_ids if each != runner.runner_id]
-    if any(view.status_of(each) == "RunnerFailed" for each in siblings):
+    siblings = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
+    if any(view.status_of(sibling_id) == "RunnerFailed" for sibling_id in siblings):
         return True
     if _is_left_behind(view, runner, siblings):
         return True
-    told = view.state.runners.get(runner.runner_id)
-    return told is not None and told.attempt == runner.attempt and told.status.type == "RunnerShuttingDown"
+    logged_runner = view.state.runners.get(runner.runner_id)
+    return (
+        logged_runner is not None
+        and logged_runner.attempt == runner.attempt
+        and logged_runner.status.type == "RunnerShuttingDown"
+    )
 
 
 def _is_placed(view: View, runner: LocalRunner) -> bool:
-    """Whether the state has its instance, and as it was when it began.
+    """Return whether the runner's instance still exists with the same shards.
 
-    An instance's id derives from the wish: a new master that never had the end of the log may place the same elsewhere.
+    Instance IDs derive from command IDs, so a new master that lacks the log tail may place the same ID on other nodes.
     """
-    placed = view.state.instances.get(runner.instance.instance_id)
-    return placed is not None and placed.shards == runner.instance.shards
+    instance = view.state.instances.get(runner.instance.instance_id)
+    return instance is not None and instance.shards == runner.instance.shards
 
 
 def _is_left_behind(view: View, runner: LocalRunner, siblings: Sequence[str]) -> bool:
-    """Whether a sibling is gone, or began anew, since this one was told where its group is: nothing would move.
+    """Return whether a sibling exited or restarted after this runner started connecting, which would deadlock it.
 
-    A sibling that is idle in the state may only be ahead of its reports, so what counts is its attempt, and whether it
-    waits for this one to begin anew.
+    An idle status may only mean that the sibling's reports lag. What counts is its attempt, and whether it is waiting
+    for this runner to restart.
     """
-    known = view.state.runners.get(runner.runner_id)
+    logged_runner = view.state.runners.get(runner.runner_id)
     return runner.kind in _GROUPED and any(
-        (sibling := view.state.runners.get(each)) is None
+        (sibling := view.state.runners.get(sibling_id)) is None
         or sibling.status.type == "RunnerShuttingDown"
-        or (sibling.status.type in _FORMING and sibling.attempt != runner.group.get(each))
-        or (known is not None and _is_later(sibling, known))
-        for each in siblings
+        or (sibling.status.type in _FORMING and sibling.attempt != runner.group.get(sibling_id))
+        or (logged_runner is not None and _is_later(sibling, logged_runner))
+        for sibling_id in siblings
     )
 
 
 def _is_later(idle: Runner, connecting: Runner) -> bool:
-    """Whether a runner connects to an earlier group than that of an idle one: since before that one began and anybody
-    heard of it. Both judge by this: who is idle waits, who connects ends.
+    """Return whether `connecting` began to connect before `idle` started, and so targets an earlier process group.
+
+    Both nodes evaluate this condition: the idle runner waits, and the connecting runner shuts down.
     """
-    kinds, since = (idle.status.type, connecting.status.type), connecting.since_index
-    return kinds == ("RunnerIdle", "RunnerConnecting") and since <= (idle.attempt or 0) and since < idle.since_index
+    statuses, since_index = (idle.status.type, connecting.status.type), connecting.since_index
+    return (
+        statuses == ("RunnerIdle", "RunnerConnecting")
+        and since_index <= (idle.attempt or 0)
+        and since_index < idle.since_index
+    )
 
 
 _FORMING = frozenset({"RunnerIdle", "RunnerConnecting"})
@@ -255,16 +262,18 @@ def _create_runner(view: View) -> Iterator[Action]:
         failures = view.state.failures.get(instance.instance_id)
         if failures is not None and failures.terminal:
             continue
-        own = view.status_of(shard.runner_id)
-        others = [view.status_of(each) for each in instance.runner_ids if each != shard.runner_id]
-        if "RunnerFailed" in others and own != "RunnerFailed":
+        own_status = view.status_of(shard.runner_id)
+        sibling_statuses = [
+            view.status_of(runner_id) for runner_id in instance.runner_ids if runner_id != shard.runner_id
+        ]
+        if "RunnerFailed" in sibling_statuses and own_status != "RunnerFailed":
             continue
         if not view.local.starts.may_proceed(instance.instance_id, view.now):
             continue
         yield CreateRunner(instance_id=instance.instance_id, runner_id=shard.runner_id)
 
 
-# Ranks connect while their files still come, so a download that failed is tried again in a group too.
+# Ranks connect while downloading, so a failed download must also be retried after connecting.
 _BEFORE_LOADING = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 
 
@@ -275,47 +284,50 @@ def _download_model(view: View) -> Iterator[Action]:
             continue
         if runner.kind not in _BEFORE_LOADING or view.has_files(runner.instance, view.local.node_id):
             continue
-        # The gate stands before anything is written down, so that a failing download cannot flood the log.
+        # Check the backoff before anything is logged, so that a failing download cannot flood the log.
         if view.local.downloads.may_proceed(model_id, view.now):
             yield DownloadModel(instance_id=instance_id, model_id=model_id)
 
 
 def _connect_group(view: View) -> Iterator[Action]:
     for runner in view.local.runners.values():
-        # Unsettled: the others, and this node's own order to it, find its ring endpoint in the state.
+        # Wait until reports are acknowledged: all ranks, including this one, read ring endpoints from the state.
         if runner.asked or runner.unsettled or runner.kind != "RunnerIdle" or runner.shard.world_size == 1:
             continue
         statuses = view.statuses(runner.instance)
         if _waits_elsewhere(view, runner) or not all(status in _FORMING for status in statuses):
             continue
-        others = [status for rank, status in enumerate(statuses) if rank != runner.shard.rank]
+        sibling_statuses = [status for rank, status in enumerate(statuses) if rank != runner.shard.rank]
         is_last = runner.shard.rank == runner.shard.world_size - 1
-        if not is_last or all(status == "RunnerConnecting" for status in others):
+        if not is_last or all(status == "RunnerConnecting" for status in sibling_statuses):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
 def _waits_elsewhere(view: View, runner: LocalRunner) -> bool:
-    """Whether a sibling connects to an earlier group still. Whoever went after it would be left behind as soon as it
-    begins anew, and leave it behind in turn, for ever.
+    """Return whether a sibling is still connecting to an earlier process group.
+
+    Connecting to it would cause a livelock: its restart would force this runner to restart, and vice versa.
     """
     runners = view.state.runners
-    siblings = (runners.get(each) for each in runner.instance.runner_ids)
-    known = runners.get(runner.runner_id)
-    return known is not None and any(each is not None and _is_later(known, each) for each in siblings)
+    siblings = (runners.get(sibling) for sibling in runner.instance.runner_ids)
+    logged_runner = runners.get(runner.runner_id)
+    return logged_runner is not None and any(
+        sibling is not None and _is_later(logged_runner, sibling) for sibling in siblings
+    )
 
 
 def _load_model(view: View) -> Iterator[Action]:
-    if not all(_is_placed(view, each) for each in view.local.runners.values()):
-        return  # What was deleted has its memory until its process is gone, and somebody was promised that already.
+    if not all(_is_placed(view, runner) for runner in view.local.runners.values()):
+        return  # A deleted runner holds its memory until it exits, and that memory may already be reserved.
     for runner in view.local.runners.values():
         instance = runner.instance
         if runner.asked or not all(view.has_files(instance, node_id) for node_id in instance.node_ids):
             continue
-        alone = runner.shard.world_size == 1 and runner.kind == "RunnerIdle"
-        grouped = runner.kind == "RunnerConnected" and all(
+        is_single_rank_ready = runner.shard.world_size == 1 and runner.kind == "RunnerIdle"
+        is_group_ready = runner.kind == "RunnerConnected" and all(
             status in {"RunnerConnected", "RunnerLoading", "RunnerLoaded"} for status in view.statuses(instance)
         )
-        if alone or grouped:
+        if is_single_rank_ready or is_group_ready:
             yield LoadModel(instance_id=instance.instance_id, runner_id=runner.runner_id)
 
 
@@ -324,7 +336,7 @@ def _warm_up(view: View) -> Iterator[Action]:
         if runner.asked or runner.kind != "RunnerLoaded":
             continue
         statuses = view.statuses(runner.instance)
-        # An engine whose ranks need nothing of each other may be through with it already.
+        # If the engine's ranks are independent, some may have finished warming up already.
         if runner.shard.rank > 0:
             ready = all(status in {"RunnerLoaded", "RunnerWarmingUp", *SERVING} for status in statuses)
         else:
