@@ -1,4 +1,4 @@
-"""What a model answers, as it is written: running text for people, or JSON for programs."""
+"""Write a model's streamed response as text, JSON or JSON Lines."""
 
 import json
 import os
@@ -10,7 +10,7 @@ from exo_cli.ui.console import PROSE, Console, visible, wants_color
 
 
 class AnswerFormat(StrEnum):
-    """The answer as text, as one document, or as the chunks of the field's chat interface."""
+    """Response format: plain text, one JSON document, or OpenAI chat completion chunks."""
 
     TEXT = "text"
     JSON = "json"
@@ -18,13 +18,13 @@ class AnswerFormat(StrEnum):
 
 
 class AnswerWriter:
-    """An answer of a model: text as it comes, chunks of the field's chat interface, or one document.
+    """Writes one streamed model response to the console.
 
-    What a model thinks is no answer: beside running text it goes to stderr, dim on a terminal.
+    In text format, reasoning goes to stderr (dimmed on a terminal). `about` holds the request's `started` event.
     """
 
     def __init__(self, console: Console, form: AnswerFormat) -> None:
-        """Begin an answer."""
+        """Start an empty response in the output format `form`."""
         self.console = console
         self.form = form
         self.text = self.reasoning = ""
@@ -35,23 +35,23 @@ class AnswerWriter:
 
     @property
     def has_begun(self) -> bool:
-        """Whether anything was said."""
+        """Whether any text, reasoning or tool call has been received."""
         return bool(self.text or self.reasoning or self.calls)
 
     def chunk(self, piece: str, logprobs: list[object] | None = None) -> None:
-        """Take a piece of the answer; `logprobs` are of the tokens that end in it, where they were asked for."""
+        """Write a text delta, with the logprobs (if requested) of the tokens that end in it."""
         self._end_thoughts()
         self.text += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT:
-            # Before it is written: a Ctrl-C may come in between.
+            # Update before writing, because Ctrl-C may interrupt the write.
             self._is_in_line = not piece.endswith("\n") if piece else self._is_in_line
             self.console.text(piece)
         elif self.form is AnswerFormat.JSONL:
             self._line({"role": "assistant", "content": piece}, {"finish_reason": None}, logprobs)
 
     def think(self, piece: str, logprobs: list[object] | None = None) -> None:
-        """Take a piece of what the model says to itself, as `chunk` does."""
+        """Write a reasoning delta, with the logprobs (if requested) of the tokens that end in it."""
         self.reasoning += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT:
@@ -61,7 +61,7 @@ class AnswerWriter:
             self._line({"role": "assistant", "reasoning_content": piece}, {"finish_reason": None}, logprobs)
 
     def call(self, event: Message) -> None:
-        """Take a call that the model wants made: a line of JSON."""
+        """Write a tool call. The text format prints it as one line of JSON."""
         self._end_thoughts()
         arguments = event["arguments"]
         if self.form is AnswerFormat.TEXT:
@@ -74,21 +74,21 @@ class AnswerWriter:
         self.calls.append({name: event[name] for name in ("id", "name", "arguments")})
 
     def end(self) -> None:
-        """The answer is over, well or not: text gets its line end."""
+        """Terminate any partial output line. Call this on both success and failure."""
         self._end_thoughts()
         if self.form is AnswerFormat.TEXT:
             self._end_line()
 
     def finish(self, item: Message) -> None:
-        """It ended well: the document, or the last chunk with what it took."""
+        """Write the JSON document, or the final chunk with token usage, of a successful response."""
         if self.form is AnswerFormat.JSON:
-            likely = {"content": self.logprobs} if self.logprobs else None
-            more = {"reasoning": self.reasoning, "calls": self.calls, "logprobs": likely}
-            said = {"text": self.text, **{name: value for name, value in more.items() if value}}
-            self.console.document(views.item_document("Chat", None, {**item, **said}))
+            logprobs = {"content": self.logprobs} if self.logprobs else None
+            optional_fields = {"reasoning": self.reasoning, "calls": self.calls, "logprobs": logprobs}
+            content = {"text": self.text, **{name: value for name, value in optional_fields.items() if value}}
+            self.console.document(views.item_document("Chat", None, {**item, **content}))
         elif self.form is AnswerFormat.JSONL:
-            has_called = self.calls and item.get("finish_reason") == "stop"
-            self._line({}, {**item, "finish_reason": "tool_calls"} if has_called else item)
+            has_tool_calls = self.calls and item.get("finish_reason") == "stop"
+            self._line({}, {**item, "finish_reason": "tool_calls"} if has_tool_calls else item)
 
     def _end_line(self) -> None:
         if self._is_in_line:
@@ -96,7 +96,7 @@ class AnswerWriter:
             self._is_in_line = False
 
     def _end_thoughts(self) -> None:
-        """On a terminal the answer begins on a line of its own."""
+        """Terminate the reasoning output so that the response starts on a new line."""
         if self._is_thinking:
             self._is_thinking = False
             self._mutter("" if self.reasoning.endswith("\n") else "\n")
@@ -110,6 +110,6 @@ class AnswerWriter:
         choice: Message = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
         if logprobs:
             choice["logprobs"] = {"content": logprobs}
-        whose: Message = {"id": self.about.get("task_id"), "model": self.about.get("model")}
-        figures: Message = {key: item[key] for key in ("usage", "seed") if key in item}
-        self.console.json_line({"object": "chat.completion.chunk", **whose, "choices": [choice], **figures})
+        identity: Message = {"id": self.about.get("task_id"), "model": self.about.get("model")}
+        stats: Message = {key: item[key] for key in ("usage", "seed") if key in item}
+        self.console.json_line({"object": "chat.completion.chunk", **identity, "choices": [choice], **stats})

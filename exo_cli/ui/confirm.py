@@ -1,4 +1,4 @@
-"""Consent: a question before something that cannot be taken back."""
+"""Confirmation prompt for irreversible actions."""
 
 import sys
 
@@ -9,14 +9,17 @@ from exo_cli.ui.console import Console
 
 
 def ask(console: Console, question: str, *, about: str, unasked: str) -> None:
-    """Go on only if a person says yes; `about` names the matter, `unasked` is the command that does without.
+    """Prompt with `question` and return only if the user confirms.
+
+    Without a terminal, `subject` completes "cannot confirm whether ..." and `hint` is the command that skips the
+    prompt.
 
     Raises:
-        UsageError: nobody is there to be asked.
-        typer.Exit: they said no.
+        UsageError: stdin is not a terminal.
+        typer.Exit: the user declined.
     """
     if not console.is_typed:
-        raise UsageError(f"nobody can be asked whether {about}", unasked)
+        raise UsageError(f"stdin is not a terminal: cannot confirm whether {about}", unasked)
     console.say(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
         console.say("nothing was changed")

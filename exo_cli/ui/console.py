@@ -1,7 +1,6 @@
-"""The terminal: stdout is data, stderr is talk. Formats, colour, and the one function that makes hostile text harmless.
+"""Terminal I/O: data on stdout, diagnostics on stderr, color and escaping.
 
-Knows streams and escape sequences; knows nothing of nodes, models or commands. Names, addresses and error texts come
-from other machines: everything that is shown to a person goes through `visible` first.
+Names, addresses and error messages come from other machines, so all text shown to users must pass through `sanitize`.
 """
 
 import json
@@ -19,19 +18,19 @@ from typing import Any, TextIO
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.ui.table import Table, aligned
 
-# What a terminal would obey or hide: control characters, bidirectional overrides, invisible marks, lone surrogates.
+# Characters that a terminal interprets or hides: controls, bidirectional overrides, invisible marks, lone surrogates.
 _UNSAFE = re.compile(
     "[\x00-\x1f\x7f-\x9f\u00ad\u061c\u115f\u1160\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\u3164\ufeff\uffa0"
     "\ufff9-\ufffb\ud800-\udfff\U000e0000-\U000e0fff]"
 )
 SLOW_STDIN_SECONDS = 2.0
 CLEARED = "\x03"
-"""What was typed when Ctrl-C came instead of the end of a line."""
+"""Sentinel for an input line that was canceled with Ctrl-C."""
 PROSE = "\n\t\u200c\u200d"
 
 
 class Format(StrEnum):
-    """How an answer is written; `table` on a terminal and `plain` elsewhere is the default."""
+    """Output format. The default is `table` on a terminal and `plain` otherwise."""
 
     TABLE = "table"
     PLAIN = "plain"
@@ -46,7 +45,7 @@ MACHINE = frozenset({Format.JSON, Format.JSONL, Format.VALUE})
 
 
 def visible(text: str, keep: str = "") -> str:
-    """The text with every character that a terminal would obey written out (`\\x1b`), except those in `keep`."""
+    """Escape control and invisible characters (e.g. as `\\x1b`), except those in `keep`."""
     return _UNSAFE.sub(lambda match: match[0] if match[0] in keep else _escape(match[0]), text)
 
 
@@ -57,13 +56,13 @@ def _escape(character: str) -> str:
 
 
 def json_text(value: object, *, indent: int | None = None) -> str:
-    """JSON that keeps letters of all scripts and escapes what `visible` would."""
+    """Serialize a value as JSON, keeping non-ASCII text but escaping the same characters as `sanitize`."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
     return _UNSAFE.sub(lambda match: "\n" if match[0] == "\n" else json.dumps(match[0])[1:-1], text)
 
 
 def wants_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> bool:
-    """`--color`, else NO_COLOR, else FORCE_COLOR or CLICOLOR_FORCE, else whether the stream is an able terminal."""
+    """Decide whether to use color. Precedence: `--color`, NO_COLOR, FORCE_COLOR or CLICOLOR_FORCE, TTY detection."""
     if when != "auto":
         return when == "always"
     if environ.get("NO_COLOR"):
@@ -74,10 +73,10 @@ def wants_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> bool:
 
 
 class Console:
-    """The two streams of this process. Beside it only a screen (`--step`) and an export write to stdout."""
+    """The standard streams of this process. Only full-screen views and exports write to stdout without it."""
 
     def __init__(self) -> None:
-        """Take the streams as they are now; a letter that they cannot encode is written out instead of raising."""
+        """Capture the current streams and make them escape unencodable characters instead of raising."""
         self.out, self.err = sys.stdout, sys.stderr
         for stream in (self.out, self.err):
             if callable(reconfigure := getattr(stream, "reconfigure", None)):
@@ -88,47 +87,47 @@ class Console:
 
     @property
     def on_terminal(self) -> bool:
-        """Whether a person reads stdout."""
+        """Whether stdout is a terminal."""
         return self.out.isatty()
 
     @property
     def columns(self) -> int | None:
-        """The width of the terminal that stdout is; None elsewhere."""
+        """The terminal width, or None if stdout is not a terminal."""
         return self._width() if self.on_terminal else None
 
-    # -- data ---------------------------------------------------------------------------------------------------------
+    # -- stdout -------------------------------------------------------------------------------------------------------
 
     def data(self, line: str) -> None:
-        """One line of the answer, on stdout. It is the caller's to have made its names visible."""
+        """Print one line to stdout. The caller must sanitize untrusted text."""
         self._clear_progress()
         print(line, file=self.out, flush=True)
 
     def text(self, piece: str) -> None:
-        """A piece of running text on stdout, at once; its bytes are kept as they are unless a terminal reads them."""
+        """Write streamed text to stdout and flush. The text is sanitized only on a terminal."""
         self._clear_progress()
         self.out.write(visible(piece, PROSE) if self.on_terminal else piece)
         self.out.flush()
 
     def json_line(self, value: object) -> None:
-        """One JSON value on one line."""
+        """Print a value as one line of JSON."""
         self.data(json_text(value))
 
     def document(self, value: object) -> None:
-        """One JSON document: for people's eyes on a terminal, on one line elsewhere."""
+        """Print a JSON document, indented on a terminal and on one line otherwise."""
         self.data(json_text(value, indent=2 if self.on_terminal else None))
 
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
-        """Columns two spaces apart. On a terminal the elastic ones are cut to its width; in a pipe nothing is cut."""
+        """Print an aligned table. On a terminal, use its display labels and, unless `plain`, truncate it to fit."""
         rows = [tuple(visible(cell) for cell in row) for row in table.rows]
         if headers:
-            rows.insert(0, table.headers)
+            rows.insert(0, table.labels if table.labels and self.on_terminal else table.headers)
         lines = aligned(rows, table.elastic, None if plain else self.columns)
         bold = headers and not plain and wants_color(self.out, self.color, os.environ)
-        for number, line in enumerate(lines):
-            self.data(f"\x1b[1m{line}\x1b[0m" if bold and number == 0 else line)
+        for index, line in enumerate(lines):
+            self.data(f"\x1b[1m{line}\x1b[0m" if bold and index == 0 else line)
 
     def clear_screen(self) -> None:
-        """Before a table is drawn again; only on a terminal that understands it."""
+        """Clear the screen, if stdout is a terminal that supports it."""
         if self.on_terminal and os.environ.get("TERM") != "dumb":
             self.out.write("\x1b[H\x1b[2J")
 
@@ -136,15 +135,17 @@ class Console:
 
     @property
     def is_typed(self) -> bool:
-        """Whether a person types on stdin."""
+        """Whether stdin is an open terminal."""
         return sys.stdin is not None and not sys.stdin.closed and sys.stdin.isatty()
 
     def piped(self, most_bytes: int, *, beside_argument: bool) -> bytes | None:
-        """All of stdin when it is a pipe or a file, or so much of it; beside an argument nothing else is read: it may
-        never end (cron).
+        """Read up to `most_bytes` from stdin, or return None if it is closed or a terminal.
+
+        Set `beside_argument` if an argument already supplies input. Then only a pipe or regular file is read, because
+        other kinds of stdin may never reach EOF (e.g. under cron).
 
         Raises:
-            BadDataError: it cannot be read.
+            BadDataError: stdin cannot be read.
         """
         if sys.stdin is None or sys.stdin.closed or sys.stdin.isatty():
             return None
@@ -152,20 +153,23 @@ class Console:
         if beside_argument and not (stat.S_ISFIFO(mode) or stat.S_ISREG(mode)):
             return None
         if not stat.S_ISREG(mode) and not select.select([sys.stdin], [], [], SLOW_STDIN_SECONDS)[0]:
-            self.say("waiting for text on stdin (--no-stdin does without)")
+            self.say("waiting for input on stdin (use --no-stdin to skip)")
         try:
             return sys.stdin.buffer.read(most_bytes)
         except OSError as error:
-            raise BadDataError(f"stdin cannot be read: {error.strerror}", "ls -lL /dev/stdin") from None
+            raise BadDataError(f"cannot read stdin: {error.strerror}", "ls -lL /dev/stdin") from None
 
     def typed(self) -> Iterator[str]:
-        """Line after line that a person types, until Ctrl-D. Ctrl-C gives `CLEARED`; twice in a second it leaves."""
+        """Yield interactive input lines until Ctrl-D.
+
+        Ctrl-C yields `CANCELED_LINE`; a second Ctrl-C within one second raises KeyboardInterrupt.
+        """
         with suppress(ImportError):
             import readline  # noqa: F401 - gives input() its editing and history
-        last = 0.0
+        last_interrupt = 0.0
         while True:
             try:
-                if not self.on_terminal:  # there is the answer, and nothing else
+                if not self.on_terminal:  # keep the prompt out of redirected stdout
                     self.err.write("> ")
                     self.err.flush()
                 yield input("> " if self.on_terminal else "")
@@ -174,20 +178,20 @@ class Console:
                 return
             except KeyboardInterrupt:
                 self.say("")
-                if time.monotonic() - last < 1:
+                if time.monotonic() - last_interrupt < 1:
                     raise
-                last = time.monotonic()
+                last_interrupt = time.monotonic()
                 yield CLEARED
 
-    # -- talk ---------------------------------------------------------------------------------------------------------
+    # -- stderr -------------------------------------------------------------------------------------------------------
 
     def say(self, line: str) -> None:
-        """One line for the person, on stderr."""
+        """Print a sanitized message to stderr."""
         self._clear_progress()
         print(visible(line), file=self.err, flush=True)
 
     def progress(self, line: str) -> None:
-        """Where a wait stands: redrawn in place on a terminal, one line for each change elsewhere."""
+        """Show progress on stderr: updated in place on a terminal, otherwise one line per change."""
         line = visible(line)
         if line == self._progress:
             return
@@ -201,24 +205,24 @@ class Console:
             self._progress = line
 
     def end_progress(self) -> None:
-        """The wait is over: nothing of it stays on a terminal's line."""
+        """Erase the progress line and reset the progress state."""
         self._clear_progress()
         self._progress = ""
 
     def error(self, error: ExoError, *, machine: bool = False) -> None:
-        """`error:` with what failed, then its hints; as one line of JSON when a machine reads."""
+        """Print an error and its hints to stderr, as one line of JSON if `machine` is set."""
         self._clear_progress()
         causes = causes_of(error) if self.verbose else []
         if machine:
-            told = described(error) | ({"causes": causes} if causes else {})
-            print(json_text({"error": told}), file=self.err, flush=True)
+            payload = described(error) | ({"causes": causes} if causes else {})
+            print(json_text({"error": payload}), file=self.err, flush=True)
             return
-        first, *evidence = error.message.split("\n")
+        summary, *details = error.message.split("\n")
         lines = [
-            f"{self._paint('error:', 31)} {visible(first)}",
-            *(f"  {visible(line.removeprefix('  '))}" for line in evidence),
+            f"{self._paint('error:', 31)} {visible(summary)}",
+            *(f"  {visible(line.removeprefix('  '))}" for line in details),
         ]
-        lines += [f"{self._paint('caused by:', 31)} {visible(each)}" for each in causes]
+        lines += [f"{self._paint('caused by:', 31)} {visible(cause)}" for cause in causes]
         lines += [f"{self._paint('hint:', 36)} {visible(hint)}" for hint in error.hints[:2]]
         print("\n".join(lines), file=self.err, flush=True)
 
@@ -227,7 +231,7 @@ class Console:
 
     @property
     def redraws(self) -> bool:
-        """Whether a person sees stderr, on a terminal that can draw a line anew."""
+        """Whether stderr is a terminal that can update a line in place."""
         return self.err.isatty() and os.environ.get("TERM") != "dumb"
 
     def _clear_progress(self) -> None:
@@ -244,7 +248,7 @@ class Console:
 
 
 def described(error: ExoError) -> dict[str, Any]:
-    """An error as scripts get it."""
+    """Convert an error to its JSON representation."""
     return {
         "code": error.code,
         "exit": int(error.exit_code),
@@ -255,7 +259,7 @@ def described(error: ExoError) -> dict[str, Any]:
 
 
 def causes_of(error: BaseException) -> list[str]:
-    """What led to an error, the nearest first; also what its message was made without."""
+    """Format the exception chain, direct cause first, including context suppressed by `from None`."""
     causes: list[str] = []
     cause = error.__cause__ or error.__context__
     while cause is not None:

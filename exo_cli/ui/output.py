@@ -1,9 +1,8 @@
-"""Showing: an answer of a node in the format that was asked for. The one place that knows all formats.
+"""Render node responses in the selected output format.
 
-`json` is the whole document, `jsonl` an object an item, `name` what other commands take back, `value` what stands at a
-path in each item, and the others are tables. `--fields` chooses what tables and `jsonl` have of an item.
-
-Picking: parts of an item by their paths (`usage.tokens`). Pure, as views are.
+`json` prints the whole document, `jsonl` one object per item, `name` identifiers that other commands accept, and
+`value` one field of each item. The other formats are tables. `--fields` selects fields by dotted path (`usage.tokens`)
+for tables and `jsonl`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,33 +19,33 @@ _SAID = 12
 
 
 def check(paths: Sequence[str], known: Sequence[str], hint: str, source: str = "") -> None:
-    """Raises UsageError: a path begins with no known field. Where none is known, any may be there.
+    """Raise UsageError if a path starts with an unknown field. An empty `known_fields` accepts every path.
 
-    `source` says where the paths are from, if nobody typed them.
+    `source` is appended to the message to identify paths that did not come from the command line.
     """
     for path in paths:
         if known and (name := path.partition(".")[0]) not in known:
-            like = [each for each in known if name.lower() in each] or known
-            said = ", ".join(dict.fromkeys(like[:_SAID])) + (", ..." if len(like) > _SAID else "")
-            raise UsageError(f"there is no field {name!a}, but {said}{source}", hint)
+            suggestions = [field for field in known if name.lower() in field] or known
+            available = ", ".join(dict.fromkeys(suggestions[:_SAID])) + (", ..." if len(suggestions) > _SAID else "")
+            raise UsageError(f"unknown field {name!a}{source}; available fields: {available}", hint)
 
 
 def picked(item: dict[str, Any], paths: Sequence[str]) -> dict[str, Any]:
-    """The item with nothing but these parts."""
+    """Return the item's values at `paths`, keyed by path."""
     return {path: at(item, path) for path in paths}
 
 
 def table(items: Sequence[dict[str, Any]], paths: Sequence[str]) -> Table:
-    """A column for each path."""
+    """Build a table with one column per field path."""
     rows = (tuple(views.cell(path, at(item, path)) for path in paths) for item in items)
     return Table(tuple(path.upper() for path in paths), tuple(rows))
 
 
 def raw(item: dict[str, Any], path: str) -> Iterator[str]:
-    """What stands there as lines for a script: of a list one for each value, and an empty one where nothing does.
+    """Format the value at `path` for `-o value`: one line per list element, or an empty line if it is missing.
 
     Raises:
-        UsageError: it is an object, which is no line.
+        UsageError: the value is an object.
     """
     return _lines(at(item, path), path)
 
@@ -54,11 +53,11 @@ def raw(item: dict[str, Any], path: str) -> Iterator[str]:
 def _lines(part: object, path: str) -> Iterator[str]:
     match part:
         case list():
-            for each in cast("list[object]", part):
-                yield from _lines(each, path)
+            for element in cast("list[object]", part):
+                yield from _lines(element, path)
         case dict():
             keys = ", ".join(map(str, cast("dict[str, object]", part)))
-            raise UsageError(f"value=.{path} is an object: it has {keys or 'nothing'}", "exo help output")
+            raise UsageError(f"value=.{path} is an object (fields: {keys or 'none'})", "exo help output")
         case None:
             yield ""
         case str():
@@ -73,10 +72,10 @@ TABLES = frozenset({Format.TABLE, Format.PLAIN, Format.WIDE})
 
 
 class Showing:
-    """The terminal, and how answers are to be written there. `path` is that of `-o value=PATH`."""
+    """Prints node responses according to the output options. `path` is the PATH of `-o value=PATH`."""
 
     def __init__(self, console: Console) -> None:
-        """Start with nothing chosen: the format follows from the stream."""
+        """Start with the default output options."""
         self.console = console
         self.output: Format | None = None
         self.path = ""
@@ -85,25 +84,28 @@ class Showing:
 
     @property
     def format(self) -> Format:
-        """How an answer is to be written."""
+        """The selected output format, or the default for stdout."""
         return self.output or (Format.TABLE if self.console.on_terminal else Format.PLAIN)
 
     @property
     def takes_summary(self) -> bool:
-        """Whether a command may say it in its own way: nobody asked for a shape or for fields."""
+        """Whether a command may print a custom summary: the format is `table` or `plain`, without `--fields`."""
         return self.format in {Format.TABLE, Format.PLAIN} and not self.fields
 
     @property
     def is_cut(self) -> bool:
-        """Whether lines end where the terminal does."""
+        """Whether lines are truncated to the terminal width."""
         return self.format is Format.TABLE
 
     def format_among(self, own: Own, *, is_given: bool) -> Own:
-        """The format of a command with formats of its own: that of all commands, where no other `is_given` with it."""
+        """Resolve the output format of a command that has its own format enum.
+
+        Use the global format if the enum supports it, unless `own` was set explicitly (`is_given`).
+        """
         return type(own)(self.output) if not is_given and self.output in set(type(own)) else own
 
     def show_list(self, kind: views.Kind, reply: Message, nothing: str = "") -> None:
-        """A list in the chosen format; `nothing` is said on a terminal when it is empty."""
+        """Print the reply's items. On a terminal, the message `nothing` replaces an empty table."""
         items: list[Message] = reply.get("items") or []
         if self.format is Format.JSON:
             self.console.document(views.list_document(kind, reply.get("revision"), items))
@@ -119,7 +121,7 @@ class Showing:
             self.console.say(nothing)
 
     def show_item(self, kind: views.Kind, reply: Message) -> None:
-        """A single thing in the chosen format; tables give a row to each of its fields."""
+        """Print the reply's single item. Table formats print one row per field."""
         item: Message = reply.get("item") or {}
         if self.format is Format.JSON:
             self.console.document(views.item_document(kind.document, reply.get("revision"), item))
@@ -130,25 +132,25 @@ class Showing:
             self.console.table(rows, headers=False, plain=not self.is_cut)
 
     def show_word(self, kind: views.Kind, reply: Message, name: str) -> None:
-        """One field of the item alone, for `$(exo ...)`; documents and names where they were asked for."""
+        """Print only the field `name`, for `$(exo ...)`, unless `--fields` or a non-table format is selected."""
         if self.format in TABLES and not self.fields:
             self.console.data(visible(str(reply["item"][name])))
         else:
             self.show_item(kind, reply)
 
     def lines(self, items: Iterable[object]) -> None:
-        """One JSON value a line."""
+        """Print each item as one line of JSON."""
         for item in items:
             self.console.json_line(item)
 
     def _show_each(self, kind: views.Kind, items: Sequence[Message]) -> None:
-        """The formats that are lines for each item."""
+        """Print items in a line-oriented format: `jsonl`, `name` or `value`."""
         if self.format is Format.JSONL:
             self.lines(map(self.picked, items))
             return
         for item in items:
             if self.format is Format.NAME:
-                if item.get(kind.key) is not None:  # what is only planned has no name yet
+                if item.get(kind.key) is not None:  # dry-run items have no ID yet
                     self.console.data(visible(views.line_name(kind, item)))
                 continue
 
@@ -156,15 +158,13 @@ class Showing:
                 self.console.data(line)
 
     def _check_path(self, document: str) -> None:
-        """Raises UsageError: a list has no such field. Chosen for all commands, it was not held against this one."""
+        """Raise UsageError if the list schema lacks the `-o value` field. A global `-o` is not validated earlier."""
         from exo_cli.schemas import fields_in
 
         check([self.path], fields_in(document), "exo help output")
 
-    # Most answers are shown whole, and need not wait for what takes them apart.
-
     def picked(self, item: Message) -> Message:
-        """What `--fields` chooses of an item; all of it where nothing was chosen."""
+        """Return the fields selected by `--fields`, or the whole item by default."""
         if not self.fields:
             return item
 

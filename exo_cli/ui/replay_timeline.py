@@ -1,14 +1,4 @@
-"""A timeline of lanes for a terminal: a row a lane, a column some records, a letter what most of them saw.
-
-A page of lanes for a browser: one file that asks nothing of any network, and in which only its own script runs.
-
-What comes from a log stands in it as data alone: the script reads it as JSON, and makes text and attributes of it. The
-policy in the page's head names the script and the style by their hashes, so nothing else would run if it got in.
-
-Lanes to draw: what of each span lies in the records that are drawn, cut where something begins or ends to be wrong.
-
-Both drawings stand on it: lines for a terminal, and a page.
-"""
+"""Render a replay timeline, with one lane per node, instance and runner, as text or as an HTML page."""
 
 import base64
 import hashlib
@@ -30,7 +20,7 @@ from exo_cli.ui.views import Item
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """A part of a span, in records [begin, end), and the kinds of finding that hold in all of it."""
+    """The records [begin, end) of a status span, with the kinds of finding that apply throughout."""
 
     span: Item
     begin: int
@@ -39,45 +29,58 @@ class Stretch:
 
 
 def stretches(lanes: Item, lane: Item) -> Iterator[Stretch]:
-    """The stretches of one of the lanes, in their order."""
-    first, beyond = lanes["first_index"], lanes["last_index"] + 1
+    """Clip a lane's spans to the timeline's range and split them wherever a finding starts or ends."""
+    first, range_end = lanes["first_index"], lanes["last_index"] + 1
     for span in lane["spans"]:
         begin = max(span["from_index"], first)
-        end = beyond if span["to_index"] is None else min(span["to_index"], beyond)
-        held = [(each["kind"], *_held(each)) for each in span["findings"]]
-        cuts = {begin, end, *(cut for _, *both in held for cut in both if cut is not None and begin < cut < end)}
-        borders = sorted(cuts) if begin < end else []
-        for left, right in pairwise(borders):
-            kinds = (kind for kind, since, until in held if since <= left and (until is None or right <= until))
+        end = range_end if span["to_index"] is None else min(span["to_index"], range_end)
+        finding_ranges = [(finding["kind"], *_held(finding)) for finding in span["findings"]]
+        cuts = {
+            begin,
+            end,
+            *(cut for _, *bounds in finding_ranges for cut in bounds if cut is not None and begin < cut < end),
+        }
+        boundaries = sorted(cuts) if begin < end else []
+        for left, right in pairwise(boundaries):
+            kinds = (
+                kind for kind, since, until in finding_ranges if since <= left and (until is None or right <= until)
+            )
             yield Stretch(span, left, right, tuple(dict.fromkeys(kinds)))
 
 
 def drawn_findings(lanes: Item, findings: Sequence[Item]) -> list[Item]:
-    """Those that hold in what is drawn."""
+    """Return the findings that overlap the timeline's record range."""
     first, last = lanes["first_index"], lanes["last_index"]
-    held = [(each, *_held(each)) for each in findings]
-    return [each for each, since, until in held if since <= last and (until is None or until > first)]
+    finding_ranges = [(finding, *_held(finding)) for finding in findings]
+    return [finding for finding, since, until in finding_ranges if since <= last and (until is None or until > first)]
 
 
 def _held(finding: Item) -> tuple[int, int | None]:
-    """From which record to before which one."""
+    """Return a finding's half-open record range. The end is None if the finding is unresolved."""
     since = finding["since_index"]
     return since, over_at(since, finding["until_index"])
 
 
+# Identifies files that `--html` may overwrite, including those from earlier releases. Do not change it.
 MARK: Final = b"<!doctype html><!-- a page of exo replay -->"
 
 
 def page(name: str, lanes: Item, findings: Sequence[Item]) -> str:
-    """The page, in ASCII. `name` is what the log is called."""
+    """Render the timeline as a self-contained ASCII HTML page titled `name`.
+
+    Log content is embedded only as JSON data. The Content Security Policy blocks network requests and allows only the
+    page's own script and style, by hash, so injected markup could not run.
+    """
     style, script = _part("replay.css"), _part("replay.js")
     policy = (
         f"default-src 'none'; script-src '{_hash(script)}'; style-src '{_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
     )
     title = html.escape(visible(name)).encode("ascii", "xmlcharrefreplace").decode()
-    told = _json(_harmless(_data(lanes, findings)))
-    return Template(_part("replay.html")).substitute(policy=policy, title=title, style=style, script=script, data=told)
+    payload = _json(_harmless(_data(lanes, findings)))
+    return Template(_part("replay.html")).substitute(
+        policy=policy, title=title, style=style, script=script, data=payload
+    )
 
 
 def _part(name: str) -> str:
@@ -89,19 +92,19 @@ def _hash(text: str) -> str:
 
 
 def _data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]:
-    drawn = drawn_findings(lanes, findings)
-    plain = ("kind", "id", "since_index", "until_index", "why", "remedy", "look")
+    in_range = drawn_findings(lanes, findings)
+    finding_keys = ("kind", "id", "since_index", "until_index", "why", "remedy", "look")
     return {
         **{key: lanes[key] for key in ("first_index", "last_index", "first_at", "last_at", "left_out")},
         "lanes": [
             {
                 **{key: lane[key] for key in ("sort", "id", "of", "refused")},
-                "stretches": [_stretch(each) for each in stretches(lanes, lane)],
+                "stretches": [_stretch(entry) for entry in stretches(lanes, lane)],
             }
             for lane in lanes["lanes"]
         ],
-        "findings": [{key: each.get(key) for key in plain} for each in drawn],
-        "elsewhere": len(findings) - len(drawn),
+        "findings": [{key: entry.get(key) for key in finding_keys} for entry in in_range],
+        "elsewhere": len(findings) - len(in_range),
     }
 
 
@@ -111,18 +114,18 @@ def _stretch(stretch: Stretch) -> dict[str, object]:
 
 
 def _harmless(value: object) -> object:
-    """What a person would be misled by is written out, as on a terminal: marks that turn text round, or hide."""
+    """Recursively escape control, bidirectional and invisible characters in a JSON value."""
     if isinstance(value, str):
         return visible(value)
     if isinstance(value, dict):
-        return {key: _harmless(each) for key, each in cast("dict[str, object]", value).items()}
+        return {key: _harmless(child) for key, child in cast("dict[str, object]", value).items()}
     if isinstance(value, list | tuple):
-        return [_harmless(each) for each in cast("Sequence[object]", value)]
+        return [_harmless(child) for child in cast("Sequence[object]", value)]
     return value
 
 
 def _json(value: object) -> str:
-    """JSON in ASCII (so U+2028 and U+2029 are escaped) that holds nothing which could end or open an element."""
+    """Serialize as ASCII JSON (escaping U+2028 and U+2029) that cannot open or close an HTML element."""
     text = json.dumps(value, ensure_ascii=True, separators=(",", ":"))
     return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
 
@@ -133,13 +136,13 @@ _LEAST_COLUMNS, _GAP = 10, "  "
 
 
 class Ink(NamedTuple):
-    """How a status is drawn: its letter, and its colour as a terminal takes it."""
+    """The letter and ANSI color code that represent a status."""
 
     letter: str
     color: str
 
 
-# The statuses in the order in which a runner has them, which is also that of the legend.
+# In runner lifecycle order, which is also the legend order.
 INKS: Final[Mapping[str, Ink]] = {
     "Present": Ink("=", "90"),
     "Placed": Ink("-", "34"),
@@ -158,15 +161,15 @@ _OTHER, _STALE_INK, _REFUSED_INK = Ink("?", "0"), Ink(STALE, "7;31"), Ink(REFUSE
 
 
 def timeline(lanes: Item, findings: Sequence[Item], *, width: int, color: bool) -> Iterator[str]:
-    """The lines: a row a lane, the axis, the legend, what is wrong, and how much is left out."""
+    """Yield the terminal timeline: one row per lane, the axis, the legend, findings and omissions."""
     names = [_name(lane) for lane in lanes["lanes"]]
-    room = min(max((len(each) for each in names), default=0), max(8, width // 3))
-    columns = max(_LEAST_COLUMNS, width - room - len(_GAP))
+    label_width = min(max((len(label) for label in names), default=0), max(8, width // 3))
+    columns = max(_LEAST_COLUMNS, width - label_width - len(_GAP))
     rows = [_row(lanes, lane, columns) for lane in lanes["lanes"]]
     for name, row in zip(names, rows, strict=True):
-        yield (fitted(name, room) + _GAP + _painted(row, color=color)).rstrip()
+        yield (fitted(name, label_width) + _GAP + _painted(row, color=color)).rstrip()
     for line in _axis(lanes, columns):
-        yield f"{' ' * room}{_GAP}{line}"
+        yield f"{' ' * label_width}{_GAP}{line}"
     if rows:
         yield ""
         yield from _legend(rows, width, color=color)
@@ -180,37 +183,37 @@ def _name(lane: Item) -> str:
 
 
 def _row(lanes: Item, lane: Item, columns: int) -> list[Ink | None]:
-    """In each column what fills most of it; but what is wrong is never hidden, nor is a failure."""
+    """Choose each column's glyph: findings and failures first, otherwise the status that covers most of it."""
     first, records = lanes["first_index"], lanes["last_index"] - lanes["first_index"] + 1
-    most: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
+    best_priority: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
     row: list[Ink | None] = [None] * columns
-    for each in stretches(lanes, lane):
-        left, right = ((edge - first) * columns / records for edge in (each.begin, each.end))
-        status = each.span["status"]
+    for segment in stretches(lanes, lane):
+        left, right = ((edge - first) * columns / records for edge in (segment.begin, segment.end))
+        status = segment.span["status"]
         for column in range(int(left), min(columns, int(right) + (right > int(right)))):
-            share = min(right, column + 1) - max(left, column)
-            rank = (bool(each.stale), status == "Failed", share)
-            if rank > most[column]:
-                most[column] = rank
-                # Every other letter stays, to tell what it is that is stale.
-                ink = INKS.get(status, _OTHER)
-                row[column] = _STALE_INK if each.stale and (column - int(left)) % 2 == 0 else ink
-    for mark in lane["refused"]:
-        row[min(columns - 1, max(0, int((mark["index"] - first) * columns / records)))] = _REFUSED_INK
+            coverage = min(right, column + 1) - max(left, column)
+            priority = (bool(segment.stale), status == "Failed", coverage)
+            if priority > best_priority[column]:
+                best_priority[column] = priority
+                # Alternate with the status letter so that the stale status remains readable.
+                glyph = INKS.get(status, _OTHER)
+                row[column] = _STALE_INK if segment.stale and (column - int(left)) % 2 == 0 else glyph
+    for rejection in lane["refused"]:
+        row[min(columns - 1, max(0, int((rejection["index"] - first) * columns / records)))] = _REFUSED_INK
     return row
 
 
 def _painted(row: Sequence[Ink | None], *, color: bool) -> str:
     if not color:
-        return "".join(ink.letter if ink else " " for ink in row)
+        return "".join(glyph.letter if glyph else " " for glyph in row)
     pieces: list[str] = []
-    now: Ink | None = None
-    for ink in row:
-        if ink != now:
-            pieces.append(("\x1b[0m" if now else "") + (f"\x1b[{ink.color}m" if ink else ""))
-            now = ink
-        pieces.append(ink.letter if ink else " ")
-    return "".join(pieces) + ("\x1b[0m" if now else "")
+    current: Ink | None = None
+    for glyph in row:
+        if glyph != current:
+            pieces.append(("\x1b[0m" if current else "") + (f"\x1b[{glyph.color}m" if glyph else ""))
+            current = glyph
+        pieces.append(glyph.letter if glyph else " ")
+    return "".join(pieces) + ("\x1b[0m" if current else "")
 
 
 def _axis(lanes: Item, columns: int) -> Iterator[str]:
@@ -222,30 +225,30 @@ def _axis(lanes: Item, columns: int) -> Iterator[str]:
 
 
 def _legend(rows: Sequence[Sequence[Ink | None]], width: int, *, color: bool) -> Iterator[str]:
-    used = {ink for row in rows for ink in row if ink is not None}
-    known = [*INKS.items(), ("other", _OTHER), ("stale", _STALE_INK), ("report refused", _REFUSED_INK)]
-    line, taken = "", 0
-    for name, ink in known:
-        if ink not in used:
+    used = {glyph for row in rows for glyph in row if glyph is not None}
+    entries = [*INKS.items(), ("other", _OTHER), ("stale", _STALE_INK), ("report rejected", _REFUSED_INK)]
+    line, line_width = "", 0
+    for name, glyph in entries:
+        if glyph not in used:
             continue
-        cells = 2 + len(name)
-        if taken and taken + len(_GAP) + cells > width:
+        entry_width = 2 + len(name)
+        if line_width and line_width + len(_GAP) + entry_width > width:
             yield line
-            line, taken = "", 0
-        line += (_GAP if taken else "") + f"{_painted([ink], color=color)} {name}"
-        taken += cells + (len(_GAP) if taken else 0)
+            line, line_width = "", 0
+        line += (_GAP if line_width else "") + f"{_painted([glyph], color=color)} {name}"
+        line_width += entry_width + (len(_GAP) if line_width else 0)
     yield line
 
 
 def _told(lanes: Item, findings: Sequence[Item]) -> Iterator[str]:
-    drawn = drawn_findings(lanes, findings)
-    if drawn:
-        yield f"\nfindings: {len(drawn)}"
-    for each in drawn:
-        over = "" if each["until_index"] is None else f", until {each['until_index']}"
-        yield finding_line(each) + over
-        yield from (visible(f"  {line}") for line in advice_lines(each))
-    if elsewhere := len(findings) - len(drawn):
-        yield f"\nfindings outside of these records: {elsewhere}"
+    in_range = drawn_findings(lanes, findings)
+    if in_range:
+        yield f"\nfindings: {len(in_range)}"
+    for finding in in_range:
+        until = "" if finding["until_index"] is None else f", until {finding['until_index']}"
+        yield finding_line(finding) + until
+        yield from (visible(f"  {line}") for line in advice_lines(finding))
+    if out_of_range := len(findings) - len(in_range):
+        yield f"\nfindings outside this range: {out_of_range}"
     if lanes["left_out"]:
-        yield f"\nleft out: the {lanes['left_out']} oldest spans that are over (--from and --to draw a part of the log)"
+        yield f"\nomitted: the {lanes['left_out']} oldest finished spans (use --from and --to to select a range)"

@@ -1,6 +1,6 @@
-"""Roff: text as man(7) takes it, and a page of it as text again, for where there is no `man`. Pure.
+"""Escape text for man(7), and render man pages as plain text on systems without `man`.
 
-Of the requests it reads those that our own pages have, and no more.
+The renderer supports only the roff requests that our own pages use.
 """
 
 import re
@@ -13,16 +13,16 @@ _WORD = re.compile(r'"([^"]*)"|(\S+)')
 
 
 def plain(page: str) -> str:
-    """The text of a page."""
-    text = _Text()
+    """Render a man page's roff source as plain text."""
+    renderer = _Text()
     for line in page.splitlines():
         if line.startswith(".") and not line.startswith('.\\"'):
             name, _, rest = line[1:].partition(" ")
-            text.obey(name, [quoted or word for quoted, word in _WORD.findall(rest)])
+            renderer.obey(name, [quoted or word for quoted, word in _WORD.findall(rest)])
         elif not line.startswith("."):
-            text.add(_unescaped(line))
-    text.end()
-    return "\n".join(text.lines).strip("\n") + "\n"
+            renderer.add(_unescaped(line))
+    renderer.end()
+    return "\n".join(renderer.lines).strip("\n") + "\n"
 
 
 def _unescaped(text: str) -> str:
@@ -30,7 +30,7 @@ def _unescaped(text: str) -> str:
 
 
 class _Text:
-    """Lines so far, and the paragraph that is being filled; `tag` stands before it, outside of it."""
+    """Accumulates rendered lines and the paragraph that is being filled."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -39,7 +39,7 @@ class _Text:
         self._awaits_tag, self._fills = False, True
 
     def obey(self, name: str, words: list[str]) -> None:
-        """Carry out a request."""
+        """Apply a roff request or macro, such as `.SH` or `.TP`."""
         if name in {"SH", "SS"}:
             self.end()
             self._indent = 7
@@ -56,7 +56,7 @@ class _Text:
             self.add(_unescaped((" " if len(name) == 1 else "").join(words)))
 
     def add(self, text: str) -> None:
-        """Take a line of text: a tag, a line as it is, or words to fill a paragraph with."""
+        """Add a text line as a `.TP` tag, as part of the current paragraph, or verbatim in no-fill mode."""
         if self._awaits_tag:
             self.lines.append(" " * 7 + text)
             self._indent, self._awaits_tag = 14, False
@@ -66,7 +66,7 @@ class _Text:
             self.lines.append((" " * self._indent + text).rstrip())
 
     def end(self) -> None:
-        """The paragraph is whole."""
+        """Wrap the pending paragraph and append it to the output."""
         if self._words:
             indent = " " * self._indent
             text = " ".join(self._words)
@@ -77,15 +77,22 @@ class _Text:
 
 
 def escaped(text: str) -> str:
-    """Text as man(7) takes it: nothing of it is read as a request or turned into another character."""
-    for plain, safe in (("\\", "\\e"), ("-", "\\-"), ("'", "\\(aq"), ("`", "\\(ga"), ("^", "\\(ha"), ("~", "\\(ti")):
-        text = text.replace(plain, safe)
+    """Escape text so that roff neither interprets it as a request nor substitutes typographic characters."""
+    for character, escape in (
+        ("\\", "\\e"),
+        ("-", "\\-"),
+        ("'", "\\(aq"),
+        ("`", "\\(ga"),
+        ("^", "\\(ha"),
+        ("~", "\\(ti"),
+    ):
+        text = text.replace(character, escape)
     text = text.replace('"', "\\(dq")
     return "\n".join("\\&" + line if line[:1] in {".", "'"} else line for line in text.split("\n"))
 
 
 def paragraphs(text: str) -> list[str]:
-    """Blocks between blank lines as paragraphs."""
+    """Convert blocks separated by blank lines to escaped roff paragraphs."""
     lines: list[str] = []
     for block in text.strip().split("\n\n"):
         lines += [".PP", *(escaped(line.strip()) for line in block.split("\n"))]

@@ -1,7 +1,4 @@
-"""The screen: a terminal that is drawn as a whole, and the keys that are pressed at it.
-
-It is given back as it was, however the block ends.
-"""
+"""Full-screen terminal drawing and keyboard input."""
 
 import math
 import os
@@ -18,9 +15,9 @@ from types import TracebackType
 from typing import Any, Final
 
 _HEEDED: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
-_LOOK_SECONDS: Final = 0.2  # at the size; a signal would tell at once, but from the middle of anything
+_LOOK_SECONDS: Final = 0.2  # SIGWINCH would be faster, but could interrupt any code
 _ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
-# What a terminal sends for a key that has no letter: control sequences of ECMA-48, and those of application mode.
+# Special keys arrive as ECMA-48 control sequences or application-mode sequences.
 _SEQUENCE: Final = re.compile(r"\x1b(\[[0-9;]*[@-~]|O[A-Z])")
 _KEYS: Final = {
     "\x1b[A": "up", "\x1b[B": "down", "\x1b[C": "right", "\x1b[D": "left",
@@ -32,12 +29,13 @@ _KEYS: Final = {
 
 
 class Screen:
-    """The terminal of this process, for as long as the block lasts: also a signal that ends it, or stops it for a
-    while, finds it given back.
+    """Context manager for the terminal's alternate screen.
+
+    The terminal is restored on exit, and also when a signal terminates or suspends the process.
     """
 
     def __init__(self) -> None:
-        """Nothing is drawn yet."""
+        """Initialize without changing the terminal."""
         self._fd, self._before, self._pressed = sys.stdin.fileno(), list[Any](), ""
         self._drawn: Sequence[str] = ("",)
         self._size = 0, 0
@@ -45,23 +43,23 @@ class Screen:
 
     @staticmethod
     def is_there() -> bool:
-        """Whether there is one on both sides: to draw on, and to press keys at."""
+        """Return whether stdin and stdout are terminals that support full-screen mode."""
         return sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
 
     def __enter__(self) -> "Screen":
-        """Take it."""
+        """Save the terminal settings, install signal handlers and enter the alternate screen."""
         self._before = termios.tcgetattr(self._fd)
-        for number in _HEEDED:
-            self._handlers[number] = signal.signal(number, self._heed)
+        for signum in _HEEDED:
+            self._handlers[signum] = signal.signal(signum, self._heed)
         self._take()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Give it back."""
-        for number, handler in self._handlers.items():
-            signal.signal(number, handler)
+        """Restore the signal handlers and the terminal."""
+        for signum, handler in self._handlers.items():
+            signal.signal(signum, handler)
         self._give_back()
 
     def _take(self) -> None:
@@ -69,13 +67,13 @@ class Screen:
         self._write(_ENTER)
 
     def _give_back(self) -> None:
-        # Where it is gone, there is nothing to give back.
+        # The terminal may have disconnected.
         with suppress(OSError, termios.error):
             self._write(_LEAVE)
             termios.tcsetattr(self._fd, termios.TCSADRAIN, self._before)
 
     def _heed(self, number: int, _frame: object) -> None:
-        """Do what the signal does by itself; whoever goes on after it has the screen as it was."""
+        """Restore the terminal and run the signal's default action. Redraw if the process resumes."""
         self._give_back()
         signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)
@@ -84,48 +82,48 @@ class Screen:
         self.draw(self._drawn)
 
     def measure(self) -> tuple[int, int]:
-        """Columns and lines, as they are now; the next drawing is for these."""
-        # Asked of the terminal: COLUMNS and LINES, where somebody exports them, do not follow it.
-        found = os.get_terminal_size(sys.stdout.fileno())
-        self._size = max(20, found.columns), max(6, found.lines)
+        """Return the current (columns, lines) and record them for resize detection."""
+        # Query the terminal, because exported COLUMNS and LINES variables do not track resizes.
+        size = os.get_terminal_size(sys.stdout.fileno())
+        self._size = max(20, size.columns), max(6, size.lines)
         return self._size
 
     def draw(self, lines: Sequence[str]) -> None:
-        """These lines, from the top; the rest is empty. They have to fit, and be harmless."""
+        """Replace the screen contents with `lines`, which must fit and be sanitized."""
         self._drawn = lines
         self._write("\x1b[H" + "".join(f"{line}\x1b[0m\x1b[K\r\n" for line in lines[:-1]) + f"{lines[-1]}\x1b[0m\x1b[J")
 
     @contextmanager
     def lent(self) -> Iterator[None]:
-        """Give the terminal back for as long as the block lasts, to another program."""
-        before = self._before
+        """Restore the terminal temporarily so that another program can use it."""
+        saved_termios = self._before
         self.__exit__(None, None, None)
         try:
             yield
         finally:
             self.__enter__()
-            self._before = before  # whatever a program leaves that was killed
+            self._before = saved_termios  # ignore settings left behind by a killed program
 
     def key(self, seconds: float = math.inf) -> str:
-        """The next key: a letter, or the name of one that has none; `gone` when nobody is there any more.
+        """Wait for a key and return its character or name, or "gone" at EOF.
 
-        Nothing when so many seconds are over, or the screen has another size than was measured: draw it again.
+        Return "" on timeout, resize or an unknown key sequence; the caller should then redraw.
         """
-        size, end = self._size, time.monotonic() + seconds
+        size, deadline = self._size, time.monotonic() + seconds
         while not self._pressed and not select.select([self._fd], [], [], min(seconds, _LOOK_SECONDS))[0]:
-            if self.measure() != size or time.monotonic() >= end:
+            if self.measure() != size or time.monotonic() >= deadline:
                 return ""
         if not self._pressed:
             self._pressed = os.read(self._fd, 1024).decode(errors="replace")
         if not self._pressed:
             return "gone"
-        found = _SEQUENCE.match(self._pressed)
-        raw = found[0] if found is not None else self._pressed[0]
+        match = _SEQUENCE.match(self._pressed)
+        raw = match[0] if match is not None else self._pressed[0]
         self._pressed = self._pressed[len(raw) :]
-        return _KEYS.get(raw, "" if found is not None else raw)
+        return _KEYS.get(raw, "" if match is not None else raw)
 
     def _write(self, text: str) -> None:
-        # Not through sys.stdout: a signal may come in the middle of it, and what heeds the signal writes as well.
-        left = text.encode(errors="replace")
-        while left:
-            left = left[os.write(sys.stdout.fileno(), left) :]
+        # Bypass sys.stdout: it is not reentrant, and the signal handler also writes.
+        remaining = text.encode(errors="replace")
+        while remaining:
+            remaining = remaining[os.write(sys.stdout.fileno(), remaining) :]

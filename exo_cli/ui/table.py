@@ -1,4 +1,4 @@
-"""Columns: text in a grid of letters. Pure: it knows how wide a letter is, and nothing of streams or colours."""
+"""Lay out text in columns, accounting for the display width of Unicode characters."""
 
 import unicodedata
 from collections.abc import Sequence
@@ -7,53 +7,56 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Rows of text under headers; `elastic` are the columns that give way when a terminal is too narrow."""
+    """Rows of text with headers.
+
+    `elastic` holds the indices of columns that shrink on a narrow terminal. `labels`, if set, replace `headers` on a
+    terminal; piped output always uses `headers`, which scripts depend on.
+    """
 
     headers: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
     elastic: frozenset[int] = field(default=frozenset[int]())
+    labels: tuple[str, ...] = ()
 
 
 def _cells(text: str) -> int:
-    """Columns that a text takes: wide letters take two, combining marks none."""
+    """Return the width in terminal cells: two for a wide character, zero for a combining mark."""
     if text.isascii():
         return len(text)
     return sum(
-        0 if unicodedata.combining(letter) else 1 + (unicodedata.east_asian_width(letter) in {"W", "F"})
-        for letter in text
+        0 if unicodedata.combining(char) else 1 + (unicodedata.east_asian_width(char) in {"W", "F"}) for char in text
     )
 
 
 def cut(text: str, width: int) -> str:
-    """The text in at most so many columns."""
-    cells, kept = 0, 0
-    for place, letter in enumerate(text):
-        cells += _cells(letter)
+    """Truncate text to at most `width` cells, ending with an ellipsis if it was shortened."""
+    cells, prefix_length = 0, 0
+    for index, char in enumerate(text):
+        cells += _cells(char)
         if cells < width:
-            kept = place + 1
+            prefix_length = index + 1
         elif cells > width:
-            return text[:kept] + "…"
+            return text[:prefix_length] + "…"
     return text
 
 
 def fitted(text: str, width: int) -> str:
-    """The text in so many columns: cut, or filled up."""
+    """Truncate or pad text to exactly `width` cells."""
     text = cut(text, width)
     return text + " " * (width - _cells(text))
 
 
 def aligned(rows: Sequence[tuple[str, ...]], elastic: frozenset[int], width: int | None) -> list[str]:
-    """Rows as lines, their columns two spaces apart; where `width` is too small, the elastic ones give way,
-    and after them the last ones."""
+    """Align rows in columns two spaces apart. To fit `width`, shrink the `elastic` columns, then truncate lines."""
     if not rows:
         return []
     widths = [max(_cells(row[column]) for row in rows) for column in range(len(rows[0]))]
     if width is not None:
-        over = sum(widths) + 2 * (len(widths) - 1) - width
-        for column in sorted(elastic, key=lambda each: -widths[each]):
-            taken = max(0, min(over, widths[column] - 8))
-            widths[column] -= taken
-            over -= taken
+        excess = sum(widths) + 2 * (len(widths) - 1) - width
+        for column in sorted(elastic, key=lambda index: -widths[index]):
+            reduction = max(0, min(excess, widths[column] - 8))
+            widths[column] -= reduction
+            excess -= reduction
     lines: list[str] = []
     for row in rows:
         cells = [fitted(cell, widths[column]) for column, cell in enumerate(row)]

@@ -1,6 +1,6 @@
-"""The top view: nodes, runners and requests at one moment, as lines of a screen. Pure.
+"""Render the `exo top` screen of nodes, runners and requests.
 
-What stands in it comes from other machines: every cell is made harmless here.
+The data comes from other machines, so every cell is sanitized here.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,8 +12,8 @@ from exo_cli.ui.console import visible
 from exo_cli.ui.table import aligned, cut
 from exo_cli.ui.views import TASK, Column, Item, Kind, runner_status, said, shown, table
 
-KEYS = "up/down: choose   l: logs   w: why   d: delete   r: replay from here   q: leave"
-PAGE_KEYS = "escape: back to the list   q: leave"
+KEYS = "up/down: select   l: logs   w: why   d: delete   r: replay from here   q: quit"
+PAGE_KEYS = "escape: back to the list   q: quit"
 _BOLD, _REVERSED, _RED = "\x1b[1m", "\x1b[7m", "\x1b[31m"
 
 
@@ -58,7 +58,7 @@ KINDS = (NODE, RUNNER, TASK)
 
 
 class Subject(NamedTuple):
-    """A thing in the list: `node`, `runner` or `task`, its id, and what is known of it."""
+    """A selectable row: its kind (`node`, `runner` or `task`), ID and data."""
 
     kind: str
     name: str
@@ -67,7 +67,10 @@ class Subject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """One moment. `page` is a text that was asked for instead of the list; `fault`: why there is nothing newer."""
+    """The data shown by one refresh of `exo top`.
+
+    `page` is a detail page, such as logs, shown instead of the tables. `error` is why the last refresh failed.
+    """
 
     cluster: Item = field(default_factory=dict[str, object])
     nodes: Sequence[Item] = ()
@@ -79,26 +82,26 @@ class Picture:
 
     @property
     def lists(self) -> tuple[tuple[Kind, Sequence[Item]], ...]:
-        """What is shown, in order; of nodes also what goes on there."""
-        return tuple(zip(KINDS, ([self._node(each) for each in self.nodes], self.runners, self.tasks), strict=True))
+        """The node, runner and task lists in display order, with activity totals added to each node."""
+        return tuple(zip(KINDS, ([self._node(node) for node in self.nodes], self.runners, self.tasks), strict=True))
 
     def _node(self, node: Item) -> Item:
-        there = [each for each in self.tasks if each.get("node_id") == node.get("node_id")]
-        runners = sum(each.get("node_id") == node.get("node_id") for each in self.runners)
-        return {**node, "runners": runners, "tasks": len(there), "tokens_per_second": _speed(there)}
+        node_tasks = [item for item in self.tasks if item.get("node_id") == node.get("node_id")]
+        runners = sum(item.get("node_id") == node.get("node_id") for item in self.runners)
+        return {**node, "runners": runners, "tasks": len(node_tasks), "tokens_per_second": _speed(node_tasks)}
 
     @property
     def subjects(self) -> list[Subject]:
-        """All that can be chosen."""
+        """All selectable rows in display order."""
         return [Subject(kind.name, str(item.get(kind.key)), item) for kind, items in self.lists for item in items]
 
 
 def _speed(tasks: Sequence[Item]) -> float:
-    return round(sum(each.get("tokens_per_second") or 0 for each in tasks), 1)
+    return round(sum(task.get("tokens_per_second") or 0 for task in tasks), 1)
 
 
 def head(picture: Picture) -> str:
-    """The cluster in one line."""
+    """Summarize the cluster's health, size and throughput in one line."""
     cluster = picture.cluster
     counts = ", ".join(f"{len(items)} {kind.name}{'s' * (len(items) != 1)}" for kind, items in picture.lists)
     return visible(
@@ -107,36 +110,39 @@ def head(picture: Picture) -> str:
 
 
 def top_lines(picture: Picture, chosen: Subject | None, columns: int, lines: int, foot: str) -> list[str]:
-    """As many lines as the screen has: the cluster, the lists with what is chosen among them, and the foot."""
-    begun = [_BOLD + cut(head(picture), columns), *_fault(picture, columns), ""]
+    """Render one screen: the header, the tables scrolled to the selected row, and the footer."""
+    header = [_BOLD + cut(head(picture), columns), *_fault(picture, columns), ""]
     body = list(_rows(picture, chosen, columns))
-    room, here = lines - len(begun) - 1, next((place for place, (_, is_here) in enumerate(body) if is_here), 0)
-    first = max(0, min(here - room // 2, len(body) - room))
-    shown_here = [text for text, _ in body[first : first + room]]
-    return [*begun, *shown_here, *[""] * (room - len(shown_here)), cut(visible(foot), columns)]
+    body_height, selected_index = (
+        lines - len(header) - 1,
+        next((index for index, (_, is_selected) in enumerate(body) if is_selected), 0),
+    )
+    first = max(0, min(selected_index - body_height // 2, len(body) - body_height))
+    viewport = [text for text, _ in body[first : first + body_height]]
+    return [*header, *viewport, *[""] * (body_height - len(viewport)), cut(visible(foot), columns)]
 
 
 def _rows(picture: Picture, chosen: Subject | None, columns: int) -> Iterator[tuple[str, bool]]:
-    """Each line, and whether it is what is chosen."""
+    """Yield each table line and whether it is the selected row."""
     for kind, items in picture.lists:
         if not items:
             continue
-        made = table(kind, items)
-        cells = [made.headers, *(tuple(map(visible, row)) for row in made.rows)]
-        first, *rest = aligned(cells, made.elastic, columns)
-        yield _BOLD + cut(first, columns), False
-        for item, line in zip(items, rest, strict=True):
-            is_here = chosen is not None and chosen[:2] == (kind.name, str(item.get(kind.key)))
-            yield (_REVERSED if is_here else "") + cut(line, columns), is_here
+        section = table(kind, items)
+        cells = [section.headers, *(tuple(map(visible, row)) for row in section.rows)]
+        header, *body = aligned(cells, section.elastic, columns)
+        yield _BOLD + cut(header, columns), False
+        for item, line in zip(items, body, strict=True):
+            is_selected = chosen is not None and chosen[:2] == (kind.name, str(item.get(kind.key)))
+            yield (_REVERSED if is_selected else "") + cut(line, columns), is_selected
         yield "", False
 
 
 def page_lines(picture: Picture, title: str, columns: int, lines: int) -> list[str]:
-    """The end of a text that was asked for, as many lines as the screen has."""
-    fault = _fault(picture, columns)
-    room = lines - 2 - len(fault)
-    text = [cut(visible(each), columns) for each in picture.page if each][-room:]
-    return [_BOLD + cut(visible(title), columns), *fault, *text, *[""] * (room - len(text)), PAGE_KEYS]
+    """Render one screen with the last lines of the detail page."""
+    error_lines = _fault(picture, columns)
+    body_height = lines - 2 - len(error_lines)
+    text = [cut(visible(line), columns) for line in picture.page if line][-body_height:]
+    return [_BOLD + cut(visible(title), columns), *error_lines, *text, *[""] * (body_height - len(text)), PAGE_KEYS]
 
 
 def _fault(picture: Picture, columns: int) -> list[str]:

@@ -1,9 +1,6 @@
-"""Views of models: on this machine, on every node, to be had, and to be run. Pure, as all views are.
+"""Table columns, summary lines and JSON envelopes for each resource kind.
 
-Views: answers of a node as tables and lines. Pure: no input or output, no clock, no decisions.
-
-A `Kind` says what a thing is called in documents, how it is named on a line, and which columns a table has. What is in
-the answers comes from nodes; nothing here trusts it to be there, and `console` makes it harmless.
+All functions are pure. Items come from nodes, so any field may be missing; `console` sanitizes the output.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,17 +15,21 @@ Item = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column: its header, how a cell is read from an item, whether only `wide` has it, whether it may be cut."""
+    """A table column. `cell` formats an item, `wide` limits the column to `-o wide`, and `elastic` lets it shrink.
+
+    `label`, if set, replaces `header` on a terminal. Piped output always uses `header`, which scripts depend on.
+    """
 
     header: str
     cell: Callable[[Item], str]
     wide: bool = False
     elastic: bool = False
+    label: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of thing: `Runner` in a document, `runner/ID` on a line."""
+    """A resource kind: its JSON document kind (`Runner`), name prefix (`runner/ID`), ID field and table columns."""
 
     document: str
     name: str
@@ -37,20 +38,20 @@ class Kind:
 
 
 def said(value: object) -> str:
-    """A value as one cell: nothing is `-`, lists have commas."""
+    """Format a value as a table cell: `-` if empty, yes or no for booleans, comma-separated for collections."""
     if value is None or value == "" or value == []:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list):
-        return ",".join(said(each) for each in value)
+        return ",".join(said(element) for element in value)
     if isinstance(value, dict):
-        return ",".join(f"{key}={said(each)}" for key, each in value.items())
+        return ",".join(f"{key}={said(element)}" for key, element in value.items())
     return str(value)
 
 
 def shown(key: str) -> Callable[[Item], str]:
-    """What stands under a key, for people."""
+    """Return a function that formats an item's `key` field as a table cell."""
     return lambda item: said(item.get(key))
 
 
@@ -59,12 +60,12 @@ def _free(item: Item) -> str:
 
 
 def size(key: str) -> Callable[[Item], str]:
-    """The bytes under a key, for people."""
+    """Return a function that formats an item's `key` field as a human-readable byte size."""
     return lambda item: bytes_said(item.get(key))
 
 
 def _node_state(item: Item) -> str:
-    return said([each for each in (item.get("state"), item.get("cordon")) if each])
+    return said([state for state in (item.get("state"), item.get("cordon")) if state])
 
 
 def _layers(item: Item) -> str:
@@ -80,12 +81,12 @@ def _range(layers: object) -> str:
 
 
 def ranges(item: Item) -> str:
-    """Its layers, as half-open ranges."""
+    """Format an item's layers as comma-separated half-open ranges."""
     return ",".join(map(_range, item.get("layers") or ())) or "-"
 
 
 def _engine(item: Item) -> str:
-    """Without what it was told: that may be a long path."""
+    """Return the engine name without its argument, which may be a long path."""
     return said(item.get("engine")).partition(":")[0]
 
 
@@ -94,7 +95,7 @@ def _rank(item: Item) -> str:
 
 
 def runner_status(item: Item) -> str:
-    """Its status; one without has no process that says anything, yet or just now."""
+    """Format a runner's status, or a placeholder if it has no process that reports one."""
     if item.get("status") is None:
         if item.get("given_up"):
             return "(given up)"
@@ -176,11 +177,11 @@ NODE_FIT = Kind(
         Column("NODE", shown("node_id")),
         Column("NAME", shown("name"), elastic=True),
         Column("LAYERS", _layers),
-        Column("NEEDS", size("needed_bytes")),
+        Column("NEEDS", size("needed_bytes"), label="REQUIRED"),
         Column("USABLE", size("usable_bytes")),
         Column("FREE", size("free_bytes")),
-        Column("KEPT BACK", size("margin_bytes")),
-        Column("PROMISED", size("reserved_bytes")),
+        Column("KEPT BACK", size("margin_bytes"), label="HEADROOM"),
+        Column("PROMISED", size("reserved_bytes"), label="RESERVED"),
     ),
 )
 KIND_OF_PLAN = Kind(
@@ -190,85 +191,86 @@ KIND_OF_PLAN = Kind(
     (
         Column("STRATEGY", shown("strategy")),
         Column("NODES", shown("n_nodes")),
-        Column("ON", shown("nodes"), elastic=True),
+        Column("ON", shown("nodes"), elastic=True, label="PLACEMENT"),
         Column("LAYERS", ranges),
         Column("CONTEXT", shown("context_tokens")),
-        Column("NEEDS", size("needed_bytes")),
-        Column("WHY NOT", shown("why_not"), elastic=True),
+        Column("NEEDS", size("needed_bytes"), label="REQUIRED"),
+        Column("WHY NOT", shown("why_not"), elastic=True, label="BLOCKER"),
     ),
 )
 
 
 def table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Table:
-    """The items as rows."""
+    """Build a table with the kind's columns and one row per item."""
     columns = [column for column in kind.columns if wide or not column.wide]
     return Table(
         tuple(column.header for column in columns),
         tuple(tuple(column.cell(item) for column in columns) for item in items),
-        frozenset(number for number, column in enumerate(columns) if column.elastic and not wide),
+        frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
+        labels=tuple(column.label or column.header for column in columns),
     )
 
 
 def cell(key: str, value: object) -> str:
-    """What stands under a key, for people: bytes in larger units."""
+    """Format a field value, using human-readable sizes for keys that end in `_bytes`."""
     return bytes_said(value) if key.endswith("_bytes") else said(value)
 
 
 def fields(item: Item) -> Table:
-    """One item as rows of key and value."""
+    """Build a key-value table of one item's fields."""
     return Table(("FIELD", "VALUE"), tuple((key, cell(key, value)) for key, value in item.items()))
 
 
 def line_name(kind: Kind, item: Item) -> str:
-    """`runner/ID`: what `-o name` prints, and what `delete` takes back."""
+    """Return the `kind/ID` name that `-o name` prints and `exo delete` accepts."""
     return f"{kind.name}/{said(item.get(kind.key))}"
 
 
 def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> dict[str, Any]:
-    """The document of a list."""
+    """Wrap a list of items in the JSON output envelope."""
     return {"kind": f"{kind.document}List", "schema": 1, "revision": revision, "items": list(items)}
 
 
 def item_document(kind: str, revision: object, item: Item) -> dict[str, Any]:
-    """The document of a single thing."""
+    """Wrap one item in the JSON output envelope."""
     return {"kind": kind, "schema": 1, "revision": revision, "item": dict(item)}
 
 
 def progress_line(item: Item) -> str:
-    """Where an instance stands, in one line: `smollm2: loading, 12 of 30 layers`."""
+    """Format an instance's progress: `smollm2: loading, 12 of 30 layers`."""
     status, progress = said(item.get("status")), item.get("progress")
     parts = [status, *([str(progress)] if progress and status != "ready" else [])]
     return f"{said(item.get('model') or item.get('instance_id') or item.get('target'))}: {', '.join(parts)}"
 
 
 def place_line(item: Item) -> str:
-    """Where an instance is and how much it can keep in mind: `smollm2: on n-a, 8192 tokens of context`."""
+    """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
     return (
         f"{said(item.get('model'))}: on {said(item.get('nodes'))}, {said(item.get('context_tokens'))} tokens of context"
     )
 
 
 def plan_line(item: Item, revision: object) -> str:
-    """What a dry run found, in one line."""
-    there = f"placed already as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
-    return f"{place_line(item)}, {bytes_said(item.get('needed_bytes'))} of memory; {there} (revision {revision})"
+    """Summarize a placement dry run in one line."""
+    status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
+    return f"{place_line(item)}, {bytes_said(item.get('needed_bytes'))} of memory; {status} (revision {revision})"
 
 
 def force_line(item: Item) -> str:
-    """The warning of `--force`."""
+    """Format the warning for a `--force` placement that overcommits memory."""
     missing = bytes_said(item.get("missing_bytes"))
-    return f"warning: {said(item.get('model'))} takes {missing} more than there is: it may be slow, or be killed"
+    return f"warning: {said(item.get('model'))} exceeds available memory by {missing}: it may be slow or get killed"
 
 
 def chat_figures(item: Item) -> str:
-    """What one answer took: `16 tokens, 41.0 tokens/s, first token after 0.21 s, prompt 35 tokens, seed 7`."""
+    """Format response statistics: `16 tokens, 41.0 tokens/s, first token after 0.21 s, prompt 35 tokens, seed 7`."""
     usage = item.get("usage") or {}
-    tokens, first, seconds = usage.get("tokens", 0), usage.get("first_token_seconds"), usage.get("seconds", 0)
+    tokens, ttft_seconds, seconds = usage.get("tokens", 0), usage.get("first_token_seconds"), usage.get("seconds", 0)
     parts = [f"{tokens} tokens"]
-    if first is not None and tokens > 1 and seconds > first:
-        parts.append(f"{(tokens - 1) / (seconds - first):.1f} tokens/s")
-    if first is not None:
-        parts.append(f"first token after {first:.2f} s")
+    if ttft_seconds is not None and tokens > 1 and seconds > ttft_seconds:
+        parts.append(f"{(tokens - 1) / (seconds - ttft_seconds):.1f} tokens/s")
+    if ttft_seconds is not None:
+        parts.append(f"first token after {ttft_seconds:.2f} s")
     parts.append(f"prompt {usage.get('prompt_tokens', 0)} tokens")
     if item.get("seed") is not None:
         parts.append(f"seed {item['seed']}")
@@ -283,9 +285,9 @@ MODEL = Kind(
         Column("MODEL", shown("model"), elastic=True),
         Column("STATUS", shown("status")),
         Column("LAYERS", ranges),
-        Column("HERE", size("here_bytes")),
+        Column("HERE", size("here_bytes"), label="ON DISK"),
         Column("TOTAL", size("total_bytes")),
-        Column("KEEPER", shown("keeper")),
+        Column("KEEPER", shown("keeper"), label="SOURCE"),
         Column("INSTANCES", shown("instances"), wide=True),
         Column("COMMIT", shown("commit"), wide=True),
         Column("FROM", shown("from"), wide=True),
@@ -303,9 +305,9 @@ ON_NODE = Kind(
         Column("MODEL", shown("model"), elastic=True),
         Column("STATUS", shown("status")),
         Column("PROGRESS", shown("progress")),
-        Column("HERE", size("here_bytes")),
+        Column("HERE", size("here_bytes"), label="ON DISK"),
         Column("TOTAL", size("total_bytes")),
-        Column("KEEPER", shown("keeper"), wide=True),
+        Column("KEEPER", shown("keeper"), wide=True, label="SOURCE"),
         Column("INSTANCES", shown("instances"), wide=True),
         Column("ERROR", shown("error"), elastic=True),
         Column("PATH", shown("path"), wide=True),
@@ -321,7 +323,7 @@ FOUND = Kind(
         Column("BITS", shown("bits")),
         Column("CONTEXT", shown("context_tokens")),
         Column("DOWNLOADS", shown("downloads")),
-        Column("HERE", shown("here")),
+        Column("HERE", shown("here"), label="LOCAL"),
         Column("GATED", shown("gated"), wide=True),
         Column("REPOSITORY", shown("model"), elastic=True),
     ),
@@ -333,12 +335,12 @@ MODEL_FIT = Kind(
     (
         Column("MODEL", lambda item: said(item.get("name") or item.get("model")), elastic=True),
         Column("SIZE", size("total_bytes")),
-        Column("NEEDS", size("needed_bytes")),
+        Column("NEEDS", size("needed_bytes"), label="REQUIRED"),
         Column("USABLE", size("usable_bytes")),
         Column("NODES", shown("n_nodes")),
         Column("CONTEXT", shown("context_tokens")),
         Column("TOKENS/S", shown("tokens_per_second")),
-        Column("WHY NOT", shown("why_not"), elastic=True),
+        Column("WHY NOT", shown("why_not"), elastic=True, label="BLOCKER"),
         Column("REPOSITORY", shown("model"), wide=True, elastic=True),
     ),
 )
