@@ -1,389 +1,389 @@
 "use strict";
-// Draws the lanes in #data. All that comes from the log becomes text or an attribute's value, never markup.
+// Renders the timeline in #data. Log content is used only as text or attribute values, never as markup.
 (() => {
   const data = JSON.parse(document.getElementById("data").textContent);
   const SVG = "http://www.w3.org/2000/svg";
-  const ROW = 22, HEADING = 28, ABOVE_INSTANCE = 8, AXIS = 30, LETTER = 7.3;
+  const ROW_HEIGHT = 22, HEADING_HEIGHT = 28, INSTANCE_GAP = 8, AXIS_HEIGHT = 30, CHAR_WIDTH = 7.3;
   const HEIGHTS = { node: 8, instance: 8, runner: 14 };
-  const FIRST = data.first_index, BEYOND = data.last_index + 1;
+  const FIRST = data.first_index, END = data.last_index + 1;
 
-  // -- elements ---------------------------------------------------------------------------------------------------
+  // -- DOM helpers ----------------------------------------------------------------------------------------------------
 
   const byId = (id) => document.getElementById(id);
 
-  function filled(element, attributes, inside) {
+  function populate(element, attributes, children) {
     for (const [name, value] of Object.entries(attributes)) {
       if (value !== undefined && value !== null) element.setAttribute(name, String(value));
     }
-    for (const each of inside) element.append(each);
+    for (const child of children) element.append(child);
     return element;
   }
 
-  const make = (name, attributes = {}, ...inside) => filled(document.createElement(name), attributes, inside);
-  const draw = (name, attributes = {}, ...inside) => filled(document.createElementNS(SVG, name), attributes, inside);
+  const createHtml = (name, attributes = {}, ...children) => populate(document.createElement(name), attributes, children);
+  const createSvg = (name, attributes = {}, ...children) => populate(document.createElementNS(SVG, name), attributes, children);
 
-  const counted = (count, word) => `${count.toLocaleString("en")} ${word}${count === 1 ? "" : "s"}`;
+  const pluralize = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
-  // -- what is drawn ----------------------------------------------------------------------------------------------
+  // -- lanes ----------------------------------------------------------------------------------------------------------
 
-  const axis = draw("svg", { id: "axis", height: AXIS, "aria-hidden": "true" });
-  const names = draw("svg", { id: "names" });
-  const lanes = draw("svg", { id: "lanes" });
-  const layers = Object.fromEntries(["grid", "rows", "spans", "words", "cursor"].map(
-    (name) => [name, draw("g", { "aria-hidden": name === "spans" ? null : "true" })],
+  const axis = createSvg("svg", { id: "axis", height: AXIS_HEIGHT, "aria-hidden": "true" });
+  const names = createSvg("svg", { id: "names" });
+  const lanes = createSvg("svg", { id: "lanes" });
+  const layers = Object.fromEntries(["grid", "rows", "spans", "labels", "cursor"].map(
+    (name) => [name, createSvg("g", { "aria-hidden": name === "spans" ? null : "true" })],
   ));
-  const view = { from: FIRST, to: BEYOND };
-  const drawn = []; // every stretch and every mark: {lane, element, begin, end, told}
-  let width = 800, held = null;
+  const view = { from: FIRST, to: END };
+  const allItems = []; // span segments and rejection markers: {lane, element, begin, end, info}
+  let width = 800, selected = null;
 
   function layOut() {
-    let y = 0, before = "";
+    let y = 0, previousGroup = "";
     for (const lane of data.lanes) {
       const group = lane.sort === "node" ? "Nodes" : "Instances and their runners";
-      if (group !== before) {
-        names.append(draw("text", { class: "heading", x: 0, y: y + 19 }, group));
-        y += HEADING;
+      if (group !== previousGroup) {
+        names.append(createSvg("text", { class: "heading", x: 0, y: y + 19 }, group));
+        y += HEADING_HEIGHT;
       } else if (lane.sort === "instance") {
-        y += ABOVE_INSTANCE;
+        y += INSTANCE_GAP;
       }
-      before = group;
+      previousGroup = group;
       lane.y = y;
-      y += ROW;
+      y += ROW_HEIGHT;
     }
-    for (const each of [names, lanes]) each.setAttribute("height", y + 6);
+    for (const svg of [names, lanes]) svg.setAttribute("height", y + 6);
     layers.height = y + 6;
   }
 
-  function drawLane(lane, number) {
-    const middle = lane.y + ROW / 2;
-    lane.lit = draw("rect", { class: "row", x: 0, y: lane.y, height: ROW, width: "100%" });
-    layers.rows.append(lane.lit);
-    lane.name = draw("text", { class: lane.sort, x: lane.sort === "runner" && lane.of ? 16 : 0, y: middle + 4 });
+  function drawLane(lane, index) {
+    const middle = lane.y + ROW_HEIGHT / 2;
+    lane.highlight = createSvg("rect", { class: "row", x: 0, y: lane.y, height: ROW_HEIGHT, width: "100%" });
+    layers.rows.append(lane.highlight);
+    lane.name = createSvg("text", { class: lane.sort, x: lane.sort === "runner" && lane.of ? 16 : 0, y: middle + 4 });
     names.append(lane.name);
-    lane.group = draw("g", { id: `lane-${number}`, "data-lane": lane.id, "data-sort": lane.sort });
+    lane.group = createSvg("g", { id: `lane-${index}`, "data-lane": lane.id, "data-sort": lane.sort });
     lane.items = [];
     const height = HEIGHTS[lane.sort];
-    for (const each of lane.stretches) {
-      const element = draw("rect", {
+    for (const segment of lane.stretches) {
+      const element = createSvg("rect", {
         class: "span", y: middle - height / 2, height, rx: 2, role: "img", tabindex: -1,
-        "data-status": each.status, "data-begin": each.begin, "data-end": each.end,
-        "data-stale": each.stale.length ? each.stale.join(" ") : null,
-        "aria-label": `${lane.id}: ${each.status}, records ${each.begin} to ${each.end - 1}`
-          + (each.stale.length ? `, ${each.stale.join(", ")}` : ""),
+        "data-status": segment.status, "data-begin": segment.begin, "data-end": segment.end,
+        "data-stale": segment.stale.length ? segment.stale.join(" ") : null,
+        "aria-label": `${lane.id}: ${segment.status}, records ${segment.begin} to ${segment.end - 1}`
+          + (segment.stale.length ? `, ${segment.stale.join(", ")}` : ""),
       });
-      const item = { lane, element, begin: each.begin, end: each.end, told: each };
-      if (each.stale.length) {
-        item.hatch = draw("rect", { class: "hatch", y: middle - height / 2, height, rx: 2 });
+      const item = { lane, element, begin: segment.begin, end: segment.end, info: segment };
+      if (segment.stale.length) {
+        item.hatch = createSvg("rect", { class: "hatch", y: middle - height / 2, height, rx: 2 });
       }
-      add(lane, item);
+      addItem(lane, item);
     }
-    for (const each of lane.refused) {
-      const element = draw("circle", {
-        class: "refused", cy: middle, r: 4.5, role: "img", tabindex: -1, "data-refused": each.index,
-        "aria-label": `${lane.id}: a report was refused: ${each.why}`,
+    for (const rejection of lane.refused) {
+      const element = createSvg("circle", {
+        class: "rejected", cy: middle, r: 4.5, role: "img", tabindex: -1, "data-refused": rejection.index,
+        "aria-label": `${lane.id}: report rejected: ${rejection.why}`,
       });
-      add(lane, { lane, element, begin: each.index, end: each.index + 1, told: each, isMark: true });
+      addItem(lane, { lane, element, begin: rejection.index, end: rejection.index + 1, info: rejection, isRejection: true });
     }
-    // What comes later lies above what shares its pixels: what is wrong is never hidden.
-    const weight = (item) => (item.isMark ? 3 : item.hatch ? 2 : item.told.status === "Failed" ? 1 : 0);
-    for (const item of [...lane.items].sort((one, other) => weight(one) - weight(other))) {
+    // Later elements paint on top, so append failures, findings and rejections last.
+    const zOrder = (item) => (item.isRejection ? 3 : item.hatch ? 2 : item.info.status === "Failed" ? 1 : 0);
+    for (const item of [...lane.items].sort((a, b) => zOrder(a) - zOrder(b))) {
       lane.group.append(item.element, ...(item.hatch ? [item.hatch] : []));
     }
     layers.spans.append(lane.group);
   }
 
-  function add(lane, item) {
+  function addItem(lane, item) {
     item.element.item = item;
-    item.place = lane.items.push(item) - 1;
-    drawn.push(item);
+    item.indexInLane = lane.items.push(item) - 1;
+    allItems.push(item);
   }
 
-  // -- the view: which records are between the edges ----------------------------------------------------------------
+  // -- viewport -------------------------------------------------------------------------------------------------------
 
-  const xOf = (index) => ((index - view.from) / (view.to - view.from)) * width;
-  const indexAt = (x) => view.from + (x / width) * (view.to - view.from);
+  const indexToX = (index) => ((index - view.from) / (view.to - view.from)) * width;
+  const xToIndex = (x) => view.from + (x / width) * (view.to - view.from);
 
-  function show(from, to) {
-    const size = Math.min(Math.max(to - from, Math.min(2, BEYOND - FIRST)), BEYOND - FIRST);
-    view.from = Math.min(Math.max(from, FIRST), BEYOND - size);
+  function setView(from, to) {
+    const size = Math.min(Math.max(to - from, Math.min(2, END - FIRST)), END - FIRST);
+    view.from = Math.min(Math.max(from, FIRST), END - size);
     view.to = view.from + size;
-    refresh();
+    scheduleRender();
   }
 
-  function zoom(factor, around = (view.from + view.to) / 2) {
+  function zoom(factor, center = (view.from + view.to) / 2) {
     const size = (view.to - view.from) * factor;
-    const share = (around - view.from) / (view.to - view.from);
-    show(around - size * share, around + size * (1 - share));
+    const fraction = (center - view.from) / (view.to - view.from);
+    setView(center - size * fraction, center + size * (1 - fraction));
   }
 
-  const move = (share) => show(view.from + (view.to - view.from) * share, view.to + (view.to - view.from) * share);
+  const pan = (fraction) => setView(view.from + (view.to - view.from) * fraction, view.to + (view.to - view.from) * fraction);
 
-  let waiting = false;
-  function refresh() {
-    if (waiting) return;
-    waiting = true;
-    requestAnimationFrame(() => { waiting = false; render(); });
+  let renderPending = false;
+  function scheduleRender() {
+    if (renderPending) return;
+    renderPending = true;
+    requestAnimationFrame(() => { renderPending = false; render(); });
   }
 
   function render() {
-    const words = [];
-    for (const item of drawn) place(item, words);
-    layers.words.replaceChildren(...words);
+    const labels = [];
+    for (const item of allItems) positionItem(item, labels);
+    layers.labels.replaceChildren(...labels);
     drawAxis();
   }
 
-  function place(item, words) {
-    const isIn = item.end > view.from && item.begin < view.to;
-    for (const each of [item.element, item.hatch]) {
-      if (each) isIn ? each.removeAttribute("display") : each.setAttribute("display", "none");
+  function positionItem(item, labels) {
+    const isVisible = item.end > view.from && item.begin < view.to;
+    for (const shape of [item.element, item.hatch]) {
+      if (shape) isVisible ? shape.removeAttribute("display") : shape.setAttribute("display", "none");
     }
-    if (!isIn) return;
-    if (item.isMark) {
-      item.element.setAttribute("cx", Math.min(Math.max(xOf(item.begin + 0.5), 5), width - 5));
+    if (!isVisible) return;
+    if (item.isRejection) {
+      item.element.setAttribute("cx", Math.min(Math.max(indexToX(item.begin + 0.5), 5), width - 5));
       return;
     }
-    // An edge far outside is brought near: a browser draws no rectangle of a million pixels.
-    const left = Math.max(xOf(item.begin), -9), right = Math.min(xOf(item.end), width + 9);
+    // Clamp off-screen edges, because browsers do not draw extremely wide rectangles.
+    const left = Math.max(indexToX(item.begin), -9), right = Math.min(indexToX(item.end), width + 9);
     const size = Math.max(right - left - (right - left > 5 ? 1 : 0), 1.5);
-    for (const each of [item.element, item.hatch]) {
-      if (!each) continue;
-      each.setAttribute("x", left.toFixed(2));
-      each.setAttribute("width", size.toFixed(2));
+    for (const shape of [item.element, item.hatch]) {
+      if (!shape) continue;
+      shape.setAttribute("x", left.toFixed(2));
+      shape.setAttribute("width", size.toFixed(2));
     }
-    const seen = Math.min(right, width) - Math.max(left, 0);
-    if (item.lane.sort === "runner" && seen > 14 + item.told.status.length * 6.5) {
-      words.push(draw("text", {
-        class: "word", x: (Math.max(left, 0) + 6).toFixed(1), y: item.lane.y + ROW / 2 + 4, "data-of": item.told.status,
+    const visibleWidth = Math.min(right, width) - Math.max(left, 0);
+    if (item.lane.sort === "runner" && visibleWidth > 14 + item.info.status.length * 6.5) {
+      labels.push(createSvg("text", {
+        class: "span-label", x: (Math.max(left, 0) + 6).toFixed(1), y: item.lane.y + ROW_HEIGHT / 2 + 4, "data-label-status": item.info.status,
         "data-on": item.hatch ? "hatch" : null,
-      }, item.told.status));
+      }, item.info.status));
     }
   }
 
   function drawAxis() {
     const size = view.to - view.from;
-    const rough = Math.max((size * 90) / width, 1), power = 10 ** Math.floor(Math.log10(rough));
-    const step = Math.max(1, [1, 2, 5, 10].map((each) => each * power).find((each) => each >= rough));
+    const minStep = Math.max((size * 90) / width, 1), power = 10 ** Math.floor(Math.log10(minStep));
+    const step = Math.max(1, [1, 2, 5, 10].map((value) => value * power).find((value) => value >= minStep));
     const ticks = [], lines = [];
     for (let index = Math.ceil(view.from / step) * step; index < view.to; index += step) {
-      const x = xOf(index + 0.5);
+      const x = indexToX(index + 0.5);
       if (x > width) break;
-      lines.push(draw("line", { class: "grid", x1: x, x2: x, y1: 0, y2: layers.height }));
-      const near = Math.min(Math.max(x, 4 * String(index).length), width - 4 * String(index).length);
-      ticks.push(draw("text", { x: near, y: 17 }, index.toLocaleString("en")));
+      lines.push(createSvg("line", { class: "grid", x1: x, x2: x, y1: 0, y2: layers.height }));
+      const labelX = Math.min(Math.max(x, 4 * String(index).length), width - 4 * String(index).length);
+      ticks.push(createSvg("text", { x: labelX, y: 17 }, index.toLocaleString("en")));
     }
-    if (size < BEYOND - FIRST) {
-      const all = BEYOND - FIRST;
-      const left = ((view.from - FIRST) / all) * width, long = Math.max((size / all) * width, 6);
-      ticks.push(draw("rect", { class: "window", x: Math.min(left, width - long), y: AXIS - 4, width: long, height: 3, rx: 1.5 }));
+    if (size < END - FIRST) {
+      const total = END - FIRST;
+      const left = ((view.from - FIRST) / total) * width, thumbWidth = Math.max((size / total) * width, 6);
+      ticks.push(createSvg("rect", { class: "window", x: Math.min(left, width - thumbWidth), y: AXIS_HEIGHT - 4, width: thumbWidth, height: 3, rx: 1.5 }));
     }
     axis.replaceChildren(...ticks);
     layers.grid.replaceChildren(...lines);
   }
 
   function fitNames() {
-    const letters = Math.floor((names.clientWidth || 240) / LETTER) - 1;
+    const columns = Math.floor((names.clientWidth || 240) / CHAR_WIDTH) - 1;
     for (const lane of data.lanes) {
-      const room = letters - (lane.sort === "runner" && lane.of ? 2 : 0), half = Math.floor((room - 1) / 2);
-      const short = lane.id.length <= room ? lane.id : `${lane.id.slice(0, half)}\u2026${lane.id.slice(-half)}`;
-      lane.name.replaceChildren(short, draw("title", {}, lane.id));
+      const maxChars = columns - (lane.sort === "runner" && lane.of ? 2 : 0), half = Math.floor((maxChars - 1) / 2);
+      const short = lane.id.length <= maxChars ? lane.id : `${lane.id.slice(0, half)}\u2026${lane.id.slice(-half)}`;
+      lane.name.replaceChildren(short, createSvg("title", {}, lane.id));
     }
   }
 
-  // -- what is told of one ------------------------------------------------------------------------------------------
+  // -- detail panel ---------------------------------------------------------------------------------------------------
 
   const detail = byId("detail");
 
-  function tell(item) {
-    for (const each of data.lanes) each.lit.classList.toggle("lit", item !== null && each === item.lane);
+  function showDetail(item) {
+    for (const lane of data.lanes) lane.highlight.classList.toggle("highlighted", item !== null && lane === item.lane);
     if (item === null) {
-      detail.replaceChildren(make("p", { class: "note" },
-        "Point at a span, or Tab to the first and step with the arrows. Ctrl and the wheel, + and - zoom; dragging and Shift with an arrow move; 0 shows all."));
+      detail.replaceChildren(createHtml("p", { class: "note" },
+        "Hover over a span, or select one with Tab and the arrow keys. Zoom: Ctrl+wheel, + or -. Pan: drag or Shift+arrow. Reset: 0."));
       return;
     }
-    const list = make("dl");
-    const say = (name, text, kind) => {
+    const list = createHtml("dl");
+    const addRow = (name, text, kind) => {
       if (text !== null && text !== undefined && text !== "") {
-        list.append(make("dt", {}, name), make("dd", kind ? { class: kind } : {}, String(text)));
+        list.append(createHtml("dt", {}, name), createHtml("dd", kind ? { class: kind } : {}, String(text)));
       }
     };
-    (item.isMark ? tellMark : tellSpan)(item.told, say);
-    const wrong = item.isMark ? [] : data.findings.filter(
-      (each) => each.id === item.lane.id && item.told.stale.includes(each.kind) && each.since_index < item.end,
+    (item.isRejection ? addRejectionRows : addSpanRows)(item.info, addRow);
+    const findings = item.isRejection ? [] : data.findings.filter(
+      (finding) => finding.id === item.lane.id && item.info.stale.includes(finding.kind) && finding.since_index < item.end,
     );
-    for (const each of wrong) {
-      say(each.kind, each.why, "wrong");
-      say("remedy", each.remedy, each.look ? "" : "id");
-      say("look", each.look, "id");
+    for (const finding of findings) {
+      addRow(finding.kind, finding.why, "finding");
+      addRow("remedy", finding.remedy, finding.look ? "" : "id");
+      addRow("check", finding.look, "id");
     }
     detail.replaceChildren(
-      make("h2", {}, swatch(item), item.isMark ? "Report refused" : item.told.status, make("span", { class: "id" }, item.lane.id)),
+      createHtml("h2", {}, createSwatch(item), item.isRejection ? "Report rejected" : item.info.status, createHtml("span", { class: "id" }, item.lane.id)),
       list,
     );
   }
 
-  function tellSpan(told, say) {
-    const last = told.to_index === null ? data.last_index : told.to_index - 1;
-    const until = told.to_index === null ? `${last}, and on` : String(last);
-    say("records", `${told.from_index} to ${until} (${counted(last - told.from_index + 1, "record")})`);
-    say("time", told.from_at && `${told.from_at}${told.to_at ? ` to ${told.to_at}` : ""}`);
-    if (told.row === null) {
-      say("began", "before the first record that is drawn");
+  function addSpanRows(info, addRow) {
+    const last = info.to_index === null ? data.last_index : info.to_index - 1;
+    const until = info.to_index === null ? `${last}, ongoing` : String(last);
+    addRow("records", `${info.from_index} to ${until} (${pluralize(last - info.from_index + 1, "record")})`);
+    addRow("time", info.from_at && `${info.from_at}${info.to_at ? ` to ${info.to_at}` : ""}`);
+    if (info.row === null) {
+      addRow("started", "before the displayed range");
     } else {
-      say("began with", `record ${told.row.index}, ${told.row.type}: ${told.row.what}`);
-      say("by", told.row.by && `${told.row.by}${told.row.client ? ` for ${told.row.client}` : ""}`);
-      say("follows", told.row.cause !== null ? `record ${told.row.cause}` : null);
+      addRow("start event", `record ${info.row.index}, ${info.row.type}: ${info.row.what}`);
+      addRow("origin", info.row.by && `${info.row.by}${info.row.client ? ` for ${info.row.client}` : ""}`);
+      addRow("caused by", info.row.cause !== null ? `record ${info.row.cause}` : null);
     }
-    say("error", told.error);
+    addRow("error", info.error);
   }
 
-  function tellMark(told, say) {
-    say("drawn at", `record ${told.index}; the report is in no log`);
-    say("why", told.why);
+  function addRejectionRows(info, addRow) {
+    addRow("position", `record ${info.index} (rejected reports are not in the event log)`);
+    addRow("reason", info.why);
   }
 
-  function swatch(item) {
-    const inside = item.isMark
-      ? [draw("circle", { class: "refused", cx: 9, cy: 6, r: 4 })]
-      : [draw("rect", { class: "span", width: 18, height: 12, rx: 2, "data-status": item.told.status })];
-    if (item.hatch) inside.push(draw("rect", { class: "hatch", width: 18, height: 12, rx: 2 }));
-    return draw("svg", { width: 18, height: 12, "aria-hidden": "true" }, ...inside);
+  function createSwatch(item) {
+    const children = item.isRejection
+      ? [createSvg("circle", { class: "rejected", cx: 9, cy: 6, r: 4 })]
+      : [createSvg("rect", { class: "span", width: 18, height: 12, rx: 2, "data-status": item.info.status })];
+    if (item.hatch) children.push(createSvg("rect", { class: "hatch", width: 18, height: 12, rx: 2 }));
+    return createSvg("svg", { width: 18, height: 12, "aria-hidden": "true" }, ...children);
   }
 
-  function hold(item) {
-    if (held) {
-      held.element.classList.remove("held");
-      held.element.setAttribute("tabindex", "-1");
+  function select(item) {
+    if (selected) {
+      selected.element.classList.remove("selected");
+      selected.element.setAttribute("tabindex", "-1");
     }
-    held = item;
-    item.element.classList.add("held");
+    selected = item;
+    item.element.classList.add("selected");
     item.element.setAttribute("tabindex", "0");
-    tell(item);
+    showDetail(item);
   }
 
-  // -- finding one --------------------------------------------------------------------------------------------------
+  // -- navigation -----------------------------------------------------------------------------------------------------
 
   function reveal(item) {
-    const size = view.to - view.from, own = item.end - item.begin;
-    if (item.begin < view.from || item.end > view.to || (own / size) * width < 3) {
-      const wanted = (own / size) * width < 3 ? Math.max(own * 12, 20) : Math.max(size, own * 1.2);
-      show(item.begin + own / 2 - wanted / 2, item.begin + own / 2 + wanted / 2);
+    const size = view.to - view.from, itemSize = item.end - item.begin;
+    if (item.begin < view.from || item.end > view.to || (itemSize / size) * width < 3) {
+      const targetSize = (itemSize / size) * width < 3 ? Math.max(itemSize * 12, 20) : Math.max(size, itemSize * 1.2);
+      setView(item.begin + itemSize / 2 - targetSize / 2, item.begin + itemSize / 2 + targetSize / 2);
     }
-    hold(item); // a window in the background tells of no focus
+    select(item); // background windows do not fire focus events
     item.element.focus({ preventScroll: true });
     const box = item.element.getBoundingClientRect();
-    if (box.top < AXIS + 8 || box.bottom > window.innerHeight - detail.offsetHeight - 8) {
+    if (box.top < AXIS_HEIGHT + 8 || box.bottom > window.innerHeight - detail.offsetHeight - 8) {
       window.scrollBy({ top: box.top - window.innerHeight / 2 + detail.offsetHeight / 2 });
     }
   }
 
-  function find(finding) {
-    const lane = data.lanes.find((each) => each.id === finding.id);
+  function revealFinding(finding) {
+    const lane = data.lanes.find((candidate) => candidate.id === finding.id);
     const item = lane && (lane.items.find(
-      (each) => !each.isMark && each.told.stale.includes(finding.kind) && each.end > finding.since_index,
+      (segment) => !segment.isRejection && segment.info.stale.includes(finding.kind) && segment.end > finding.since_index,
     ) || lane.items[0]);
     if (!item) return;
     reveal(item);
-    for (const each of lane.items.filter((one) => !one.isMark && one.told.stale.includes(finding.kind))) {
-      each.element.classList.add("flash");
-      setTimeout(() => each.element.classList.remove("flash"), 2000);
+    for (const segment of lane.items.filter((candidate) => !candidate.isRejection && candidate.info.stale.includes(finding.kind))) {
+      segment.element.classList.add("flash");
+      setTimeout(() => segment.element.classList.remove("flash"), 2000);
     }
   }
 
-  function step(item, right, down) {
-    if (down === 0) return item.lane.items[item.place + right];
+  function findNeighbor(item, dx, dy) {
+    if (dy === 0) return item.lane.items[item.indexInLane + dx];
     const middle = (Math.max(item.begin, view.from) + Math.min(item.end, view.to)) / 2;
-    const away = (each) => Math.max(each.begin - middle, middle - each.end, 0);
-    for (let at = data.lanes.indexOf(item.lane) + down; data.lanes[at]; at += down) {
-      const { items } = data.lanes[at];
-      if (items.length) return items.reduce((best, each) => (away(each) < away(best) ? each : best));
+    const distance = (candidate) => Math.max(candidate.begin - middle, middle - candidate.end, 0);
+    for (let index = data.lanes.indexOf(item.lane) + dy; data.lanes[index]; index += dy) {
+      const { items } = data.lanes[index];
+      if (items.length) return items.reduce((best, candidate) => (distance(candidate) < distance(best) ? candidate : best));
     }
     return undefined;
   }
 
-  // -- the page around it -------------------------------------------------------------------------------------------
+  // -- header, legend and input ---------------------------------------------------------------------------------------
 
-  function writeHead() {
-    const sorts = ["node", "instance", "runner"].map(
-      (sort) => counted(data.lanes.filter((each) => each.sort === sort).length, sort),
+  function renderHeader() {
+    const counts = ["node", "instance", "runner"].map(
+      (sort) => pluralize(data.lanes.filter((lane) => lane.sort === sort).length, sort),
     );
     const times = data.first_at ? `, ${data.first_at} to ${data.last_at}` : "";
     byId("summary").textContent =
-      `Records ${data.first_index.toLocaleString("en")} to ${data.last_index.toLocaleString("en")}${times}: ${sorts.join(", ")}`;
+      `Records ${data.first_index.toLocaleString("en")} to ${data.last_index.toLocaleString("en")}${times}: ${counts.join(", ")}`;
     const section = byId("findings");
-    section.append(make("h2", {}, data.findings.length ? counted(data.findings.length, "finding") : "Nothing is found to be wrong"));
-    if (data.findings.length) section.append(make("ol", {}, ...data.findings.map(writeFinding)));
+    section.append(createHtml("h2", {}, data.findings.length ? pluralize(data.findings.length, "finding") : "No findings"));
+    if (data.findings.length) section.append(createHtml("ol", {}, ...data.findings.map(renderFinding)));
     const notes = [
-      data.elsewhere && `${counted(data.elsewhere, "finding")} outside of these records`,
-      data.left_out && `The ${data.left_out.toLocaleString("en")} oldest spans that are over are left out; --from and --to draw a part of the log.`,
+      data.elsewhere && `${pluralize(data.elsewhere, "finding")} outside this range`,
+      data.left_out && `The ${data.left_out.toLocaleString("en")} oldest finished spans are omitted. Use --from and --to to select a range.`,
     ];
-    for (const each of notes) if (each) section.append(make("p", { class: "note" }, each));
+    for (const note of notes) if (note) section.append(createHtml("p", { class: "note" }, note));
   }
 
-  function writeFinding(finding) {
-    const at = data.lanes.findIndex((each) => each.id === finding.id);
-    const name = make(at < 0 ? "span" : "a", { class: "id", href: at < 0 ? null : `#lane-${at}` }, finding.id);
-    if (at >= 0) name.addEventListener("click", (event) => { event.preventDefault(); find(finding); });
+  function renderFinding(finding) {
+    const laneIndex = data.lanes.findIndex((lane) => lane.id === finding.id);
+    const name = createHtml(laneIndex < 0 ? "span" : "a", { class: "id", href: laneIndex < 0 ? null : `#lane-${laneIndex}` }, finding.id);
+    if (laneIndex >= 0) name.addEventListener("click", (event) => { event.preventDefault(); revealFinding(finding); });
     const until = finding.until_index === null ? "" : ` until ${finding.until_index}`;
-    return make("li", { "data-finding": finding.kind },
-      make("p", {}, make("span", { class: "kind" }, finding.kind), name,
-        make("span", { class: "when" }, `since record ${finding.since_index}${until}`)),
-      make("p", {}, finding.why),
-      finding.look ? make("p", {}, `${finding.remedy} `, make("code", {}, finding.look))
-        : make("p", {}, make("code", {}, finding.remedy)));
+    return createHtml("li", { "data-finding": finding.kind },
+      createHtml("p", {}, createHtml("span", { class: "kind" }, finding.kind), name,
+        createHtml("span", { class: "when" }, `since record ${finding.since_index}${until}`)),
+      createHtml("p", {}, finding.why),
+      finding.look ? createHtml("p", {}, `${finding.remedy} `, createHtml("code", {}, finding.look))
+        : createHtml("p", {}, createHtml("code", {}, finding.remedy)));
   }
 
-  function writeLegend() {
+  function renderLegend() {
     const order = ["Present", "Placed", "Idle", "Connecting", "Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running", "ShuttingDown", "Failed"];
-    const used = new Set(drawn.filter((each) => !each.isMark).map((each) => each.told.status));
-    const known = [...order.filter((each) => used.has(each)), ...[...used].filter((each) => !order.includes(each))];
-    const entries = known.map((status) => [{ told: { status } }, status]);
-    if (drawn.some((each) => each.hatch)) entries.push([{ told: { status: "" }, hatch: true }, "stale"]);
-    if (drawn.some((each) => each.isMark)) entries.push([{ isMark: true }, "report refused"]);
-    byId("legend").append(...entries.map(([item, word]) => make("li", {}, swatch(item), word)));
+    const used = new Set(allItems.filter((item) => !item.isRejection).map((item) => item.info.status));
+    const statuses = [...order.filter((status) => used.has(status)), ...[...used].filter((status) => !order.includes(status))];
+    const entries = statuses.map((status) => [{ info: { status } }, status]);
+    if (allItems.some((item) => item.hatch)) entries.push([{ info: { status: "" }, hatch: true }, "stale"]);
+    if (allItems.some((item) => item.isRejection)) entries.push([{ isRejection: true }, "report rejected"]);
+    byId("legend").append(...entries.map(([item, label]) => createHtml("li", {}, createSwatch(item), label)));
   }
 
-  function point(event) {
+  function showCursor(event) {
     const x = event.clientX - lanes.getBoundingClientRect().left;
-    const index = Math.min(Math.max(Math.floor(indexAt(x)), FIRST), BEYOND - 1), word = index.toLocaleString("en");
-    const half = word.length * 3.6 + 4, near = Math.min(Math.max(x, half), width - half);
-    layers.cursor.replaceChildren(draw("line", { class: "here", x1: x, x2: x, y1: 0, y2: layers.height }));
-    for (const each of axis.querySelectorAll(".here, .behind")) each.remove();
+    const index = Math.min(Math.max(Math.floor(xToIndex(x)), FIRST), END - 1), label = index.toLocaleString("en");
+    const half = label.length * 3.6 + 4, labelX = Math.min(Math.max(x, half), width - half);
+    layers.cursor.replaceChildren(createSvg("line", { class: "cursor", x1: x, x2: x, y1: 0, y2: layers.height }));
+    for (const element of axis.querySelectorAll(".cursor, .cursor-backdrop")) element.remove();
     axis.append(
-      draw("rect", { class: "behind", x: near - half, width: half * 2, y: 4, height: 18 }),
-      draw("text", { class: "here", x: near, y: 17 }, word),
+      createSvg("rect", { class: "cursor-backdrop", x: labelX - half, width: half * 2, y: 4, height: 18 }),
+      createSvg("text", { class: "cursor", x: labelX, y: 17 }, label),
     );
   }
 
-  function unpoint() {
+  function hideCursor() {
     layers.cursor.replaceChildren();
-    for (const each of axis.querySelectorAll(".here, .behind")) each.remove();
-    tell(held);
+    for (const element of axis.querySelectorAll(".cursor, .cursor-backdrop")) element.remove();
+    showDetail(selected);
   }
 
-  function hearPointer() {
-    let dragged = null;
+  function bindPointerEvents() {
+    let dragStart = null;
     lanes.addEventListener("pointermove", (event) => {
-      point(event);
-      if (dragged && Math.abs(event.clientX - dragged.x) > 3) {
-        lanes.classList.add("moving");
-        const by = ((dragged.x - event.clientX) / width) * (view.to - view.from);
-        show(dragged.from + by, dragged.from + by + (view.to - view.from));
-      } else if (!dragged && event.target.item) {
-        tell(event.target.item);
+      showCursor(event);
+      if (dragStart && Math.abs(event.clientX - dragStart.x) > 3) {
+        lanes.classList.add("dragging");
+        const offset = ((dragStart.x - event.clientX) / width) * (view.to - view.from);
+        setView(dragStart.from + offset, dragStart.from + offset + (view.to - view.from));
+      } else if (!dragStart && event.target.item) {
+        showDetail(event.target.item);
       }
     });
     lanes.addEventListener("pointerdown", (event) => {
-      if (event.button === 0) dragged = { x: event.clientX, from: view.from };
+      if (event.button === 0) dragStart = { x: event.clientX, from: view.from };
     });
-    window.addEventListener("pointerup", () => { dragged = null; lanes.classList.remove("moving"); });
-    lanes.addEventListener("pointerleave", unpoint);
-    lanes.addEventListener("focusin", (event) => { if (event.target.item) hold(event.target.item); });
+    window.addEventListener("pointerup", () => { dragStart = null; lanes.classList.remove("dragging"); });
+    lanes.addEventListener("pointerleave", hideCursor);
+    lanes.addEventListener("focusin", (event) => { if (event.target.item) select(event.target.item); });
     lanes.addEventListener("wheel", (event) => {
-      const along = event.shiftKey ? event.deltaY || event.deltaX : event.deltaX;
+      const panDelta = event.shiftKey ? event.deltaY || event.deltaX : event.deltaX;
       if (event.ctrlKey || event.metaKey) {
-        zoom(Math.exp(Math.max(-60, Math.min(60, event.deltaY)) * 0.006), indexAt(event.clientX - lanes.getBoundingClientRect().left));
-      } else if (along !== 0 && (event.shiftKey || Math.abs(along) > Math.abs(event.deltaY))) {
-        move(along / width);
+        zoom(Math.exp(Math.max(-60, Math.min(60, event.deltaY)) * 0.006), xToIndex(event.clientX - lanes.getBoundingClientRect().left));
+      } else if (panDelta !== 0 && (event.shiftKey || Math.abs(panDelta) > Math.abs(event.deltaY))) {
+        pan(panDelta / width);
       } else {
         return;
       }
@@ -391,12 +391,12 @@
     }, { passive: false });
   }
 
-  function hearKeys() {
-    const around = () => (held && held.end > view.from && held.begin < view.to
-      ? (Math.max(held.begin, view.from) + Math.min(held.end, view.to)) / 2 : undefined);
+  function bindKeyboardEvents() {
+    const center = () => (selected && selected.end > view.from && selected.begin < view.to
+      ? (Math.max(selected.begin, view.from) + Math.min(selected.end, view.to)) / 2 : undefined);
     const keys = {
-      "+": () => zoom(1 / 1.6, around()), "=": () => zoom(1 / 1.6, around()), "-": () => zoom(1.6, around()),
-      0: () => show(FIRST, BEYOND),
+      "+": () => zoom(1 / 1.6, center()), "=": () => zoom(1 / 1.6, center()), "-": () => zoom(1.6, center()),
+      0: () => setView(FIRST, END),
     };
     const arrows = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
     document.addEventListener("keydown", (event) => {
@@ -405,10 +405,10 @@
       if (keys[event.key]) {
         keys[event.key]();
       } else if (arrows[event.key] && focused && !event.shiftKey) {
-        const next = step(focused, ...arrows[event.key]);
+        const next = findNeighbor(focused, ...arrows[event.key]);
         if (next) reveal(next);
       } else if (arrows[event.key] && arrows[event.key][0] !== 0) {
-        move(arrows[event.key][0] * 0.2);
+        pan(arrows[event.key][0] * 0.2);
       } else {
         return;
       }
@@ -419,18 +419,18 @@
     byId("all").addEventListener("click", keys[0]);
   }
 
-  function begin() {
-    const pattern = draw("pattern", { id: "stale", width: 6, height: 6, patternUnits: "userSpaceOnUse", patternTransform: "rotate(45)" },
-      draw("line", { class: "hatch-line", x1: 0, x2: 0, y1: 0, y2: 6 }));
-    lanes.append(draw("defs", {}, pattern), layers.grid, layers.rows, layers.spans, layers.words, layers.cursor);
-    byId("chart").append(make("div", { id: "corner" }), axis, names, lanes);
+  function init() {
+    const pattern = createSvg("pattern", { id: "stale", width: 6, height: 6, patternUnits: "userSpaceOnUse", patternTransform: "rotate(45)" },
+      createSvg("line", { class: "hatch-line", x1: 0, x2: 0, y1: 0, y2: 6 }));
+    lanes.append(createSvg("defs", {}, pattern), layers.grid, layers.rows, layers.spans, layers.labels, layers.cursor);
+    byId("chart").append(createHtml("div", { id: "corner" }), axis, names, lanes);
     layOut();
     data.lanes.forEach(drawLane);
-    writeHead();
-    writeLegend();
-    tell(null);
-    // The first span can be reached by Tab; from there the arrows lead on.
-    if (drawn.length) drawn[0].element.setAttribute("tabindex", "0");
+    renderHeader();
+    renderLegend();
+    showDetail(null);
+    // Tab reaches the first span; the arrow keys reach the others.
+    if (allItems.length) allItems[0].element.setAttribute("tabindex", "0");
     const measure = () => {
       width = lanes.clientWidth || 800;
       fitNames();
@@ -438,9 +438,9 @@
     };
     measure();
     new ResizeObserver(measure).observe(byId("chart"));
-    hearPointer();
-    hearKeys();
+    bindPointerEvents();
+    bindKeyboardEvents();
   }
 
-  begin();
+  init();
 })();
