@@ -1,9 +1,7 @@
-"""`exo chat [PROMPT]`: talk to a model, once, in a pipe, or in a session.
+"""`exo chat [PROMPT]`: send one prompt to a model, or start an interactive session.
 
-The answer goes to stdout as it comes, everything else to stderr. Without a node it starts one for its own duration: the
-node ends by itself when the last connection to it closes, however this process ends, so nothing is left running.
-
-The options of `exo chat`: what each is called, and what its help says.
+The response streams to stdout; everything else goes to stderr. If no node is running, the command starts a temporary
+(solo) node. That node exits when its last connection closes, so it is never left running, even if this process crashes.
 """
 
 from collections.abc import Sequence
@@ -20,7 +18,7 @@ from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.settings import is_given
 
 DEFAULT_MAX_TOKENS = 512
-"""A small model may never come to an end. On two cores of a CPU smollm2 says these in a minute."""
+"""Small models may never emit a stop token. smollm2 generates 512 tokens in a minute on two CPU cores."""
 
 Model = Annotated[
     str | None,
@@ -28,17 +26,20 @@ Model = Annotated[
         "--model",
         "-m",
         metavar="MODEL",
-        help="Which model; placed when it is not.",
-        show_default="the ready one, else the last used",
+        help="Model to use; placed first if needed.",
+        show_default="the ready model, else the last used",
     ),
 ]
 File = Annotated[
     list[str] | None,
-    typer.Option(metavar="FILE", help="A text file that is part of the question (-: stdin); repeatable."),
+    typer.Option(metavar="FILE", help="Add a text file to the prompt (- for stdin); repeatable."),
 ]
-System = Annotated[str | None, typer.Option(metavar="TEXT", help="Instructions before the conversation.")]
+System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
 MaxTokens = Annotated[
-    int, typer.Option(min=1, metavar="N", help="Stop after this many tokens.", show_default="512, or a full context")
+    int,
+    typer.Option(
+        min=1, metavar="N", help="Maximum number of tokens to generate.", show_default="512, up to the context limit"
+    ),
 ]
 Temperature = Annotated[
     float | None,
@@ -46,7 +47,7 @@ Temperature = Annotated[
         min=0,
         max=10,
         metavar="T",
-        help="How freely to choose; 0 takes the likeliest.",
+        help="Sampling temperature; 0 is greedy decoding.",
         show_default="the model's, else 0.7",
     ),
 ]
@@ -56,14 +57,17 @@ TopP = Annotated[
         min=0.001,
         max=1,
         metavar="P",
-        help="Choose from the likeliest that add up to this.",
-        show_default="the model's, else 1.0, all",
+        help="Nucleus sampling threshold; 1 disables it.",
+        show_default="the model's, else 1.0",
     ),
 ]
 TopK = Annotated[
     int | None,
     typer.Option(
-        min=0, metavar="N", help="Choose from this many of the likeliest.", show_default="the model's, else 0, all"
+        min=0,
+        metavar="N",
+        help="Sample from the N most likely tokens; 0 disables it.",
+        show_default="the model's, else 0",
     ),
 ]
 MinP = Annotated[
@@ -72,8 +76,8 @@ MinP = Annotated[
         min=0,
         max=1,
         metavar="P",
-        help="Leave out what is rarer, relative to the likeliest.",
-        show_default="the model's, else 0.0, none",
+        help="Minimum probability relative to the most likely token; 0 disables it.",
+        show_default="the model's, else 0.0",
     ),
 ]
 RepetitionPenalty = Annotated[
@@ -82,13 +86,15 @@ RepetitionPenalty = Annotated[
         min=0.01,
         max=10,
         metavar="P",
-        help="Above 1: choose less of what stood before, in the prompt too.",
-        show_default="1.0, none",
+        help="Values above 1 penalize recent prompt and response tokens.",
+        show_default="1.0, disabled",
     ),
 ]
 RepetitionContext = Annotated[
     int | None,
-    typer.Option(min=1, metavar="N", help="How many tokens back that looks.", show_default="64"),
+    typer.Option(
+        min=1, metavar="N", help="Number of recent tokens that the repetition penalty covers.", show_default="64"
+    ),
 ]
 PresencePenalty = Annotated[
     float | None,
@@ -96,8 +102,8 @@ PresencePenalty = Annotated[
         min=-2,
         max=2,
         metavar="P",
-        help="Choose less of what the answer has said.",
-        show_default="0.0, none",
+        help="Penalize tokens that already appear in the response.",
+        show_default="0.0, disabled",
     ),
 ]
 FrequencyPenalty = Annotated[
@@ -106,19 +112,19 @@ FrequencyPenalty = Annotated[
         min=-2,
         max=2,
         metavar="P",
-        help="The same, for each time that it was said.",
-        show_default="0.0, none",
+        help="Penalize tokens by how often they appear in the response.",
+        show_default="0.0, disabled",
     ),
 ]
 LogitBias = Annotated[
     list[str] | None,
     typer.Option(
         metavar="TOKEN=B",
-        help="Add B (-100 to 100) to the odds of a token; repeatable. --top-logprobs tells its number.",
+        help="Add B (-100 to 100) to a token's logit; repeatable. --top-logprobs shows token IDs.",
     ),
 ]
 JsonSchema = Annotated[
-    str | None, typer.Option(metavar="FILE", help="Answer with JSON of the schema in this file; - is stdin.")
+    str | None, typer.Option(metavar="FILE", help="Constrain the response to the JSON schema in FILE (- for stdin).")
 ]
 TopLogprobs = Annotated[
     int | None,
@@ -126,41 +132,43 @@ TopLogprobs = Annotated[
         min=0,
         max=20,
         metavar="N",
-        help="With -o json or jsonl: tell how likely each token was, and the N likeliest in its place.",
+        help="Include each token's logprob and the top N candidates; requires -o json or jsonl.",
     ),
 ]
 Seed = Annotated[
     int | None,
-    typer.Option(min=0, max=2**32 - 1, metavar="N", help="Repeat the same choices.", show_default="drawn anew"),
+    typer.Option(
+        min=0, max=2**32 - 1, metavar="N", help="Random seed for reproducible sampling.", show_default="random"
+    ),
 ]
-Stop = Annotated[list[str] | None, typer.Option(metavar="TEXT", help="Stop before this text; repeatable.")]
+Stop = Annotated[
+    list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence, excluded from the response; repeatable.")
+]
 Think = Annotated[
     bool | None,
     typer.Option(
         "--think/--no-think",
-        help="Whether the model thinks before it answers, if it can; thoughts go to stderr.",
-        show_default="as the model does",
+        help="Enable reasoning, if the model supports it. Reasoning goes to stderr.",
+        show_default="the model's",
     ),
 ]
 Tools = Annotated[
     str | None,
-    typer.Option(metavar="FILE", help="Offer the tools in this JSON file (-: stdin); a call is printed as JSON."),
+    typer.Option(metavar="FILE", help="JSON file of tool definitions (- for stdin). Tool calls print as JSON."),
 ]
 Timeout = Annotated[
     float | None,
     typer.Option(
         metavar="TIME",
-        help="The longest that an answer may take, with all that it waits for.",
+        help="Time limit per response, including queuing and model loading.",
         show_default="no limit",
     ),
 ]
-Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Whether stdin may be part of the prompt.")]
-Start = Annotated[
-    bool, typer.Option("--start/--no-start", help="Whether to start a node for this chat when none runs.")
-]
-Place = Annotated[bool, typer.Option("--place/--no-place", help="Whether to place the model when it is not.")]
-Stats = Annotated[bool, typer.Option("--stats", help="Say on stderr what the answer took.")]
-Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Format of the answer.")]
+Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Append piped stdin to the prompt.")]
+Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")]
+Place = Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")]
+Stats = Annotated[bool, typer.Option("--stats", help="Print token counts and timing to stderr.")]
+Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Output format.")]
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -171,7 +179,7 @@ START_SECONDS = 30.0
 def chat(
     ctx: typer.Context,
     prompt: Annotated[
-        str | None, typer.Argument(metavar="PROMPT", help="What to ask; stdin is added when it is a pipe or a file.")
+        str | None, typer.Argument(metavar="PROMPT", help="Prompt text; piped or redirected stdin is appended.")
     ] = None,
     model: Model = None,
     file: File = None,
@@ -200,19 +208,19 @@ def chat(
     output: Output = AnswerFormat.TEXT,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Talk to a model.
+    """Chat with a model.
 
-    With a PROMPT, a --file or text on stdin it answers once. On a terminal without any it is a session: Ctrl-C ends an
-    answer, Ctrl-D ends the session, /help lists what else there is.
+    Given a PROMPT, --file or text on stdin, print one response and exit. Otherwise, on a terminal, start an interactive
+    session: Ctrl-C cancels a response, Ctrl-D exits, and /help lists commands.
 
-    A model that is not placed is placed first, if it fits. When no node runs on this machine, one is started for the
-    duration of the chat.
+    The model is placed first if needed, provided it fits. If no node is running on this machine, a temporary one is
+    started for the duration of the chat.
     """
     host = Host.of(ctx)
-    named = model and model_name(model)
-    talk = Talk(
-        model=named,
-        named=named,
+    requested_model = model and model_name(model)
+    conversation = Talk(
+        model=requested_model,
+        named=requested_model,
         may_place=place,
         sampling=sampling_in(ctx.params),
         stop=stop or [],
@@ -222,50 +230,46 @@ def chat(
         messages=[{"role": "system", "content": _clean(system)}] if system else [],
         wishes=wishes_in(ctx.params),
     )
-    asked = _prompt(host, prompt, file or [], read_stdin and _is_free([tools, json_schema, *(file or [])]))
-    if asked is None:
-        _session(host, talk, start)
+    full_prompt = _prompt(host, prompt, file or [], read_stdin and _is_free([tools, json_schema, *(file or [])]))
+    if full_prompt is None:
+        _session(host, conversation, start)
         return
-    talk.messages.append({"role": "user", "content": asked})
-    _once(host, talk, start)
+    conversation.messages.append({"role": "user", "content": full_prompt})
+    _once(host, conversation, start)
 
 
 def _format(host: Host, ctx: typer.Context, own: AnswerFormat) -> AnswerFormat:
-    """That of the answers, which the other options are judged by, too."""
-    chosen = ctx.params["output"] = host.format_among(own, is_given=is_given(ctx, "output"))
-    return chosen
-
-
-# -- what is asked ----------------------------------------------------------------------------------------------------
+    """Resolve the output format and store it in `ctx.params`, where other options are validated against it."""
+    output_format = ctx.params["output"] = host.format_among(own, is_given=is_given(ctx, "output"))
+    return output_format
 
 
 def _clean(text: str) -> str:
-    """An argument as text: bytes of it that were no UTF-8 become a replacement mark."""
+    """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
     return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
 def _is_free(files: Sequence[str | None]) -> bool:
-    """Whether stdin is for the prompt, because none of these is it."""
+    """Return whether no file option reads stdin (`-`). Raise UsageError if more than one does."""
     if (count := files.count("-")) > 1:
-        raise UsageError("stdin can be one file only, and - was given for several", "exo chat --help")
+        raise UsageError("only one file option can read stdin (-)", "exo chat --help")
     return not count
 
 
 def _prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
-    """The argument, the files and stdin, as far as they are there, with blank lines between; None means a session."""
-    attached = texts_of(host, files)
-    more = piped(host, beside_argument=argument is not None or bool(files)) if read_stdin else None
-    if parts := [part.rstrip("\n") for part in (argument, *attached, more) if part is not None and part.strip()]:
-        question = _clean("\n\n".join(parts))
-        if len(question.encode()) > MOST_BYTES:
+    """Join the argument, files and stdin with blank lines. Return None to request an interactive session."""
+    attachments = texts_of(host, files)
+    stdin_text = piped(host, beside_argument=argument is not None or bool(files)) if read_stdin else None
+    if parts := [
+        part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part is not None and part.strip()
+    ]:
+        prompt = _clean("\n\n".join(parts))
+        if len(prompt.encode()) > MOST_BYTES:
             raise UsageError(TOO_LONG, "head -c 10000 FILE | exo chat")
-        return question
+        return prompt
     if argument is None and host.console.is_typed:
         return None
-    raise UsageError("there is no prompt: neither an argument nor text on stdin", 'exo chat "Say hello"')
-
-
-# -- one answer -------------------------------------------------------------------------------------------------------
+    raise UsageError("no prompt: pass an argument or pipe text to stdin", 'exo chat "Say hello"')
 
 
 def _once(host: Host, talk: Talk, start: bool) -> None:
@@ -278,14 +282,14 @@ def _once(host: Host, talk: Talk, start: bool) -> None:
                 _part(host, client)
                 return
             except UnavailableError as error:
-                # The solo node of another chat ends with that chat; ours may have come in its last moment.
+                # Retry, because we may have connected to another chat's solo node just as it was exiting.
                 lost = error.details.get("reason") == "lost" and not error.details.get("begun")
                 if not (lost and client.hello.get("solo") and attempts_left):
                     raise
 
 
 def _connect(host: Host, start: bool) -> Client:
-    """The node that is there, else one of our own. Only where nobody said which node, and none is there at all."""
+    """Connect to the node. Start a solo node if none is running, `start` is set and no endpoint was specified."""
     try:
         return host.connect()
     except UnavailableError as error:
@@ -296,14 +300,16 @@ def _connect(host: Host, start: bool) -> Client:
 
 
 def _part(host: Host, client: Client) -> None:
-    """After chats on a node that goes away with them: how to keep one."""
+    """Explain how to keep a node running, if this chat used a temporary one."""
     if client.hello.get("solo"):
         host.console.say("to keep a node running between chats: exo node start --detach && exo place smollm2")
 
 
 def _session(host: Host, talk: Talk, start: bool) -> None:
     if "tools" in talk.wishes:
-        raise UsageError("--tools needs a prompt: a session cannot say what came of a call", "exo chat --help")
+        raise UsageError(
+            "--tools requires a prompt: interactive sessions cannot return tool results", "exo chat --help"
+        )
     with _connect(host, start) as client:
         prepare(host, client, talk)
         converse(host, client, talk, map(_clean, host.console.typed()))

@@ -1,15 +1,4 @@
-"""A session: turn after turn on one connection. An error ends a turn, not the session.
-
-Lines that begin with / are for the session and not for the model. `COMMANDS` is the table of them.
-
-One answer: asked for, shown as it comes, and the model placed first where it is not.
-
-Which model a chat is with, and placing it where it is not: the node refuses, this does what would help.
-
-The model that somebody chatted with last is kept in the state folder, for those who name none.
-
-A talk: what goes with every turn, how long one may take, and the turns so far.
-"""
+"""Run a chat: select and place the model, stream responses, and handle the interactive loop and slash commands."""
 
 import json
 import time
@@ -42,10 +31,11 @@ from exo_cli.ui.console import CLEARED
 
 @dataclass(slots=True)
 class Talk:
-    """See the module. `named`: the model as somebody asked for it, and could place it again.
+    """The message history and request settings of a chat.
 
-    `wishes` are what else the node is told of each answer: the tools that are offered, whether to think, a schema.
-    `unanswered`: the last question, if its answer was cut short; it is in no later turn unless it is asked again.
+    `requested_model` is the name the user gave, which can be used to place the model again. `request_options` holds the
+    other request parameters, such as tools, reasoning and the JSON schema. `unanswered_prompt` is the last prompt if
+    its response failed or was canceled; it stays out of the history unless retried with /again.
     """
 
     model: str | None
@@ -62,24 +52,24 @@ class Talk:
     _ends_at: float | None = None
 
     def begin(self) -> None:
-        """A turn begins, and its time runs: placing the model is part of it."""
+        """Start the timeout for one turn, which includes placing the model."""
         self._ends_at = None if self.timeout_seconds is None else time.monotonic() + self.timeout_seconds
 
     @property
     def left_seconds(self) -> float | None:
-        """What is left of the turn's time, to a tenth; None: it may take as long as it takes."""
+        """Time until the turn's deadline, rounded to 0.1 s, or None if there is no timeout."""
         return None if self._ends_at is None else max(0.0, round(self._ends_at - time.monotonic(), 1))
 
 
 DEFAULT_MODEL = "smollm2"
-"""The small model: it is fetched when somebody first asks it something."""
+"""A small model that is downloaded on first use."""
 LOAD_SECONDS = 900.0
 TURN_SECONDS = 1.0
 _NAME_BYTES = 4096
 
 
 def prepare(host: Host, client: Client, talk: Talk) -> None:
-    """On a node that is there for chats alone: put the model there before anything is asked of it."""
+    """On a temporary (solo) node, place the model and wait for it before the first request."""
     if not client.hello.get("solo") or not talk.may_place:
         return
     instances: list[Message] = client.call("instances").get("items") or []
@@ -90,48 +80,47 @@ def prepare(host: Host, client: Client, talk: Talk) -> None:
 
 
 def mend(host: Host, client: Client, talk: Talk, refused: ExoError) -> None:
-    """Do what lets a refused chat begin: choose the model that was used last, or place the one that is missing; of none
-    that was ever named the small one.
+    """Prepare a rejected request for retry by selecting the last used model or placing the missing one.
 
-    Raises the refusal where nothing would help, or nothing may be placed.
+    Place `DEFAULT_MODEL` if no model was ever named. Raise if the rejection has another cause or placement is disabled.
     """
-    wanted = talk.model or last_model(host) or (DEFAULT_MODEL if refused.code == "no_instance" else None)
-    if refused.code not in {"no_instance", "several_models"} or wanted is None:
+    model = talk.model or last_model(host) or (DEFAULT_MODEL if refused.code == "no_instance" else None)
+    if refused.code not in {"no_instance", "several_models"} or model is None:
         raise refused
-    talk.named = wanted
+    talk.named = model
     if refused.code == "several_models":
-        talk.model = wanted
+        talk.model = model
     elif talk.may_place:
-        _place(host, client, talk, wanted)
+        _place(host, client, talk, model)
     else:
-        raise NotFoundError(f"{wanted} is not placed", f"exo place {wanted}", code=refused.code)
+        raise NotFoundError(f"{model} is not placed", f"exo place {model}", code=refused.code)
 
 
 def _place(host: Host, client: Client, talk: Talk, model: str) -> None:
-    found = _placed(host, client, talk, model)
-    talk.named, talk.model = model, str(found.get("preset") or found["model"])
-    for instance_id in found.get("evicted") or ():
-        host.console.say(f"{instance_id} is idle, and goes for it")
-    if found.get("context_tokens"):
-        host.console.say(views.place_line(found))
-    _wait_ready(host, client, talk, found)
+    instance = _placed(host, client, talk, model)
+    talk.named, talk.model = model, str(instance.get("preset") or instance["model"])
+    for instance_id in instance.get("evicted") or ():
+        host.console.say(f"evicting idle instance {instance_id}")
+    if instance.get("context_tokens"):
+        host.console.say(views.place_line(instance))
+    _wait_ready(host, client, talk, instance)
 
 
 def _placed(host: Host, client: Client, talk: Talk, model: str) -> Message:
-    """The instance. Where another model is in use, and in the way, this one waits its turn."""
+    """Place the model and return its instance, retrying while busy models hold the memory it needs."""
     while True:
         try:
-            wish = {"model": model, "evict": True, "again": True, **host.command()}
-            item: Message = client.call("place", deadline_seconds=60, **wish)["item"]
-        except InfeasibleError as refused:
-            in_use = refused.details.get("in_use")
+            params = {"model": model, "evict": True, "again": True, **host.command()}
+            item: Message = client.call("place", deadline_seconds=60, **params)["item"]
+        except InfeasibleError as rejection:
+            in_use = rejection.details.get("in_use")
             if not isinstance(in_use, list):
                 raise
             names = ", ".join(map(str, cast("list[object]", in_use)))
             if talk.left_seconds == 0:
-                what = f"{model} had no turn within {talk.timeout_seconds:g} s: {names} is in use, and in the way"
-                raise WaitTimeoutError(what, "exo runners", *refused.hints) from None
-            host.console.progress(f"{model} waits its turn: {names} is in use, and in the way")
+                message = f"could not place {model} within {talk.timeout_seconds:g} s: memory is in use by {names}"
+                raise WaitTimeoutError(message, "exo runners", *rejection.hints) from None
+            host.console.progress(f"waiting to place {model}: memory is in use by {names}")
             time.sleep(TURN_SECONDS if talk.left_seconds is None else min(TURN_SECONDS, talk.left_seconds))
         else:
             host.console.end_progress()
@@ -140,8 +129,8 @@ def _placed(host: Host, client: Client, talk: Talk, model: str) -> Message:
 
 def _wait_ready(host: Host, client: Client, talk: Talk, item: Message) -> None:
     if item.get("status") != "ready":
-        left_seconds = talk.left_seconds
-        host.bring_up(client, item, LOAD_SECONDS if left_seconds is None else min(LOAD_SECONDS, left_seconds))
+        remaining_seconds = talk.left_seconds
+        host.bring_up(client, item, LOAD_SECONDS if remaining_seconds is None else min(LOAD_SECONDS, remaining_seconds))
 
 
 def _kept(host: Host) -> Path:
@@ -149,14 +138,14 @@ def _kept(host: Host) -> Path:
 
 
 def last_model(host: Host) -> str | None:
-    """What was chatted with last in this home; None when nobody did, or nobody can tell."""
+    """Read the last used model from the state directory, or return None if it is missing or unreadable."""
     with suppress(OSError, UnicodeDecodeError), _kept(host).open("rb") as file:
         return file.read(_NAME_BYTES).decode().strip() or None
     return None
 
 
 def remember(host: Host, model: str) -> None:
-    """Keep it for the next chat. One that cannot be kept is in nobody's way."""
+    """Save the model as the default for the next chat, ignoring write errors."""
     if last_model(host) != model:
         with suppress(OSError, ExoError):
             made_folder(host.config.state)
@@ -164,11 +153,14 @@ def remember(host: Host, model: str) -> None:
 
 
 _TRIES = 4
-"""What was placed for a chat may have had to go again before it began, if many want their models at once."""
+"""Under contention, a newly placed model can be evicted before the request starts."""
 
 
 def answer(host: Host, client: Client, talk: Talk) -> str:
-    """Show one answer as it comes; its text. If it ends early, what has come so far stays, on a line of its own."""
+    """Stream one response to the console and return its text, placing the model first if needed.
+
+    If the response fails, its partial output remains and ends with a newline.
+    """
     for _ in range(_TRIES - 1):
         try:
             return _answer(host, client, talk)
@@ -180,32 +172,32 @@ def answer(host: Host, client: Client, talk: Talk) -> str:
 
 
 def _answer(host: Host, client: Client, talk: Talk) -> str:
-    left_seconds = talk.left_seconds
-    asking = client.stream(
+    remaining_seconds = talk.left_seconds
+    stream = client.stream(
         "chat",
         model=talk.model,
         messages=talk.messages,
         sampling=talk.sampling,
         stop=talk.stop,
-        deadline_seconds=left_seconds,
-        timeout_seconds=left_seconds,
+        deadline_seconds=remaining_seconds,
+        timeout_seconds=remaining_seconds,
         client=PRODUCT,
         **talk.wishes,
     )
     writer = AnswerWriter(host.console, talk.format)
     try:
-        result = _pump(host, asking, writer, talk)
+        result = _pump(host, stream, writer, talk)
     except ExoError as error:
         error = _of_option(error, talk)
         if isinstance(error, WaitTimeoutError) and talk.timeout_seconds is not None:
             error = WaitTimeoutError(
-                f"no whole answer within {talk.timeout_seconds:g} s, in which a model is also loaded",
+                f"response timed out after {talk.timeout_seconds:g} s (including model loading)",
                 f"exo chat --timeout {2 * talk.timeout_seconds or 60:g}",
             )
         error.details["begun"] = writer.has_begun
         raise error from None
     finally:
-        asking.close()
+        stream.close()
         host.console.end_progress()
         writer.end()
     item: Message = result.get("item") or {}
@@ -218,19 +210,19 @@ def _answer(host: Host, client: Client, talk: Talk) -> str:
 
 
 def _of_option(error: ExoError, talk: Talk) -> ExoError:
-    """What the node does not take of a request, in the words of who typed it."""
-    field, _, why = error.message.partition(": ")
+    """Rewrite a node's "FIELD: problem" validation error to name the command-line option."""
+    field, _, reason = error.message.partition(": ")
     name = field.partition(".")[0]
     if not isinstance(error, UsageError) or error.hints or name not in {"stop", *talk.wishes}:
         return error
-    return UsageError(f"--{name.replace('_', '-')}: {why}", "exo chat --help", code=error.code)
+    return UsageError(f"--{name.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
 
 
 def _cut_off(item: Message, talk: Talk) -> str:
-    """Which of the two lengths ended an answer that the model had not ended."""
+    """Explain whether `--max-tokens` or the context length truncated the response."""
     tokens = (item.get("usage") or {}).get("tokens")
-    why = "--max-tokens" if tokens == talk.sampling["max_tokens"] else "the context is full"
-    return f"stopped at {tokens} tokens ({why})"
+    reason = "--max-tokens" if tokens == talk.sampling["max_tokens"] else "the context is full"
+    return f"stopped at {tokens} tokens ({reason})"
 
 
 def _pump(host: Host, asking: Answering, writer: AnswerWriter, talk: Talk) -> Message:
@@ -259,15 +251,15 @@ def _pump(host: Host, asking: Answering, writer: AnswerWriter, talk: Talk) -> Me
 
 _LONG = '"""'
 _ROLES = {role: role for role in ("system", "user", "assistant")}
-"""Those of a session. A turn of anybody else would have every later question refused."""
+"""Roles accepted by /load. Any other role would make the node reject every later request."""
 
 
 def converse(host: Host, client: Client, talk: Talk, lines: Iterator[str]) -> None:
-    """What a person types, until /exit or Ctrl-D."""
-    host.console.say("Ctrl-C ends an answer and takes its question back, Ctrl-D ends the session; /help lists the rest")
+    """Handle prompts and slash commands until /exit or Ctrl-D. An error ends only the current turn."""
+    host.console.say("Ctrl-C cancels a response and discards its prompt, Ctrl-D exits, /help lists commands")
     for line in lines:
         text = "" if line == CLEARED else _whole(line, lines)
-        if line.lstrip().startswith("/"):  # what is quoted is for the model, whatever it begins with
+        if line.lstrip().startswith("/"):  # triple-quoted text is always a prompt
             name, _, argument = text.partition(" ")
             if name == "/exit":
                 return
@@ -278,31 +270,34 @@ def converse(host: Host, client: Client, talk: Talk, lines: Iterator[str]) -> No
 
 
 def _whole(line: str, more: Iterator[str]) -> str:
-    """A line, or all lines from one that begins with three quotes to one that ends with them."""
+    """Return `line`, or read the whole multiline message if it starts with triple quotes."""
     text = line.strip()
     if not text.startswith(_LONG):
         return text
     parts = [text.removeprefix(_LONG)]
-    while not parts[-1].rstrip().endswith(_LONG) and (following := next(more, None)) is not None:
-        if following == CLEARED:
+    while not parts[-1].rstrip().endswith(_LONG) and (next_line := next(more, None)) is not None:
+        if next_line == CLEARED:
             return ""
-        parts.append(following)
+        parts.append(next_line)
     return "\n".join(parts).rstrip().removesuffix(_LONG).strip()
 
 
 def _turn(host: Host, client: Client, talk: Talk) -> bool:
-    """Have the last message answered; whether it was. One that was not is put aside."""
+    """Generate a response to the last message and return whether it succeeded.
+
+    On failure, move that message from the history to `unanswered_prompt`.
+    """
     talk.begin()
     interrupted = host.interrupted
     try:
         text = _answered(host, client, talk)
     except KeyboardInterrupt:
         talk.unanswered = talk.messages.pop()
-        if host.interrupted != interrupted:  # what goes on nevertheless
+        if host.interrupted != interrupted:  # report work that continues in the background
             host.console.say(host.interrupted)
             host.interrupted = interrupted
-        # Where a line was cut off nobody knows: a new connection ends the answer and starts clean.
-        with suppress(ExoError):  # the next question says what is wrong
+        # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
+        with suppress(ExoError):  # the next request reports the error
             client.renew()
     except ExoError as error:
         talk.unanswered = talk.messages.pop()
@@ -315,7 +310,7 @@ def _turn(host: Host, client: Client, talk: Talk) -> bool:
 
 
 def _answered(host: Host, client: Client, talk: Talk) -> str:
-    """The answer. A node that started anew since the last one is asked on a new connection."""
+    """Stream a response, reconnecting once if the connection was lost before any output (e.g. a node restart)."""
     try:
         return answer(host, client, talk)
     except ExoError as error:
@@ -323,9 +318,6 @@ def _answered(host: Host, client: Client, talk: Talk) -> str:
             raise
     client.renew()
     return answer(host, client, talk)
-
-
-# -- what is for the session ------------------------------------------------------------------------------------------
 
 
 def _obey(host: Host, client: Client, talk: Talk, name: str, argument: str) -> None:
@@ -340,9 +332,9 @@ def _obey(host: Host, client: Client, talk: Talk, name: str, argument: str) -> N
             host.console.say("")
     else:
         if name != "/help":
-            host.console.say(f"there is no {name}; there are:")
-        for each, (said, _) in COMMANDS.items():
-            host.console.say(f"{each:16} {said}")
+            host.console.say(f"unknown command {name}; available commands:")
+        for command_name, (description, _) in COMMANDS.items():
+            host.console.say(f"{command_name:16} {description}")
 
 
 def _again(host: Host, client: Client, talk: Talk) -> None:
@@ -350,14 +342,14 @@ def _again(host: Host, client: Client, talk: Talk) -> None:
         talk.messages.append(talk.unanswered)
         _turn(host, client, talk)
         return
-    asked = [at for at, message in enumerate(talk.messages) if message["role"] == "user"]
-    if not asked:
-        host.console.say("nothing was asked yet")
+    user_indices = [index for index, message in enumerate(talk.messages) if message["role"] == "user"]
+    if not user_indices:
+        host.console.say("no prompt to retry")
         return
-    before = list(talk.messages)
-    del talk.messages[asked[-1] + 1 :]
+    saved_messages = list(talk.messages)
+    del talk.messages[user_indices[-1] + 1 :]
     if not _turn(host, client, talk):
-        talk.messages, talk.unanswered = before, None
+        talk.messages, talk.unanswered = saved_messages, None
 
 
 def _system(talk: Talk) -> list[Message]:
@@ -366,64 +358,64 @@ def _system(talk: Talk) -> list[Message]:
 
 def _clear(talk: Talk, _argument: str) -> str:
     talk.messages, talk.unanswered = _system(talk), None
-    return "forgotten"
+    return "history cleared"
 
 
 def _instruct(talk: Talk, argument: str) -> str:
     if not argument:
-        return "".join(str(message["content"]) for message in _system(talk)) or "there are no instructions"
+        return "".join(str(message["content"]) for message in _system(talk)) or "no system prompt set"
     rest = [message for message in talk.messages if message["role"] != "system"]
     talk.messages = [{"role": "system", "content": argument}, *rest]
-    return "from now on"
+    return "system prompt updated"
 
 
 def _save(talk: Talk, argument: str) -> str:
-    path = _path(argument, "/save talk.json")
+    path = _path(argument, "/save chat.json")
     with whole_file(path, replace=True) as file:
         file.write(f"{json.dumps(talk.messages, ensure_ascii=False, indent=1)}\n".encode())
-    return f"{len(talk.messages)} messages are in {path}"
+    return f"saved {len(talk.messages)} messages to {path}"
 
 
 def _load(talk: Talk, argument: str) -> str:
-    path = _path(argument, "/load talk.json")
-    found = document_in(str(path.absolute()), "/load", "/save talk.json")
-    if (messages := _conversation(found)) is None:
-        raise BadDataError(f"{path} holds no conversation", "/save talk.json")
+    path = _path(argument, "/load chat.json")
+    document = document_in(str(path.absolute()), "/load", "/save chat.json")
+    if (messages := _conversation(document)) is None:
+        raise BadDataError(f"{path} is not a saved conversation", "/save chat.json")
     talk.messages, talk.unanswered = messages, None
-    return f"{len(messages)} messages go on"
+    return f"loaded {len(messages)} messages"
 
 
 def _conversation(found: Any) -> list[Message] | None:
-    """The turns in a document; None where it has none."""
+    """Return the messages of a saved conversation, or None if the document is malformed."""
     try:
-        turns = [{"role": _ROLES[each["role"]], "content": _whole_text(str(each["content"]))} for each in found]
+        messages = [{"role": _ROLES[entry["role"]], "content": _whole_text(str(entry["content"]))} for entry in found]
     except (TypeError, KeyError):
         return None
-    return turns if isinstance(found, list) else None
+    return messages if isinstance(found, list) else None
 
 
 def _whole_text(text: str) -> str:
-    """JSON may have half a character, which no text has."""
+    """Replace lone surrogates, which JSON allows but UTF-8 cannot encode."""
     return text.encode("utf-8", "replace").decode()
 
 
 def _path(argument: str, hint: str) -> Path:
     if not argument:
-        raise BadDataError("which file?", hint)
+        raise BadDataError("missing file name", hint)
     try:
         return Path(argument).expanduser()
     except RuntimeError:
-        raise BadDataError(f"{argument}: there is no such user", hint) from None
+        raise BadDataError(f"{argument}: no such user", hint) from None
 
 
 Command = Callable[[Talk, str], str]
 COMMANDS: dict[str, tuple[str, Command | None]] = {
-    "/again": ("answer the last question anew", None),
-    "/clear": ("forget the turns so far", _clear),
-    "/system": ("show the instructions, or with a text replace them", _instruct),
-    "/save": ("write the conversation to a file", _save),
-    "/load": ("go on with a conversation from a file", _load),
-    _LONG: ("begins and ends a text of several lines", None),
-    "/exit": ("leave", None),
+    "/again": ("regenerate the last response", None),
+    "/clear": ("clear the conversation history", _clear),
+    "/system": ("show or set the system prompt", _instruct),
+    "/save": ("save the conversation to a file", _save),
+    "/load": ("load a conversation from a file", _load),
+    _LONG: ("start or end a multiline message", None),
+    "/exit": ("exit the session", None),
 }
-"""What each does, said in a line, and who does it: from its argument to what is said of it."""
+"""Help text and handler by command name. A handler takes the command's argument and returns the message to print."""
