@@ -1,7 +1,7 @@
-"""Attention of single positions on a CPU, as machine code for it: each looks back at all that is known of its request.
+"""JIT-compiled CPU attention for decode steps (one query position per request).
 
-Keys come eight at a time, and what was gathered before is made smaller whenever a higher score comes, so that nothing
-but the result is written (Milakov and Gimelshein, "Online normalizer calculation for softmax", 2018).
+Keys are processed in blocks of eight with an online softmax, so only the output is written to memory (Milakov and
+Gimelshein, "Online normalizer calculation for softmax", 2018).
 """
 
 import math
@@ -40,127 +40,137 @@ _NEVER = -1e30
 
 
 def fits(queries: mx.array, keys: mx.array, values: mx.array, mask: Any) -> bool:
-    """Whether `look` can take these: one position, values as wide as keys, a mask that only says who sees what."""
-    is_plain = mask is None or (isinstance(mask, mx.array) and mask.dtype == mx.bool_)
-    width = keys.shape[-1]
-    return queries.shape[2] == 1 and width % LANES == 0 and values.shape[-1] == width and is_plain
+    """Return whether the kernel applies: one query position, equal lane-aligned K and V widths, no additive mask."""
+    is_supported_mask = mask is None or (isinstance(mask, mx.array) and mask.dtype == mx.bool_)
+    head_dim = keys.shape[-1]
+    return queries.shape[2] == 1 and head_dim % LANES == 0 and values.shape[-1] == head_dim and is_supported_mask
 
 
 def look(queries: mx.array, keys: mx.array, values: mx.array, scale: float, mask: mx.array | None) -> mx.array:
-    """Queries [B, heads, 1, D], keys and values [B, fewer heads, S, D], mask [B, 1, 1, S]: [B, heads, 1, D]."""
-    (rows, heads, _, width), (_, shared, known, _) = queries.shape, keys.shape
+    """Compute grouped-query attention for one decode step.
+
+    Shapes: queries and result [B, n_heads, 1, D], keys and values [B, n_kv_heads, S, D], boolean mask [B, 1, 1, S].
+    """
+    (batch_size, n_heads, _, head_dim), (_, n_kv_heads, kv_len, _) = queries.shape, keys.shape
     mx.eval(queries, keys, values)
-    asked = np.multiply(np.asarray(queries), np.float32(scale / math.log(2)), order="C")
-    seen = [np.asarray(part) for part in (keys, values)]
-    seen = [part if part.strides[-2:] == (4 * width, 4) else np.ascontiguousarray(part) for part in seen]
-    shown = [] if mask is None else [_shown(mask, rows, shared, known)]
-    made = np.empty((rows, shared, heads // shared, width), np.float32)
-    # Heads that share keys are a part.
-    row, head = np.divmod(np.arange(rows * shared), shared)
-    places = (
-        part.ctypes.data + row * part.strides[0] + head * part.strides[1]
-        for part in (asked.reshape(made.shape), *seen, made, *shown)
+    scaled_queries = np.multiply(np.asarray(queries), np.float32(scale / math.log(2)), order="C")
+    kv = [np.asarray(array) for array in (keys, values)]
+    kv = [array if array.strides[-2:] == (4 * head_dim, 4) else np.ascontiguousarray(array) for array in kv]
+    masks = [] if mask is None else [_shown(mask, batch_size, n_kv_heads, kv_len)]
+    out = np.empty((batch_size, n_kv_heads, n_heads // n_kv_heads, head_dim), np.float32)
+    # One task per request and KV head, covering all query heads that share it.
+    row, head = np.divmod(np.arange(batch_size * n_kv_heads), n_kv_heads)
+    addresses = (
+        array.ctypes.data + row * array.strides[0] + head * array.strides[1]
+        for array in (scaled_queries.reshape(out.shape), *kv, out, *masks)
     )
-    here.do(parts_of(_written(width, mask is not None), *places, heads // shared, known))
-    return mx.array(made.reshape(queries.shape))
+    here.do(parts_of(_written(head_dim, mask is not None), *addresses, n_heads // n_kv_heads, kv_len))
+    return mx.array(out.reshape(queries.shape))
 
 
 @lru_cache(maxsize=1)
 def _shown(mask: mx.array, rows: int, shared: int, known: int) -> Array:
-    """Who sees what, a byte each. All layers of a step are given the same."""
-    marks = np.ascontiguousarray(np.broadcast_to(np.asarray(mask), (rows, 1, 1, known)))
-    return np.broadcast_to(marks, (rows, shared, 1, known))
+    """Broadcast a boolean mask to [B, n_kv_heads, 1, S]. Cached because all layers of a step share the mask."""
+    mask_bytes = np.ascontiguousarray(np.broadcast_to(np.asarray(mask), (rows, 1, 1, known)))
+    return np.broadcast_to(mask_bytes, (rows, shared, 1, known))
 
 
 @cache
 def _written(width: int, has_mask: bool) -> Compiled:
-    """Its arguments: where queries, keys, values, the result and the mask are; how many heads, and S."""
+    """Compile a kernel that takes (queries, keys, values, out, [mask], query heads per KV head, kv_len)."""
     return compiled(4 + has_mask, 2, lambda function: _Writing(function, width).write())
 
 
 class _Writing:
-    """The code of one function."""
+    """Emits the LLVM IR of the decode attention kernel."""
 
     def __init__(self, function: Any, width: int) -> None:
         _, self._queries, self._keys, self._values, self._made, *self._masks, self._heads, self._known = function.args
         self._width = width
-        self._code = code = ir.IRBuilder(function.append_basic_block())
-        self._highest, self._total = code.alloca(FLOAT), code.alloca(FLOATS)
-        self._gathered = [code.alloca(FLOATS) for _ in range(width // LANES)]
+        self._code = builder = ir.IRBuilder(function.append_basic_block())
+        self._highest, self._total = builder.alloca(FLOAT), builder.alloca(FLOATS)
+        self._gathered = [builder.alloca(FLOATS) for _ in range(width // LANES)]
 
     def write(self) -> None:
-        """Head after head."""
-        code = self._code
-        with each(code, self._heads) as head:
-            begin = code.mul(head, LONG(self._width))
-            code.store(FLOAT(_NEVER), self._highest)
-            for part in (self._total, *self._gathered):
-                code.store(ir.Constant(FLOATS, None), part)
-            with each(code, self._known, LANES) as first:
-                places = [self._place(first, lane) for lane in range(LANES)]
-                scores = self._visible(self._scores(begin, places), first, places)
-                self._gather(scores, places)
-            whole = summed(code, code.load(self._total, typ=FLOATS))
-            whole = one_everywhere(code, whole)
-            for at, part in enumerate(self._gathered):
-                found = code.fdiv(code.load(part, typ=FLOATS), whole)
-                store(code, found, self._made, code.add(begin, LONG(at * LANES)))
-        code.ret_void()
+        """Emit the kernel body: a loop over query heads and, within it, over blocks of keys."""
+        builder = self._code
+        with each(builder, self._heads) as head:
+            offset = builder.mul(head, LONG(self._width))
+            builder.store(FLOAT(_NEVER), self._highest)
+            for accumulator in (self._total, *self._gathered):
+                builder.store(ir.Constant(FLOATS, None), accumulator)
+            with each(builder, self._known, LANES) as block_start:
+                positions = [self._place(block_start, lane) for lane in range(LANES)]
+                scores = self._visible(self._scores(offset, positions), block_start, positions)
+                self._gather(scores, positions)
+            denominator = summed(builder, builder.load(self._total, typ=FLOATS))
+            denominator = one_everywhere(builder, denominator)
+            for index, accumulator in enumerate(self._gathered):
+                normalized = builder.fdiv(builder.load(accumulator, typ=FLOATS), denominator)
+                store(builder, normalized, self._made, builder.add(offset, LONG(index * LANES)))
+        builder.ret_void()
 
     def _place(self, first: Any, lane: int) -> Any:
-        """What is after the last position is read there."""
-        code, at = self._code, self._code.add(first, LONG(lane))
-        return code.select(code.icmp_unsigned("<", at, self._known), at, code.sub(self._known, LONG(1)))
+        """Return the KV position for a lane, clamped to the last one to avoid out-of-bounds reads."""
+        builder, index = self._code, self._code.add(first, LONG(lane))
+        return builder.select(builder.icmp_unsigned("<", index, self._known), index, builder.sub(self._known, LONG(1)))
 
     def _scores(self, begin: Any, places: list[Any]) -> Any:
-        """Of eight keys, each in its lane."""
-        code = self._code
+        """Compute the dot products of the query at `offset` with eight keys, one per lane."""
+        builder = self._code
         sums = []
-        for place in places:
-            key, total = code.mul(place, LONG(self._width)), ir.Constant(FLOATS, None)
-            for at in range(self._width // LANES):
-                total = added(code, self._load(self._queries, begin, at), self._load(self._keys, key, at), total)
+        for position in places:
+            key, total = builder.mul(position, LONG(self._width)), ir.Constant(FLOATS, None)
+            for index in range(self._width // LANES):
+                total = added(
+                    builder, self._load(self._queries, begin, index), self._load(self._keys, key, index), total
+                )
             sums.append(total)
         while len(sums) > 1:
-            sums = [self._paired(*sums[at : at + 2]) for at in range(0, len(sums), 2)]
+            sums = [self._paired(*sums[index : index + 2]) for index in range(0, len(sums), 2)]
         return sums[0]
 
     def _paired(self, one: Any, other: Any) -> Any:
-        """Neighbours added up: those of one, then those of the other."""
-        code = self._code
-        halves = (ir.Constant(INTS, list(range(at, 2 * LANES, 2))) for at in (0, 1))
-        return code.fadd(*(code.shuffle_vector(one, other, half) for half in halves))
+        """Sum adjacent lane pairs. The sums of `left` fill the low lanes and those of `right` the high lanes."""
+        builder = self._code
+        halves = (ir.Constant(INTS, list(range(index, 2 * LANES, 2))) for index in (0, 1))
+        return builder.fadd(*(builder.shuffle_vector(one, other, half) for half in halves))
 
     def _visible(self, scores: Any, first: Any, places: list[Any]) -> Any:
-        """Nobody is to see the others."""
-        code = self._code
-        lanes = ir.VectorType(LONG, LANES)
-        ats = code.add(one_everywhere(code, first), ir.Constant(lanes, list(range(LANES))))
-        shown = code.icmp_unsigned("<", ats, one_everywhere(code, self._known))
+        """Set the scores of masked and out-of-range positions to a large negative value."""
+        builder = self._code
+        index_type = ir.VectorType(LONG, LANES)
+        indices = builder.add(one_everywhere(builder, first), ir.Constant(index_type, list(range(LANES))))
+        is_valid = builder.icmp_unsigned("<", indices, one_everywhere(builder, self._known))
         for mask in self._masks:
-            marks = ir.Constant(ir.VectorType(BYTE, LANES), None)
-            for lane, place in enumerate(places):
-                mark = code.load(code.gep(mask, [place], source_etype=BYTE), typ=BYTE)
-                marks = code.insert_element(marks, mark, INT(lane))
-            shown = code.and_(shown, code.icmp_unsigned("!=", marks, ir.Constant(marks.type, None)))
-        return code.select(shown, scores, all_of(_NEVER, FLOATS))
+            mask_bytes = ir.Constant(ir.VectorType(BYTE, LANES), None)
+            for lane, position in enumerate(places):
+                mask_byte = builder.load(builder.gep(mask, [position], source_etype=BYTE), typ=BYTE)
+                mask_bytes = builder.insert_element(mask_bytes, mask_byte, INT(lane))
+            is_valid = builder.and_(
+                is_valid, builder.icmp_unsigned("!=", mask_bytes, ir.Constant(mask_bytes.type, None))
+            )
+        return builder.select(is_valid, scores, all_of(_NEVER, FLOATS))
 
     def _gather(self, scores: Any, places: list[Any]) -> None:
-        """What they stand for, each as much as its score says."""
-        code = self._code
-        before = code.load(self._highest, typ=FLOAT)
-        highest = called(code, "llvm.vector.reduce.fmax.v8f32", FLOAT, scores)
-        highest = code.select(code.fcmp_ordered(">", highest, before), highest, before)
-        code.store(highest, self._highest)
-        shrunk = power(code, one_everywhere(code, code.fsub(before, highest)))
-        weights = power(code, code.fsub(scores, one_everywhere(code, highest)))
-        code.store(added(code, code.load(self._total, typ=FLOATS), shrunk, weights), self._total)
-        found = [code.fmul(code.load(part, typ=FLOATS), shrunk) for part in self._gathered]
-        for lane, place in enumerate(places):
-            value, weight = code.mul(place, LONG(self._width)), everywhere(code, weights, lane)
-            found = [added(code, weight, self._load(self._values, value, at), part) for at, part in enumerate(found)]
-        for part, total in zip(found, self._gathered, strict=True):
-            code.store(part, total)
+        """Accumulate the weighted values of one block (online softmax)."""
+        builder = self._code
+        old_max = builder.load(self._highest, typ=FLOAT)
+        new_max = called(builder, "llvm.vector.reduce.fmax.v8f32", FLOAT, scores)
+        new_max = builder.select(builder.fcmp_ordered(">", new_max, old_max), new_max, old_max)
+        builder.store(new_max, self._highest)
+        correction = power(builder, one_everywhere(builder, builder.fsub(old_max, new_max)))
+        weights = power(builder, builder.fsub(scores, one_everywhere(builder, new_max)))
+        builder.store(added(builder, builder.load(self._total, typ=FLOATS), correction, weights), self._total)
+        sums = [builder.fmul(builder.load(vector, typ=FLOATS), correction) for vector in self._gathered]
+        for lane, position in enumerate(places):
+            value_offset, weight = builder.mul(position, LONG(self._width)), everywhere(builder, weights, lane)
+            sums = [
+                added(builder, weight, self._load(self._values, value_offset, index), vector)
+                for index, vector in enumerate(sums)
+            ]
+        for vector, accumulator in zip(sums, self._gathered, strict=True):
+            builder.store(vector, accumulator)
 
     def _load(self, pointer: Any, begin: Any, at: int) -> Any:
         return loaded(self._code, pointer, self._code.add(begin, LONG(at * LANES)))

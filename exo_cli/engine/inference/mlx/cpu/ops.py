@@ -1,8 +1,8 @@
-"""What mlx computes slowly on a processor, computed by numpy, or by code made for it.
+"""NumPy and JIT replacements for MLX operations that are slow on a CPU.
 
-Its exponential takes ten times as long there as numpy's, and its rotation of a single position is a dozen steps; they
-are in every layer. The numbers are the same but for the last bits. It knows mlx and no model: models call these by the
-names that mlx and mlx_lm give them. On a GPU nothing of it is true, and nothing is changed.
+MLX's CPU exponential is ten times slower than NumPy's, and its single-position RoPE takes a dozen operations; both run
+in every layer. The replacements differ only in rounding. They are patched into mlx and mlx-lm, so models need no
+changes, and are not installed on a GPU.
 """
 
 import math
@@ -17,7 +17,7 @@ from exo_cli.engine.inference.mlx_lm_imports import model_module
 
 Array = np.ndarray[Any, Any]
 _NOTHING = -87.0
-"""The exponential of this adds nothing to a sum of chances. Far smaller ones take three times as long."""
+"""exp() of this is negligible in a softmax sum. Much smaller exponents take three times as long."""
 _LARGE = 1024
 _TOGETHER = 8
 
@@ -26,31 +26,31 @@ _rotated, _attention = mx.fast.rope, mx.fast.scaled_dot_product_attention
 
 
 def hasten() -> None:
-    """Change what this process computes from now on, and how soon. No module of a model is imported yet."""
-    # It would call a compiler for each kind of function, load what that left in /tmp, and be no quicker.
+    """Patch the faster CPU operations into MLX for this process. Call before importing any model module."""
+    # mx.compile would run a compiler per function and load the result from /tmp, with no speedup.
     mx.disable_compile()
     mx.sigmoid, mx.fast.rms_norm = sigmoid, normed
     mx.fast.rope, mx.fast.scaled_dot_product_attention = rotated, attention  # type: ignore[assignment]
     model_module("activations").swiglu = gated
-    # OpenBLAS reads ahead in its buffer. Where that was never written each look takes long: a product of few rows takes
-    # up to twice its time until the first large one.
+    # Warm up the OpenBLAS buffer. Prefetching from its untouched pages is slow, so small matmuls take up to twice as
+    # long until the first large one.
     if openblas_preloaded():
         square = mx.ones((_LARGE, _LARGE))
         mx.eval(square @ square)
 
 
 def sigmoid(numbers: mx.array, **options: Any) -> mx.array:
-    """As `mx.sigmoid`."""
+    """Compute `mx.sigmoid`, using NumPy for float32 input."""
     if numbers.dtype != mx.float32:
         return _sigmoid(numbers, **options)
-    with np.errstate(over="ignore"):  # What overflows on the way is 0, as it should be.
-        made = np.exp(-np.asarray(numbers))
-    made += 1
-    return mx.array(np.divide(1, made, out=made))
+    with np.errstate(over="ignore"):  # Overflow to infinity correctly yields 0.
+        out = np.exp(-np.asarray(numbers))
+    out += 1
+    return mx.array(np.divide(1, out, out=out))
 
 
 def gated(gate: mx.array, x: mx.array) -> mx.array:
-    """As `swiglu` of mlx_lm's activations."""
+    """Compute mlx-lm's `swiglu`, using the JIT kernel when possible."""
     if not _fits(gate, gate.size) or x.dtype != mx.float32:
         return gate * sigmoid(gate) * x
     from exo_cli.engine.inference.mlx.cpu import kernels
@@ -59,7 +59,7 @@ def gated(gate: mx.array, x: mx.array) -> mx.array:
 
 
 def normed(x: mx.array, weight: mx.array | None, eps: float, **options: Any) -> mx.array:
-    """As `mx.fast.rms_norm`."""
+    """Compute `mx.fast.rms_norm`, using the JIT kernel when possible."""
     if not _fits(x, x.shape[-1]) or weight is None:
         return _normed(x, weight, eps, **options)
     from exo_cli.engine.inference.mlx.cpu import kernels
@@ -68,7 +68,7 @@ def normed(x: mx.array, weight: mx.array | None, eps: float, **options: Any) -> 
 
 
 def _fits(x: mx.array, numbers: int) -> bool:
-    """Whether there is code for so many numbers of that kind."""
+    """Return whether JIT kernels are available, `x` is non-empty float32, and `size` fills whole SIMD vectors."""
     return x.dtype == mx.float32 and x.size > 0 and numbers % _TOGETHER == 0 and has_kernels()
 
 
@@ -80,40 +80,45 @@ def rotated(
     scale: float,
     offset: int | mx.array,
     freqs: Any = None,
-    **others: Any,
+    **options: Any,
 ) -> mx.array:
-    """As `mx.fast.rope`: x [B, heads, L, D], of which the first `dims` numbers are turned, two by two."""
+    """Apply rotary position embeddings to the first `dims` features of x [B, n_heads, L, D], like `mx.fast.rope`."""
     if x.dtype != mx.float32 or x.ndim != 4:
-        return _rotated(x, dims, base=base, scale=scale, offset=offset, freqs=freqs, **others)
-    places = tuple(np.asarray(offset).reshape(-1).tolist())
-    cosines, sines = _turns(places, x.shape[2], dims, scale, base if freqs is None else np.asarray(freqs).tobytes())
-    are_beside = others["traditional"]
-    ones, twos = (slice(0, dims, 2), slice(1, dims, 2)) if are_beside else (slice(dims // 2), slice(dims // 2, dims))
-    before = np.asarray(x)
-    made = before.copy()
-    made[..., ones] = before[..., ones] * cosines - before[..., twos] * sines
-    made[..., twos] = before[..., ones] * sines + before[..., twos] * cosines
-    return mx.array(made)
+        return _rotated(x, dims, base=base, scale=scale, offset=offset, freqs=freqs, **options)
+    offsets = tuple(np.asarray(offset).reshape(-1).tolist())
+    cosines, sines = _turns(offsets, x.shape[2], dims, scale, base if freqs is None else np.asarray(freqs).tobytes())
+    interleaved = options["traditional"]
+    first, second = (
+        (slice(0, dims, 2), slice(1, dims, 2)) if interleaved else (slice(dims // 2), slice(dims // 2, dims))
+    )
+    x_array = np.asarray(x)
+    out = x_array.copy()
+    out[..., first] = x_array[..., first] * cosines - x_array[..., second] * sines
+    out[..., second] = x_array[..., first] * sines + x_array[..., second] * cosines
+    return mx.array(out)
 
 
 @lru_cache(maxsize=64)
 def _turns(places: tuple[int, ...], length: int, dims: int, scale: float, waves: Any) -> tuple[Array, Array]:
-    """By what each position is turned, [B, 1, L, dims / 2]; all layers ask the same. `waves`: their base or lengths."""
+    """Return the RoPE cosines and sines, each [B, 1, L, dims / 2]. Cached because all layers share them.
+
+    `base_or_freqs` is the RoPE base, or MLX's `freqs` array as float32 bytes.
+    """
     if isinstance(waves, bytes):
-        speeds = 1 / np.frombuffer(waves, np.float32)
+        inv_freq = 1 / np.frombuffer(waves, np.float32)
     else:
-        speeds = np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(waves) / (dims // 2)))
+        inv_freq = np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(waves) / (dims // 2)))
     positions = np.array(places, np.float32)[:, None, None, None] + np.arange(length, dtype=np.float32)[:, None]
-    angles = positions * np.float32(scale) * speeds
+    angles = positions * np.float32(scale) * inv_freq
     return np.cos(angles), np.sin(angles)
 
 
 def attention(
     queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, mask: Any = None, **options: Any
 ) -> mx.array:
-    """As `mx.fast.scaled_dot_product_attention`: queries [B, heads, L, D], keys and values [B, fewer heads, S, D].
+    """Compute `mx.fast.scaled_dot_product_attention`, with one matmul for all query heads that share a KV head.
 
-    The heads that share keys are rows of one product.
+    Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D].
     """
     if queries.dtype != mx.float32 or options.get("sinks") is not None:
         return _attention(queries, keys, values, scale=scale, mask=mask, **options)
@@ -122,20 +127,20 @@ def attention(
 
         if cpu_attention.fits(queries, keys, values, mask):
             return cpu_attention.look(queries, keys, values, scale, mask)
-    (rows, heads, length, width), (shared, known) = queries.shape, keys.shape[1:3]
-    scores = (queries * scale).reshape(rows, shared, -1, width) @ keys.swapaxes(-1, -2)
+    (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
+    scores = (queries * scale).reshape(batch_size, n_kv_heads, -1, head_dim) @ keys.swapaxes(-1, -2)
     if mask is not None:
-        scores = scores.reshape(rows, heads, length, known) + _added(mask, length, known)
-        scores = scores.reshape(rows, shared, -1, known)
-    told = np.asarray(scores)
-    chances = told - told.max(axis=-1, keepdims=True)
-    np.exp(np.maximum(chances, _NOTHING, out=chances), out=chances)
-    seen = (mx.array(chances) @ values) / mx.array(chances.sum(axis=-1, keepdims=True))
-    return seen.reshape(rows, heads, length, -1)
+        scores = scores.reshape(batch_size, n_heads, length, kv_len) + _added(mask, length, kv_len)
+        scores = scores.reshape(batch_size, n_kv_heads, -1, kv_len)
+    scores_array = np.asarray(scores)
+    probs = scores_array - scores_array.max(axis=-1, keepdims=True)
+    np.exp(np.maximum(probs, _NOTHING, out=probs), out=probs)
+    out = (mx.array(probs) @ values) / mx.array(probs.sum(axis=-1, keepdims=True))
+    return out.reshape(batch_size, n_heads, length, -1)
 
 
 def _added(mask: Any, length: int, known: int) -> mx.array:
-    """A mask of any kind as numbers to add to scores."""
+    """Convert a "causal", boolean or additive mask to values to add to the attention scores."""
     if isinstance(mask, str):
         mask = mx.arange(known - length, known)[:, None] >= mx.arange(known)
     return mx.where(mask, 0.0, mx.finfo(mx.float32).min) if mask.dtype == mx.bool_ else mask

@@ -1,7 +1,4 @@
-"""How ranks work together: one module for each strategy, as the table in `core.strategies` names it.
-
-It knows what such a module has to have, and nothing of any of them.
-"""
+"""Distributed inference, with one module per parallelism strategy registered in `core.strategies`."""
 
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -13,13 +10,13 @@ if TYPE_CHECKING:
 
 
 class Ranks(Protocol):
-    """A module that makes the ranks of a strategy work together has these."""
+    """The interface that each parallelism strategy module implements."""
 
     def cut(self, model: Any, ring: "Ring") -> None:
-        """Take from the layers of a rank what others have of them: weights are in place, and not read yet."""
+        """Reduce the model's layers to this rank's shard. Weights are assigned but not yet read from disk."""
 
     Lead: "Callable[[Stage, Ring], Forward]"
-    """Rank 0: the whole model as far as the requests can see."""
+    """Creates rank 0, which presents the distributed model to the scheduler as a single model."""
 
     Follower: "Callable[[Stage, Ring], Following]"
-    """Any other rank."""
+    """Creates any other rank."""

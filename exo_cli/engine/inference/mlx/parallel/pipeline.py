@@ -1,12 +1,8 @@
-"""Pipeline: consecutive layers on consecutive ranks, hidden states along the ring.
+"""Pipeline parallelism: each rank runs consecutive layers and sends its hidden states to the next rank.
 
-For each step rank 0 tells the next rank what comes, and each rank computes and passes on; the last one gives the last
-positions back to rank 0, which is its neighbour in the ring.
-
-Requests that write are as many batches as there are ranks, so that each rank has one to work on while the others have
-theirs.
-
-A rank that cannot compute says FAILED in place of its result and keeps step until CLEAR, so that nobody waits for ever.
+The last rank returns the final position to rank 0, its neighbor in the ring. Decoding requests are split into one
+micro-batch per rank to keep all ranks busy. A rank that fails sends FAILED instead of a result and keeps following the
+protocol until CLEAR, so that no rank blocks forever.
 """
 
 from collections import deque
@@ -21,20 +17,20 @@ from exo_cli.engine.inference.mlx.parallel.ring import Following, Header, Leadin
 
 
 def cut(_model: Any, _ring: Ring) -> None:
-    """Layers stay whole."""
+    """Do nothing: pipeline parallelism does not split individual layers."""
 
 
 class Lead(Leading):
-    """Rank 0, with the first layers. `_awaited`: a place for each answer that is on its way, in their order."""
+    """Rank 0, which runs the first layers. `_pending_results` is a FIFO of slots for in-flight forward passes."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        """Nothing is on its way."""
+        """Start with one micro-batch per rank and no forward pass in flight."""
         super().__init__(stage, ring)
         self.batches = ring.size
         self._awaited: deque[list[mx.array | EngineError]] = deque()
 
     def clear(self) -> None:
-        """As `Rows.clear`, on all ranks, when all that was on its way is here."""
+        """Wait for in-flight forward passes, then clear the KV caches on all ranks."""
         while self._awaited:
             self._hear()
         super().clear()
@@ -43,51 +39,51 @@ class Lead(Leading):
         hidden = self._stage.from_tokens(tokens, cache)
         mx.eval(hidden, self._stage.counted(cache))
         self._ring.send(header, hidden)
-        mine: list[mx.array | EngineError] = []
+        result_slot: list[mx.array | EngineError] = []
         if header.wanted:
-            self._awaited.append(mine)
+            self._awaited.append(result_slot)
 
         def logits() -> mx.array:
-            while not mine:
+            while not result_slot:
                 self._hear()
-            if isinstance(mine[0], EngineError):
-                raise mine[0]
-            return self._stage.logits(mine[0])
+            if isinstance(result_slot[0], EngineError):
+                raise result_slot[0]
+            return self._stage.logits(result_slot[0])
 
         return logits
 
     def _hear(self) -> None:
-        """What the last layer makes of the first that is still on its way, [B, 1, D]."""
-        answer = self._ring.receive()
+        """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""
+        reply = self._ring.receive()
         self._awaited.popleft().append(
-            self._ring.receive_hidden(answer, self._stage.hidden_size)
-            if answer.op is Op.COMPUTE
-            else EngineError(f"rank {answer.number} cannot compute its layers (its own log says why)", "rank_failed")
+            self._ring.receive_hidden(reply, self._stage.hidden_size)
+            if reply.op is Op.COMPUTE
+            else EngineError(f"rank {reply.number} failed to run its layers (see its log for the cause)", "rank_failed")
         )
 
 
 class Follower(Following):
-    """Any other rank."""
+    """A pipeline stage after rank 0."""
 
     def _pass_on(self, header: Header) -> None:
-        """Compute what came, and give the result to the next rank, or to rank 0 if it wants it."""
-        answer, hidden = header, None
+        """Run this stage and send its result or failure onward. The last rank sends only if rank 0 needs logits."""
+        reply, hidden = header, None
         if header.op is Op.COMPUTE:
             incoming = self._ring.receive_hidden(header, self._stage.hidden_size)
             try:
                 hidden = None if self._failure else self._compute(incoming, header)
-            except Exception as error:  # Whatever it is, the other ranks are waiting.
+            except Exception as error:  # The other ranks block until this one sends something.
                 self._failure = error
             if self._failure is not None:
-                answer = Header(Op.FAILED, self._ring.rank, wanted=header.wanted)
+                reply = Header(Op.FAILED, self._ring.rank, wanted=header.wanted)
         if not self._to_lead:
-            self._ring.send(answer, hidden)
+            self._ring.send(reply, hidden)
         elif header.wanted:
-            # Rank 0 may be about to send something itself: if both waited for the other to read, none would.
-            self._ring.send(answer if hidden is None else header.last_position(), hidden, waits=False)
+            # Rank 0 may also be sending, so a blocking send could deadlock.
+            self._ring.send(reply if hidden is None else header.last_position(), hidden, waits=False)
 
     def _compute(self, incoming: mx.array, header: Header) -> mx.array:
-        """This rank's layers: all positions for the next rank, the last ones for rank 0."""
+        """Run this rank's layers and return the hidden states. The last rank returns only the final position."""
         cache = self._cache(header)
         hidden = self._stage.from_hidden(incoming, cache)
         if self._to_lead:

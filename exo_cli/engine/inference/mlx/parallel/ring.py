@@ -1,19 +1,11 @@
-"""What rank 0 says to the others, whatever the strategy.
+"""The protocol between ranks over MLX's ring backend, shared by all parallelism strategies.
 
-Rank 0 alone has the prompts, the head, the sampling and every decision; the other ranks see neither words nor tokens.
-What happens to caches (see `rows`) goes along the ring, so they are the same requests in the same order everywhere.
-When nothing is at work rank 0 says END, and all go back to their pipes. How a step is computed is the strategy's.
+Rank 0 owns the prompts, LM head, sampling and scheduling; other ranks never see text or tokens. KV cache operations
+travel around the ring, so every rank holds the same requests in the same order. When no request is running, rank 0
+sends END and all ranks return to waiting on their supervisor pipes.
 
-The group of ranks over mlx's ring, and what one rank says to the next over it.
-
-It knows frames: a header (what to do, with which cache, how many positions, whether the result is wanted, in which
-numbers the sender computed) and then, for something to compute, the hidden states. mlx does not check that a receiver
-expects what a sender sends: one kind of number is on the wire, float32, and the header says what it was before, so that
-nothing is lost or misread.
-
-A rank that waits here spins on a core. So nobody waits here for work, only during a task. Where ranks are more than
-the cores of their machine, one sleeps through most of what the last waits took at least, so that the core is there for
-whoever it waits for; elsewhere it stays awake, since after each sleep a core takes its time to be quick again.
+A frame is a `FrameHeader`, followed by hidden states for COMPUTE. MLX does not check that sender and receiver agree on
+a dtype, so hidden states always travel as float32 and the header records their original dtype.
 """
 
 import json
@@ -41,18 +33,16 @@ _WIRE = mx.float32
 _KINDS = (mx.float32, mx.float16, mx.bfloat16)
 _REMEMBERED_WAITS = 8
 _SLEPT_SHARE = 0.7
-"""Of the shortest of the remembered waits: when waits get shorter, the sleep is soon out of the way."""
+"""Fraction of the shortest recent wait to sleep. Using the minimum adapts quickly when waits get shorter."""
 
 
 _PATIENCE_SECONDS = 2000.0
-"""How long a rank waits for its neighbours inside one call: longer than any watch on one of them does, see there."""
+"""Timeout for one ring operation. It is longer than every runner watchdog timeout, so that those fire first."""
 PATIENCE_VARIABLE = "EXO_RING_SECONDS"
 
 
 class Op(IntEnum):
-    """What a header announces: hidden states to go on from, that a rank before cannot, the end of all work, or a change
-    to the caches, see `rows`.
-    """
+    """Frame type: a forward pass (COMPUTE), an earlier rank's failure (FAILED), END, or a KV cache operation."""
 
     COMPUTE = 1
     FAILED = 2
@@ -66,10 +56,12 @@ class Op(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """`number` is that of a cache at rest, of a FAILED the rank at fault, of an END that of tasks that are over.
+    """The fixed-size header of a ring frame, sent as int32 values in field order.
 
-    `rows` times `positions` hidden states follow a COMPUTE; `kind` is their kind of number. It is about `batch` where
-    it has no `number`. A JOIN adds `rows` to `batch`.
+    `target` is the ID of an unbatched KV cache; for FAILED it is the failed rank, and for END the number of finished
+    tasks. `source` is the cache that FORK copies or the row that LEAVE removes. JOIN adds `rows` rows to `batch`.
+
+    COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
     """
 
     op: Op
@@ -82,22 +74,27 @@ class Header:
     kind: int = 0
 
     def last_position(self) -> "Header":
-        """The same about the last position alone."""
+        """Return a copy of this header for sending only the last position."""
         return replace(self, positions=1)
 
     def words(self) -> list[int]:
-        """As it goes over the wire."""
+        """Serialize the fields in wire order."""
         return [int(getattr(self, name)) for name in self.__slots__]
 
 
 class Ring:
-    """This rank's place between the one before it and the one after it."""
+    """This rank's connection to the previous and next ranks.
+
+    MLX busy-waits while receiving, so ranks wait here only during a task. If a machine has more ranks than cores, a
+    receiver first sleeps for most of its shortest recent wait to free the core for the sender. Otherwise it stays
+    awake, because a core is slow for a while after each sleep.
+    """
 
     def __init__(self, addresses: Sequence[str], rank: int) -> None:
-        """Join; returns when all ranks have. `ranks_here` are those on this machine.
+        """Join the ring and block until all ranks have joined.
 
         Raises:
-            EngineError: the ring does not come about.
+            EngineError: the ring cannot be established.
         """
         self.rank, self.size = rank, len(addresses)
         self.group = _join(addresses, rank)
@@ -112,14 +109,12 @@ class Ring:
         threading.Thread(target=self._watch, daemon=True).start()
 
     def send(self, header: Header, hidden: mx.array | None = None, *, waits: bool = True) -> None:
-        """Say something to the next rank; returns when it is on its way, or at once. `hidden` [B, L, D] goes with a
-        COMPUTE.
-        """
+        """Send a frame to the next rank, asynchronously unless `blocking`. COMPUTE carries `hidden` [B, L, D]."""
         parts = []
         if hidden is not None:
             header = replace(header, kind=_KINDS.index(hidden.dtype))
             parts.append(hidden.astype(_WIRE))
-            # Computed before anything is said: a rank that fails here can still say so.
+            # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
         with self.together(self._next):
             for part in (mx.array(header.words(), mx.int32), *parts):
@@ -129,57 +124,58 @@ class Ring:
                 mx.eval(sent)
 
     def receive(self) -> Header:
-        """What the rank before says; waits for it."""
-        began = time.perf_counter()
+        """Block until the previous rank sends a header, and return it."""
+        start = time.perf_counter()
         if self._gives_way and len(self._waits) == _REMEMBERED_WAITS:
             time.sleep(_SLEPT_SHARE * min(self._waits))
         with self.together(self._previous):
-            words = mx.distributed.recv((len(Header.__slots__),), mx.int32, self._previous, group=self.group)
-            op, number, other, positions, rows, batch, wanted, kind = cast("list[int]", words.tolist())
-        self._waits.append(time.perf_counter() - began)
-        return Header(Op(op), number, other, positions, rows, batch, bool(wanted), kind)
+            fields = mx.distributed.recv((len(Header.__slots__),), mx.int32, self._previous, group=self.group)
+            op, target, source, positions, rows, batch, needs_logits, dtype_index = cast("list[int]", fields.tolist())
+        self._waits.append(time.perf_counter() - start)
+        return Header(Op(op), target, source, positions, rows, batch, bool(needs_logits), dtype_index)
 
     def receive_hidden(self, header: Header, hidden_size: int) -> mx.array:
-        """The hidden states [B, L, D] that a COMPUTE announced, in the numbers in which they were computed."""
+        """Receive the hidden states [B, L, D] that follow a COMPUTE header, restoring their original dtype."""
         with self.together(self._previous):
             shape = (header.rows, header.positions, hidden_size)
-            wide = mx.distributed.recv(shape, _WIRE, self._previous, group=self.group)
-            mx.eval(wide)
-        return wide.astype(_KINDS[header.kind])
+            hidden = mx.distributed.recv(shape, _WIRE, self._previous, group=self.group)
+            mx.eval(hidden)
+        return hidden.astype(_KINDS[header.kind])
 
     def agree(self, yes: bool) -> bool:
-        """Whether all ranks say yes; waits for them."""
+        """Block until every rank has voted, and return whether all voted True."""
         with self.together():
             return mx.distributed.all_sum(mx.array(int(yes)), group=self.group).item() == self.size
 
     @contextmanager
     def together(self, other: int | None = None) -> Iterator[None]:
-        """While it computes with the `other` rank, or with all: what mlx says when one is gone, as what it means."""
+        """Arm the watchdog and convert MLX errors to GroupLostError while communicating with one rank or all."""
         self._waiting_since = time.monotonic()
         try:
             yield
         except RuntimeError as error:
-            whom = "its group" if other is None else f"rank {other}"
-            raise GroupLostError(f"rank {self.rank} has lost {whom}: {error}") from error
+            peer = "its group" if other is None else f"rank {other}"
+            raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
         finally:
             self._waiting_since = None
 
     def _watch(self) -> None:
-        """End the process when a call never returns. mlx does not always notice that a neighbour is gone, and a rank
-        inside a collective cannot be cancelled; its supervisor reports these words.
+        """Exit the process if a ring operation times out. The supervisor reports the message written to stderr.
+
+        MLX does not always detect a dead neighbor, and a collective operation cannot be canceled.
         """
         while True:
             time.sleep(min(1.0, self._patience / 4))
             since = self._waiting_since
             if since is not None and time.monotonic() - since > self._patience:
-                sys.stderr.write(f"rank {self.rank} waited {self._patience:g} s for its group\n")
+                sys.stderr.write(f"rank {self.rank} timed out after {self._patience:g} s waiting for its group\n")
                 sys.stderr.flush()
                 os._exit(1)
 
 
 def _join(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
     try:
-        # mlx wants a file. This one has no name, so that nothing is left of it when a rank is killed here.
+        # MLX requires a hostfile. An anonymous file leaves nothing behind if the rank is killed here.
         with tempfile.TemporaryFile("w+") as file:
             json.dump([[address] for address in addresses], file)
             file.seek(0)
@@ -191,58 +187,63 @@ def _join(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
         for variable in ("MLX_HOSTFILE", "MLX_RANK"):
             os.environ.pop(variable, None)
     if (group.rank(), group.size()) != (rank, len(addresses)):
-        raise EngineError(f"mlx says rank {group.rank()} of {group.size()}, not {rank} of {len(addresses)}", "no_ring")
+        raise EngineError(
+            f"MLX reports rank {group.rank()} of {group.size()}, expected {rank} of {len(addresses)}", "no_ring"
+        )
     return group
 
 
 class Leading(ABC):
-    """Rank 0, but for its way to compute. Implements `Forward`."""
+    """Base class for rank 0: replicates KV cache operations to all ranks. Subclasses provide the forward pass."""
 
     lazy = False
     batches = 1
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        """Lead the ranks of `ring` with what is in `stage`."""
+        """Set up rank 0 of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
         self.rows = Rows(stage.new_cache)
 
     @abstractmethod
     def _compute(self, tokens: mx.array, cache: Cache, header: Header) -> Answer:
-        """Tokens [B, L] through all ranks, who are to hear `header`; the last logits may be asked for if wanted."""
+        """Start a forward pass of tokens [B, L] on all ranks.
+
+        Return a function that gives the last position's logits. Call it only if `header.needs_logits` is set.
+        """
 
     def fork(self, number: int, source: int, length: int) -> None:
-        """As `Rows.fork`, on all ranks."""
+        """Create a KV cache from a prefix of another one, on all ranks."""
         self._everywhere(Header(Op.FORK, number, source, length))
 
     def join(self, number: int, count: int, batch: int) -> None:
-        """As `Rows.join`, on all ranks."""
+        """Move the rows of an unbatched KV cache into a decode batch, on all ranks."""
         self._everywhere(Header(Op.JOIN, number, rows=count, batch=batch))
 
     def leave(self, row: int, number: int, batch: int) -> None:
-        """As `Rows.leave`, on all ranks."""
+        """Move a row out of a decode batch, on all ranks."""
         self._everywhere(Header(Op.LEAVE, number, row, batch=batch))
 
     def drop(self, number: int) -> None:
-        """As `Rows.drop`, on all ranks."""
+        """Free an unbatched KV cache on all ranks."""
         self._everywhere(Header(Op.DROP, number))
 
     def clear(self) -> None:
-        """As `Rows.clear`, on all ranks; those that could not compute may try again."""
+        """Clear the KV caches on all ranks, which also lets failed ranks resume."""
         self._everywhere(Header(Op.CLEAR))
 
     def read(self, number: int, tokens: mx.array, wanted: bool) -> mx.array | None:
-        """As `Forward` says, through all ranks."""
-        order = Header(Op.COMPUTE, number, positions=tokens.shape[1], rows=tokens.shape[0], wanted=wanted)
-        logits = self._compute(tokens, self.rows.at_rest(number), order)
+        """Prefill tokens [B, L] into an unbatched KV cache on all ranks. Return the last logits if requested."""
+        header = Header(Op.COMPUTE, number, positions=tokens.shape[1], rows=tokens.shape[0], wanted=wanted)
+        logits = self._compute(tokens, self.rows.at_rest(number), header)
         return logits() if wanted else None
 
     def step(self, tokens: mx.array, batch: int) -> Answer:
-        """As `Forward` says, through all ranks."""
-        order = Header(Op.COMPUTE, positions=1, rows=len(tokens), batch=batch, wanted=True)
-        return self._compute(tokens, self.rows.batch(batch), order)
+        """Start a decode step for a batch on all ranks, with tokens [B, 1]."""
+        header = Header(Op.COMPUTE, positions=1, rows=len(tokens), batch=batch, wanted=True)
+        return self._compute(tokens, self.rows.batch(batch), header)
 
     def end(self, tasks: int) -> None:
-        """Let the other ranks go."""
+        """Send END with the number of finished tasks, releasing the other ranks from `follow`."""
         self._ring.send(Header(Op.END, tasks))
 
     def _everywhere(self, header: Header) -> None:
@@ -251,10 +252,10 @@ class Leading(ABC):
 
 
 class Following(ABC):
-    """Any other rank, but for its way to compute."""
+    """Base class for ranks other than 0: executes frames from the ring. Subclasses provide the forward pass."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        """Follow rank 0 with what is in `stage`."""
+        """Set up this rank of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
         self._to_lead = ring.rank == ring.size - 1
         self.rows = Rows(stage.new_cache)
@@ -262,10 +263,10 @@ class Following(ABC):
 
     @abstractmethod
     def _pass_on(self, header: Header) -> None:
-        """Do this rank's part of a COMPUTE, or pass on that one before could not."""
+        """Run this rank's part of a COMPUTE frame, or forward a FAILED frame."""
 
     def follow(self) -> tuple[int, Exception | None]:
-        """Keep step until nothing is at work; how many of the given tasks are over, and what went wrong here."""
+        """Process frames until END. Return the number of finished tasks and this rank's first error, if any."""
         failure: Exception | None = None
         while (header := self._ring.receive()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
@@ -285,16 +286,16 @@ class Following(ABC):
     def _change(self, header: Header) -> None:
         try:
             change(self.rows, header)
-        except Exception as error:  # Most often for want of memory. From here on numbers would mean other things here.
-            raise GroupLostError(f"rank {self._ring.rank} cannot keep its caches as the others do: {error}") from error
+        except Exception as error:  # Usually out of memory. Cache IDs would no longer match across ranks.
+            raise GroupLostError(f"rank {self._ring.rank} failed to keep its KV caches in sync: {error}") from error
 
     def _cache(self, header: Header) -> Cache:
-        """The one that a COMPUTE goes on with."""
+        """Return the KV cache that a COMPUTE frame extends."""
         return self.rows.at_rest(header.number) if header.number else self.rows.batch(header.batch)
 
 
 def change(rows: Rows, header: Header) -> None:
-    """Do to the caches of a rank what rank 0 has decided."""
+    """Apply the operation in `header` to this rank's KV caches."""
     match header.op:
         case Op.FORK:
             rows.fork(header.number, header.other, header.positions)
@@ -307,4 +308,4 @@ def change(rows: Rows, header: Header) -> None:
         case Op.CLEAR:
             rows.clear()
         case _:
-            raise AssertionError(f"{header.op!r} is nothing to do to a cache")
+            raise AssertionError(f"{header.op!r} is not a cache operation")

@@ -1,9 +1,8 @@
-"""Tensor: a part of every layer on each rank, and sums over the ring in each layer.
+"""Tensor parallelism: each rank holds a slice of every layer.
 
-Rank 0 embeds the tokens and gives what comes into the first layer to the others. From there on all compute the same
-step at once: mlx_lm's own cut layers add up what the ranks have, so that all of them know what comes out of a layer.
-
-Nobody can stop in the middle of a sum. A rank that cannot compute has lost its group, and they begin anew together.
+Rank 0 embeds the tokens and sends the embeddings around the ring. All ranks then run the step together, and mlx-lm's
+sharded layers all-reduce their outputs. An all-reduce cannot be aborted, so a failure on one rank restarts the whole
+group.
 """
 
 from typing import Any
@@ -20,23 +19,23 @@ _HEADS = ("n_heads", "n_kv_heads", "num_attention_heads", "num_key_value_heads")
 
 
 def cut(model: Any, ring: Ring) -> None:
-    """Leave this rank's part of each layer.
+    """Reduce every layer to this rank's slice.
 
     Raises:
-        EngineError: the layers have no such parts.
+        EngineError: the layers cannot be split evenly across the ranks.
     """
     for layer in parts_of(model).inner.layers:
-        # mlx_lm would round these down, and compute nonsense.
+        # mlx-lm would round the head counts down and silently produce wrong output.
         if any(getattr(layer.self_attn, name, 0) % ring.size for name in _HEADS):
-            raise EngineError(f"{ring.size} ranks cannot share the heads of the model equally", "unsupported_model")
+            raise EngineError(f"cannot split the attention heads evenly across {ring.size} ranks", "unsupported_model")
     try:
         model.shard(ring.group)
     except ValueError as error:
-        raise EngineError(f"{ring.size} ranks cannot share the layers: {error}", "unsupported_model") from error
+        raise EngineError(f"cannot shard the layers across {ring.size} ranks: {error}", "unsupported_model") from error
 
 
 class Lead(Leading):
-    """Rank 0."""
+    """Rank 0 of a tensor-parallel group, which also computes the embeddings and logits."""
 
     def _compute(self, tokens: mx.array, cache: Cache, header: Header) -> Answer:
         hidden = self._stage.embedded(tokens)
@@ -46,10 +45,10 @@ class Lead(Leading):
 
 
 class Follower(Following):
-    """Any other rank."""
+    """A tensor-parallel rank other than 0."""
 
     def _pass_on(self, header: Header) -> None:
-        """Give the next rank what it needs before all begin."""
+        """Forward the embeddings to the next rank, then run this rank's slice of the layers."""
         hidden = self._ring.receive_hidden(header, self._stage.hidden_size)
         if not self._to_lead:
             self._ring.send(header, hidden)
@@ -57,13 +56,13 @@ class Follower(Following):
 
 
 def _through(stage: Stage, ring: Ring, hidden: mx.array, cache: Cache) -> mx.array:
-    """All layers. Every rank evaluates the same, so that there are as many sums everywhere."""
+    """Run all layers. Every rank must evaluate the same arrays so that their all-reduce calls match up."""
     try:
         with ring.together():
             hidden = stage.from_hidden(hidden, cache)
             mx.eval(hidden, stage.cached(cache))
     except GroupLostError:
         raise
-    except Exception as error:  # Whatever it is, the others are in a sum.
-        raise GroupLostError(f"rank {ring.rank} cannot compute its part of the layers: {error}") from error
+    except Exception as error:  # Any failure leaves the other ranks blocked in an all-reduce.
+        raise GroupLostError(f"rank {ring.rank} failed to run its shard: {error}") from error
     return hidden
