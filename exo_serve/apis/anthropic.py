@@ -1,4 +1,4 @@
-"""Anthropic's messages: their bodies, documents and events."""
+"""The Anthropic Messages API: request models and response serialization."""
 
 import json
 from collections.abc import Sequence
@@ -27,10 +27,10 @@ _REASONS = {"stop": "end_turn", "length": "max_tokens"}
 
 
 class Block(TextPart):
-    """A part of a message that is text."""
+    """A text content block."""
 
     type: Literal["text"]
-    # Without effect: what was read before is kept anyhow.
+    # Ignored: prefix caching is always on.
     cache_control: dict[str, str] | None = None
     citations: None = None
 
@@ -39,7 +39,7 @@ Text = str | list[Block]
 
 
 class ThinkingBlock(Asking):
-    """What the model thought."""
+    """A content block with the model's reasoning."""
 
     type: Literal["thinking"]
     thinking: str
@@ -47,7 +47,7 @@ class ThinkingBlock(Asking):
 
 
 class CallBlock(Asking):
-    """A call that the model wanted made."""
+    """A content block with a tool call made by the model."""
 
     type: Literal["tool_use"]
     id: str
@@ -58,7 +58,7 @@ class CallBlock(Asking):
 
 
 class ResultBlock(Asking):
-    """What came of a call. A model reads of a failure in the text."""
+    """A tool result. `is_error` is ignored: the model sees only the content."""
 
     type: Literal["tool_result"]
     tool_use_id: str
@@ -71,29 +71,29 @@ AnyBlock = Annotated[Block | ThinkingBlock | CallBlock | ResultBlock, Field(disc
 
 
 class Message(Asking):
-    """One turn."""
+    """A message in the conversation."""
 
     role: Literal["user", "assistant"]
     content: str | list[AnyBlock]
 
     @property
     def turns(self) -> list[Item]:
-        """As the node takes it: a turn for each result, and one for the rest."""
+        """This message in the node's format: one message per tool result, then one for the other blocks."""
         if isinstance(self.content, str):
             return [turn(self.role, self.content)]
-        results = [result(each.tool_use_id, text_of(each.content)) for each in _of(self.content, ResultBlock)]
-        reasoning = "".join(each.thinking for each in _of(self.content, ThinkingBlock))
-        calls = [call(each.id, each.name, each.input) for each in _of(self.content, CallBlock)]
+        results = [result(block.tool_use_id, text_of(block.content)) for block in _of(self.content, ResultBlock)]
+        reasoning = "".join(block.thinking for block in _of(self.content, ThinkingBlock))
+        calls = [call(block.id, block.name, block.input) for block in _of(self.content, CallBlock)]
         text = text_of(_of(self.content, Block))
         return [*results, turn(self.role, text, reasoning, calls)] if text or calls or not results else results
 
 
 def _of(blocks: Sequence[Any], kind: type[_Kind]) -> list[_Kind]:
-    return [each for each in blocks if isinstance(each, kind)]
+    return [block for block in blocks if isinstance(block, kind)]
 
 
 class Thinking(Asking):
-    """Whether the model is to think before it answers; how long is its own affair."""
+    """Enables or disables reasoning. `budget_tokens` is ignored."""
 
     type: Literal["disabled", "enabled", "adaptive"]
     budget_tokens: Count | None = None
@@ -101,7 +101,7 @@ class Thinking(Asking):
 
 
 class Tool(Asking):
-    """A function that a model may have called."""
+    """A tool that the model can call."""
 
     name: str
     type: Literal["custom"] | None = None
@@ -112,7 +112,7 @@ class Tool(Asking):
 
 
 class ToolChoice(Asking):
-    """Whether a tool has to be called, and which."""
+    """Controls whether the model must call a tool, and which one."""
 
     type: Literal["auto", "any", "none", "tool"]
     name: str | None = None
@@ -120,13 +120,13 @@ class ToolChoice(Asking):
 
     @property
     def wish(self) -> Item:
-        """As the node takes it."""
-        chosen = {"any": "required", "tool": self.name or ""}.get(self.type, self.type)
-        return {"tool_choice": chosen, "several_calls": not self.disable_parallel_tool_use}
+        """The equivalent parameters of the node's `chat` RPC."""
+        tool_choice = {"any": "required", "tool": self.name or ""}.get(self.type, self.type)
+        return {"tool_choice": tool_choice, "several_calls": not self.disable_parallel_tool_use}
 
 
 class MessagesRequest(Asking):
-    """`POST /v1/messages`."""
+    """Request body of `POST /v1/messages`."""
 
     model: str
     max_tokens: Count
@@ -140,41 +140,41 @@ class MessagesRequest(Asking):
     thinking: Thinking | None = None
     tools: list[Tool] | None = None
     tool_choice: ToolChoice | None = None
-    # Without effect.
+    # Accepted but ignored.
     metadata: dict[str, str | None] | None = None
     service_tier: Literal["auto", "standard_only"] | None = None
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
+        """Convert this request to a `chat` RPC request."""
         system = [] if self.system is None else [{"role": "system", "content": text_of(self.system)}]
-        turns = [each for message in self.messages for each in message.turns]
+        messages = [entry for message in self.messages for entry in message.turns]
         sampling = choosing(self.temperature, self.top_p) | without_none(top_k=self.top_k, max_tokens=self.max_tokens)
-        chat = {"model": model, "messages": system + turns, "sampling": sampling, "stop": self.stop_sequences or []}
-        tools = [tool(each.name, each.description, each.input_schema) for each in self.tools or ()]
-        wishes = self.tool_choice.wish if self.tool_choice else {}
+        chat = {"model": model, "messages": system + messages, "sampling": sampling, "stop": self.stop_sequences or []}
+        tools = [tool(entry.name, entry.description, entry.input_schema) for entry in self.tools or ()]
+        tool_params = self.tool_choice.wish if self.tool_choice else {}
         think = None if self.thinking is None else self.shows_thinking
-        return Asked("chat", [chat | wishes | without_none(tools=tools or None, think=think)])
+        return Asked("chat", [chat | tool_params | without_none(tools=tools or None, think=think)])
 
     @property
     def shows_thinking(self) -> bool:
-        """Whoever did not ask for thoughts does not expect any in an answer."""
+        """Whether the response includes thinking blocks. Clients expect them only if they enabled thinking."""
         return self.thinking is not None and self.thinking.type != "disabled"
 
 
 def errors(status: int, error: ExoError) -> Item:
-    """An error as Anthropic's clients know it."""
-    kind = _TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    return {"type": "error", "error": {"type": kind, "message": said(error)}}
+    """Build an Anthropic error body."""
+    error_type = _TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
+    return {"type": "error", "error": {"type": error_type, "message": said(error)}}
 
 
 class MessageVoice:
-    """A message of blocks: of text, of thoughts, and one a call."""
+    """Serializes a generation as an Anthropic message with text, thinking and tool use blocks."""
 
     kind = KIND
     silence = event({"type": "ping"}, "ping")
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
-        """An answer to `body`."""
+        """Prepare the response to the request `body`."""
         self._head = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
         self._shows_thinking = body.shows_thinking
         self._index = -1
@@ -182,48 +182,48 @@ class MessageVoice:
         self._has_called = False
 
     def begin(self) -> bytes:
-        """An empty message."""
-        open_yet = {"stop_reason": None, "stop_sequence": None, "usage": {"input_tokens": 0, "output_tokens": 0}}
-        return _event("message_start", message={**self._head, "content": [], **open_yet})
+        """Encode the `message_start` event."""
+        placeholders = {"stop_reason": None, "stop_sequence": None, "usage": {"input_tokens": 0, "output_tokens": 0}}
+        return _event("message_start", message={**self._head, "content": [], **placeholders})
 
     def piece(self, piece: Piece) -> bytes:
-        """More of a block, or a new one."""
-        said = piece.event
-        if said["type"] == "reasoning" and not self._shows_thinking:
+        """Encode a content delta, starting a new block for a tool call or when the content type changes."""
+        output = piece.event
+        if output["type"] == "reasoning" and not self._shows_thinking:
             return b""
-        begun = b"" if said["type"] == self._open != "call" else self._close() + self._begin(said)
-        match said["type"]:
+        start_events = b"" if output["type"] == self._open != "call" else self._close() + self._begin(output)
+        match output["type"]:
             case "call":
                 self._has_called = True
-                delta: Item = {"type": "input_json_delta", "partial_json": said["arguments"]}
+                delta: Item = {"type": "input_json_delta", "partial_json": output["arguments"]}
             case "reasoning":
-                delta = {"type": "thinking_delta", "thinking": said["text"]}
+                delta = {"type": "thinking_delta", "thinking": output["text"]}
             case _:
-                delta = {"type": "text_delta", "text": said["text"]}
-        return begun + _event("content_block_delta", index=self._index, delta=delta)
+                delta = {"type": "text_delta", "text": output["text"]}
+        return start_events + _event("content_block_delta", index=self._index, delta=delta)
 
     def end(self, end: End) -> bytes:
-        """Why it ended, and the counts."""
+        """Close the last block and encode the stop reason and token usage."""
         delta = _ended(end, has_called=self._has_called)
-        # A message has a block, even when nothing was said.
-        begun = self._begin({"type": "chunk", "text": ""}) if self._index < 0 else b""
-        return begun + self._close() + _event("message_delta", delta=delta, usage=_usage(end.item))
+        # Even an empty message needs one content block.
+        start_events = self._begin({"type": "chunk", "text": ""}) if self._index < 0 else b""
+        return start_events + self._close() + _event("message_delta", delta=delta, usage=_usage(end.item))
 
     def over(self) -> bytes:
-        """The mark."""
+        """Encode the `message_stop` event."""
         return _event("message_stop")
 
     def broken(self, error: ExoError) -> bytes:
-        """The error, which is the mark too."""
+        """Encode an `error` event, which ends the stream."""
         return event(errors(status_of(error), error), "error")
 
     def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
-        """The message."""
+        """Build the non-streaming response."""
         [end] = ends
-        said = [each for each in blocks_in(pieces) if each["type"] != "reasoning" or self._shows_thinking]
-        blocks = [_block(each) for each in said or [{"type": "chunk", "text": ""}]]
-        ended = _ended(end, has_called=any(each["type"] == "call" for each in said))
-        return {**self._head, "content": blocks, **ended, "usage": _usage(end.item)}
+        outputs = [block for block in blocks_in(pieces) if block["type"] != "reasoning" or self._shows_thinking]
+        blocks = [_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
+        stop_fields = _ended(end, has_called=any(block["type"] == "call" for block in outputs))
+        return {**self._head, "content": blocks, **stop_fields, "usage": _usage(end.item)}
 
     def _begin(self, said: Item) -> bytes:
         self._index += 1
@@ -247,7 +247,7 @@ def _block(said: Item) -> Item:
 
 
 def _ended(end: End, *, has_called: bool) -> Item:
-    """Why a message ended, and the stop string if one did it."""
+    """Return the `stop_reason` and `stop_sequence` fields of a finished message."""
     reason, stop = _REASONS[end.item["finish_reason"]], end.item.get("stopped_by")
     if reason == "end_turn" and (stop or has_called):
         reason = "stop_sequence" if stop else "tool_use"
@@ -259,8 +259,12 @@ def _event(name: str, **fields: object) -> bytes:
 
 
 def _usage(item: Item) -> Item:
-    """Here the tokens of the prompt that were known already are no part of the others."""
+    """Convert token usage to Anthropic's format, where `input_tokens` excludes cached tokens."""
     counts = item["usage"]
-    known = counts["cached_tokens"]
-    read = counts["prompt_tokens"] - known
-    return {"input_tokens": read, "cache_read_input_tokens": known, "output_tokens": counts["tokens"]}
+    cached_tokens = counts["cached_tokens"]
+    uncached_tokens = counts["prompt_tokens"] - cached_tokens
+    return {
+        "input_tokens": uncached_tokens,
+        "cache_read_input_tokens": cached_tokens,
+        "output_tokens": counts["tokens"],
+    }

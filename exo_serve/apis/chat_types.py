@@ -1,8 +1,6 @@
-"""Tools, calls of them and their results, between the words of the APIs and those of the node.
+"""Request models shared by the chat APIs, and their conversion to the node's `chat` RPC parameters.
 
-What OpenAI's ways to ask for text have in common: how each token is chosen, what ends an answer, and how many.
-
-The formats that an answer can be asked to have, and the JSON schema that each means to the node.
+The names of the request models in this package are published as schema names in the OpenAPI document.
 """
 
 import json
@@ -28,11 +26,10 @@ from exo_serve.validation import (
 )
 
 ANY_OBJECT = '{"type": "object"}'
-"""The schema of it."""
 
 
 class NamedSchema(Asking):
-    """A schema, and what else is said of it. An answer is held to it whether that is `strict` or not."""
+    """A named JSON schema. It is always enforced, regardless of `strict`."""
 
     name: str
     schema_: dict[str, Any] | None = Field(default=None, alias="schema")
@@ -41,19 +38,19 @@ class NamedSchema(Asking):
 
 
 class TextFormat(Asking):
-    """Any text."""
+    """Response format for unconstrained text."""
 
     type: Literal["text"]
 
 
 class ObjectFormat(Asking):
-    """Any JSON object."""
+    """Response format for any JSON object."""
 
     type: Literal["json_object"]
 
 
 class SchemaFormat(Asking):
-    """JSON of a schema."""
+    """Response format for JSON that matches a schema."""
 
     type: Literal["json_schema"]
     json_schema: NamedSchema
@@ -63,7 +60,7 @@ Format = Annotated[TextFormat | ObjectFormat | SchemaFormat, Field(discriminator
 
 
 def schema_of(wanted: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> str | None:
-    """The JSON schema of an answer, as the node takes it."""
+    """Return the serialized JSON schema for a response format, or None if the output is unconstrained."""
     match wanted:
         case ObjectFormat():
             return ANY_OBJECT
@@ -80,14 +77,14 @@ Bias = Annotated[float, Field(ge=-100, le=100)]
 
 
 class StreamOptions(Asking):
-    """What a stream tells beside its text."""
+    """Options for streaming responses."""
 
     include_usage: bool = False
     include_obfuscation: bool = False
 
 
 class Sampled(Asking):
-    """The fields of both. `user` is without effect: it only keeps books at OpenAI."""
+    """Fields shared by chat completion and text completion requests. `user` is ignored."""
 
     model: str
     stream: bool = False
@@ -107,9 +104,9 @@ class Sampled(Asking):
     user: str | None = None
 
     def chats(self, model: str | None, max_tokens: int | None, asked: Item) -> Asked:
-        """A chat for each choice, as the node takes them; `asked` is what else each has.
+        """Build one `chat` RPC request per choice, each including `extra_params`.
 
-        Choice k has the given seed + k: they differ, and each can be had again.
+        Choice k uses `seed + k`, so that choices differ but each is reproducible.
         """
         sampling = choosing(self.temperature, self.top_p) | without_none(
             top_k=self.top_k,
@@ -122,7 +119,7 @@ class Sampled(Asking):
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
         chat = {"model": model, "stop": stops_of(self.stop), **without_none(logit_bias=biases), **asked}
         seeds = [None if self.seed is None else (self.seed + choice) % SEEDS for choice in range(self.n)]
-        return Asked("chat", [{**chat, "sampling": sampling | without_none(seed=each)} for each in seeds])
+        return Asked("chat", [{**chat, "sampling": sampling | without_none(seed=seed)} for seed in seeds])
 
 
 Schema = dict[str, Any]
@@ -131,7 +128,7 @@ Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh"]
 
 
 class Function(Asking):
-    """A function that a model may have called. Its arguments are made to fit the schema as far as they go."""
+    """A function that the model can call. Arguments are fitted to its schema where possible."""
 
     name: str
     description: str | None = None
@@ -140,21 +137,21 @@ class Function(Asking):
 
 
 class FunctionTool(Asking):
-    """A tool, as OpenAI and Ollama have it."""
+    """A tool definition in the OpenAI and Ollama format."""
 
     type: Literal["function"] = "function"
     function: Function
 
 
 class CalledFunction(Asking):
-    """What was called; the arguments are JSON as text."""
+    """The function name and JSON-encoded arguments of a tool call."""
 
     name: str
     arguments: str
 
 
 class Call(Asking):
-    """A call that the model wanted made."""
+    """A tool call made by the model."""
 
     id: str
     type: Literal["function"] = "function"
@@ -162,64 +159,64 @@ class Call(Asking):
 
 
 class ChosenFunction(Asking):
-    """Its name."""
+    """The function named by `tool_choice`."""
 
     name: str
 
 
 class ChosenTool(Asking):
-    """The tool that has to be called."""
+    """A `tool_choice` that forces a call to a specific tool."""
 
     type: Literal["function"]
     function: ChosenFunction
 
 
 class TemplateWishes(Asking):
-    """What other servers hand to the chat template."""
+    """Chat template arguments (`chat_template_kwargs`), as accepted by other inference servers."""
 
     enable_thinking: bool | None = None
 
 
 def tool(name: str, description: str | None, parameters: Schema | None) -> Item:
-    """A tool as the node takes it."""
+    """Build a tool definition in the node's format."""
     return {"name": name, **without_none(description=description, parameters=parameters)}
 
 
 def tools_of(tools: Iterable[FunctionTool] | None) -> list[Item] | None:
-    """The tools of a request, as the node takes them."""
+    """Convert tool definitions to the node's format. Return None if there are none."""
     if not tools:
         return None
-    return [tool(each.function.name, each.function.description, each.function.parameters) for each in tools]
+    return [tool(entry.function.name, entry.function.description, entry.function.parameters) for entry in tools]
 
 
 def call(call_id: str, name: str, arguments: str | Mapping[str, Any]) -> Item:
-    """A call that somebody tells of, as the node takes it."""
-    said = arguments if isinstance(arguments, str) else json.dumps(arguments)
-    return {"id": call_id, "name": name, "arguments": said or "{}"}
+    """Build a tool call in the node's format, with JSON-encoded arguments."""
+    arguments_json = arguments if isinstance(arguments, str) else json.dumps(arguments)
+    return {"id": call_id, "name": name, "arguments": arguments_json or "{}"}
 
 
 def turn(role: str, content: str, reasoning: str | None = None, calls: Sequence[Item] = ()) -> Item:
-    """A turn as the node takes it."""
+    """Build a chat message in the node's format."""
     return {"role": role, "content": content, **without_none(reasoning=reasoning or None, calls=list(calls) or None)}
 
 
 def result(call_id: str, content: str) -> Item:
-    """What came of a call, as the node takes it."""
+    """Build a tool result message in the node's format."""
     return {"role": "tool", "content": content, "call_id": call_id}
 
 
 def calls_in(pieces: Sequence[Piece], choice: int = 0) -> list[Item]:
-    """The calls that one of the answers wants made."""
+    """Return the tool call events of one choice."""
     return [piece.event for piece in pieces if piece.choice == choice and piece.event["type"] == "call"]
 
 
 def chosen(choice: Choice | ChosenTool | None) -> str | None:
-    """What has to be called, as the node takes it."""
+    """Convert `tool_choice` to the node's format: a mode or a tool name."""
     return choice.function.name if isinstance(choice, ChosenTool) else choice
 
 
 def thinks(effort: Effort | None, wishes: TemplateWishes | None = None) -> bool | None:
-    """Whether the model is to think, by how hard it is to try."""
+    """Return whether to enable reasoning, or None for the model's default. `template_kwargs` overrides `effort`."""
     if wishes is not None:
         return wishes.enable_thinking
     return None if effort is None else effort not in {"none", "minimal"}

@@ -1,7 +1,4 @@
-"""Tags: what Ollama's clients are told of the models that are there, which to them are files with tags.
-
-Ollama's chat, generate and tags: their bodies and documents. A stream is one JSON document a line.
-"""
+"""The Ollama API (chat, generate and model listings): request models and response serialization."""
 
 import hashlib
 import json
@@ -30,11 +27,11 @@ from exo_serve.validation import (
 
 _SECOND = 1_000_000_000
 _ALL = 1 << 30
-"""More tokens than any context has."""
+"""A token count larger than any context length."""
 
 
 class Options(Asking):
-    """How to sample."""
+    """Sampling and runtime options."""
 
     temperature: Temperature | None = None
     top_p: Share | None = None
@@ -42,16 +39,16 @@ class Options(Asking):
     min_p: float | None = Field(default=None, ge=0, le=1)
     seed: Seed | None = None
     num_predict: Count | Literal[-1, -2] | None = None
-    """Below 0: as many as there are."""
+    """Negative values mean no limit."""
     stop: Stops | None = None
     repeat_penalty: float | None = Field(default=None, gt=0, le=10)
     repeat_last_n: int | None = Field(default=None, ge=-1)
-    """0: of none, -1: of all."""
+    """0 disables the repetition penalty; -1 applies it to the whole context."""
     presence_penalty: Penalty | None = None
     frequency_penalty: Penalty | None = None
-    # What would do nothing may be asked for.
+    # Unsupported: only the no-op value is accepted.
     mirostat: Zero | None = None
-    # Without effect: who places a model says where it runs, and its context is as long as its memory allows.
+    # Ignored: placement determines the hardware and the context length.
     num_ctx: int | None = None
     num_batch: int | None = None
     num_gpu: int | None = None
@@ -61,7 +58,7 @@ class Options(Asking):
 
 
 class CalledFunction(Asking):
-    """What was called."""
+    """The function name and arguments of a tool call."""
 
     name: str
     arguments: dict[str, Any]
@@ -69,14 +66,14 @@ class CalledFunction(Asking):
 
 
 class Call(Asking):
-    """A call that the model wanted made."""
+    """A tool call made by the model."""
 
     function: CalledFunction
     id: str | None = None
 
 
 class Message(Asking):
-    """One turn."""
+    """A message in the conversation."""
 
     role: Literal["system", "user", "assistant", "tool"]
     content: str | None = None
@@ -88,22 +85,25 @@ class Message(Asking):
 
 
 def _turns(messages: Sequence[Message]) -> list[Item]:
-    """Turns as the node takes them. Calls have names here: a result is of the first call that it can be of."""
-    turns, waiting = list[Item](), list[Item]()
-    for at, each in enumerate(messages):
-        if each.role == "tool":
-            fitting = [one for one in waiting if each.tool_name in {None, one["name"]}]
-            call_id = each.tool_call_id or (fitting[0]["id"] if fitting else "")
-            waiting = [one for one in waiting if one["id"] != call_id]
-            turns.append(result(call_id, each.content or ""))
+    """Convert messages to the node's format.
+
+    Call IDs are optional in Ollama, so a tool result without one is paired with the first matching unanswered call.
+    """
+    converted, pending_calls = list[Item](), list[Item]()
+    for message_index, message in enumerate(messages):
+        if message.role == "tool":
+            matches = [tool_call for tool_call in pending_calls if message.tool_name in {None, tool_call["name"]}]
+            call_id = message.tool_call_id or (matches[0]["id"] if matches else "")
+            pending_calls = [tool_call for tool_call in pending_calls if tool_call["id"] != call_id]
+            converted.append(result(call_id, message.content or ""))
             continue
         calls = [
-            call(one.id or f"{at}.{number}", one.function.name, one.function.arguments)
-            for number, one in enumerate(each.tool_calls or ())
+            call(tool_call.id or f"{message_index}.{call_index}", tool_call.function.name, tool_call.function.arguments)
+            for call_index, tool_call in enumerate(message.tool_calls or ())
         ]
-        waiting += calls
-        turns.append(turn(each.role, each.content or "", each.thinking, calls))
-    return turns
+        pending_calls += calls
+        converted.append(turn(message.role, message.content or "", message.thinking, calls))
+    return converted
 
 
 class _Request(Asking):
@@ -112,7 +112,7 @@ class _Request(Asking):
     options: Options | None = None
     think: bool | Literal["low", "medium", "high"] | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
-    # Without effect: a model stays for as long as it is placed.
+    # Ignored: a model stays loaded for as long as it is placed.
     keep_alive: float | str | None = None
 
     @field_validator("model")
@@ -120,14 +120,14 @@ class _Request(Asking):
     def _without_tag(cls, model: str) -> str:
         return model.removesuffix(":latest")
 
-    def _asked(self, model: str | None, messages: Sequence[Item], **more: object) -> Asked:
+    def _asked(self, model: str | None, messages: Sequence[Item], **extra_params: object) -> Asked:
         options = self.options or Options()
-        limit, back = options.num_predict, options.repeat_last_n
+        limit, repeat_window = options.num_predict, options.repeat_last_n
         sampling = choosing(options.temperature, options.top_p) | without_none(
             top_k=options.top_k,
             min_p=options.min_p,
-            repetition_penalty=None if back == 0 else options.repeat_penalty,
-            repetition_context=_ALL if back == -1 else back or None,
+            repetition_penalty=None if repeat_window == 0 else options.repeat_penalty,
+            repetition_context=_ALL if repeat_window == -1 else repeat_window or None,
             presence_penalty=options.presence_penalty,
             frequency_penalty=options.frequency_penalty,
             seed=options.seed,
@@ -137,25 +137,25 @@ class _Request(Asking):
         schema = ANY_OBJECT if self.format == "json" else schema
         chat = {"model": model, "messages": list(messages), "sampling": sampling, "stop": stops_of(options.stop)}
         think = None if self.think is None else bool(self.think)
-        return Asked("chat", [chat | without_none(think=think, json_schema=schema, **more)])
+        return Asked("chat", [chat | without_none(think=think, json_schema=schema, **extra_params)])
 
 
 class ChatRequest(_Request):
-    """`POST /api/chat`."""
+    """Request body of `POST /api/chat`."""
 
     messages: list[Message] = Field(min_length=1)
     tools: list[FunctionTool] | None = None
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
+        """Convert this request to a `chat` RPC request."""
         return self._asked(model, _turns(self.messages), tools=tools_of(self.tools))
 
 
 class GenerateRequest(_Request):
-    """`POST /api/generate`: a chat of one turn, or a text to go on with where it is `raw`."""
+    """Request body of `POST /api/generate`: a single-turn chat, or a text completion if `raw` is set."""
 
     prompt: str = ""
-    """Without one the model is only to be there."""
+    """An empty prompt only loads the model."""
     system: str | None = None
     raw: bool | None = None
     suffix: Literal[""] | None = None
@@ -166,56 +166,56 @@ class GenerateRequest(_Request):
     @classmethod
     def _alone(cls, value: bool | None, info: ValidationInfo) -> bool | None:
         if value and info.data.get("system"):
-            raise ValueError("goes without system, which has no place in such a text")
+            raise ValueError("cannot be combined with system")
         return value
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
+        """Convert this request to a `chat` RPC request."""
         system = [{"role": "system", "content": self.system}] if self.system else []
         return self._asked(model, [*system, {"role": "user", "content": self.prompt}], raw=self.raw or None)
 
 
 def errors(_status: int, error: ExoError) -> Item:
-    """An error as Ollama's clients know it."""
+    """Build an Ollama error body."""
     return {"error": said(error)}
 
 
 class LineVoice:
-    """Documents that each have a piece of the text, the last one the counts."""
+    """Serializes a generation in Ollama's format. Streams are NDJSON, with statistics in the last line."""
 
     kind = "application/x-ndjson"
 
     def __init__(self, body: _Request, saying: Callable[[Item], Item]) -> None:
-        """An answer to `body`; `saying` puts what is said into the fields where its documents have it."""
+        """Prepare the response to `body`. `wrap_content` maps generated content to the endpoint's response fields."""
         self._model, self._saying = body.model, saying
 
     @property
     def silence(self) -> bytes:
-        """A piece without text: these streams know no comment."""
+        """An empty delta, used as a keep-alive because NDJSON has no comments."""
         return self._line(_said(), done=False)
 
     def begin(self) -> bytes:
-        """They begin with what is said."""
+        """Return no bytes: Ollama streams have no opening event."""
         return b""
 
     def piece(self, piece: Piece) -> bytes:
-        """Its text, its reasoning, or a call."""
+        """Encode a text, reasoning or tool call delta."""
         return self._line(_said([piece]), done=False)
 
     def end(self, end: End) -> bytes:
-        """The counts, which are the mark too."""
+        """Encode the final `done` line with token counts and durations."""
         return self._line(_said(), done=True, **_counts(end.item))
 
     def over(self) -> bytes:
-        """All is said."""
+        """Return no bytes: the `done` line already ended the stream."""
         return b""
 
     def broken(self, error: ExoError) -> bytes:
-        """The error, which is the mark too."""
+        """Encode an error line, which ends the stream."""
         return json.dumps(errors(500, error)).encode() + b"\n"
 
     def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
-        """One document with all that was said."""
+        """Build the non-streaming response."""
         [end] = ends
         return self._document(_said(pieces), done=True, **_counts(end.item))
 
@@ -228,53 +228,56 @@ class LineVoice:
 
 def _said(pieces: Sequence[Piece] = ()) -> Item:
     calls = [
-        {"id": each["id"], "function": {"name": each["name"], "arguments": json.loads(each["arguments"])}}
-        for each in calls_in(pieces)
+        {
+            "id": tool_call["id"],
+            "function": {"name": tool_call["name"], "arguments": json.loads(tool_call["arguments"])},
+        }
+        for tool_call in calls_in(pieces)
     ]
     thinking = text_in(pieces, kind="reasoning")
     return {"content": text_in(pieces), **without_none(thinking=thinking or None, tool_calls=calls or None)}
 
 
 def chat_voice(_generation_id: str, body: ChatRequest) -> LineVoice:
-    """An answer to a chat."""
-    return LineVoice(body, lambda said: {"message": {"role": "assistant", **said}})
+    """Create the response serializer for `POST /api/chat`."""
+    return LineVoice(body, lambda content: {"message": {"role": "assistant", **content}})
 
 
 def generate_voice(_generation_id: str, body: GenerateRequest) -> LineVoice:
-    """An answer to a prompt."""
-    return LineVoice(body, lambda said: {"response": said.pop("content"), **said})
+    """Create the response serializer for `POST /api/generate`."""
+    return LineVoice(body, lambda content: {"response": content.pop("content"), **content})
 
 
 def _counts(item: Item) -> Item:
-    """Durations are in nanoseconds."""
+    """Return the finish reason, token counts and durations (in nanoseconds) in Ollama's format."""
     usage = item["usage"]
-    first, total = int((usage["first_token_seconds"] or 0) * _SECOND), int(usage["seconds"] * _SECOND)
+    prefill_ns, total_ns = int((usage["first_token_seconds"] or 0) * _SECOND), int(usage["seconds"] * _SECOND)
     return {
         "done_reason": item["finish_reason"],
-        "total_duration": total,
+        "total_duration": total_ns,
         "load_duration": 0,
         "prompt_eval_count": usage["prompt_tokens"],
-        "prompt_eval_duration": first,
+        "prompt_eval_duration": prefill_ns,
         "eval_count": usage["tokens"],
-        "eval_duration": total - first,
+        "eval_duration": total_ns - prefill_ns,
     }
 
 
 def loaded_item(body: GenerateRequest) -> Item:
-    """The answer to who asks nothing, so that the model is loaded."""
+    """Build the response to an empty prompt, which only loads the model."""
     return {"model": body.model, "created_at": now_text(), "response": "", "done": True, "done_reason": "load"}
 
 
 _NEVER = "2318-01-01T00:00:00Z"
-"""So far away clients say that it is for ever."""
+"""Far enough in the future that clients display it as "forever"."""
 
 
 class ShowRequest(Asking):
-    """`POST /api/show` and `/api/pull`. Older clients say `name`, and newer ones both."""
+    """Request body of `POST /api/show` and `/api/pull`. Older clients send `name`; newer ones also send `model`."""
 
     model: str = ""
     name: str = ""
-    # Without effect: there is one answer for all.
+    # Accepted but ignored.
     stream: bool | None = None
     insecure: bool | None = None
     username: str | None = None
@@ -286,22 +289,22 @@ class ShowRequest(Asking):
 
     @property
     def wanted(self) -> str:
-        """The model."""
+        """The model name without its `:latest` tag."""
         return (self.model or self.name).removesuffix(":latest")
 
 
 def tag_item(name: str) -> Item:
-    """A placed model as one of `GET /api/tags`."""
-    digest = hashlib.sha256(name.encode()).hexdigest()  # clients show the beginning of it
+    """Describe a placed model for `GET /api/tags`."""
+    digest = hashlib.sha256(name.encode()).hexdigest()  # clients display a prefix of the digest
     return {"name": name, "model": name, "modified_at": now_text(), "size": 0, "digest": digest, "details": {}}
 
 
 def running_item(name: str, instance: Item) -> Item:
-    """A placed model that is ready, as one of `GET /api/ps`."""
+    """Describe a ready model for `GET /api/ps`."""
     return {**tag_item(name), "context_length": instance["context_tokens"], "expires_at": _NEVER}
 
 
 def shown_item(instance: Item) -> Item:
-    """A placed model as `POST /api/show` has it. Clients look for the context under the name of the architecture."""
-    about = {"general.architecture": "exo", "exo.context_length": instance["context_tokens"]}
-    return {"modified_at": now_text(), "details": {}, "model_info": about, "capabilities": ["completion", "tools"]}
+    """Describe a placed model for `POST /api/show`. Clients read `<architecture>.context_length`."""
+    model_info = {"general.architecture": "exo", "exo.context_length": instance["context_tokens"]}
+    return {"modified_at": now_text(), "details": {}, "model_info": model_info, "capabilities": ["completion", "tools"]}

@@ -1,9 +1,4 @@
-"""OpenAI's images: made from a prompt, or by changing one; their bodies, documents and events.
-
-OpenAI's completions: a model goes on with a text as it is, without a chat template; bodies, documents and events.
-
-OpenAI's chat completions and models: their bodies, documents and events.
-"""
+"""The OpenAI chat completions, completions, models and images APIs: request models and response serialization."""
 
 import base64
 from collections import Counter
@@ -37,7 +32,7 @@ from exo_serve.validation import Asking, Content, Count, Off, Seed, text_of, wit
 
 DONE = b"data: [DONE]\n\n"
 _TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
-# The codes that programs look for.
+# Maps our error codes to those that OpenAI clients check for.
 _CODES = {
     "busy": "rate_limit_exceeded",
     "context_overflow": "context_length_exceeded",
@@ -47,7 +42,7 @@ _CODES = {
 
 
 class Message(Asking):
-    """One turn; one that this server answered with may be given back as it was."""
+    """A message in the conversation. Response messages can be sent back unchanged."""
 
     role: Literal["system", "developer", "user", "assistant", "tool"]
     content: Content | None = None
@@ -56,22 +51,25 @@ class Message(Asking):
     reasoning_content: str | None = None
     tool_calls: list[Call] | None = None
     tool_call_id: str | None = None
-    # What OpenAI's client writes into every turn.
+    # The OpenAI client includes these fields in every message.
     annotations: Annotated[list[Any], Field(max_length=0)] | None = None
     audio: None = None
     function_call: None = None
 
     @property
     def turn(self) -> Item:
-        """As the node takes it."""
+        """This message in the node's format."""
         if self.role == "tool":
             return result(self.tool_call_id or "", text_of(self.content))
-        calls = [call(each.id, each.function.name, each.function.arguments) for each in self.tool_calls or ()]
+        calls = [
+            call(tool_call.id, tool_call.function.name, tool_call.function.arguments)
+            for tool_call in self.tool_calls or ()
+        ]
         return turn(self.role, text_of(self.content), self.reasoning_content, calls)
 
 
 class ChatRequest(Sampled):
-    """`POST /v1/chat/completions`. The fields without effect are those that only keep books at OpenAI."""
+    """Request body of `POST /v1/chat/completions`. OpenAI's bookkeeping fields are ignored."""
 
     messages: list[Message] = Field(min_length=1)
     max_completion_tokens: Count | None = None
@@ -83,9 +81,9 @@ class ChatRequest(Sampled):
     parallel_tool_calls: bool | None = None
     reasoning_effort: Effort | None = None
     chat_template_kwargs: TemplateWishes | None = None
-    # What would do nothing may be asked for.
+    # Unsupported: only the no-op value is accepted.
     modalities: list[Literal["text"]] | None = None
-    # Without effect.
+    # Accepted but ignored.
     metadata: dict[str, str] | None = None
     store: Off | None = None
     service_tier: Literal["auto", "default"] | None = None
@@ -96,12 +94,12 @@ class ChatRequest(Sampled):
     @classmethod
     def _beside_others(cls, value: int | None, info: ValidationInfo) -> int | None:
         if value and not info.data.get("logprobs"):
-            raise ValueError("needs logprobs")
+            raise ValueError("requires logprobs")
         return value
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
-        asked = without_none(
+        """Convert this request to one `chat` RPC request per choice."""
+        params = without_none(
             top_logprobs=(self.top_logprobs or 0) if self.logprobs else None,
             json_schema=schema_of(self.response_format),
             tools=tools_of(self.tools),
@@ -109,30 +107,30 @@ class ChatRequest(Sampled):
             several_calls=self.parallel_tool_calls,
             think=thinks(self.reasoning_effort, self.chat_template_kwargs),
         )
-        messages = [each.turn for each in self.messages]
-        return self.chats(model, self.max_completion_tokens or self.max_tokens, {"messages": messages, **asked})
+        messages = [message.turn for message in self.messages]
+        return self.chats(model, self.max_completion_tokens or self.max_tokens, {"messages": messages, **params})
 
 
 def errors(status: int, error: ExoError) -> Item:
-    """An error as OpenAI's clients know it."""
-    kind = _TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
+    """Build an OpenAI error body."""
+    error_type = _TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
     code = _CODES.get(error.code, error.code)
-    return {"error": {"message": said(error), "type": kind, "param": error.details.get("param"), "code": code}}
+    return {"error": {"message": said(error), "type": error_type, "param": error.details.get("param"), "code": code}}
 
 
 def broken(error: ExoError) -> bytes:
-    """The end of a stream that did not end well: the error, and the mark."""
+    """Encode an error event followed by `[DONE]`."""
     return event(errors(status_of(error), error)) + DONE
 
 
 class ChatVoice:
-    """Chat completions."""
+    """Serializes a generation as an OpenAI chat completion."""
 
     kind = KIND
     silence = KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: ChatRequest) -> None:
-        """An answer to `body`."""
+        """Prepare the response to the request `body`."""
         self._head = {"id": generation_id, "created": now_seconds(), "model": body.model}
         self._tells_usage = body.stream_options is not None and body.stream_options.include_usage
         self._n = body.n
@@ -140,16 +138,16 @@ class ChatVoice:
         self._n_calls = Counter[int]()
 
     def begin(self) -> bytes:
-        """Every choice is the assistant's."""
+        """Encode each choice's opening chunk, which sets the assistant role."""
         return b"".join(self._chunk(choice, {"role": "assistant", "content": ""}, None) for choice in range(self._n))
 
     def piece(self, piece: Piece) -> bytes:
-        """Its text, its reasoning, or a call."""
+        """Encode a text, reasoning or tool call delta."""
         match piece.event["type"]:
             case "call":
-                at = self._n_calls[piece.choice]
+                call_index = self._n_calls[piece.choice]
                 self._n_calls[piece.choice] += 1
-                delta: Item = {"tool_calls": [{"index": at, **_call(piece.event)}]}
+                delta: Item = {"tool_calls": [{"index": call_index, **_call(piece.event)}]}
             case "reasoning":
                 delta = {"reasoning_content": piece.event["text"]}
             case _:
@@ -157,23 +155,23 @@ class ChatVoice:
         return self._chunk(piece.choice, delta, None, piece.event.get("logprobs"))
 
     def end(self, end: End) -> bytes:
-        """Why it ended."""
+        """Record a choice's token usage and encode its finish reason."""
         self._usage.append(end.item["usage"])
         return self._chunk(end.choice, {}, _reason(end, self._n_calls[end.choice]))
 
     def over(self) -> bytes:
-        """The counts if they are wanted, and the mark."""
+        """Encode the usage chunk, if requested, followed by `[DONE]`."""
         if not self._tells_usage:
             return DONE
         counts = {"object": "chat.completion.chunk", "choices": [], "usage": usage(self._usage)}
         return event({**self._head, **counts}) + DONE
 
     def broken(self, error: ExoError) -> bytes:
-        """The error, and the mark."""
+        """Encode an error event followed by `[DONE]`."""
         return broken(error)
 
     def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
-        """A chat completion."""
+        """Build the non-streaming response."""
         choices = [
             {
                 "index": end.choice,
@@ -196,12 +194,12 @@ def _logprobs(likely: list[Item] | None) -> Item | None:
 
 
 def likely_in(pieces: Sequence[Piece], choice: int) -> list[Item]:
-    """How likely the tokens of one of the answers were."""
-    return [each for piece in pieces if piece.choice == choice for each in piece.event.get("logprobs", ())]
+    """Return the token logprobs of one choice."""
+    return [entry for piece in pieces if piece.choice == choice for entry in piece.event.get("logprobs", ())]
 
 
 def _message(pieces: Sequence[Piece], choice: int) -> Item:
-    text, calls = text_in(pieces, choice), [_call(each) for each in calls_in(pieces, choice)]
+    text, calls = text_in(pieces, choice), [_call(tool_call) for tool_call in calls_in(pieces, choice)]
     reasoning = text_in(pieces, choice, "reasoning")
     message = {"role": "assistant", "content": text or None if calls else text, "refusal": None}
     return message | without_none(reasoning_content=reasoning or None, tool_calls=calls or None)
@@ -216,89 +214,89 @@ def _call(event: Item) -> Item:
 
 
 def _reason(end: End, n_calls: int) -> str:
-    """Whoever is asked to call something goes on then; an answer that was cut off is not one to go on with."""
+    """Return the OpenAI finish reason. A truncated response keeps "length" so that clients do not run its calls."""
     reason: str = end.item["finish_reason"]
     return "tool_calls" if n_calls and reason == "stop" else reason
 
 
 def usage(counts: Sequence[Item]) -> Item:
-    """The counts of all choices; the prompt is the same for each and counts once, as it was for the first."""
-    prompt = max((each["prompt_tokens"] for each in counts), default=0)
-    known = min((each["cached_tokens"] for each in counts), default=0)
-    tokens = sum(each["tokens"] for each in counts)
-    totals = {"prompt_tokens": prompt, "completion_tokens": tokens, "total_tokens": prompt + tokens}
-    return {**totals, "prompt_tokens_details": {"cached_tokens": known}}
+    """Sum token usage over all choices. The shared prompt counts once, with the lowest cached token count."""
+    prompt_tokens = max((entry["prompt_tokens"] for entry in counts), default=0)
+    cached_tokens = min((entry["cached_tokens"] for entry in counts), default=0)
+    tokens = sum(entry["tokens"] for entry in counts)
+    totals = {"prompt_tokens": prompt_tokens, "completion_tokens": tokens, "total_tokens": prompt_tokens + tokens}
+    return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
 
 def model_item(name: str) -> Item:
-    """A placed model as one of a list; Anthropic's clients, which ask at the same place, look for the last three."""
-    written: Item = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
-    return written | {"type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z"}
+    """Describe a placed model for `GET /v1/models`, with the fields of both the OpenAI and Anthropic APIs."""
+    openai_fields: Item = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
+    return openai_fields | {"type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z"}
 
 
 TOKENS = 16
-"""An answer has so many when nothing is said of it, as at OpenAI: a model that only goes on may never end."""
+"""OpenAI's default `max_tokens`. A raw completion may never emit a stop token."""
 Prompt = Annotated[str, Field(min_length=1)]
 
 
 class CompletionRequest(Sampled):
-    """`POST /v1/completions`."""
+    """Request body of `POST /v1/completions`. The prompt bypasses the chat template."""
 
     prompt: Prompt | Annotated[list[Prompt], Field(min_length=1, max_length=1)]
     logprobs: int | None = Field(default=None, ge=0, le=20)
-    # What would do nothing may be asked for.
+    # Unsupported: only the no-op values are accepted.
     echo: Off | None = None
     best_of: Literal[1] | None = None
     suffix: Literal[""] | None = None
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it. Choices have seeds as those of a chat."""
+        """Convert this request to one raw `chat` RPC request per choice."""
         text = self.prompt if isinstance(self.prompt, str) else self.prompt[0]
-        asked = {"messages": [{"role": "user", "content": text}], "raw": True}
-        return self.chats(model, self.max_tokens or TOKENS, asked | without_none(top_logprobs=self.logprobs))
+        params = {"messages": [{"role": "user", "content": text}], "raw": True}
+        return self.chats(model, self.max_tokens or TOKENS, params | without_none(top_logprobs=self.logprobs))
 
 
 class CompletionVoice:
-    """Text completions."""
+    """Serializes a generation as an OpenAI text completion."""
 
     kind = KIND
     silence = KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: CompletionRequest) -> None:
-        """An answer to `body`."""
+        """Prepare the response to the request `body`."""
         created = now_seconds()
         self._head = {"id": generation_id, "object": "text_completion", "created": created, "model": body.model}
         self._tells_usage = body.stream_options is not None and body.stream_options.include_usage
         self._usage = list[Item]()
         self._lengths = Counter[int]()
-        """How much each choice has said."""
+        """Characters sent so far, by choice."""
 
     def begin(self) -> bytes:
-        """They begin with what is said."""
+        """Return no bytes: completion streams have no opening event."""
         return b""
 
     def piece(self, piece: Piece) -> bytes:
-        """Its text."""
-        text, at = piece.event["text"], self._lengths[piece.choice]
+        """Encode a text delta with its logprobs."""
+        text, offset = piece.event["text"], self._lengths[piece.choice]
         self._lengths[piece.choice] += len(text)
-        return self._chunk(piece.choice, text, _completion_logprobs(piece.event.get("logprobs", ()), at), None)
+        return self._chunk(piece.choice, text, _completion_logprobs(piece.event.get("logprobs", ()), offset), None)
 
     def end(self, end: End) -> bytes:
-        """Why it ended."""
+        """Record a choice's token usage and encode its finish reason."""
         self._usage.append(end.item["usage"])
         return self._chunk(end.choice, "", None, end.item["finish_reason"])
 
     def over(self) -> bytes:
-        """The counts if they are wanted, and the mark."""
+        """Encode the usage chunk, if requested, followed by `[DONE]`."""
         counts = event({**self._head, "choices": [], "usage": usage(self._usage)}) if self._tells_usage else b""
         return counts + DONE
 
     def broken(self, error: ExoError) -> bytes:
-        """The error, and the mark."""
+        """Encode an error event followed by `[DONE]`."""
         return broken(error)
 
     def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
-        """A text completion."""
+        """Build the non-streaming response."""
         choices = [
             _choice(
                 end.choice,
@@ -319,27 +317,27 @@ def _choice(choice: int, text: str, logprobs: Item | None, reason: str | None) -
 
 
 def _completion_logprobs(likely: Sequence[Item], at: int = 0) -> Item | None:
-    """Chances of tokens as this API has them: lists side by side. The first token stands `at` so many characters."""
+    """Convert logprobs to the completions API's parallel lists. `offset` is the first token's character offset."""
     if not likely:
         return None
     offsets = list[int]()
-    for each in likely:
+    for entry in likely:
         offsets.append(at)
-        at += len(each["token"])
+        at += len(entry["token"])
     return {
-        "tokens": [each["token"] for each in likely],
-        "token_logprobs": [each["logprob"] for each in likely],
-        "top_logprobs": [_by_token(each) for each in likely],
+        "tokens": [entry["token"] for entry in likely],
+        "token_logprobs": [entry["logprob"] for entry in likely],
+        "top_logprobs": [_by_token(entry) for entry in likely],
         "text_offset": offsets,
     }
 
 
 def _by_token(chosen: Mapping[str, Sequence[Item]]) -> Item:
-    return {each["token"]: each["logprob"] for each in chosen["top_logprobs"]}
+    return {candidate["token"]: candidate["logprob"] for candidate in chosen["top_logprobs"]}
 
 
 class ImageRequest(Asking):
-    """`POST /v1/images/generations`. Sizes are judged by the node, which knows those of its engines."""
+    """Request body of `POST /v1/images/generations`. The node validates `size` against its engine."""
 
     event_name: ClassVar[str] = "image_generation"
 
@@ -349,17 +347,17 @@ class ImageRequest(Asking):
     size: str | None = None
     seed: Seed | None = None
     stream: bool = False
-    # What would do nothing may be asked for.
+    # Unsupported: only the no-op values are accepted.
     response_format: Literal["b64_json"] | None = None
     output_format: Literal["png"] | None = None
     quality: Literal["auto", "standard"] | None = None
     background: Literal["auto"] | None = None
-    # Without effect: an engine tells of an image what it has, as often as it does.
+    # Ignored: the engine decides how many partial images to send.
     partial_images: int | None = Field(default=None, ge=0, le=3)
     user: str | None = None
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
+        """Convert this request to an `image` RPC request."""
         return Asked("image", [self._wanted(model)])
 
     def _wanted(self, model: str | None) -> Item:
@@ -371,7 +369,7 @@ def _as_base64(value: object) -> object:
 
 
 class ImageEditRequest(ImageRequest):
-    """`POST /v1/images/edits`: a form, in which the image is a file."""
+    """Multipart form of `POST /v1/images/edits`, with the image as a file upload."""
 
     media_type: ClassVar[str] = "multipart/form-data"
     event_name: ClassVar[str] = "image_edit"
@@ -381,46 +379,46 @@ class ImageEditRequest(ImageRequest):
     ]
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
+        """Convert this request to an `image` RPC request that includes the source image."""
         return Asked("image", [{**self._wanted(model), "image": self.image}])
 
 
 class ImageVoice:
-    """Images, each whole when its last picture has come."""
+    """Serializes partial and completed images in the OpenAI format."""
 
     kind = KIND
     silence = KEEP_ALIVE
 
     def __init__(self, _generation_id: str, body: ImageRequest) -> None:
-        """An answer to `body`."""
+        """Prepare the response to the request `body`."""
         self._name = body.event_name
         self._n_partial = 0
 
     def begin(self) -> bytes:
-        """They begin with the first picture."""
+        """Return no bytes: image streams have no opening event."""
         return b""
 
     def piece(self, piece: Piece) -> bytes:
-        """A picture."""
-        said: Item = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
+        """Encode a `partial_image` or `completed` event."""
+        fields: Item = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
         if not piece.event["partial"]:
-            return event({"type": f"{self._name}.completed", **said})
+            return event({"type": f"{self._name}.completed", **fields})
         self._n_partial += 1
-        return event({"type": f"{self._name}.partial_image", "partial_image_index": self._n_partial - 1, **said})
+        return event({"type": f"{self._name}.partial_image", "partial_image_index": self._n_partial - 1, **fields})
 
     def end(self, _end: End) -> bytes:
-        """Each image said so itself."""
+        """Return no bytes: each image has its own `completed` event."""
         return b""
 
     def over(self) -> bytes:
-        """The mark."""
+        """Return the `[DONE]` terminator."""
         return DONE
 
     def broken(self, error: ExoError) -> bytes:
-        """The error, and the mark."""
+        """Encode an error event followed by `[DONE]`."""
         return broken(error)
 
     def whole(self, pieces: Sequence[Piece], _ends: Sequence[End]) -> Item:
-        """The images, in their order."""
-        made = {piece.event["number"]: piece.event["data"] for piece in pieces if not piece.event["partial"]}
-        return {"created": now_seconds(), "data": [{"b64_json": made[number]} for number in sorted(made)]}
+        """Build the non-streaming response from the completed images, in order."""
+        images = {piece.event["number"]: piece.event["data"] for piece in pieces if not piece.event["partial"]}
+        return {"created": now_seconds(), "data": [{"b64_json": images[index]} for index in sorted(images)]}

@@ -1,6 +1,6 @@
-"""OpenAI's responses: their documents and events. A response is a row of items: messages, thoughts and calls.
+"""The OpenAI Responses API: request models and response serialization.
 
-What OpenAI's responses are asked with. Nothing is stored: each request brings its conversation.
+Responses are not stored, so each request must include the whole conversation.
 """
 
 from collections.abc import Sequence
@@ -30,14 +30,14 @@ from exo_serve.validation import Asking, Count, Share, Temperature, TextPart, ch
 
 
 class Part(TextPart):
-    """A part of a turn; what stands beside the text of an answer is passed over."""
+    """A text content part. Annotations and logprobs are ignored."""
 
     annotations: list[Any] | None = None
     logprobs: list[Any] | None = None
 
 
 class Turn(Asking):
-    """One turn; those that this server answered with may be given back as they were."""
+    """A message input item. Output messages can be sent back unchanged."""
 
     type: Literal["message"] = "message"
     role: Literal["system", "developer", "user", "assistant"]
@@ -47,7 +47,7 @@ class Turn(Asking):
 
 
 class CallTurn(Asking):
-    """A call that the model wanted made."""
+    """An input item with a tool call made by the model."""
 
     type: Literal["function_call"]
     call_id: str
@@ -58,7 +58,7 @@ class CallTurn(Asking):
 
 
 class ResultTurn(Asking):
-    """What came of a call."""
+    """An input item with a tool result."""
 
     type: Literal["function_call_output"]
     call_id: str
@@ -68,14 +68,14 @@ class ResultTurn(Asking):
 
 
 class ReasoningPart(Asking):
-    """What the model thought."""
+    """Reasoning text or a summary of it."""
 
     type: Literal["reasoning_text", "summary_text"]
     text: str
 
 
 class ReasoningTurn(Asking):
-    """What the model thought before what follows."""
+    """An input item with the model's reasoning for the items that follow it."""
 
     type: Literal["reasoning"]
     id: str | None = None
@@ -89,64 +89,68 @@ AnyTurn = Turn | CallTurn | ResultTurn | ReasoningTurn
 
 
 def _turns(items: Sequence[AnyTurn]) -> list[Item]:
-    """Turns as the node takes them: what the model thought, said and called without a break is one."""
-    turns = list[Item]()
-    for each in items:
-        match each:
+    """Convert input items to node messages, merging consecutive assistant reasoning, text and tool calls."""
+    messages = list[Item]()
+    for item in items:
+        match item:
             case ResultTurn():
-                turns.append(result(each.call_id, text_of(each.output)))
+                messages.append(result(item.call_id, text_of(item.output)))
                 continue
             case CallTurn():
-                new = turn("assistant", "", None, [call(each.call_id, each.name, each.arguments)])
+                message = turn("assistant", "", None, [call(item.call_id, item.name, item.arguments)])
             case ReasoningTurn():
-                new = turn("assistant", "", "".join(part.text for part in each.content or ()))
+                message = turn("assistant", "", "".join(part.text for part in item.content or ()))
             case _:
-                new = turn(each.role, text_of(each.content))
-        last = turns[-1] if turns else new
-        if new["role"] == last["role"] == "assistant" and last is not new and not (new["content"] and last["content"]):
-            calls = [*last.get("calls", ()), *new.get("calls", ())]
-            reasoning = last.get("reasoning", "") + new.get("reasoning", "")
-            turns[-1] = turn("assistant", last["content"] + new["content"], reasoning, calls)
+                message = turn(item.role, text_of(item.content))
+        previous = messages[-1] if messages else message
+        if (
+            message["role"] == previous["role"] == "assistant"
+            and previous is not message
+            and not (message["content"] and previous["content"])
+        ):
+            calls = [*previous.get("calls", ()), *message.get("calls", ())]
+            reasoning = previous.get("reasoning", "") + message.get("reasoning", "")
+            messages[-1] = turn("assistant", previous["content"] + message["content"], reasoning, calls)
         else:
-            turns.append(new)
-    return turns
+            messages.append(message)
+    return messages
 
 
 class SchemaText(NamedSchema):
-    """JSON of a schema."""
+    """Response format for JSON that matches a schema."""
 
     type: Literal["json_schema"]
 
 
 class TextOptions(Asking):
-    """How the text is to be."""
+    """Options for the text output."""
 
     format: Annotated[TextFormat | ObjectFormat | SchemaText, Field(discriminator="type")] | None = None
     verbosity: Literal["medium"] | None = None
 
 
 class Tool(Function):
-    """A function that a model may have called."""
+    """A function that the model can call."""
 
     type: Literal["function"]
 
 
 class ChosenTool(Asking):
-    """The tool that has to be called."""
+    """A `tool_choice` that forces a call to a specific tool."""
 
     type: Literal["function"]
     name: str
 
 
 class Reasoning(Asking):
-    """Whether the model is to think."""
+    """Reasoning options. `effort` only enables or disables reasoning."""
 
     effort: Effort | None = None
     summary: Literal["auto"] | None = None
 
 
 class ResponseRequest(Asking):
-    """`POST /v1/responses`."""
+    """Request body of `POST /v1/responses`."""
 
     model: str
     input: str | list[AnyTurn] = Field(min_length=1)
@@ -160,10 +164,10 @@ class ResponseRequest(Asking):
     parallel_tool_calls: bool | None = None
     reasoning: Reasoning | None = None
     text: TextOptions | None = None
-    # What would do nothing may be asked for.
+    # Unsupported: only the no-op values are accepted.
     truncation: Literal["disabled"] | None = None
     include: list[Any] | None = Field(default=None, max_length=0)
-    # Without effect.
+    # Accepted but ignored.
     store: bool | None = None
     metadata: dict[str, str] | None = None
     user: str | None = None
@@ -171,36 +175,39 @@ class ResponseRequest(Asking):
     prompt_cache_key: str | None = None
 
     def asked(self, model: str | None) -> Asked:
-        """As the node takes it."""
-        turns: Sequence[AnyTurn] = (
+        """Convert this request to a `chat` RPC request."""
+        items: Sequence[AnyTurn] = (
             [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
         )
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
-        messages = system + _turns(turns)
+        messages = system + _turns(items)
         sampling = choosing(self.temperature, self.top_p) | without_none(max_tokens=self.max_output_tokens)
-        wishes = without_none(
-            tools=[tool(each.name, each.description, each.parameters) for each in self.tools or ()] or None,
+        params = without_none(
+            tools=[
+                tool(definition.name, definition.description, definition.parameters) for definition in self.tools or ()
+            ]
+            or None,
             tool_choice=self.tool_choice.name if isinstance(self.tool_choice, ChosenTool) else self.tool_choice,
             several_calls=self.parallel_tool_calls,
             think=thinks(self.reasoning.effort) if self.reasoning else None,
             json_schema=schema_of(self.text.format if self.text else None),
         )
-        return Asked("chat", [{"model": model, "messages": messages, "sampling": sampling, "stop": [], **wishes}])
+        return Asked("chat", [{"model": model, "messages": messages, "sampling": sampling, "stop": [], **params}])
 
 
 _NOTHING: Item = {"type": "chunk", "text": ""}
-# What the node calls a kind of text, and what it is called here.
+# Maps the node's event types to content part types.
 _PARTS = {"chunk": "output_text", "reasoning": "reasoning_text"}
 
 
 class ResponseVoice:
-    """A response."""
+    """Serializes a generation as a sequence of message, reasoning and function call output items."""
 
     kind = KIND
     silence = KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: ResponseRequest) -> None:
-        """An answer to `body`."""
+        """Prepare the response to the request `body`."""
         self._response: Item = {
             "id": generation_id,
             "object": "response",
@@ -213,7 +220,7 @@ class ResponseVoice:
             "top_p": body.top_p,
             "parallel_tool_calls": body.parallel_tool_calls is not False,
             "tool_choice": body.model_dump(include={"tool_choice"})["tool_choice"] or "auto",
-            "tools": [{"strict": False, **each.model_dump(exclude_none=True)} for each in body.tools or ()],
+            "tools": [{"strict": False, **definition.model_dump(exclude_none=True)} for definition in body.tools or ()],
             "error": None,
             "incomplete_details": None,
         }
@@ -223,60 +230,62 @@ class ResponseVoice:
         self._n_events = 0
 
     def begin(self) -> bytes:
-        """A response without anything."""
+        """Encode the `response.created` and `response.in_progress` events."""
         response = {**self._response, "status": "in_progress", "output": [], "usage": None}
         return self._event("response.created", response=response) + self._event(
             "response.in_progress", response=response
         )
 
     def piece(self, piece: Piece) -> bytes:
-        """More of an item, or a new one."""
-        said = piece.event
-        if said["type"] == "call":
-            return self._close("completed") + self._add_call(said)
-        begun = b""
-        if self._open is None or self._open["type"] != said["type"]:
-            begun = self._close("completed") + self._begin(said)
-        self._texts.append(said["text"])
-        return begun + self._text_event("delta", delta=said["text"])
+        """Encode a delta, starting a new output item for a tool call or when the content type changes."""
+        block = piece.event
+        if block["type"] == "call":
+            return self._close("completed") + self._add_call(block)
+        start_events = b""
+        if self._open is None or self._open["type"] != block["type"]:
+            start_events = self._close("completed") + self._begin(block)
+        self._texts.append(block["text"])
+        return start_events + self._text_event("delta", delta=block["text"])
 
     def end(self, end: End) -> bytes:
-        """The last item, and all of them once more, as these streams have it."""
-        # A response says something, even if that is nothing.
-        begun = b"" if self._open or self._output else self._begin(_NOTHING)
-        closed = self._close(_status(end.item))
+        """Close the last output item and encode the final event, which repeats the whole response."""
+        # Even an empty response needs one output item.
+        start_events = b"" if self._open or self._output else self._begin(_NOTHING)
+        close_events = self._close(_status(end.item))
         response = self._whole(end.item, self._output)
-        return begun + closed + self._event(f"response.{response['status']}", response=response)
+        return start_events + close_events + self._event(f"response.{response['status']}", response=response)
 
     def over(self) -> bytes:
-        """The response said that it is whole."""
+        """Return no bytes: the final response event already ended the stream."""
         return b""
 
     def broken(self, error: ExoError) -> bytes:
-        """The error; no other event follows one."""
-        written = errors(status_of(error), error)["error"]
-        return self._event("error", **{name: written[name] for name in ("code", "message", "param")})
+        """Encode an `error` event, which ends the stream."""
+        details = errors(status_of(error), error)["error"]
+        return self._event("error", **{name: details[name] for name in ("code", "message", "param")})
 
     def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
-        """The response."""
+        """Build the non-streaming response."""
         [end] = ends
         blocks = blocks_in(pieces) or [_NOTHING]
         last = len(blocks) - 1
         status = _status(end.item)
-        output = [self._item(at, said, status if at == last else "completed") for at, said in enumerate(blocks)]
+        output = [
+            self._item(index, block, status if index == last else "completed") for index, block in enumerate(blocks)
+        ]
         return self._whole(end.item, output)
 
     # -- items --------------------------------------------------------------------------------------------------------
 
     def _begin(self, said: Item) -> bytes:
-        """A new text."""
+        """Open a message or reasoning item and encode its `added` events."""
         self._open, self._texts = said, []
         item = {**self._item(len(self._output), said, "in_progress"), "content": []}
         added = self._event("response.output_item.added", output_index=len(self._output), item=item)
         return added + self._event("response.content_part.added", **self._place, part=_part(said["type"], ""))
 
     def _close(self, status: str) -> bytes:
-        """The text that is open is whole."""
+        """Close the open message or reasoning item, if any, and encode its `done` events."""
         if self._open is None:
             return b""
         text = "".join(self._texts)
@@ -288,15 +297,15 @@ class ResponseVoice:
         return done + self._done(item)
 
     def _add_call(self, said: Item) -> bytes:
-        """Calls come whole."""
+        """Encode all events of a function call item at once, because the node sends only complete calls."""
         item = self._item(len(self._output), said, "completed")
-        place = {"item_id": item["id"], "output_index": len(self._output)}
-        begun = {**item, "arguments": "", "status": "in_progress"}
+        location = {"item_id": item["id"], "output_index": len(self._output)}
+        empty_item = {**item, "arguments": "", "status": "in_progress"}
         return (
-            self._event("response.output_item.added", output_index=len(self._output), item=begun)
-            + self._event("response.function_call_arguments.delta", **place, delta=said["arguments"])
+            self._event("response.output_item.added", output_index=len(self._output), item=empty_item)
+            + self._event("response.function_call_arguments.delta", **location, delta=said["arguments"])
             + self._event(
-                "response.function_call_arguments.done", **place, name=said["name"], arguments=said["arguments"]
+                "response.function_call_arguments.done", **location, name=said["name"], arguments=said["arguments"]
             )
             + self._done(item)
         )
@@ -307,22 +316,26 @@ class ResponseVoice:
 
     @property
     def _place(self) -> Item:
-        """Of the text that is open."""
-        at = len(self._output)
-        return {"item_id": self._item(at, self._open or _NOTHING, "")["id"], "output_index": at, "content_index": 0}
+        """The ID and indices that identify the open item's content part in stream events."""
+        index = len(self._output)
+        return {
+            "item_id": self._item(index, self._open or _NOTHING, "")["id"],
+            "output_index": index,
+            "content_index": 0,
+        }
 
     def _item(self, at: int, said: Item, status: str) -> Item:
-        """What the node said, as an item; `at` is its place."""
-        own = str(self._response["id"]).removeprefix("resp_") + (f"_{at}" if at else "")
+        """Convert a text, reasoning or tool call block to the output item at `index`."""
+        id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{at}" if at else "")
         match said["type"]:
             case "call":
                 call = {"call_id": said["id"], "name": said["name"], "arguments": said["arguments"]}
-                return {"id": f"fc_{own}", "type": "function_call", "status": status, **call}
+                return {"id": f"fc_{id_suffix}", "type": "function_call", "status": status, **call}
             case "reasoning":
                 parts = [_part("reasoning", said["text"])]
-                return {"id": f"rs_{own}", "type": "reasoning", "status": status, "summary": [], "content": parts}
+                return {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": [], "content": parts}
             case _:
-                message = {"id": f"msg_{own}", "type": "message", "role": "assistant", "status": status}
+                message = {"id": f"msg_{id_suffix}", "type": "message", "role": "assistant", "status": status}
                 return message | {"content": [_part("chunk", said["text"])]}
 
     def _whole(self, item: Item, output: Sequence[Item]) -> Item:
@@ -345,10 +358,10 @@ class ResponseVoice:
     # -- events -------------------------------------------------------------------------------------------------------
 
     def _text_event(self, what: str, **fields: object) -> bytes:
-        """Of the text that is open."""
+        """Encode a `delta` or `done` event for the open item's text."""
         part = _PARTS[(self._open or _NOTHING)["type"]]
-        more: Item = {"logprobs": []} if part == "output_text" else {}
-        return self._event(f"response.{part}.{what}", **self._place, **fields, **more)
+        extra_fields: Item = {"logprobs": []} if part == "output_text" else {}
+        return self._event(f"response.{part}.{what}", **self._place, **fields, **extra_fields)
 
     def _event(self, name: str, /, **fields: object) -> bytes:
         self._n_events += 1
@@ -360,5 +373,5 @@ def _status(item: Item) -> str:
 
 
 def _part(kind: str, text: str) -> Item:
-    more: Item = {"annotations": [], "logprobs": []} if kind == "chunk" else {}
-    return {"type": _PARTS[kind], "text": text, **more}
+    extra_fields: Item = {"annotations": [], "logprobs": []} if kind == "chunk" else {}
+    return {"type": _PARTS[kind], "text": text, **extra_fields}
