@@ -1,7 +1,6 @@
-"""What a node says of its machine: memory, cores, addresses, disk, and what mlx can run on here.
+"""Hardware probe: a node's memory, cores, addresses, disk space and inference backends.
 
-What mlx can do is asked of the runner child, since nothing else may import mlx, and remembered until another mlx is
-installed.
+Only the runner program may import MLX, so backends are probed in a subprocess and cached until packages change.
 """
 
 import json
@@ -46,9 +45,10 @@ _DISTRIBUTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class Backends:
-    """What mlx can run on, the first by itself; `working_set_bytes` is Metal's limit, `fault` why there is nothing.
+    """The result of a backend probe. Field names are stored in the probe cache.
 
-    `bytes_per_second`: how fast it reads memory there.
+    `names` starts with the default backend. `working_set_bytes` is Metal's memory limit, `bytes_per_second` the
+    measured memory bandwidth, and `fault` the error message of a failed probe.
     """
 
     names: tuple[str, ...] = ()
@@ -59,11 +59,11 @@ class Backends:
 
 
 def runs_family(family: str) -> bool:
-    """Whether mlx-lm, as it is installed here, has models of a family, in a module of its own or of another one."""
-    found = find_spec("mlx_lm")
-    if found is None or not found.submodule_search_locations:
-        return True  # nobody can tell
-    [folder, *_] = map(Path, found.submodule_search_locations)
+    """Return whether the installed mlx-lm implements an architecture, directly or by remapping it."""
+    spec = find_spec("mlx_lm")
+    if spec is None or not spec.submodule_search_locations:
+        return True  # Unknown without mlx-lm.
+    [folder, *_] = map(Path, spec.submodule_search_locations)
     is_module = (folder / "models" / f"{family}.py").is_file()
     return is_module or f'"{family}":' in (folder / "utils.py").read_text("utf-8")
 
@@ -77,28 +77,28 @@ def node_facts(
     runner_pids: Iterable[int] = (),
     options: NodeOptions = _NOTHING_SAID,
 ) -> NodeFacts:
-    """The facts of this node. `addresses` are those it listens at; those of the interfaces when there are none."""
-    found, pids = backends(cache), tuple(runner_pids)
+    """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'."""
+    capabilities, pids = backends(cache), tuple(runner_pids)
     total, available = memory_bytes()
-    for_models = available + sum(map(_held_bytes, pids))
-    if found.working_set_bytes:
-        available, for_models = (min(each, found.working_set_bytes) for each in (available, for_models))
-    if found.names[:1] == ("mlx_cuda",):
-        on_gpu = gpu_memory_bytes(pids)
-        for_models = for_models if on_gpu is None else on_gpu
+    model_bytes = available + sum(map(_held_bytes, pids))
+    if capabilities.working_set_bytes:
+        available, model_bytes = (min(size, capabilities.working_set_bytes) for size in (available, model_bytes))
+    if capabilities.names[:1] == ("mlx_cuda",):
+        gpu_bytes = gpu_memory_bytes(pids)
+        model_bytes = model_bytes if gpu_bytes is None else gpu_bytes
     return NodeFacts(
         name=name,
         version=__version__,
         addresses=tuple(addresses) or interface_addresses(),
         memory_bytes=total,
         memory_available_bytes=available,
-        model_memory_bytes=for_models,
-        bytes_per_second=found.bytes_per_second,
+        model_memory_bytes=model_bytes,
+        bytes_per_second=capabilities.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
-        backends=found.names,
+        backends=capabilities.names,
         cores=cores(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
-        engines=found.engines,
+        engines=capabilities.engines,
         log_dir=log_dir,
         trusts_code=options.trusts_code or None,
         votes=None if options.votes else False,
@@ -108,52 +108,58 @@ def node_facts(
 
 
 def threads_for(cores: int, runners_on_machine: int) -> int:
-    """Threads for the matrix products of one runner, whether it has all of a model or a part.
+    """Return the number of matmul threads for each runner.
 
-    One core is left to everybody else: on two busy cores two threads of OpenBLAS took 2 to 10 s to a first token that
-    one thread had after 0.4 s.
+    One core is left free: on two busy cores, time to first token was 2 to 10 s with two OpenBLAS threads and 0.4 s with
+    one.
     """
     return max(1, (cores - 1) // max(1, runners_on_machine))
 
 
 def interface_addresses() -> tuple[str, ...]:
-    """Addresses that other machines may reach: IPv4, IPv6, link-local ones with their zone; loopback when alone."""
-    up = {name for name, facts in psutil.net_if_stats().items() if facts.isup}
-    found = [
+    """Return this machine's addresses: IPv4, IPv6, then link-local with zone. Use loopback only as a last resort."""
+    up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+    addresses = [
         address.address
-        for name, of_interface in psutil.net_if_addrs().items()
+        for name, entries in psutil.net_if_addrs().items()
         if name in up
-        for address in of_interface
+        for address in entries
         if address.family in (socket.AF_INET, socket.AF_INET6)
     ]
-    far = [address for address in found if not _is_loopback(address)]
-    return tuple(dict.fromkeys(sorted(far or found, key=_reach)))
+    external = [address for address in addresses if not _is_loopback(address)]
+    return tuple(dict.fromkeys(sorted(external or addresses, key=_reach)))
 
 
 def gpu_memory_bytes(runner_pids: Sequence[int], program: str = "nvidia-smi") -> int | None:
-    """What is free on the GPU that mlx uses, with what these runners hold there; None where nobody can say."""
+    """Return the free memory of MLX's CUDA device plus what the given runners use, or None if unknown."""
     device = os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0].strip() or "0"
     free = _smi(program, f"--id={device}", "--query-gpu=memory.free")
     if not free or not free[0][0].isdecimal():
-        return None  # memory that it shares with the processor has no figure of its own
-    held = _smi(program, f"--id={device}", "--query-compute-apps=pid,used_memory")
-    own = [size for pid, size, *_ in held if pid.isdecimal() and size.isdecimal() and int(pid) in runner_pids]
-    return (int(free[0][0]) + sum(map(int, own))) << 20
+        return None  # Unified memory is not reported separately.
+    processes = _smi(program, f"--id={device}", "--query-compute-apps=pid,used_memory")
+    runner_sizes = [
+        size for pid, size, *_ in processes if pid.isdecimal() and size.isdecimal() and int(pid) in runner_pids
+    ]
+    return (int(free[0][0]) + sum(map(int, runner_sizes))) << 20
 
 
-def _smi(program: str, *words: str) -> list[list[str]]:
-    """Rows of figures, in MiB."""
+def _smi(program: str, *arguments: str) -> list[list[str]]:
+    """Run nvidia-smi and return its CSV rows (sizes in MiB), or no rows on failure."""
     try:
-        done = subprocess.run(
-            [program, *words, "--format=csv,noheader,nounits"], capture_output=True, text=True, timeout=5, check=True
+        process = subprocess.run(
+            [program, *arguments, "--format=csv,noheader,nounits"],
+            capture_output=True,
+            text=True,
+            timeout=5,
+            check=True,
         )
     except (OSError, subprocess.SubprocessError):
         return []
-    return [[cell.strip() for cell in line.split(",")] for line in done.stdout.splitlines() if line.strip()]
+    return [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
 
 
 def _held_bytes(pid: int) -> int:
-    """What a process would give back at its end; pages that it shares are not its own."""
+    """Return the resident memory that a process would free on exit, excluding shared pages."""
     try:
         memory = psutil.Process(pid).memory_info()
     except psutil.Error:
@@ -162,58 +168,63 @@ def _held_bytes(pid: int) -> int:
 
 
 def _link_megabits(address: str) -> int | None:
-    """The speed of the interface with this `host:port`, where the system knows it."""
+    """Return the link speed in Mbit/s of the interface for `host:port`, if known."""
     host = address.rpartition(":")[0].strip("[]")
     try:
-        places, facts = psutil.net_if_addrs(), psutil.net_if_stats()
+        interfaces, stats = psutil.net_if_addrs(), psutil.net_if_stats()
     except OSError:
-        return None  # a process may not know its interfaces in some containers
-    name = next((name for name, known in places.items() if host in {each.address for each in known}), "")
-    return int(facts[name].speed) or None if name in facts else None
+        return None  # Some containers do not allow listing interfaces.
+    name = next((name for name, entries in interfaces.items() if host in {entry.address for entry in entries}), "")
+    return int(stats[name].speed) or None if name in stats else None
 
 
 def free_disk_bytes(folder: Path) -> int:
-    """Room where `folder` is or would be made."""
-    there = next(path for path in (folder, *folder.absolute().parents) if path.exists())
-    return shutil.disk_usage(there).free
+    """Return the free space on the file system of `folder`, which need not exist."""
+    existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    return shutil.disk_usage(existing).free
 
 
 def backends(cache: Path | None = None) -> Backends:
-    """What mlx can run on here: asked once a process, and kept in the folder `cache` if it works."""
+    """Probe the available backends once per process, persisting a successful result in the `cache` directory."""
     return _backends(cache, installed())
 
 
 @lru_cache(maxsize=8)
 def _backends(cache: Path | None, installed: str) -> Backends:
     file = cache / "backends.json" if cache else None
-    if file and (known := _remembered(file, installed)):
-        return known
-    found = _ask_child()
-    if file and not found.fault:
+    if file and (cached := _remembered(file, installed)):
+        return cached
+    result = _ask_child()
+    if file and not result.fault:
         with suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
-            fresh = file.with_name(f"{file.name}.{os.getpid()}")
-            atomic_write(file, json.dumps({"installed": installed, "found": asdict(found)}).encode(), temporary=fresh)
-    return found
+            temporary = file.with_name(f"{file.name}.{os.getpid()}")
+            atomic_write(
+                file, json.dumps({"installed": installed, "found": asdict(result)}).encode(), temporary=temporary
+            )
+    return result
 
 
 def installed() -> str:
-    """What the answer depends on: packages, and whether there is a driver of NVIDIA's."""
-    found = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
+    """Return the probe cache key: platform, package versions, engine plugins and presence of an NVIDIA driver."""
+    parts = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
-            found.append(f"{name}={version(name)}")
-    found += [f"{name}={each.value}" for name, each in plugged_engines().items()]
-    return " ".join(found)
+            parts.append(f"{name}={version(name)}")
+    parts += [f"{name}={entry_point.value}" for name, entry_point in plugged_engines().items()]
+    return " ".join(parts)
 
 
 def _remembered(file: Path, installed: str) -> Backends | None:
     try:
         match json.loads(file.read_bytes()):
-            case {"installed": str(of), "found": {"names": list(names), "engines": list(engines)} as found}:
-                limit = found.get("working_set_bytes")
-                known = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _speed(found))
-                return known if of == installed and (limit is None or isinstance(limit, int)) else None
+            case {
+                "installed": str(cached_fingerprint),
+                "found": {"names": list(names), "engines": list(engines)} as fields,
+            }:
+                limit = fields.get("working_set_bytes")
+                cached = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _speed(fields))
+                return cached if cached_fingerprint == installed and (limit is None or isinstance(limit, int)) else None
             case _:
                 return None
     except (OSError, ValueError):
@@ -222,7 +233,7 @@ def _remembered(file: Path, installed: str) -> Backends | None:
 
 def _ask_child() -> Backends:
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             CHILD,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -230,19 +241,19 @@ def _ask_child() -> Backends:
             check=False,
             start_new_session=True,
         )
-        told: object = json.loads(done.stdout) if done.returncode == 0 else None
+        result: object = json.loads(process.stdout) if process.returncode == 0 else None
     except subprocess.TimeoutExpired:
-        return Backends(fault=f"mlx did not answer within {PROBE_SECONDS:.0f} s")
+        return Backends(fault=f"mlx probe timed out after {PROBE_SECONDS:.0f} s")
     except (OSError, ValueError) as error:
-        return Backends(fault=f"mlx could not be asked ({error})")
-    match told:
+        return Backends(fault=f"mlx probe failed ({error})")
+    match result:
         case {"backends": list(names), "engines": list(engines), "memory": dict(memory)}:
             limit = memory.get("working_set_bytes")
             limit = limit if isinstance(limit, int) else None
             return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _speed(memory))
         case _:
-            said = (done.stdout or done.stderr).decode(errors="replace").strip().splitlines()
-            return Backends(fault=said[-1][:500] if said else f"asking for mlx ended with code {done.returncode}")
+            lines = (process.stdout or process.stderr).decode(errors="replace").strip().splitlines()
+            return Backends(fault=lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}")
 
 
 def _speed(told: Mapping[str, object]) -> float | None:
@@ -262,5 +273,5 @@ _REACH: tuple[Callable[[str], bool], ...] = (
 
 
 def _reach(address: str) -> int:
-    """How far an address reaches: plain ones first, those of one cable last."""
-    return next((rank for rank, fits in enumerate(_REACH) if fits(address)), len(_REACH))
+    """Return a sort key that puts routable addresses before link-local ones, and IPv4 before IPv6."""
+    return next((rank for rank, matches in enumerate(_REACH) if matches(address)), len(_REACH))

@@ -1,4 +1,4 @@
-"""Model files on this machine. `models` is the store; what speaks with the hub runs in a process of its own, `hub`."""
+"""Local model storage. `models` has the store; `hub` downloads from Hugging Face in a subprocess."""
 
 from typing import TYPE_CHECKING
 
@@ -7,7 +7,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> object:
-    # The hub process imports this package too, and needs neither trio nor pydantic: half a second of each look-up.
+    # Imported lazily: the hub subprocess needs neither trio nor pydantic, which would add 0.5 s to every lookup.
     if name == "ModelStore":
         from exo_cli.engine.store.models import ModelStore
 

@@ -1,7 +1,7 @@
-"""The catalogue: models that people run with mlx, by short names, and what is known of them before anything is fetched.
+"""The built-in catalog of popular MLX models, with the metadata needed before a download.
 
-A row of `catalogue.json` is a repository: its short name (the plain one is that of 4 bits, where there are several),
-the bytes of its tensors, and the part of its configuration that gives them. What is fetched has a card of its own.
+Each row of `catalogue.json` has a repository, its short name (unsuffixed for the 4-bit variant), its tensor bytes and
+the config keys that determine them. A downloaded model gets its card from its own files.
 """
 
 import json
@@ -15,7 +15,7 @@ from exo_cli.engine.core.cards import ModelCard, card_from_config
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A repository under its short name; `config` is what its card is made of."""
+    """A repository with its short name, its card and the config that the card was built from."""
 
     name: str
     card: ModelCard
@@ -23,23 +23,27 @@ class Entry:
 
     @property
     def repository(self) -> str:
-        """Where it is on the hub."""
+        """The hub repository ID."""
         return self.card.model_id
 
     @property
     def active_share(self) -> float:
-        """The part of a layer's weights that a token needs: a mixture of experts asks a few of them."""
+        """The fraction of a layer's weights used per token; below 1 for a mixture of experts."""
         match self.config:
-            case {"num_experts": int(count), "num_experts_per_tok": int(asked), "moe_intermediate_size": int(width)}:
+            case {
+                "num_experts": int(n_experts),
+                "num_experts_per_tok": int(n_active),
+                "moe_intermediate_size": int(width),
+            }:
                 attention = 2 * self.card.head_dim * (self.card.n_heads + self.card.n_kv_heads)
-                return (attention + 3 * width * asked) / (attention + 3 * width * count)
+                return (attention + 3 * width * n_active) / (attention + 3 * width * n_experts)
             case _:
                 return 1.0
 
 
 @lru_cache(maxsize=1)
 def catalogue() -> Mapping[str, Entry]:
-    """All entries by their short names, in the order of the file."""
+    """Return all entries by short name, in file order."""
     rows = json.loads((files(__package__) / "catalogue.json").read_bytes())
     return {
         row["name"]: Entry(row["name"], card_from_config(row["repository"], row["config"], row["bytes"]), row["config"])
@@ -48,12 +52,12 @@ def catalogue() -> Mapping[str, Entry]:
 
 
 def short_names(name: str) -> list[str]:
-    """What a repository is called here."""
+    """Return the catalog's short names for a repository."""
     return [short for short, entry in catalogue().items() if entry.repository == name]
 
 
 def repository_of(name: str) -> str:
-    """What a name is called on the hub, and in our folders; a revision stays with it."""
+    """Expand a short name to its repository ID, keeping any revision. Other names are returned unchanged."""
     short, at, revision = name.partition("@")
     entry = catalogue().get(short)
     return f"{entry.repository}{at}{revision}" if entry else name

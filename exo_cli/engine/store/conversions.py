@@ -22,25 +22,25 @@ def conversion_names(model: Path | None) -> list[str]:
 
 
 class ConversionCache:
-    """The cached conversions in one folder. All methods block on the disk."""
+    """The cached conversions in one directory. All methods block on disk I/O."""
 
     def __init__(self, root: Path | None) -> None:
-        """Use the runners' cache folder; None stands for an empty cache."""
+        """Use the runners' cache directory; None stands for an empty cache."""
         self._root = root
 
     def entries(self, name: str | None = None) -> list[StoredModel]:
         """Return all conversions, or the one called `name`."""
         if self._root is None:
             return []
-        place, entries = Place(self._root, "cache", "flat"), list[StoredModel]()
+        location, entries = Place(self._root, "cache", "flat"), list[StoredModel]()
         for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
             if name in (None, folder.name) and not folder.is_symlink():
                 size = sum(map(size_of, folder.glob("*")))
-                entries.append(StoredModel(folder.name, folder, place, None, size, size, ()))
+                entries.append(StoredModel(folder.name, folder, location, None, size, size, ()))
         return entries
 
     def remove(self, name: str) -> list[Path]:
-        """Delete the conversion called `name`, if there is one, and return the deleted folders."""
+        """Delete the conversion called `name`, if there is one, and return the deleted directories."""
         folders = [entry.folder for entry in self.entries(name)]
         for folder in folders:
             shutil.rmtree(folder)

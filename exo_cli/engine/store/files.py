@@ -1,6 +1,6 @@
-"""Taking over a model folder of another program: links where the disk can, else copies. The source stays as it is.
+"""The files of a model directory: completeness checks on untrusted content, and import by hard link or copy.
 
-Which files make a model folder whole, and reading them without trust. Never writes; the hub process needs it too.
+The hub subprocess imports this module too.
 """
 
 import os
@@ -18,7 +18,7 @@ CONFIG = "config.json"
 TOKENIZER = "tokenizer_config.json"
 INDEX = "model.safetensors.index.json"
 MANIFEST = ".exo-files.json"
-# One of these holds the vocabulary. Caches of other programs have models without one, which cannot answer.
+# A model needs one of these. Other programs' caches may hold weights without a vocabulary.
 _VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
 _BESIDE_WEIGHTS = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
 _SHARD = re.compile(r"model-([0-9]+)-of-([0-9]+)\.safetensors")
@@ -27,10 +27,9 @@ EVERYTHING = Need()
 
 
 def missing_files(folder: Path, need: Need = EVERYTHING) -> list[str]:
-    """The files that a model folder lacks, or has only a part of; none when all is there that is needed.
+    """Return the required files that are absent or incomplete in a model directory.
 
-    What has to be there is said by our own manifest where we fetched it, else by the index of its weights, each of
-    which says how long it is.
+    Downloaded models are checked against their manifest, others against the weight index and safetensors headers.
     """
     try:
         if (folder / MANIFEST).is_file():
@@ -59,13 +58,13 @@ def _missing_of(folder: Path, manifest: Mapping[str, object], need: Need) -> lis
 
 
 def weight_files(folder: Path) -> list[Path]:
-    """The weights that belong to a folder, whether they are there or not.
+    """Return the expected weight files of a model directory, present or not.
 
     Raises:
-        OSError, ValueError: its index cannot be read.
+        OSError, ValueError: the index cannot be read.
     """
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
-    names = set(os.listdir(folder))  # noqa: PTH208 - names are wanted
+    names = set(os.listdir(folder))  # noqa: PTH208 - needs names, not paths
     # A partial download lacks files that its index rightly names.
     if (
         index is not None
@@ -77,30 +76,30 @@ def weight_files(folder: Path) -> list[Path]:
 
 
 def weights_among(names: Collection[str], index: Mapping[str, object] | None) -> list[str]:
-    """The files with the weights of a model, among all of its files: the one rule, whoever asks and whatever is here.
+    """Select the weight files from a model's file names. Downloads, checks and loading all use this rule.
 
-    Those that the index names; without one the single file, or what mlx-lm takes for parts of it. A stale index,
-    one that names absent files next to a complete set of weights, is ignored as mlx-lm ignores it.
+    Use the index if there is one, else `model.safetensors`, else `model*.safetensors`. Like mlx-lm, ignore a stale
+    index that lists absent files next to a complete set of weights.
 
     Raises:
-        ValueError: the index names no files, or files elsewhere.
+        ValueError: the index is empty or lists an invalid path.
     """
     if index is None:
-        found = sorted(name for name in names if name.startswith("model") and name.endswith(".safetensors"))
-        return ["model.safetensors"] if "model.safetensors" in found else found
-    places = index.get("weight_map")
-    wanted = {str(name) for name in places.values()} if isinstance(places, dict) else set[str]()
-    if not wanted:
-        raise ValueError(f"{INDEX} names no files")
-    # An index does not point out of its folder.
-    if any("/" in name or name.startswith(".") or not name.endswith(".safetensors") for name in wanted):
-        raise ValueError(f"{INDEX} names files elsewhere")
-    absent = wanted.difference(names)
+        candidates = sorted(name for name in names if name.startswith("model") and name.endswith(".safetensors"))
+        return ["model.safetensors"] if "model.safetensors" in candidates else candidates
+    weight_map = index.get("weight_map")
+    indexed = {str(name) for name in weight_map.values()} if isinstance(weight_map, dict) else set[str]()
+    if not indexed:
+        raise ValueError(f"{INDEX} lists no files")
+    # Prevent path traversal.
+    if any("/" in name or name.startswith(".") or not name.endswith(".safetensors") for name in indexed):
+        raise ValueError(f"{INDEX} lists invalid weight file paths")
+    absent = indexed.difference(names)
     if absent and (complete := _complete_weight_set(names)):
-        lacks_shard = not wanted.isdisjoint(complete) and any(name.startswith("model") for name in absent)
+        lacks_shard = not indexed.isdisjoint(complete) and any(name.startswith("model") for name in absent)
         if not lacks_shard:
             return complete
-    return sorted(wanted)
+    return sorted(indexed)
 
 
 def _complete_weight_set(names: Collection[str]) -> list[str]:
@@ -113,15 +112,15 @@ def _complete_weight_set(names: Collection[str]) -> list[str]:
 
 
 def is_beside_weights(name: str) -> bool:
-    """Whether a file is one of those that a runner may need beside the weights; code is not."""
+    """Return whether a file is a config, tokenizer or template file that a runner may need. Code is excluded."""
     return _BESIDE_WEIGHTS.fullmatch(name) is not None
 
 
 def brings_code(folder: Path, config: Mapping[str, object]) -> bool:
-    """Whether the model in a folder wants code of its own run.
+    """Return whether the model in `folder` requires running its own code.
 
     Raises:
-        OSError, ValueError: what is said of its tokenizer cannot be read.
+        OSError, ValueError: the tokenizer config cannot be read.
     """
     return has_own_code(config, read_json(folder / TOKENIZER) if (folder / TOKENIZER).is_file() else {})
 
@@ -134,17 +133,17 @@ def _size(file: Path) -> int | None:
 
 
 def _is_whole(file: Path) -> bool:
-    """Whether a file of weights is as long as it says."""
+    """Return whether a safetensors file has the size that its header implies."""
     try:
-        found = file.stat()
-        return _said_bytes(file, found.st_size, found.st_mtime_ns) == found.st_size
+        stat = file.stat()
+        return _said_bytes(file, stat.st_size, stat.st_mtime_ns) == stat.st_size
     except (OSError, ValueError, LookupError, TypeError):
         return False
 
 
 @lru_cache(maxsize=1024)
 def _said_bytes(file: Path, _size_bytes: int, _changed_at: int) -> int:
-    """How long a safetensors file has to be: the length of its header, the header, and the end of the last tensor."""
+    """Compute the file size from the header. The unused arguments are part of the cache key."""
     header_bytes, tensors = read_safetensors_header(file)
     ends = [
         entry["data_offsets"][1] for entry in tensors.values() if isinstance(entry, dict) and "data_offsets" in entry
@@ -173,14 +172,13 @@ _PIECE_BYTES = 1 << 24
 
 
 def taken_over(source: Path, target: Path, on_progress: Callable[[int, int], None], need: Need = EVERYTHING) -> None:
-    """Make `target` of the files of a whole model folder that are needed: whole, or not at all.
+    """Atomically create `target` from the selected files of a complete model, leaving `source` unchanged.
 
-    If `source` is a GGUF file, `target` gets all of its parts unchanged.
-    `on_progress(here_bytes, total_bytes)` may raise, which ends it.
+    If `source` is a GGUF file, all of its parts are imported. `on_progress(copied, total)` may raise to abort.
 
     Raises:
-        BadDataError: what came is not whole: somebody changes the source.
-        FailedError: the disk refuses.
+        BadDataError: the result is incomplete because the source changed.
+        FailedError: a file cannot be read or written.
     """
 
     def make(draft: Path) -> None:
@@ -188,14 +186,14 @@ def taken_over(source: Path, target: Path, on_progress: Callable[[int, int], Non
         if is_gguf := source.is_file():
             files = gguf_parts(source)
         else:
-            beside = (file for file in source.iterdir() if is_beside_weights(file.name) or is_code(file.name))
-            files = [*weight_files(source), *(file for file in beside if need.has(file.name))]
-        here, total = 0, sum(file.stat().st_size for file in files)
+            auxiliary = (file for file in source.iterdir() if is_beside_weights(file.name) or is_code(file.name))
+            files = [*weight_files(source), *(file for file in auxiliary if need.has(file.name))]
+        copied_bytes, total = 0, sum(file.stat().st_size for file in files)
         for file in files:
-            # What a link points to, as in the hub's cache: the link would not outlive it.
+            # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
             for size in _brought(file.resolve(), draft / file.name):
-                here += size
-                on_progress(here, total)
+                copied_bytes += size
+                on_progress(copied_bytes, total)
         if not is_gguf and (missing := missing_files(draft)):
             raise BadDataError(
                 f"{source} changed while it was copied: {missing[0]}", f"ls -l {shlex.quote(str(source))}"
@@ -205,12 +203,12 @@ def taken_over(source: Path, target: Path, on_progress: Callable[[int, int], Non
         made_once(target, make)
     except OSError as error:
         raise FailedError(
-            f"cannot make {target}: {error.strerror}", f"df -h {shlex.quote(str(target.parent))}"
+            f"cannot create {target}: {error.strerror}", f"df -h {shlex.quote(str(target.parent))}"
         ) from None
 
 
 def _brought(source: Path, target: Path) -> Iterable[int]:
-    """Link a file, or copy it; yields how many bytes more are there."""
+    """Hard-link a file, falling back to a copy, and yield progress increments in bytes."""
     try:
         target.hardlink_to(source)
     except OSError:
@@ -219,7 +217,7 @@ def _brought(source: Path, target: Path) -> Iterable[int]:
 
 
 def _copied(source: Path, target: Path) -> Iterator[int]:
-    with source.open("rb") as reading, target.open("xb") as writing:
-        while piece := reading.read(_PIECE_BYTES):
-            writing.write(piece)
-            yield len(piece)
+    with source.open("rb") as reader, target.open("xb") as writer:
+        while chunk := reader.read(_PIECE_BYTES):
+            writer.write(chunk)
+            yield len(chunk)

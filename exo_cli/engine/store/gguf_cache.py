@@ -1,20 +1,20 @@
-"""Folder names of cached GGUF conversions. Runners write these folders and the store deletes them."""
+"""Directory names of cached GGUF conversions. Runners write these directories and the store deletes them."""
 
 import hashlib
 import re
 from pathlib import Path
 
 _FORMAT = 2
-"""Raised when the folder of the same file would come out differently; it is part of the folder's name in a cache."""
+"""Part of the cache key. Increment it when the converter's output changes."""
 
 
 def cache_names(parts: list[Path]) -> list[str]:
-    """Return the cache folder names of a model's current and outdated conversions. Raises OSError."""
+    """Return the cache directory names of a model's current and outdated conversions. Raises OSError."""
     return [cache_name(parts, version) for version in range(1, _FORMAT + 1)]
 
 
 def cache_name(parts: list[Path], version: int = _FORMAT) -> str:
-    """Return the folder name of one conversion; it changes when any part does. Raises OSError."""
+    """Return the directory name of one conversion; it changes when any part does. Raises OSError."""
     key = "".join(f"{part.resolve()}\x1f{part.stat().st_size}\x1f{part.stat().st_mtime_ns}\x1f" for part in parts)
     digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()
     return f"{re.sub(r'[^A-Za-z0-9._-]', '_', parts[0].stem)[:64]}-{digest[:16]}"

@@ -1,8 +1,6 @@
-"""What is on this machine's shelves: listing models, proving their files, and removing them from our own folders.
+"""Local model inventory: build cards, list models, verify checksums and delete models.
 
-Everything here waits for the disk: call it in a thread. Nothing that belongs to another program is ever changed.
-
-The card of what lies on this disk: a model folder, or a GGUF file. Never writes.
+These functions block on disk I/O, so call them in a thread. Other programs' files are never modified.
 """
 
 import os
@@ -32,52 +30,61 @@ _PERMANENT: dict[str, object] = {"permanent": True}
 
 
 def card_of_path(path: Path) -> ModelCard:
-    """The card of a folder or a GGUF file that somebody named by its path."""
+    """Build the card of a model directory or GGUF file given by path."""
     path = Path(os.path.abspath(path))  # noqa: PTH100 - resolve() would follow links, and names come from paths
-    look = f"ls -l {shlex.quote(str(path))}"
-    if os.path.isdir(path):  # noqa: PTH112 - that of Path raises where nothing may be looked at
+    hint = f"ls -l {shlex.quote(str(path))}"
+    if os.path.isdir(path):  # noqa: PTH112 - Path.is_dir raises on permission errors
         if not os.access(path, os.R_OK | os.X_OK):
-            raise AuthError(f"the node may not read {path}", f"ls -ld {shlex.quote(str(path))}", details=_PERMANENT)
+            raise AuthError(
+                f"permission denied: the node cannot read {path}",
+                f"ls -ld {shlex.quote(str(path))}",
+                details=_PERMANENT,
+            )
         missing = missing_files(path)
         if CONFIG in missing:
-            raise BadDataError(f"{path} holds no model (no {CONFIG})", look, NAMES, details=_PERMANENT)
+            raise BadDataError(f"{path} is not a model directory (no {CONFIG})", hint, NAMES, details=_PERMANENT)
         if missing:
-            raise BadDataError(f"{path} is no whole model: it lacks {', '.join(missing[:3])}", look, details=_PERMANENT)
+            raise BadDataError(f"{path} is incomplete: missing {', '.join(missing[:3])}", hint, details=_PERMANENT)
         return card_of_folder(path, _name_of(path), "folder")
     if not os.path.exists(path):  # noqa: PTH110
-        raise NotFoundError(f"there is no {path}", f"ls -l {shlex.quote(str(path.parent))}", NAMES, details=_PERMANENT)
+        raise NotFoundError(f"{path} not found", f"ls -l {shlex.quote(str(path.parent))}", NAMES, details=_PERMANENT)
     if path.suffix == ".gguf" and path.is_file():
         return card_of_file(path, _name_of(path))
-    raise BadDataError(f"{path} is neither a model folder nor a GGUF file", look, NAMES, details=_PERMANENT)
+    raise BadDataError(f"{path} is neither a model directory nor a GGUF file", hint, NAMES, details=_PERMANENT)
 
 
 def card_of_folder(folder: Path, name: str, source: str) -> ModelCard:
-    """The card of a folder with `config.json` and safetensors."""
+    """Build the card of a directory with `config.json` and safetensors weights."""
     try:
         config = read_json(folder / CONFIG)
-        own_code = brings_code(folder, config)
+        remote_code = brings_code(folder, config)
         storage_bytes = weight_bytes(folder)
         if source == "hub":
-            return card_from_config(name, config, storage_bytes, commit=commit_of(folder), own_code=own_code)
-        return card_from_config(name, config, storage_bytes, source=source, path=str(folder), own_code=own_code)
+            return card_from_config(name, config, storage_bytes, commit=commit_of(folder), own_code=remote_code)
+        return card_from_config(name, config, storage_bytes, source=source, path=str(folder), own_code=remote_code)
     except (OSError, ValueError) as error:
         raise BadDataError(f"{folder}: {error}", f"ls -l {shlex.quote(str(folder))}", details=_PERMANENT) from None
 
 
 def card_of_facts(answer: Mapping[str, object], name: str) -> ModelCard:
-    """The card of what the hub process found."""
+    """Build a card from the result of the hub subprocess's `config` operation."""
     match answer:
-        case {"config": dict() as config, "weight_bytes": int(size), "commit": str(commit), "own_code": bool(own_code)}:
+        case {
+            "config": dict() as config,
+            "weight_bytes": int(size),
+            "commit": str(commit),
+            "own_code": bool(remote_code),
+        }:
             try:
-                return card_from_config(name, config, size, commit=commit, own_code=own_code)
+                return card_from_config(name, config, size, commit=commit, own_code=remote_code)
             except ValueError as error:
                 raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
         case _:
-            raise AssertionError(f"the hub process answered {answer}")
+            raise AssertionError(f"unexpected result from the hub subprocess: {answer}")
 
 
 def card_of_file(file: Path, name: str) -> ModelCard:
-    """The card of a GGUF file."""
+    """Build the card of a GGUF file."""
     return read_gguf(file, name)[0]
 
 
@@ -91,7 +98,7 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
 
 
 def is_the_one(file: Path, card: ModelCard) -> bool:
-    """Whether a GGUF file is the one that the card was made of, wherever that lay."""
+    """Return whether a GGUF file matches `card`, ignoring its path."""
     if file.suffix != ".gguf":
         return False
     try:
@@ -104,20 +111,21 @@ def is_the_one(file: Path, card: ModelCard) -> bool:
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
     ignored = {"path", "n_heads", "n_kv_heads", "head_dim"} if has_per_layer_heads else {"path"}
-    return any(each.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for each in candidates)
+    return any(candidate.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for candidate in candidates)
 
 
 def _name_of(path: Path) -> str:
-    """A model name made of a path's last part; one of its hash when nothing is left of that."""
+    """Sanitize the last path component into a model name, falling back to a hash of the path."""
     name = re.sub(r"[^A-Za-z0-9._]+|\.\.+", "-", path.stem if path.suffix == ".gguf" else path.name).strip("-._")[:95]
     return derived("m", str(path)) if model_name_fault(name) else name
 
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """A model in a folder. `missing`: the files that it lacks, or has a part of; `total_bytes`: None if unknown.
+    """One local copy of a model.
 
-    `layers`: those that could be run, where it is not whole. `warning`: why its weights may be wrong.
+    `missing` lists absent or partial files, and `total_bytes` is None if unknown. `layers` are the runnable layers of
+    an incomplete model. `warning` explains why the weights may be corrupt.
     """
 
     name: str
@@ -132,13 +140,13 @@ class StoredModel:
 
     @property
     def is_whole(self) -> bool:
-        """Whether it can be run."""
+        """Whether all files are present."""
         return not self.missing
 
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """The files of a model: whose hash proves them, whose does not, of which no hash is known, and what is not here."""
+    """A model's files grouped by checksum result. `unknown` files have no recorded hash."""
 
     folder: Path
     right: tuple[str, ...]
@@ -149,70 +157,74 @@ class Verification:
 
 
 def stored_models(places: Sequence[Place]) -> Iterator[StoredModel]:
-    """Every model, in every place, whole or not."""
-    for place in places:
-        for name, folder in place.models():
+    """Yield every model in `locations`, including incomplete ones."""
+    for location in places:
+        for name, folder in location.models():
             if folder.is_file() or (folder / CONFIG).exists() or (folder / MANIFEST).exists():
-                yield _stored(name, folder, place)
+                yield _stored(name, folder, location)
 
 
 def order_of_use(model: StoredModel) -> tuple[bool, bool]:
-    """Of one name a GGUF file comes before what is of the hub, and what is whole before what is not."""
+    """Return the sort key for copies of one model: GGUF files first, then complete directories."""
     return model.folder.is_dir(), not model.is_whole
 
 
 def model_at(path: Path) -> StoredModel:
-    """The model in a folder or a GGUF file that somebody named by its path."""
+    """Describe the model directory or GGUF file at `path`."""
     return _stored(str(path), path, Place(path.parent, "path", "flat"))
 
 
 def _stored(name: str, folder: Path, place: Place) -> StoredModel:
     if folder.is_file():
         parts = gguf_parts(folder)
-        here, missing = sum(map(size_of, parts)), tuple(part.name for part in parts if not part.is_file())
-        return StoredModel(name, folder, place, None, here, None if missing else here, missing)
+        present_bytes, missing = sum(map(size_of, parts)), tuple(part.name for part in parts if not part.is_file())
+        return StoredModel(name, folder, place, None, present_bytes, None if missing else present_bytes, missing)
     missing, manifest = tuple(missing_files(folder)), read_manifest(folder)
     if manifest is not None:
-        wanted = manifest.part(EVERYTHING)
-        here, total = bytes_here(folder, wanted), wanted.total_bytes
+        required = manifest.part(EVERYTHING)
+        present_bytes, total = bytes_here(folder, required), required.total_bytes
         layers = manifest.layers_without(missing) if missing else ()
-        return StoredModel(name, folder, place, manifest.commit, here, total, missing, layers)
-    here = sum(size_of(file) for file in folder.iterdir())
+        return StoredModel(name, folder, place, manifest.commit, present_bytes, total, missing, layers)
+    present_bytes = sum(size_of(file) for file in folder.iterdir())
     warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
-    return StoredModel(name, folder, place, commit_of(folder), here, None if missing else here, missing, (), warning)
+    return StoredModel(
+        name, folder, place, commit_of(folder), present_bytes, None if missing else present_bytes, missing, (), warning
+    )
 
 
 def verified(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
-    """Read every file of a model and compare it with its hash; `on_progress(read_bytes, total_bytes)`."""
+    """Hash every file of a model and compare it with its checksum, calling `on_progress(read_bytes, total_bytes)`."""
     folder, manifest = model.folder, read_manifest(model.folder)
-    inside = gguf_parts(folder) if folder.is_file() else sorted(folder.iterdir())
-    files = [file for file in inside if file.is_file() and not file.name.startswith(".")]
+    entries = gguf_parts(folder) if folder.is_file() else sorted(folder.iterdir())
+    files = [file for file in entries if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}
-    told: dict[bool | None, list[str]] = {True: [], False: [], None: []}
-    read, total = 0, sum(sizes.values())
+    by_result: dict[bool | None, list[str]] = {True: [], False: [], None: []}
+    read_bytes, total = 0, sum(sizes.values())
 
     def count(more: int) -> None:
-        nonlocal read
-        read += more
-        on_progress(read, total)
+        nonlocal read_bytes
+        read_bytes += more
+        on_progress(read_bytes, total)
 
     for file, size in sizes.items():
-        # The hub's cache names its files by their hashes, and links to them.
-        known = manifest.hashes.get(file.name, "") if manifest else file.resolve().name if file.is_symlink() else ""
-        if len(known) in {40, 64}:
-            told[is_intact(file, known, count)].append(file.name)
+        # Hugging Face cache entries are symlinks to blobs named by their hash.
+        expected_hash = (
+            manifest.hashes.get(file.name, "") if manifest else file.resolve().name if file.is_symlink() else ""
+        )
+        if len(expected_hash) in {40, 64}:
+            by_result[is_intact(file, expected_hash, count)].append(file.name)
         else:
-            told[None].append(file.name)
+            by_result[None].append(file.name)
             count(size)
-    right, damaged, unknown = (tuple(told[kind]) for kind in (True, False, None))
-    return Verification(folder, right, damaged, unknown, model.missing, model.layers)
+    intact, damaged, unknown = (tuple(by_result[result]) for result in (True, False, None))
+    return Verification(folder, intact, damaged, unknown, model.missing, model.layers)
 
 
 def remove(places: Sequence[Place], name: str) -> list[Path]:
-    """Delete a model from our own folders, whole or not; what was deleted. Links go, what they point to stays.
+    """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
 
     Raises:
-        ConflictError: it is being fetched.
+        ConflictError: the model is being downloaded.
     """
     folders = [folder for folder in own_folders(places, name) if os.path.lexists(folder)]
     for folder in folders:
@@ -223,13 +235,13 @@ def remove(places: Sequence[Place], name: str) -> list[Path]:
             with held(folder):
                 shutil.rmtree(folder)
         except BlockingIOError:
-            raise ConflictError(f"{name} is being fetched", "exo runners") from None
+            raise ConflictError(f"{name} is being downloaded", "exo runners") from None
     return folders
 
 
 def not_here(name: str, copies: Sequence[StoredModel] = ()) -> NotFoundError:
-    """The error for a model that is in none of our folders; of `copies` that others keep, the first is named."""
+    """Build the error for a model absent from the writable locations, naming the first read-only copy if any."""
     if not copies:
         return NotFoundError(f"{name} is not on this machine", "exo models")
     folder = copies[0].folder
-    return NotFoundError(f"{name} is in {folder}, which is another program's", f"ls -l {shlex.quote(str(folder))}")
+    return NotFoundError(f"{name} is in {folder}, which another program manages", f"ls -l {shlex.quote(str(folder))}")

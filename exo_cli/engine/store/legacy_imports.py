@@ -21,7 +21,7 @@ _WEIGHTS_PER_LAYER = 9
 
 
 def may_be_corrupt(folder: Path) -> bool:
-    """Return whether a folder is such an import, or was quantized from one."""
+    """Return whether a directory holds a suspect 0.1.0 GGUF import, or a model quantized from one."""
     try:
         config: dict[str, Any] = read_json(folder / CONFIG)
         if config.keys() - {"quantization", "quantization_config"} != _CONFIG_KEYS or (folder / MANIFEST).exists():
@@ -31,6 +31,8 @@ def may_be_corrupt(folder: Path) -> bool:
         header: dict[str, Any] = read_safetensors_header(folder / "model.safetensors")[1]
         weights = [tensor for name, tensor in header.items() if name.endswith(".weight")]
         expected = _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + (2 if config["tie_word_embeddings"] else 3)
-        return len(weights) < expected or any(each["dtype"] == "F16" and len(each["shape"]) > 1 for each in weights)
+        return len(weights) < expected or any(
+            weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights
+        )
     except (OSError, ValueError, LookupError, TypeError):
         return False

@@ -1,8 +1,7 @@
-"""Where models may lie on this machine, and which folder of a place is a model's. Looks, never writes.
+"""Model search paths and their directory layouts. This module never writes.
 
-Our own folder and those of EXO_MODELS_DIRS are written to. All others are somebody else's and only read: those of
-EXO_MODELS_READ_ONLY_DIRS, which may have GGUF files too, the cache of the hub's library, the folders of the public
-system and of LM Studio.
+The models directory and EXO_MODELS_DIRS are writable. The rest are read-only: EXO_MODELS_READ_ONLY_DIRS (which may
+also contain GGUF files), the Hugging Face cache, and the directories of upstream exo and LM Studio.
 """
 
 import sys
@@ -22,9 +21,9 @@ READ_ONLY = "read-only"
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A folder of models. `kind` says whose it is; only in `ours` is anything written or deleted.
+    """A directory of models. `kind` names the program that owns it.
 
-    The layouts: `flat` has a folder `org--name`, `nested` has `org/name`, and `cache` keeps commits beside each other.
+    The `flat` layout uses `org--name`, `nested` uses `org/name`, and `cache` has one snapshot per commit.
     """
 
     root: Path
@@ -33,25 +32,25 @@ class Place:
     is_ours: bool = False
 
     def folder(self, name: str, commit: str | None = None) -> Path | None:
-        """Where `org/name[@revision]` would lie; None where this place cannot have that revision."""
+        """Return the expected directory of `org/name[@revision]`, or None if it cannot be in this location."""
         repository, _, revision = name.partition("@")
         if self.layout == "cache":
             repo = self.root / f"models--{repository.replace('/', '--')}"
-            wanted = commit or _commit_in(repo / "refs" / (revision or "main")) or revision
-            return repo / "snapshots" / wanted if is_commit(wanted) else None
+            snapshot = commit or _commit_in(repo / "refs" / (revision or "main")) or revision
+            return repo / "snapshots" / snapshot if is_commit(snapshot) else None
         if revision and not self.is_ours:
             return None
         return self.root / (repository if self.layout == "nested" else name.replace("/", "--"))
 
     def file(self, name: str) -> Path | None:
-        """The GGUF file of a name, imported or where people keep such files; None if there is none."""
+        """Return the imported or read-only GGUF file called `name`, if any."""
         stem = name.replace("/", "--")
         if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
             return file
         return _imported_gguf(self.root / stem) if self.is_ours or self.kind == READ_ONLY else None
 
     def models(self) -> Iterator[tuple[str, Path]]:
-        """Names, and folders or GGUF files, of what may be models here."""
+        """Yield the name and path of each directory or GGUF file that may be a model."""
         pattern = {"flat": "*", "nested": "*/*", "cache": "models--*/snapshots/*"}[self.layout]
         for path in sorted(self.root.glob(pattern)):
             name = self._name_of(path)
@@ -74,7 +73,7 @@ class Place:
 
 
 def _imported_gguf(folder: Path) -> Path | None:
-    """Return the first file of a folder that holds exactly one GGUF model, as `models import` leaves it."""
+    """Return the first file of a directory that holds exactly one GGUF model, as `models import` leaves it."""
     try:
         files = sorted(file for file in folder.glob("*.gguf") if file.is_file() and not file.name.startswith("._"))
         if not files or (folder / CONFIG).exists() or (folder / MANIFEST).exists():
@@ -85,10 +84,10 @@ def _imported_gguf(folder: Path) -> Path | None:
 
 
 def places(models: Path, environment: Mapping[str, str]) -> tuple[Place, ...]:
-    """All places, in the order in which they are looked at; `models` is our own.
+    """Return all locations in search order, starting with `models`.
 
     Raises:
-        UsageError: a variable holds what is no absolute path.
+        UsageError: a search path variable contains a relative path.
     """
     home = Path(environment.get("HOME") or Path.home())
     cache = Path(environment.get("XDG_CACHE_HOME") or home / ".cache")
@@ -99,67 +98,67 @@ def places(models: Path, environment: Mapping[str, str]) -> tuple[Place, ...]:
     )
     hub = environment.get("HF_HUB_CACHE") or Path(environment.get("HF_HOME") or cache / "huggingface") / "hub"
     read_only = _listed(environment, "EXO_MODELS_READ_ONLY_DIRS")
-    more = [root for root in _listed(environment, "EXO_MODELS_DIRS") if root not in read_only]
-    found = dict[Path, Place]()
-    for place in (
-        *(Place(root, "exo-cli", "flat", is_ours=True) for root in (models, *more)),
+    extra_roots = [root for root in _listed(environment, "EXO_MODELS_DIRS") if root not in read_only]
+    by_root = dict[Path, Place]()
+    for location in (
+        *(Place(root, "exo-cli", "flat", is_ours=True) for root in (models, *extra_roots)),
         *(Place(root, READ_ONLY, "flat") for root in read_only),
         Place(Path(hub).expanduser(), "huggingface", "cache"),
         Place(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or data / "models"), "exo", "flat"),
         Place(home / ".lmstudio" / "models", "lmstudio", "nested"),
         Place(cache / "lm-studio" / "models", "lmstudio", "nested"),
     ):
-        found.setdefault(place.root, place)
-    return tuple(found.values())
+        by_root.setdefault(location.root, location)
+    return tuple(by_root.values())
 
 
 def folders_of(places: Sequence[Place], name: str, commit: str | None = None) -> Iterator[Path]:
-    """The folders of a model that are there, whole or not, in the order of the places."""
-    return (folder for place in places if (folder := place.folder(name, commit)) and folder.is_dir())
+    """Yield a model's existing directories, complete or not, in search order."""
+    return (folder for location in places if (folder := location.folder(name, commit)) and folder.is_dir())
 
 
 def file_of(places: Sequence[Place], name: str) -> Path | None:
-    """The GGUF file of a model, in the first place that has one."""
-    return next((file for place in places if (file := place.file(name))), None)
+    """Return the first GGUF file called `name` in search order."""
+    return next((file for location in places if (file := location.file(name))), None)
 
 
 def own_folders(places: Sequence[Place], name: str) -> list[Path]:
-    """Where a model would lie in each of our own places, whether it is there or not."""
-    return [folder for place in places if place.is_ours and (folder := place.folder(name))]
+    """Return a model's directory in each writable location, whether or not it exists."""
+    return [folder for location in places if location.is_ours and (folder := location.folder(name))]
 
 
 def target(places: Sequence[Place], name: str, needed_bytes: int) -> Path:
-    """Where a model is fetched to: where a part of it is, else the first of our folders that has room, else our own."""
+    """Choose an existing directory of the model, else the first with enough free space, else the default."""
     folders = own_folders(places, name)
-    begun = (folder for folder in folders if folder.is_dir())
-    roomy = (folder for folder in folders if _free_bytes(folder) > needed_bytes)
-    return next(begun, None) or next(roomy, folders[0])
+    existing = (folder for folder in folders if folder.is_dir())
+    with_space = (folder for folder in folders if _free_bytes(folder) > needed_bytes)
+    return next(existing, None) or next(with_space, folders[0])
 
 
 def _free_bytes(folder: Path) -> int:
-    """The room where a folder is, or would be made."""
-    return disk_usage(next(each for each in (folder, *folder.parents) if each.is_dir())).free
+    """Return the free space on the file system of `folder`, which need not exist."""
+    return disk_usage(next(path for path in (folder, *folder.parents) if path.is_dir())).free
 
 
 def commit_of(folder: Path) -> str | None:
-    """The commit that a folder holds: as our manifest or the hub's cache say; of other programs nobody knows."""
+    """Return a directory's commit from its manifest or Hugging Face snapshot path, or None if unknown."""
     if (manifest := read_manifest(folder)) is not None:
         return manifest.commit
     return folder.name if folder.parent.name == "snapshots" and is_commit(folder.name) else None
 
 
 def _listed(environment: Mapping[str, str], variable: str) -> list[Path]:
-    """The folders of a list as that of PATH."""
-    found = [Path(part) for part in environment.get(variable, "").split(":") if part]
-    for path in found:
+    """Parse a colon-separated list of absolute paths from an environment variable."""
+    paths = [Path(part) for part in environment.get(variable, "").split(":") if part]
+    for path in paths:
         if not path.is_absolute():
-            meant = f"export {variable}={path.expanduser().absolute()}"
-            raise UsageError(f"{variable} has to hold absolute paths, and has {str(path)!a}", meant)
-    return found
+            hint = f"export {variable}={path.expanduser().absolute()}"
+            raise UsageError(f"{variable} must contain absolute paths, got {str(path)!a}", hint)
+    return paths
 
 
 def _commit_in(ref: Path) -> str:
-    """The commit that a branch or tag of the hub's cache stands for; empty if there is none."""
+    """Return the commit of a branch or tag in the Hugging Face cache; empty if the ref is missing."""
     try:
         with ref.open("rb") as file:
             return file.read(64).decode("ascii", "replace").strip()

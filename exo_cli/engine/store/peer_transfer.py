@@ -1,9 +1,9 @@
-"""What nodes give each other of a model: the files that a manifest in one of our own folders names, and parts of them.
+"""Disk I/O for peer-to-peer model transfers.
 
-A name from outside is looked up in that manifest and is never a path; no link is followed. The last byte of a file is
-given only once its hash is proved here, so nobody holds a whole file that its source would still throw away.
+A file name from a peer must be in the manifest, and symlinks are not followed. The last byte of a file is served only
+after its hash is verified, so a peer never completes a file that the source might still discard.
 
-All of it waits for the disk, in a thread of trio. What may take long, as reading what is there, can be cancelled.
+Call this code in a trio worker thread. Long operations, such as hashing existing data, can be cancelled.
 """
 
 import os
@@ -20,28 +20,28 @@ from exo_cli.engine.store.files import EVERYTHING
 from exo_cli.engine.store.manifest import Growing, Manifest, begin, held, partial_of, read_manifest, size_of
 
 PIECE_BYTES = 1 << 21
-# No more than this waits for the disk when a file is whole, or its download is cancelled.
+# Bounds the unsynced data when a download finishes or is cancelled.
 _FLUSHED_BYTES = 1 << 26
 
 
 class Parts:
-    """The files of one commit in one folder, as far as they are here."""
+    """A reader that serves a model's complete and partial files to peers."""
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:
-        """Nothing is looked at yet."""
+        """Serve the files of `manifest` from `folder`."""
         self.folder, self.manifest = folder, manifest
 
     @property
     def told(self) -> dict[str, object]:
-        """The manifest, for another node."""
+        """The manifest in wire format."""
         return asdict(self.manifest)
 
     def here(self) -> dict[str, int]:
-        """How much there is to give of each file, in bytes."""
+        """Return the number of bytes that can be served for each file."""
         return {file: self._found(file)[1] for file in self.manifest.files}
 
     def read(self, file: str, start: int) -> bytes:
-        """A piece of a file; nothing where there is no more, no such file, or none that can be read."""
+        """Read a chunk at offset `start`. Return empty bytes past the end, or for an unknown or unreadable file."""
         path, end = self._found(file) if file in self.manifest.files else (self.folder, 0)
         if start >= end:
             return b""
@@ -53,68 +53,68 @@ class Parts:
             return b""
 
     def _found(self, file: str) -> tuple[Path, int]:
-        size, whole, partial = self.manifest.files[file], self.folder / file, partial_of(self.folder, file)
-        return (whole, size) if size_of(whole) == size else (partial, max(0, min(size_of(partial), size - 1)))
+        size, complete, partial = self.manifest.files[file], self.folder / file, partial_of(self.folder, file)
+        return (complete, size) if size_of(complete) == size else (partial, max(0, min(size_of(partial), size - 1)))
 
 
 class Taking:
-    """The same folder while other nodes fill it: holds its lock, and the files that grow.
+    """A writer for model files received from peers. It holds the directory lock until closed.
 
-    `here` is how much has come of each file.
+    `offsets` has the bytes received for each file.
     """
 
     def __init__(self, folder: Path, listed: Manifest, need: Need = EVERYTHING) -> None:
-        """Go on with what is there of the files that are needed.
+        """Lock the directory and start or resume the download of the selected files.
 
         Raises:
-            OSError: somebody else fills it, there is no room, or it cannot be written.
+            OSError: the directory is locked or unwritable, or the disk lacks space.
         """
         if folder.is_symlink():
-            raise OSError(f"{folder} is a link")
+            raise OSError(f"{folder} is a symlink")
         folder.mkdir(parents=True, exist_ok=True)
-        self._folder, self._wanted = folder, (wanted := listed.part(need))
+        self._folder, self._wanted = folder, (manifest := listed.part(need))
         self._growing = dict[str, Growing]()
-        with ExitStack() as undo:
-            undo.enter_context(held(folder))
-            undo.callback(self._let_go)
-            if (before := read_manifest(folder)) is None or before.commit != listed.commit:
+        with ExitStack() as cleanup:
+            cleanup.enter_context(held(folder))
+            cleanup.callback(self._let_go)
+            if (previous := read_manifest(folder)) is None or previous.commit != listed.commit:
                 begin(listed, folder, _go_on)
-            self.here = here_of(folder, wanted)
-            if wanted.total_bytes - sum(self.here.values()) > shutil.disk_usage(folder).free:
-                raise OSError(f"no room in {folder}")
-            for file, size in wanted.files.items():
+            self.here = here_of(folder, manifest)
+            if manifest.total_bytes - sum(self.here.values()) > shutil.disk_usage(folder).free:
+                raise OSError(f"not enough disk space in {folder}")
+            for file, size in manifest.files.items():
                 if self.here[file] == size != size_of(folder / file) or not size:
                     self.open(file)
-                    self.add(file, b"")  # it only lacks its name
-            self._held = undo.pop_all()
+                    self.add(file, b"")  # Already complete: verify and rename it.
+            self._held = cleanup.pop_all()
 
     def close(self) -> None:
-        """Let go of the folder; what has come stays."""
+        """Close the files and release the lock, keeping partial data."""
         self._held.close()
 
     def _let_go(self) -> None:
-        for growing in self._growing.values():
-            growing.close()
+        for partial in self._growing.values():
+            partial.close()
 
     def open(self, file: str) -> None:
-        """Read what there is of a file, which may take a while."""
+        """Open a file for appending. Hashing its existing data may be slow."""
         if file not in self._growing:
             self._growing[file] = Growing(self._wanted, file, self._folder, _go_on)
             self.here[file] = self._growing[file].here
 
     def add(self, file: str, piece: bytes) -> bool:
-        """What comes next in an opened file. False when it turns out to be a wrong one: then it is begun anew."""
-        growing = self._growing[file]
-        growing.write(piece)
-        self.here[file] = growing.here
-        if growing.here % _FLUSHED_BYTES < len(piece):
-            growing.flush()
-        if growing.here < growing.size:
+        """Append a chunk to an open file. If the completed file fails verification, discard it and return False."""
+        partial = self._growing[file]
+        partial.write(piece)
+        self.here[file] = partial.here
+        if partial.here % _FLUSHED_BYTES < len(piece):
+            partial.flush()
+        if partial.here < partial.size:
             return True
         with closing(self._growing.pop(file)):
-            is_right = growing.finish()
-        self.here[file] = growing.size if is_right else 0
-        return is_right
+            is_valid = partial.finish()
+        self.here[file] = partial.size if is_valid else 0
+        return is_valid
 
 
 def _go_on(_read_bytes: int) -> None:
@@ -122,16 +122,16 @@ def _go_on(_read_bytes: int) -> None:
 
 
 def here_of(folder: Path, wanted: Manifest) -> dict[str, int]:
-    """How much has come of each file; nothing of one that is longer than it should be."""
-    found = {file: (size, size_of(partial_of(folder, file))) for file, size in wanted.files.items()}
+    """Return the offset at which each file resumes; an oversized partial file restarts at 0."""
+    sizes = {file: (size, size_of(partial_of(folder, file))) for file, size in wanted.files.items()}
     return {
-        file: size if size_of(folder / file) == size else here if here <= size else 0
-        for file, (size, here) in found.items()
+        file: size if size_of(folder / file) == size else partial_size if partial_size <= size else 0
+        for file, (size, partial_size) in sizes.items()
     }
 
 
 def comparable(wanted: Manifest, theirs: Manifest, here: Mapping[str, int]) -> dict[str, int]:
-    """What another node has `here` of the wanted files, as far as they are the same and a hash proves them."""
+    """Return the bytes a peer can supply for each verifiable file on which both manifests agree."""
     return {
         file: min(here.get(file, 0), size)
         for file, size in wanted.files.items()

@@ -1,7 +1,6 @@
-"""Presets: names that people give to a model, with settings of their own. One small file each, beside the models.
+"""Presets: user-defined model aliases with default settings, each stored atomically as one JSON file.
 
-It knows these files and what may be in them; it never looks at the model that a preset names. A preset's name is a
-plain one, without a slash or a revision, and a file is either absent or whole.
+This module never inspects the model that a preset refers to.
 """
 
 import os
@@ -22,9 +21,9 @@ _FILE_BYTES = 1 << 20
 
 
 class Preset(Value):
-    """`model` (as `exo place` takes it) under a `name`, with at least so much context.
+    """An alias for `model` (any name that `exo place` accepts) with a minimum context length.
 
-    `sampling`, `logit_bias` and `system` hold for chats that say nothing of them.
+    `sampling`, `logit_bias` and `system` are defaults for requests that do not set them.
     """
 
     name: AModelName
@@ -35,30 +34,30 @@ class Preset(Value):
     system: str | None = Field(default=None, max_length=100_000)
 
     def applied(self, chat: ChatParams) -> ChatParams:
-        """A chat with what it leaves open."""
+        """Return the request with its unset parameters filled in from this preset."""
         messages = chat.messages
-        if self.system and not chat.raw and not any(each.role in {"system", "developer"} for each in messages):
+        if self.system and not chat.raw and not any(message.role in {"system", "developer"} for message in messages):
             messages = (ChatMessage(role="system", content=self.system), *messages)
-        own = {
+        updates = {
             "messages": messages,
             "sampling": chat.sampling.or_else(self.sampling),
             "logit_bias": chat.logit_bias or self.logit_bias or (),
         }
-        return chat.model_copy(update=own)
+        return chat.model_copy(update=updates)
 
 
 class Presets:
-    """The presets in a folder. Everything here waits for the disk."""
+    """The presets in one directory. All methods block on disk I/O."""
 
     def __init__(self, folder: Path) -> None:
-        """The folder need not be there."""
+        """Use `folder`, which need not exist yet."""
         self._folder = folder
 
     def get(self, name: str) -> Preset | None:
-        """The preset of that name, if there is one.
+        """Load a preset by name, or return None if it does not exist.
 
         Raises:
-            BadDataError: its file is damaged.
+            BadDataError: the preset file is corrupt.
         """
         if plain_name_fault(name):
             return None
@@ -73,32 +72,32 @@ class Presets:
             raise BadDataError(f"{file}: {problem}", f"rm {shlex.quote(str(file))}") from None
 
     def all(self) -> list[Preset]:
-        """All that are not damaged: one that is keeps nobody from the others."""
-        found: list[Preset] = []
+        """Load all presets, skipping corrupt files."""
+        presets: list[Preset] = []
         for name in self.names():
             with suppress(BadDataError):
-                found += filter(None, [self.get(name)])
-        return found
+                presets += filter(None, [self.get(name)])
+        return presets
 
     def names(self) -> list[str]:
-        """What they are called, in order."""
+        """Return the sorted preset names."""
         return sorted(file.stem for file in self._folder.glob("*.json") if not plain_name_fault(file.stem))
 
     def keep(self, preset: Preset) -> None:
-        """Write one, in place of any that has its name.
+        """Write a preset, replacing any with the same name.
 
         Raises:
-            UsageError: the name is not a plain one.
+            UsageError: the name is invalid.
         """
-        if fault := plain_name_fault(preset.name):
-            raise UsageError(fault, "exo models add --help")
-        number, draft = tempfile.mkstemp(prefix=".", dir=made_folder(self._folder))
-        with os.fdopen(number, "w") as stream:
+        if error := plain_name_fault(preset.name):
+            raise UsageError(error, "exo models add --help")
+        fd, temporary = tempfile.mkstemp(prefix=".", dir=made_folder(self._folder))
+        with os.fdopen(fd, "w") as stream:
             stream.write(preset.model_dump_json(exclude_none=True, indent=1))
-        Path(draft).replace(self._file(preset.name))
+        Path(temporary).replace(self._file(preset.name))
 
     def remove(self, name: str) -> Path:
-        """Delete the file of one that is there; which it was."""
+        """Delete a preset's file and return its path."""
         (file := self._file(name)).unlink(missing_ok=True)
         return file
 
@@ -107,7 +106,7 @@ class Presets:
 
 
 def plain_name_fault(name: str) -> str | None:
-    """Why a preset cannot be called that, or None when it can."""
-    if fault := model_name_fault(name):
-        return fault
-    return f"{name!a} cannot be a name of your own: it has a / or an @" if {"/", "@"} & set(name) else None
+    """Return an error message if `name` is not a valid preset name, else None."""
+    if error := model_name_fault(name):
+        return error
+    return f"invalid name {name!a}: must not contain / or @" if {"/", "@"} & set(name) else None

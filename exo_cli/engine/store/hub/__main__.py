@@ -1,12 +1,12 @@
-"""The process that speaks with the hub, for one question:
+"""The hub subprocess, which runs one operation:
 
     python -m exo_cli.engine.store.hub config ORG/NAME[@REVISION]
-    python -m exo_cli.engine.store.hub files ORG/NAME[@REVISION] NEED FOLDER [COPY...]
-    python -m exo_cli.engine.store.hub search WORDS
+    python -m exo_cli.engine.store.hub files ORG/NAME[@REVISION] SELECTION DIR [COPY...]
+    python -m exo_cli.engine.store.hub search QUERY
 
-The first tells what a card is made of. The second brings the files that NEED says into FOLDER; what a folder COPY has
-of them is not fetched. The third tells which models there are. Prints JSON lines: `{"progress": [here, total]}` and
-`{"note": ...}` as often as it likes, then `{"answer": ...}` or `{"error": ...}`. It ends when its standard input does.
+`config` returns the metadata for a model card. `files` downloads the selected files into DIR, reusing those in the
+COPY directories. `search` lists models. The output is JSON lines: any number of `{"progress": [downloaded, total]}`
+and `{"note": ...}`, then `{"answer": ...}` or `{"error": ...}`. The process exits when stdin closes.
 """
 
 import contextlib
@@ -25,22 +25,22 @@ from exo_cli.engine.store.files import MANIFEST
 from exo_cli.engine.store.hub.download import config, fetch, found, no_space
 from exo_cli.engine.store.hub.http import Patience, the_hub
 
-# Somebody waits for a card and looks on: a hub that is silent is named within the minute that a command waits.
+# Short enough to report an unresponsive hub within the CLI's one-minute request timeout.
 SHORT = Patience(stall_seconds=10.0, tries=3, first_wait_seconds=0.2, longest_wait_seconds=10.0)
 
 
 def bring(name: str, need: Need, folder: Path, copies: list[Path]) -> dict[str, object]:
-    """Bring the files of a model into a folder.
+    """Run the `files` operation: download the selected model files into `folder`.
 
     Raises:
-        ExoError: they cannot be had, or not be written.
+        ExoError: a file cannot be downloaded or written.
     """
     hub = the_hub(Patience(), _note)
     try:
         with _disk_errors(name, folder):
-            fetch(hub, name, folder, copies, lambda here, total: _say({"progress": [here, total]}), need)
+            fetch(hub, name, folder, copies, lambda downloaded, total: _say({"progress": [downloaded, total]}), need)
     except NotFoundError:
-        # The commit that was begun is gone: the next fetch begins with what there is then.
+        # The pinned commit no longer exists. Unpin it so that the next download resolves the revision again.
         (folder / MANIFEST).unlink(missing_ok=True)
         raise
     return {"folder": str(folder)}
@@ -48,14 +48,14 @@ def bring(name: str, need: Need, folder: Path, copies: list[Path]) -> dict[str, 
 
 @contextlib.contextmanager
 def _disk_errors(name: str, folder: Path) -> Iterator[None]:
-    """What the disk refuses, as errors of ours. A full one stays full: only people can help."""
+    """Convert OSError to a permanent error, since retrying cannot fix a full or unwritable disk."""
     try:
         yield
     except OSError as error:
         if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:
             raise no_space(name, folder, str(error.strerror)) from error
-        line = f"cannot write to {error.filename or folder}: {error.strerror}"
-        raise FailedError(line, f"ls -ld {folder}", details={"permanent": True}) from error
+        message = f"cannot write to {error.filename or folder}: {error.strerror}"
+        raise FailedError(message, f"ls -ld {folder}", details={"permanent": True}) from error
 
 
 _SAYING = threading.Lock()
@@ -78,25 +78,25 @@ def _end_with_parent() -> None:
 
 
 def main(name: str, answer: Callable[[], dict[str, object]]) -> int:
-    """Say the answer about `name`, or why there is none."""
+    """Run `operation`, emit its result or error, and return the exit code."""
     threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
         _say({"answer": answer()})
     except ExoError as error:
         _say_error(error)
     except Exception as error:
-        # Where, and not its words: they may hold what nobody is to see.
-        at = traceback.extract_tb(error.__traceback__)[-1]
-        line = f"{name}: {type(error).__name__} at {Path(at.filename).name}:{at.lineno}"
-        _say_error(InternalError(line, details={"permanent": False}))
+        # Report only the location: the message may contain the token.
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        message = f"{name}: {type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}"
+        _say_error(InternalError(message, details={"permanent": False}))
     else:
         return 0
     return 1
 
 
 def _say_error(error: ExoError) -> None:
-    said = {"message": error.message, "hints": error.hints, "details": error.details}
-    _say({"error": {"code": error.code, "exit": int(error.exit_code), **said}})
+    fields = {"message": error.message, "hints": error.hints, "details": error.details}
+    _say({"error": {"code": error.code, "exit": int(error.exit_code), **fields}})
 
 
 if __name__ == "__main__":
@@ -105,7 +105,7 @@ if __name__ == "__main__":
             os._exit(main(name, lambda: config(the_hub(SHORT, _note), name)))
         case ["files", name, need, folder, *copies]:
             os._exit(main(name, lambda: bring(name, need_in(need), Path(folder), [Path(copy) for copy in copies])))
-        case ["search", words]:
-            os._exit(main(words, lambda: found(the_hub(SHORT, _note), words)))
+        case ["search", query]:
+            os._exit(main(query, lambda: found(the_hub(SHORT, _note), query)))
         case _:
             sys.exit(__doc__)

@@ -1,6 +1,6 @@
-"""Asking the hub through a child process: its progress, its answer, its errors. Cancelling kills it.
+"""Client for the hub subprocess. Cancelling a call kills the subprocess.
 
-The child ends by itself when this process is gone: its standard input is a pipe that only we hold open.
+The subprocess also exits when this process dies, because only this process holds its stdin open.
 """
 
 import json
@@ -25,17 +25,17 @@ async def ask(
     what: Literal["config", "files", "search"],
     repository: str,
     environment: Mapping[str, str],
-    *more: str | Path,
-    on_progress: Callable[[int, int], None] = lambda _here, _total: None,
+    *arguments: str | Path,
+    on_progress: Callable[[int, int], None] = lambda _downloaded, _total: None,
 ) -> dict[str, object]:
-    """Have the child look up what a card is made of, or bring files of a repository: `more` says which and whereto.
+    """Run one hub operation in a subprocess and return its result.
 
-    To `search` is to ask for words instead of a repository.
+    See `hub.__main__` for the `arguments`. For `search`, `repository` is the query.
 
     Raises:
-        ExoError: what the child said; `details["permanent"]` says whether another try can help.
+        ExoError: the operation failed; `details["permanent"]` is false if a retry may succeed.
     """
-    command = [*CHILD, what, repository, *map(str, more)]
+    command = [*CHILD, what, repository, *map(str, arguments)]
     try:
         process = await trio.lowlevel.open_process(
             command,
@@ -46,50 +46,47 @@ async def ask(
             start_new_session=True,
         )
     except OSError as error:
-        raise FailedError(f"cannot ask the hub for {repository}: {error.strerror}", details=_PASSING) from None
+        raise FailedError(f"cannot start hub request for {repository}: {error.strerror}", details=_PASSING) from None
     try:
-        said = await _hear(process, on_progress)
+        response = await _hear(process, on_progress)
         code = await process.wait()
     finally:
         await _clean_up(process)
-    return _judged(said, repository, code)
+    return _judged(response, repository, code)
 
 
 def rising(on_progress: Callable[[int, int], None]) -> Callable[[int, int], None]:
-    """The same callback, spared every step back: a file begun anew is no news to people."""
-    most = -1
+    """Wrap a progress callback so that the byte count never decreases, even when a file restarts."""
+    max_bytes = -1
 
     def report(downloaded_bytes: int, total_bytes: int) -> None:
-        nonlocal most
-        if downloaded_bytes > most:
-            most = downloaded_bytes
+        nonlocal max_bytes
+        if downloaded_bytes > max_bytes:
+            max_bytes = downloaded_bytes
             on_progress(downloaded_bytes, total_bytes)
 
     return report
 
 
 async def _hear(process: trio.Process, on_progress: Callable[[int, int], None]) -> object:
-    """Hand on progress until the child says no more; its last message is its answer.
-
-    What a library of the child prints among them is passed over.
-    """
+    """Forward progress and log messages until EOF, then return the final response. Skip non-JSON library output."""
     assert process.stdout is not None, "started with a pipe"
-    held, said = b"", cast("object", None)
+    buffer, response = b"", cast("object", None)
     async for chunk in process.stdout:
-        *lines, held = (held + chunk).split(b"\n")
+        *lines, buffer = (buffer + chunk).split(b"\n")
         for line in lines:
             try:
                 message = json.loads(line)
             except ValueError:
                 continue
             match message:
-                case {"progress": [int(here), int(total)]}:
-                    on_progress(here, total)
+                case {"progress": [int(downloaded), int(total)]}:
+                    on_progress(downloaded, total)
                 case {"note": str(note)}:
                     _LOG.info("%s", note)
                 case _:
-                    said = message
-    return said
+                    response = message
+    return response
 
 
 async def _clean_up(process: trio.Process) -> None:
@@ -104,11 +101,19 @@ async def _clean_up(process: trio.Process) -> None:
 
 def _judged(said: object, repository: str, code: int) -> dict[str, object]:
     match said:
-        case {"answer": dict() as answer}:
-            return answer
+        case {"answer": dict() as result}:
+            return result
         case {
-            "error": {"exit": int(exit_code), "code": str(), "message": str(), "hints": list(), "details": dict()} as no
+            "error": {
+                "exit": int(exit_code),
+                "code": str(),
+                "message": str(),
+                "hints": list(),
+                "details": dict(),
+            } as error
         }:
-            raise kind_of(exit_code)(no["message"], *map(str, no["hints"]), code=no["code"], details=no["details"])
+            raise kind_of(exit_code)(
+                error["message"], *map(str, error["hints"]), code=error["code"], details=error["details"]
+            )
         case _:
-            raise FailedError(f"asking the hub for {repository} ended with code {code}", details=_PASSING)
+            raise FailedError(f"hub request for {repository} exited with code {code}", details=_PASSING)
