@@ -1,6 +1,6 @@
-"""Model cards: facts about a model that placement needs, derived from its own files and never from a machine.
+"""Model cards: the machine-independent model metadata that placement needs.
 
-A card is made from `config.json` with the sizes of the weight files, or from a GGUF header. Sizes are bytes.
+A card is built from `config.json` and the weight file sizes, or from a GGUF header.
 """
 
 import math
@@ -14,14 +14,14 @@ from exo_cli.engine.core.runners import Value
 
 
 class ModelCard(Value):
-    """What a model is. `source` says where its bytes come from: `hub`, or `folder` / `gguf` with a path.
+    """A model's dimensions, sizes and origin. `source` is `hub`, or `folder` or `gguf` with a `path`.
 
-    `commit` is that of the hub's repository, so that every node has the same files; None where nobody knows it.
-    `bits`: of a weight, None for 16; so many packed ones as `group_size` have a scale in common. `inner_size`: numbers
-    between the matrices after attention, or their common divisor where layers differ. Older cards lack both.
-    `own_code`: the model wants code run that comes with it; None: it does not.
-    The card of a GGUF model placed on the mlx engine has the sizes of the converted weights, not those of the file.
-    Figures are bounded: cards come from files and from peers, and placement counts with them.
+    `family` is the architecture. `commit` pins the hub revision for all nodes, if known. `bits` is the bits per weight
+    (None for 16). `group_size` is the quantization group size and `inner_size` the MLP intermediate size (the GCD if
+    layers differ); older cards lack both. `own_code` is true if the model requires remote code, else None.
+
+    The card of a GGUF model placed on the mlx engine has the sizes of the converted weights. Values are bounded because
+    cards come from untrusted files and peers.
     """
 
     model_id: AModelName
@@ -45,11 +45,11 @@ class ModelCard(Value):
 
     @property
     def layer_bytes(self) -> int:
-        """Weights of one layer: what is left of the model without its embedding, spread evenly."""
+        """The average weight size of one layer, excluding embeddings."""
         return -(-(self.storage_bytes - self.embedding_bytes) // self.n_layers)
 
     def kv_bytes(self, tokens: int, n_layers: int, bytes_per_number: int = 4) -> int:
-        """The KV cache of `tokens` positions in `n_layers` layers: keys and values of every kv head."""
+        """Return the size of the KV cache for `tokens` positions in `n_layers` layers."""
         return 2 * tokens * n_layers * self.n_kv_heads * self.head_dim * bytes_per_number
 
 
@@ -63,38 +63,36 @@ def card_from_config(
     commit: str | None = None,
     own_code: bool = False,
 ) -> ModelCard:
-    """The card of an mlx-lm / Hugging Face folder.
-
-    `config` is its `config.json`, `storage_bytes` the sum of its weight files.
+    """Build a card from a Hugging Face `config.json` and the total size of the weight files.
 
     Raises:
-        ValueError: a needed key is missing or is no positive whole number.
+        ValueError: a required key is missing or is not a positive integer.
     """
-    facts = text_facts(config)
-    facts = {**{usual: facts[other] for other, usual in _ELSEWHERE.items() if other in facts}, **facts}
-    # Some have no attention, and remember something else. Counted so, there is room for it.
-    hidden, heads = _whole(facts, "hidden_size"), _whole(facts, "num_attention_heads", 1)
-    quantization = facts.get("quantization") or facts.get("quantization_config")
-    plain = 32 if facts.get("dtype", facts.get("torch_dtype")) == "float32" else None
-    bits = quantization.get("bits") if isinstance(quantization, dict) else plain
-    vocab = _whole(facts, "vocab_size")
+    fields = text_facts(config)
+    fields = {**{canonical: fields[alias] for alias, canonical in _ELSEWHERE.items() if alias in fields}, **fields}
+    # Recurrent models have no attention heads. Counting one reserves memory for their state.
+    hidden, heads = _whole(fields, "hidden_size"), _whole(fields, "num_attention_heads", 1)
+    quantization = fields.get("quantization") or fields.get("quantization_config")
+    float_bits = 32 if fields.get("dtype", fields.get("torch_dtype")) == "float32" else None
+    bits = quantization.get("bits") if isinstance(quantization, dict) else float_bits
+    vocab = _whole(fields, "vocab_size")
     bits = bits if isinstance(bits, int) else None
-    tied = 1 if facts.get("tie_word_embeddings", True) else 2
+    n_embeddings = 1 if fields.get("tie_word_embeddings", True) else 2
     return ModelCard(
         model_id=model_id,
-        n_layers=_whole(facts, "num_hidden_layers"),
+        n_layers=_whole(fields, "num_hidden_layers"),
         hidden_size=hidden,
         n_heads=heads,
-        n_kv_heads=_whole(facts, "num_key_value_heads", heads),
-        head_dim=_whole(facts, "head_dim", max(1, hidden // heads)),
+        n_kv_heads=_whole(fields, "num_key_value_heads", heads),
+        head_dim=_whole(fields, "head_dim", max(1, hidden // heads)),
         vocab_size=vocab,
         storage_bytes=storage_bytes,
-        embedding_bytes=min(storage_bytes, tied * vocab * hidden * (bits or 16) // 8),
-        context_length=_whole(facts, "max_position_embeddings", 2048),
-        family=str(config.get("model_type") or facts.get("model_type", "unknown"))[:64],
+        embedding_bytes=min(storage_bytes, n_embeddings * vocab * hidden * (bits or 16) // 8),
+        context_length=_whole(fields, "max_position_embeddings", 2048),
+        family=str(config.get("model_type") or fields.get("model_type", "unknown"))[:64],
         bits=bits,
         group_size=_group_size(quantization),
-        inner_size=math.gcd(*(size_of(facts.get(key)) or 0 for key in _INNER)) or None,
+        inner_size=math.gcd(*(size_of(fields.get(key)) or 0 for key in _INNER)) or None,
         source=source,
         path=path,
         commit=commit,
@@ -108,17 +106,17 @@ _ELSEWHERE = {
     **dict.fromkeys(("n_head", "n_heads", "num_heads"), "num_attention_heads"),
     **dict.fromkeys(("n_ctx", "n_positions", "max_seq_len"), "max_position_embeddings"),
 }
-"""What some families call it: GPT-2, DBRX, EXAONE and the like."""
+"""Alternative config keys used by architectures such as GPT-2, DBRX and EXAONE."""
 _INNER = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
 
 
 def _group_size(quantization: object) -> int | None:
-    """None where nothing is packed; mlx's own where nothing is said."""
+    """Return the quantization group size (default 64, as in MLX), or None for an unquantized model."""
     return (size_of(quantization.get("group_size")) or 64) if isinstance(quantization, dict) else None
 
 
 def size_of(value: object) -> int | None:
-    """A size that a file need not have: None where there is none that makes sense."""
+    """Return `value` if it is a plausible dimension, else None."""
     return value if type(value) is int and 0 < value <= 1_000_000 else None
 
 
@@ -127,5 +125,5 @@ def _whole(facts: Mapping[str, object], key: str, default: int | None = None) ->
     if value is None and default is not None:
         return default
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ValueError(f"config.json: {key} is {value!a}, a positive whole number is needed")
+        raise ValueError(f"config.json: {key} must be a positive integer, got {value!a}")
     return value

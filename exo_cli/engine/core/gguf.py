@@ -1,7 +1,7 @@
-"""The header of a GGUF file, read far enough to make a card: bytes in, card out; no weight is touched.
+"""A pure parser for GGUF headers, and the model cards built from them.
 
-Trusts nothing: every count is held against the bytes that are left before anything is made of it, so a hostile file
-costs no more than one walk over what was read of it. Only the facts that a card needs are kept.
+The input is untrusted. Every count is checked against the remaining bytes before use, so a malicious file costs at
+most one pass over the bytes read. Metadata arrays are summarized unless requested in full.
 """
 
 import math
@@ -20,7 +20,7 @@ _MAX_LAYERS = 10_000
 GROUP_SIZE = 32
 EMBEDDING_PREFIXES = ("token_embd.", "output.")
 CONTROL, USER_DEFINED = 3, 4
-"""Kinds of tokens that are no words."""
+"""GGUF token types of special tokens."""
 _LENGTH = struct.Struct("<Q")
 _NUMBERS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 
@@ -76,7 +76,7 @@ TENSOR_TYPES = {
 
 
 class ShortHeaderError(ValueError):
-    """The header goes on after these bytes: read more of the file, if there is more, and try again."""
+    """The header extends past the buffer. Read more of the file and retry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,62 +105,62 @@ class Header:
 
 
 class _Reader:
-    """Takes values off the front of the bytes. `file_bytes` is how much there is in all."""
+    """A bounds-checked cursor over `head`, the first bytes of a file of size `file_bytes`."""
 
     def __init__(self, head: bytes, file_bytes: int) -> None:
         self.head, self.file_bytes, self.at = head, file_bytes, 0
         self.strings_left = _MAX_STRINGS
 
     def skip(self, count: int) -> int:
-        """Pass over `count` bytes; where they begin."""
+        """Advance by `count` bytes and return the previous offset."""
         start, self.at = self.at, self.at + count
         if self.at > self.file_bytes:
-            raise ValueError("the GGUF header says more than the file has")
+            raise ValueError("the GGUF header extends past the end of the file")
         if self.at > len(self.head):
-            raise ShortHeaderError("the GGUF header goes on after what was read")
+            raise ShortHeaderError("the GGUF header extends past the bytes read")
         return start
 
     def numbers(self, form: str) -> tuple[int, ...]:
-        """Values of a `struct` form, little-endian."""
+        """Read little-endian values in the `struct` format `fmt`."""
         values: tuple[int, ...] = struct.unpack_from("<" + form, self.head, self.skip(struct.calcsize("<" + form)))
         return values
 
     def number(self, form: str) -> int:
-        """One of them."""
+        """Read one value in the `struct` format `fmt`."""
         return self.numbers(form)[0]
 
     def text(self, limit_bytes: int = _MAX_TEXT_BYTES) -> str:
-        """A string; beyond the limit it is passed over and empty."""
+        """Read a length-prefixed string. A string over `limit_bytes` is skipped and returned as empty."""
         size = self.number("Q")
         start = self.skip(size)
         return self.head[start : self.at].decode("utf-8", "replace") if size <= limit_bytes else ""
 
     def value(self, kind: int, *, whole: bool = False) -> object:
-        """A value of that kind; of an array that is not wanted whole, its length and its per-layer maximum."""
+        """Read a metadata value. An array becomes (length, per-layer maximum) unless `full_array` is set."""
         if kind in _NUMBERS:
             return self.number(_NUMBERS[kind])
         if kind == _STRING:
             return self.text()
         if kind != _ARRAY:
-            raise ValueError(f"the GGUF header has a value of unknown kind {kind}")
-        inner, count = self.number("I"), self.number("Q")
-        if inner in _NUMBERS:
-            width = struct.calcsize("<" + _NUMBERS[inner])
+            raise ValueError(f"the GGUF header has a value of unknown type {kind}")
+        element_type, count = self.number("I"), self.number("Q")
+        if element_type in _NUMBERS:
+            width = struct.calcsize("<" + _NUMBERS[element_type])
             start = self.skip(count * width)
             if whole:
-                return list(struct.unpack_from(f"<{count}{_NUMBERS[inner]}", self.head, start))
-            per_layer = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{_NUMBERS[inner]}", self.head, start)
+                return list(struct.unpack_from(f"<{count}{_NUMBERS[element_type]}", self.head, start))
+            per_layer = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{_NUMBERS[element_type]}", self.head, start)
             return (count, max(per_layer, default=None))
-        if inner != _STRING or count > self.strings_left:
-            raise ValueError(f"the GGUF header has an array of {count} values of kind {inner}")
-        kept: list[str] | None = [] if whole else None
-        self._pass_strings(count, kept)
-        return (count, None) if kept is None else kept
+        if element_type != _STRING or count > self.strings_left:
+            raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
+        strings: list[str] | None = [] if whole else None
+        self._pass_strings(count, strings)
+        return (count, None) if strings is None else strings
 
     def _pass_strings(self, count: int, kept: list[str] | None) -> None:
         self.strings_left -= count
         if self.at + 8 * count > self.file_bytes:
-            raise ValueError("the GGUF header says more than the file has")
+            raise ValueError("the GGUF header extends past the end of the file")
         last, length = len(self.head) - 8, _LENGTH.unpack_from
         for _ in range(count):
             if self.at > last:
@@ -173,17 +173,17 @@ class _Reader:
         self.skip(0)
 
     def tensor(self) -> Tensor:
-        """The entry of one tensor."""
+        """Read one entry of the tensor table."""
         name, dimensions = self.text(), self.number("I")
         if dimensions > _MAX_DIMENSIONS:
             raise ValueError(f"the GGUF header has a tensor of {dimensions} dimensions")
         shape = self.numbers(f"{dimensions}Q")[::-1] or (1,)
-        kind, offset = self.numbers("IQ")
-        if kind not in TENSOR_TYPES:
-            raise ValueError(f"the GGUF header has a tensor of unknown kind {kind}")
-        if shape[-1] % TENSOR_TYPES[kind].block_size:
-            raise ValueError(f"the rows of tensor {name!a:.80} are not whole {TENSOR_TYPES[kind].name} blocks")
-        return Tensor(name, TENSOR_TYPES[kind], shape, offset)
+        type_id, offset = self.numbers("IQ")
+        if type_id not in TENSOR_TYPES:
+            raise ValueError(f"the GGUF header has a tensor of unknown type {type_id}")
+        if shape[-1] % TENSOR_TYPES[type_id].block_size:
+            raise ValueError(f"the rows of tensor {name!a:.80} are not whole {TENSOR_TYPES[type_id].name} blocks")
+        return Tensor(name, TENSOR_TYPES[type_id], shape, offset)
 
 
 def parse_header(head: bytes, file_bytes: int, arrays: Collection[str] = ()) -> Header:
@@ -191,72 +191,72 @@ def parse_header(head: bytes, file_bytes: int, arrays: Collection[str] = ()) -> 
 
     Raises:
         ShortHeaderError: more of the file is needed.
-        ValueError: no GGUF file, a damaged one, or one that is cut off.
+        ValueError: the file is not GGUF, or is corrupt or truncated.
     """
     reader = _Reader(head, file_bytes)
-    facts, n_tensors = _facts(reader, arrays)
+    metadata, n_tensors = _facts(reader, arrays)
     tensors = tuple(reader.tensor() for _ in range(n_tensors))
-    alignment = _whole(facts, "general.alignment", 32)
+    alignment = _whole(metadata, "general.alignment", 32)
     if alignment > 1 << 16:
-        raise ValueError(f"the GGUF header says an alignment of {alignment}")
+        raise ValueError(f"the GGUF header has an invalid alignment of {alignment}")
     data_offset = -(-reader.at // alignment) * alignment
     storage_bytes = max(0, file_bytes - data_offset)
     if (end := max((tensor.offset + tensor.size_bytes for tensor in tensors), default=0)) > storage_bytes:
-        raise ValueError(f"the GGUF file is cut off: {end - storage_bytes} bytes are missing at its end")
-    return Header(facts, tensors, data_offset, storage_bytes)
+        raise ValueError(f"the GGUF file is truncated: {end - storage_bytes} bytes are missing")
+    return Header(metadata, tensors, data_offset, storage_bytes)
 
 
 def facts_from_gguf(head: bytes, file_bytes: int, arrays: Collection[str]) -> dict[str, object]:
-    """What a GGUF file says of itself, and all values of the named `arrays`. Raises as `parse_header`."""
+    """Parse only the metadata, keeping the named `arrays` in full. Raises as `parse_header`."""
     return _facts(_Reader(head, file_bytes), arrays)[0]
 
 
 def _facts(reader: _Reader, arrays: Collection[str] = ()) -> tuple[dict[str, object], int]:
-    """The facts, and how many tensors come after them."""
+    """Read the preamble and metadata, and return the metadata and tensor count."""
     if reader.head[:4] != MAGIC:
         raise ValueError("not a GGUF file (its first four bytes are not GGUF)")
     reader.skip(4)
-    version, n_tensors, n_facts = reader.numbers("IQQ")
+    version, n_tensors, n_entries = reader.numbers("IQQ")
     if version not in (2, 3):
-        raise ValueError(f"GGUF version {version} (2 and 3 are known)")
-    if n_facts > _MAX_FACTS or n_tensors > _MAX_TENSORS:
-        raise ValueError(f"the GGUF header says {n_facts} facts and {n_tensors} tensors")
-    facts: dict[str, object] = {}
-    for _ in range(n_facts):
-        name, kind = reader.text(), reader.number("I")
-        facts[name] = reader.value(kind, whole=name in arrays)
-    return facts, n_tensors
+        raise ValueError(f"unsupported GGUF version {version} (supported: 2, 3)")
+    if n_entries > _MAX_FACTS or n_tensors > _MAX_TENSORS:
+        raise ValueError(f"the GGUF header is too large: {n_entries} metadata entries and {n_tensors} tensors")
+    metadata: dict[str, object] = {}
+    for _ in range(n_entries):
+        name, type_id = reader.text(), reader.number("I")
+        metadata[name] = reader.value(type_id, whole=name in arrays)
+    return metadata, n_tensors
 
 
 def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | None = None) -> ModelCard:
     """Build a model's card from the headers of all its parts. Raises ValueError if it is not a language model."""
-    facts, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
-    family = facts.get("general.architecture")
-    if not isinstance(family, str) or not re.fullmatch(r"[a-z0-9_.-]{1,64}", family):
-        raise ValueError(f"the GGUF header has no name of an architecture ({ascii(family)[:80]})")
-    hidden = _whole(facts, f"{family}.embedding_length")
+    metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
+    architecture = metadata.get("general.architecture")
+    if not isinstance(architecture, str) or not re.fullmatch(r"[a-z0-9_.-]{1,64}", architecture):
+        raise ValueError(f"the GGUF header has no valid architecture name ({ascii(architecture)[:80]})")
+    hidden = _whole(metadata, f"{architecture}.embedding_length")
     # Recurrent models state zero heads. Counting one leaves room for their state.
-    facts = {key: value for key, value in facts.items() if not (".attention." in key and value == 0)}
-    heads = _whole(facts, f"{family}.attention.head_count", 1)
-    n_layers = _whole(facts, f"{family}.block_count")
+    metadata = {key: value for key, value in metadata.items() if not (".attention." in key and value == 0)}
+    heads = _whole(metadata, f"{architecture}.attention.head_count", 1)
+    n_layers = _whole(metadata, f"{architecture}.block_count")
     if n_layers > len(tensors):
-        raise ValueError(f"the GGUF header says {n_layers} layers and has {len(tensors)} tensors")
+        raise ValueError(f"the GGUF header declares {n_layers} layers but only {len(tensors)} tensors")
     bits = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1).type.bits
     return ModelCard(
         model_id=model_id,
         n_layers=n_layers,
         hidden_size=hidden,
         n_heads=heads,
-        n_kv_heads=_whole(facts, f"{family}.attention.head_count_kv", heads),
-        head_dim=_whole(facts, f"{family}.attention.key_length", max(1, hidden // heads)),
-        vocab_size=_whole(facts, f"{family}.vocab_size", _length(facts.get("tokenizer.ggml.tokens"))),
+        n_kv_heads=_whole(metadata, f"{architecture}.attention.head_count_kv", heads),
+        head_dim=_whole(metadata, f"{architecture}.attention.key_length", max(1, hidden // heads)),
+        vocab_size=_whole(metadata, f"{architecture}.vocab_size", _length(metadata.get("tokenizer.ggml.tokens"))),
         storage_bytes=sum(header.data_bytes for header in headers),
         embedding_bytes=sum(tensor.size_bytes for tensor in tensors if tensor.name.startswith(EMBEDDING_PREFIXES)),
-        context_length=_whole(facts, f"{family}.context_length", 2048),
-        family=family,
+        context_length=_whole(metadata, f"{architecture}.context_length", 2048),
+        family=architecture,
         bits=bits if bits != 16 else None,
         group_size=GROUP_SIZE if bits < 16 else None,
-        inner_size=size_of(facts.get(f"{family}.feed_forward_length")),
+        inner_size=size_of(metadata.get(f"{architecture}.feed_forward_length")),
         source="gguf",
         path=path,
     )
@@ -267,7 +267,7 @@ def _whole(facts: Mapping[str, object], name: str, default: int | None = None) -
     # Some models have a value for each layer; the largest is an upper bound for memory.
     value = value[1] if isinstance(value, tuple) else value
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ValueError(f"GGUF header: {name[:80]!a} is {ascii(value)[:80]}, a positive whole number is needed")
+        raise ValueError(f"GGUF header: {name[:80]!a} must be a positive integer, got {ascii(value)[:80]}")
     return value
 
 

@@ -1,7 +1,7 @@
-"""Placement: which nodes carry a model, and how it is cut. Polynomial, deterministic, explained.
+"""Placement: choose a model's nodes and layer split, deterministically and in polynomial time.
 
-In reading order: `memory` (what a shard takes, what a node has), `groups` (who can work with whom), `search` (which of
-many rooms), `offer`, `plan`, `choosing`, `evicting`, and for people `fit`, `nearest`, `kinds` and `speed`.
+Reading order: `memory` (costs and reservations), `feasibility` (candidate nodes), `plan`, `selection` (the best plan
+and evictions), `explain` (reports and suggestions).
 """
 
 from dataclasses import replace
@@ -21,35 +21,35 @@ __all__ = [
 
 
 def plan_for(state: State, wish: PlaceInstance) -> Plan | Refused:
-    """The plan that carries out the wish, or why nothing fits, with the figures."""
+    """Return the plan for a placement command, or a rejection that explains why the model does not fit."""
     plan = choose(state, wish)
     if isinstance(plan, Plan) and (wish.force or not plan.missing_bytes):
         return plan
-    refusal = _too_large(state, wish, plan) if isinstance(plan, Plan) else _impossible(state, wish, plan)
-    return refusal if wish.planned_at is None else outdated(wish, refusal)
+    rejection = _too_large(state, wish, plan) if isinstance(plan, Plan) else _impossible(state, wish, plan)
+    return rejection if wish.planned_at is None else outdated(wish, rejection)
 
 
 def outdated(wish: PlaceInstance, refusal: Refused) -> Refused:
-    """A refusal of a plan that was made earlier."""
-    reason = f"the plan of revision {wish.planned_at} no longer holds: {refusal.reason}"
-    again = command_of(wish.model_copy(update={"nodes": (), "layers": None}))
-    return Refused("conflict", reason, f"{again} --dry-run", ExitCode.CONFLICT, refusal.details)
+    """Turn the rejection of a previously computed plan into a conflict that suggests planning again."""
+    reason = f"the plan from revision {wish.planned_at} is no longer valid: {refusal.reason}"
+    retry_command = command_of(wish.model_copy(update={"nodes": (), "layers": None}))
+    return Refused("conflict", reason, f"{retry_command} --dry-run", ExitCode.CONFLICT, refusal.details)
 
 
 def _too_large(state: State, wish: PlaceInstance, plan: Plan) -> Refused:
     fit = fit_of(plan, nearest(state, wish))
-    # What is taken now may be given back; a machine that is too small stays so.
-    could = all(state.nodes[part.node_id].facts.memory_bytes >= part.memory_bytes for part in plan.parts)
-    otherwise = f"{command_of(wish)} --force" if could else "exo node list"
-    hint = fit.nearest.command if fit.nearest else otherwise
+    # Suggest --force only if freeing memory could make the model fit.
+    fits_total_memory = all(state.nodes[shard.node_id].facts.memory_bytes >= shard.memory_bytes for shard in plan.parts)
+    fallback_hint = f"{command_of(wish)} --force" if fits_total_memory else "exo node list"
+    hint = fit.nearest.command if fit.nearest else fallback_hint
     lines = [fit.lines[0] + left_out(state, wish), *fit.lines[1:]]
     return Refused("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.figures)
 
 
 def _impossible(state: State, wish: PlaceInstance, refusal: Refused) -> Refused:
-    """A refusal that no memory would change, with what would."""
-    near = nearest(state, wish) if refusal.code == "infeasible" else None
-    if near is None:
+    """Add the nearest feasible placement, if any, to a rejection that is unrelated to memory."""
+    suggestion = nearest(state, wish) if refusal.code == "infeasible" else None
+    if suggestion is None:
         return refusal
-    details: dict[str, object] = {**refusal.details, "nearest": near.model_dump()}
-    return replace(refusal, reason=f"{refusal.reason}\n{near.what}", hint=near.command, details=details)
+    details: dict[str, object] = {**refusal.details, "nearest": suggestion.model_dump()}
+    return replace(refusal, reason=f"{refusal.reason}\n{suggestion.what}", hint=suggestion.command, details=details)

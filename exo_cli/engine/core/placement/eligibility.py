@@ -1,9 +1,7 @@
-"""Cordons: which nodes are to be left, and which instances are on their way to others. All of it is in the state.
+"""State queries for idle instances, cordoned nodes and draining instances.
 
-Idleness: which instances nobody uses, and since when, by the master's clock.
-
-All of it is in the log, so a new master judges as the last one did. Only of a chat of less than a second the log hears
-when it is over: `busy` are the instances of whose open chats their nodes tell.
+Times use the master's clock and come from the log, so a new master reaches the same conclusions. Requests shorter than
+a second are logged only when they finish; `busy` has the instances for which nodes report running requests.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -16,32 +14,32 @@ from exo_cli.engine.core.tasks import OPEN
 
 
 def is_idle(state: State, instance: Instance, busy: Collection[str]) -> bool:
-    """Whether it would answer, and has nothing to answer. Somebody waits for what is still coming up."""
+    """Return whether an instance is serving and has no requests. A starting instance is never idle."""
     return serves(state, instance) and not is_used(state, instance, busy)
 
 
 def serves(state: State, instance: Instance) -> bool:
-    """Whether it would answer."""
+    """Return whether all runners of an instance can accept requests."""
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     return all(runner is not None and runner.status.type in SERVING for runner in runners)
 
 
 def is_used(state: State, instance: Instance, busy: Collection[str]) -> bool:
-    """Whether somebody waits for an answer of it."""
+    """Return whether an instance has an unfinished request."""
     return instance.instance_id in busy or any(
         task.instance_id == instance.instance_id and task.task_status in OPEN for task in state.tasks.values()
     )
 
 
 def idle_since(state: State, instance: Instance) -> datetime | None:
-    """When it was last placed, used or made ready; None where an older log does not say."""
+    """Return when an instance was last placed, used or became ready; None for old logs without these times."""
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     times = [state.used_at.get(instance.instance_id), *(runner.since for runner in runners if runner is not None)]
-    return max((each for each in times if each is not None), default=None)
+    return max((time for time in times if time is not None), default=None)
 
 
 def is_expired(state: State, instance: Instance, at: datetime, busy: Collection[str]) -> bool:
-    """Whether it has been idle for as long as it is kept."""
+    """Return whether an instance has been idle for its keep-alive period."""
     if instance.keep_alive_seconds is None or not is_idle(state, instance, busy):
         return False
     since = idle_since(state, instance)
@@ -49,23 +47,23 @@ def is_expired(state: State, instance: Instance, at: datetime, busy: Collection[
 
 
 def least_recently_used(state: State, busy: Collection[str]) -> Iterator[Instance]:
-    """The idle instances, the one that was used longest ago first."""
-    idle = [each for each in state.instances.values() if is_idle(state, each, busy)]
-    since = {each.instance_id: idle_since(state, each) for each in idle}
-    unknown = [each for each in idle if since[each.instance_id] is None]
-    known = [(time, each) for each in idle if (time := since[each.instance_id]) is not None]
-    yield from unknown
-    yield from (each for _, each in sorted(known, key=lambda pair: pair[0]))
+    """Yield the idle instances, least recently used first."""
+    idle = [instance for instance in state.instances.values() if is_idle(state, instance, busy)]
+    since = {instance.instance_id: idle_since(state, instance) for instance in idle}
+    undated = [instance for instance in idle if since[instance.instance_id] is None]
+    dated = [(time, instance) for instance in idle if (time := since[instance.instance_id]) is not None]
+    yield from undated
+    yield from (instance for _, instance in sorted(dated, key=lambda pair: pair[0]))
 
 
 def cordoned(state: State, node_ids: Iterable[str] = ()) -> list[str]:
-    """The nodes of the cluster that are cordoned, of these or (without any) of all."""
-    named = set(node_ids)
-    return [each for each in state.cordons if each in state.nodes and (not named or each in named)]
+    """Return the cordoned cluster members among `node_ids` (default: all nodes)."""
+    requested = set(node_ids)
+    return [node_id for node_id in state.cordons if node_id in state.nodes and (not requested or node_id in requested)]
 
 
 def said(node_ids: list[str]) -> str:
-    """For who wonders why they get nothing: `node a is cordoned`."""
+    """Format node IDs as a clause such as `node a is cordoned`."""
     return f"{'node' if len(node_ids) == 1 else 'nodes'} {', '.join(node_ids)} {_is(node_ids)} cordoned"
 
 
@@ -74,26 +72,26 @@ def _is(node_ids: list[str]) -> str:
 
 
 def replacement_of(state: State, instance_id: str) -> Instance | None:
-    """The instance that was placed to stand in for another one."""
-    return next((each for each in state.instances.values() if each.replaces == instance_id), None)
+    """Return the instance placed to replace `instance_id`, if any."""
+    return next((instance for instance in state.instances.values() if instance.replaces == instance_id), None)
 
 
 def is_leaving(state: State, instance: Instance) -> bool:
-    """Whether an instance goes as soon as it can: others are to be asked rather, where there are any."""
+    """Return whether an instance is on a cordoned node or has a serving replacement, so routing should avoid it."""
     if any(node_id in state.cordons for node_id in instance.node_ids):
         return True
-    other = replacement_of(state, instance.instance_id)
-    return other is not None and serves(state, other)
+    replacement = replacement_of(state, instance.instance_id)
+    return replacement is not None and serves(state, replacement)
 
 
 def staying(state: State, instances: Iterable[Instance]) -> list[Instance]:
-    """Those that do not leave, in the same order; all of them where every one does."""
-    every = list(instances)
-    return [each for each in every if not is_leaving(state, each)] or every
+    """Filter out draining instances, preserving order, unless all of them are draining."""
+    candidates = list(instances)
+    return [instance for instance in candidates if not is_leaving(state, instance)] or candidates
 
 
 def is_overdue(state: State, instance: Instance, at: datetime) -> bool:
-    """Whether the time is over that somebody gave to what is on one of its nodes."""
+    """Return whether the drain deadline of any of an instance's nodes has passed."""
     for node_id in instance.node_ids:
         cordon = state.cordons.get(node_id)
         if cordon is None or cordon.ends_after_seconds is None or cordon.since is None:

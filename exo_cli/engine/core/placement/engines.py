@@ -1,7 +1,6 @@
-"""Engines, as far as the core has to know them: where one runs, what its runner takes and answers.
+"""Engine capabilities and memory overheads for placement.
 
-The sizes were measured (the high-water mark of a runner with a model of next to no weights); what depends on the model
-is in `placement.memory`.
+Overheads are measured peaks of a runner with a tiny model. Model-dependent costs are in `placement.memory`.
 """
 
 from dataclasses import dataclass
@@ -15,16 +14,21 @@ LLAMACPP_CPU, LLAMACPP_GPU = "llamacpp_cpu", "llamacpp_gpu"
 
 @dataclass(frozen=True, slots=True)
 class EngineFacts:
-    """One of `backends` has to be on a node (none: any node will do); one that `is_extra` is where a node says so.
+    """The requirements, capabilities and memory overheads of an engine.
 
-    `splits`: whether it can split a model at all. `contexts`: how many whole ones it holds, at work or kept.
-
-    `runner_bytes`: what a runner takes that holds nothing. `token_bytes`: more on rank 0, for each token of the
-    vocabulary. `step_bytes`: more on a CPU, for each attention head and position of the context, while it computes.
-    `cpu_number_bytes`: what a number in a cache takes there; `cpu_bytes`: what the runner takes more in any case.
-    Every engine answers chats; one that `makes_images` answers image requests too. One with `splits_known` splits only
-    models whose families its strategies name. `gpu_batch_tokens`: the prefill batch for which it allocates buffers on a
-    GPU.
+    Attributes:
+        backends: A node needs one of these; empty means any node.
+        runner_bytes: Memory of a runner without a model.
+        vocab_token_bytes: Extra memory on rank 0 per vocabulary token.
+        step_bytes: CPU working memory per attention head and context position.
+        generates_images: Whether the engine serves image requests as well as chat.
+        shards_known_architectures_only: Whether the strategy must list the architecture.
+        can_shard: Whether the engine can split a model across nodes.
+        is_optional: Whether the engine runs only on nodes that report it.
+        n_contexts: Full-length KV caches held, running or cached.
+        cpu_kv_element_bytes: Size of a KV cache element on a CPU.
+        cpu_overhead_bytes: Fixed extra memory on a CPU.
+        gpu_batch_tokens: Prefill batch size for which GPU buffers are allocated.
     """
 
     backends: tuple[str, ...]
@@ -65,31 +69,31 @@ ENGINES: dict[str, EngineFacts] = {
 
 
 OF_OTHERS = EngineFacts(backends=(), runner_bytes=72 << 20, splits=False, is_extra=True)
-"""What holds for an engine that another package brings: nobody says more of it."""
+"""The profile assumed for plugin engines, which cannot declare their own."""
 
 AUTO = "auto"
-"""What a wish says where nobody has named an engine: see `wishes.with_engine`. No instance has it."""
+"""Requests automatic selection by `scheduler.instances.select_engine`. Never stored in an instance."""
 
 
 def engine_name(engine: str) -> str:
-    """The name of `name` or `name:argument`."""
+    """Strip the argument from an engine spec, `name[:argument]`."""
     return engine.partition(":")[0]
 
 
 def engine_facts(engine: str) -> EngineFacts:
-    """The facts of `name` or `name:argument`, which may be one that no node has."""
+    """Return the profile for `name[:argument]`. Unknown engines are treated as plugins."""
     return ENGINES.get(engine_name(engine), OF_OTHERS)
 
 
 def runs_on(engine: str, node: NodeFacts) -> bool:
-    """Whether a node has what an engine needs."""
-    facts = engine_facts(engine)
-    is_there = not facts.is_extra or engine_name(engine) in node.engines
-    return is_there and (not facts.backends or not {*facts.backends}.isdisjoint(node.backends))
+    """Return whether a node has the engine and a backend for it."""
+    profile = engine_facts(engine)
+    is_installed = not profile.is_extra or engine_name(engine) in node.engines
+    return is_installed and (not profile.backends or not {*profile.backends}.isdisjoint(node.backends))
 
 
 def has_gpu(node: NodeFacts) -> bool:
-    """Whether mlx computes on something faster than a processor there."""
+    """Return whether MLX has a GPU backend on a node."""
     return not {"mlx_metal", "mlx_cuda"}.isdisjoint(node.backends)
 
 
@@ -97,9 +101,9 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
     """Whether an engine is known to compute on a node's CPU. The Apple silicon build of llama.cpp uses Metal."""
     if engine == "llamacpp":
         return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
-    return next((each for each in node.backends if each in engine_facts(engine).backends), "") == "mlx_cpu"
+    return next((backend for backend in node.backends if backend in engine_facts(engine).backends), "") == "mlx_cpu"
 
 
 def makes_images(instance: Instance) -> bool:
-    """Whether an instance answers image requests: a fact of its engine."""
+    """Return whether an instance's engine serves image requests."""
     return engine_facts(instance.engine).makes_images

@@ -1,9 +1,4 @@
-"""The nearest thing that would work: what a person could change about a wish, or about what is placed, least first.
-
-Kinds of plans: each strategy with each number of nodes, and of those that are not possible why not.
-
-Fit: how a plan stands to the memory that there is, in figures. A refusal and a dry run say the same of it.
-"""
+"""Placement explanations: memory reports, the options per strategy and node count, and suggested alternatives."""
 
 import shlex
 from collections.abc import Iterable, Iterator
@@ -30,9 +25,9 @@ _LINES_MAX = 8
 
 
 class NodeFit(Value):
-    """A node's memory and its part of the plan. `usable_bytes`: what is free, without the margin and what is promised.
+    """A node's memory and its shard of a plan. `usable_bytes` is free memory minus headroom and reservations.
 
-    `layers` [start, end) and `needed_bytes` are null for a node that has no part.
+    `layers` [start, end) and `needed_bytes` are null for a node without a shard.
     """
 
     node_id: AnId
@@ -46,14 +41,17 @@ class NodeFit(Value):
 
 
 class Nearest(Value):
-    """The smallest change with which a model fits: in words, and as a command."""
+    """The smallest change that makes a model fit: its description (`what`) and the command that applies it."""
 
     what: str
     command: str
 
 
 class Fit(Value):
-    """See the module. `memory`: the nodes of the plan in order of rank, then the others that could take part."""
+    """The memory a plan needs and the memory available, as reported by dry runs and rejections.
+
+    `memory` lists the plan's nodes in rank order, then the other candidates.
+    """
 
     model: str
     strategy: str
@@ -66,60 +64,61 @@ class Fit(Value):
 
     @property
     def figures(self) -> dict[str, object]:
-        """Plain values, as `-o json` has them."""
+        """The report as JSON values, for `-o json`."""
         return self.model_dump(mode="json")
 
     @property
     def lines(self) -> list[str]:
-        """The same for people."""
-        taking = [each for each in self.memory if each.needed_bytes is not None]
-        where = "one node" if len(taking) == 1 else f"{len(taking)} nodes"
-        missing = f", {bytes_said(self.missing_bytes)} more than there is" if self.missing_bytes else ""
+        """The report as human-readable lines."""
+        assigned = [node for node in self.memory if node.needed_bytes is not None]
+        node_count = "one node" if len(assigned) == 1 else f"{len(assigned)} nodes"
+        missing = f", {bytes_said(self.missing_bytes)} more than available" if self.missing_bytes else ""
         lines = [
-            f"{self.model} needs {bytes_said(self.needed_bytes)} on {where}"
+            f"{self.model} needs {bytes_said(self.needed_bytes)} on {node_count}"
             f" with {self.context_tokens} tokens of context{missing}"
         ]
-        lines += [_line(each) for each in self.memory[:_LINES_MAX]]
+        lines += [_line(node) for node in self.memory[:_LINES_MAX]]
         if len(self.memory) > _LINES_MAX:
             lines.append(f"and {len(self.memory) - _LINES_MAX} more nodes")
         return [*lines, self.nearest.what] if self.nearest else lines
 
 
 def _line(node: NodeFit) -> str:
-    """`laptop: needs 5.1 GiB, usable 4.2 GiB (5.0 GiB free, 0.3 GiB kept back, 0.5 GiB promised)`."""
+    """Format a line such as `laptop: needs 5.1 GiB, usable 4.2 GiB (4.5 GiB free, 0.3 GiB headroom)`."""
     needs = "" if node.needed_bytes is None else f"needs {bytes_said(node.needed_bytes)}, "
-    parts = {"free": node.free_bytes, "kept back": node.margin_bytes, "promised": node.reserved_bytes}
-    said = ", ".join(f"{bytes_said(size)} {what}" for what, size in parts.items() if size or what == "free")
-    # A name is whatever a machine calls itself: it gets one line, like everybody.
-    return f"{' '.join(node.name.split())[:40] or node.node_id}: {needs}usable {bytes_said(node.usable_bytes)} ({said})"
+    sizes = {"free": node.free_bytes, "headroom": node.margin_bytes, "reserved": node.reserved_bytes}
+    breakdown = ", ".join(f"{bytes_said(size)} {label}" for label, size in sizes.items() if size or label == "free")
+    # Node names are untrusted: keep each on one short line.
+    name = " ".join(node.name.split())[:40] or node.node_id
+    return f"{name}: {needs}usable {bytes_said(node.usable_bytes)} ({breakdown})"
 
 
 def fit_of(plan: Plan, nearest: Nearest | None = None) -> Fit:
-    """The figures of a plan."""
-    offer = plan.offer
-    parts = {part.node_id: (part.layers, part.memory_bytes) for part in plan.parts}
-    about = {"model": offer.card.model_id, "strategy": offer.strategy, "context_tokens": plan.context_tokens}
-    memory = _memory(offer.state, offer.memory, parts, offer.node_ids)
-    return _fit(about, memory, plan.missing_bytes, nearest)
+    """Build the memory report of a plan."""
+    problem = plan.offer
+    shards = {shard.node_id: (shard.layers, shard.memory_bytes) for shard in plan.parts}
+    summary = {"model": problem.card.model_id, "strategy": problem.strategy, "context_tokens": plan.context_tokens}
+    memory = _memory(problem.state, problem.memory, shards, problem.node_ids)
+    return _fit(summary, memory, plan.missing_bytes, nearest)
 
 
 def fit_of_placed(state: State, instance: Instance) -> Fit:
-    """The figures of what is there already; what it has is counted as promised."""
-    parts = {shard.node_id: (shard.layers, shard_bytes(instance, shard)) for shard in instance.shards}
-    about = {
+    """Build the memory report of a placed instance, counting its own memory as reserved."""
+    shards = {shard.node_id: (shard.layers, shard_bytes(instance, shard)) for shard in instance.shards}
+    summary = {
         "model": instance.model_card.model_id,
         "strategy": instance.strategy,
         "context_tokens": instance.context_tokens,
     }
-    return _fit(about, _memory(state, node_memory(state, instance.engine), parts, ()), 0, None)
+    return _fit(summary, _memory(state, node_memory(state, instance.engine), shards, ()), 0, None)
 
 
 def _fit(about: dict[str, object], memory: tuple[NodeFit, ...], missing_bytes: int, nearest: Nearest | None) -> Fit:
     return Fit.model_validate(
         {
             **about,
-            "needed_bytes": sum(each.needed_bytes or 0 for each in memory),
-            "usable_bytes": {each.node_id: each.usable_bytes for each in memory},
+            "needed_bytes": sum(node.needed_bytes or 0 for node in memory),
+            "usable_bytes": {node.node_id: node.usable_bytes for node in memory},
             "missing_bytes": missing_bytes,
             "memory": memory,
             "nearest": nearest,
@@ -147,17 +146,17 @@ def _memory(
 
 
 def displaced(state: State, instance: Instance) -> Refused | None:
-    """Why an instance that had failed for good cannot be tried again: others were given its memory meanwhile."""
+    """Return a rejection if a permanently failed instance's memory has since been reserved by others, else None."""
     if not has_given_up(state, instance):
         return None
     memory = node_memory(state, instance.engine)
     for shard in instance.shards:
         needed, node = shard_bytes(instance, shard), memory.get(shard.node_id)
-        # What was forced onto a node never fitted, and may come back all the same.
+        # An instance placed with --force never fit, and may still restart.
         if node is not None and node.usable_bytes < needed <= node.usable_bytes + node.reserved_bytes:
             reason = (
-                f"{instance.instance_id} needs {bytes_said(needed)} on node {shard.node_id}, where others have its"
-                f" memory by now: usable {bytes_said(node.usable_bytes)}"
+                f"{instance.instance_id} needs {bytes_said(needed)} on node {shard.node_id}, but its memory is now"
+                f" reserved by other instances: usable {bytes_said(node.usable_bytes)}"
             )
             hint = f"exo delete {instance.instance_id}"
             missing = needed - node.usable_bytes
@@ -168,7 +167,10 @@ def displaced(state: State, instance: Instance) -> Refused | None:
 
 
 class KindOfPlan(Value):
-    """One kind: the best plan of it, or `why_not`. `n_nodes` null: whatever their number."""
+    """The best plan for one strategy and node count, or the reason (`why_not`) that none is feasible.
+
+    `n_nodes` is null if the reason applies to every node count.
+    """
 
     strategy: str
     n_nodes: int | None
@@ -181,22 +183,22 @@ class KindOfPlan(Value):
 
 
 def kinds(state: State, wish: PlaceInstance) -> Iterator[KindOfPlan]:
-    """All kinds for a model, on the nodes and with the context that the wish names."""
+    """Yield the best plan for each strategy and node count, within the command's nodes and context length."""
     for strategy in STRATEGIES:
-        least = next((size for size in range(1, len(state.nodes) + 1) if not fault_of(wish, strategy, size)), 1)
-        asked = wish.model_copy(update={"strategy": strategy, "min_nodes": least, "layers": None})
-        offer = offered(state, asked)
-        if isinstance(offer, Refused):
-            yield KindOfPlan(strategy=strategy, n_nodes=None, why_not=offer.reason)
+        min_nodes = next((size for size in range(1, len(state.nodes) + 1) if not fault_of(wish, strategy, size)), 1)
+        variant = wish.model_copy(update={"strategy": strategy, "min_nodes": min_nodes, "layers": None})
+        problem = offered(state, variant)
+        if isinstance(problem, Refused):
+            yield KindOfPlan(strategy=strategy, n_nodes=None, why_not=problem.reason)
             continue
-        for size in range(1, len(offer.node_ids) + 1):
-            fault = fault_of(wish, strategy, size)
-            plan = refused(fault, "") if fault else best(replace(offer, sizes=(size,)))
+        for size in range(1, len(problem.node_ids) + 1):
+            error = fault_of(wish, strategy, size)
+            plan = refused(error, "") if error else best(replace(problem, sizes=(size,)))
             yield _kind(strategy, size, plan)
-        left, most = cordoned(state, wish.nodes), len(offer.node_ids)
-        for size in range(most + 1, most + len(left) + 1):
-            why = fault_of(wish, strategy, size) or f"{size} nodes are needed, and {said(left)}"
-            yield KindOfPlan(strategy=strategy, n_nodes=size, why_not=why)
+        cordoned_ids, max_nodes = cordoned(state, wish.nodes), len(problem.node_ids)
+        for size in range(max_nodes + 1, max_nodes + len(cordoned_ids) + 1):
+            reason = fault_of(wish, strategy, size) or f"{size} nodes required, but {said(cordoned_ids)}"
+            yield KindOfPlan(strategy=strategy, n_nodes=size, why_not=reason)
 
 
 def _kind(strategy: str, n_nodes: int, plan: Plan | Refused) -> KindOfPlan:
@@ -206,12 +208,12 @@ def _kind(strategy: str, n_nodes: int, plan: Plan | Refused) -> KindOfPlan:
     return KindOfPlan(
         strategy=strategy,
         n_nodes=n_nodes,
-        nodes=tuple(part.node_id for part in plan.parts),
-        layers=tuple((part.layers.start, part.layers.stop) for part in plan.parts),
+        nodes=tuple(shard.node_id for shard in plan.parts),
+        layers=tuple((shard.layers.start, shard.layers.stop) for shard in plan.parts),
         context_tokens=fit.context_tokens,
         needed_bytes=fit.needed_bytes,
         missing_bytes=fit.missing_bytes,
-        why_not=f"{bytes_said(fit.missing_bytes)} more than there is" if fit.missing_bytes else None,
+        why_not=f"{bytes_said(fit.missing_bytes)} more than available" if fit.missing_bytes else None,
     )
 
 
@@ -219,54 +221,54 @@ _INSTANCES_TRIED, _NODES_TOLD = 16, 8
 
 
 def nearest(state: State, wish: PlaceInstance) -> Nearest | None:
-    """The first change with which the model fits, or None."""
-    for what, changed in _changed(wish):
-        if plan := _fitting(state, changed):
-            names = [part.node_id for part in plan.parts]
+    """Find the smallest change that makes the model fit: relax one constraint, else delete one instance."""
+    for description, relaxed in _changed(wish):
+        if plan := _fitting(state, relaxed):
+            names = [shard.node_id for shard in plan.parts]
             nodes = ", ".join(names) if len(names) <= _NODES_TOLD else f"{len(names)} nodes"
-            said = what.format(context=plan.context_tokens, nodes=nodes)
-            told = changed if wish.context_tokens is None else _with(changed, context_tokens=plan.context_tokens)
-            return Nearest(what=f"it fits {said}", command=command_of(told))
+            change = description.format(context=plan.context_tokens, nodes=nodes)
+            suggested = relaxed if wish.context_tokens is None else _with(relaxed, context_tokens=plan.context_tokens)
+            return Nearest(what=f"it fits {change}", command=command_of(suggested))
     others = sorted(state.instances.values(), key=_size)
     for instance in others[:_INSTANCES_TRIED]:
-        left = {name: each for name, each in state.instances.items() if each is not instance}
-        if _fitting(replace(state, instances=left), wish):
-            what = f"it fits once {instance.instance_id} ({instance.model_card.model_id}) is deleted"
-            return Nearest(what=what, command=f"exo delete {instance.instance_id}")
+        remaining = {name: other for name, other in state.instances.items() if other is not instance}
+        if _fitting(replace(state, instances=remaining), wish):
+            description = f"it fits once {instance.instance_id} ({instance.model_card.model_id}) is deleted"
+            return Nearest(what=description, command=f"exo delete {instance.instance_id}")
     return None
 
 
 def command_of(wish: PlaceInstance) -> str:
-    """The command line of a wish."""
+    """Format a placement command as an `exo place` command line."""
     card = wish.model_card
-    # A model that somebody named by its path is called after the end of it, one that a package carries is not.
-    end = (card.path or "").rpartition("/")[2].removesuffix(".gguf")
-    words = ["exo", "place", card.path if card.path and end == card.model_id else card.model_id]
+    # A model given by path is named after its last component; a model bundled in a package is not.
+    basename = (card.path or "").rpartition("/")[2].removesuffix(".gguf")
+    argv = ["exo", "place", card.path if card.path and basename == card.model_id else card.model_id]
     if wish.layers is not None:
         shares = [f"{name}={count}" for name, count in zip(wish.nodes, wish.layers, strict=True)]
-        words += ["--layers", ",".join(shares)]
+        argv += ["--layers", ",".join(shares)]
     elif wish.nodes:
-        words += ["--nodes", ",".join(wish.nodes)]
-    words += ["--min-nodes", str(wish.min_nodes)] if wish.min_nodes > 1 else []
-    words += ["--strategy", wish.strategy] if wish.strategy else []
-    words += ["--engine", wish.engine] if engine_facts(wish.engine).is_extra else []
-    words += ["--context", str(wish.context_tokens)] if wish.context_tokens else []
-    words += ["--keep-alive", duration_said(wish.keep_alive_seconds)] if wish.keep_alive_seconds else []
-    return shlex.join([*words, *(["--new"] if wish.new else []), *(["--evict"] if wish.evict else [])])
+        argv += ["--nodes", ",".join(wish.nodes)]
+    argv += ["--min-nodes", str(wish.min_nodes)] if wish.min_nodes > 1 else []
+    argv += ["--strategy", wish.strategy] if wish.strategy else []
+    argv += ["--engine", wish.engine] if engine_facts(wish.engine).is_extra else []
+    argv += ["--context", str(wish.context_tokens)] if wish.context_tokens else []
+    argv += ["--keep-alive", duration_said(wish.keep_alive_seconds)] if wish.keep_alive_seconds else []
+    return shlex.join([*argv, *(["--new"] if wish.new else []), *(["--evict"] if wish.evict else [])])
 
 
 def _changed(wish: PlaceInstance) -> Iterator[tuple[str, PlaceInstance]]:
-    """Wishes that ask for less, each with what is other about it."""
+    """Yield a description template and a copy of the command for each constraint that can be dropped."""
     if wish.context_tokens is not None:
         yield "with {context} tokens of context", _with(wish, context_tokens=None)
     if wish.layers is not None:
-        yield "with the layers shared out by memory", _with(wish, layers=None, min_nodes=len(wish.nodes))
+        yield "with layers split by available memory", _with(wish, layers=None, min_nodes=len(wish.nodes))
     if wish.min_nodes > 1:
         yield "on {nodes}", _with(wish, min_nodes=1)
     if wish.nodes:
         yield "on {nodes}", _with(wish, nodes=(), layers=None)
     if wish.strategy not in (None, "pipeline"):
-        yield "with the strategy pipeline", _with(wish, strategy="pipeline", min_nodes=1)
+        yield "with the pipeline strategy", _with(wish, strategy="pipeline", min_nodes=1)
 
 
 def _with(wish: PlaceInstance, **changes: object) -> PlaceInstance:

@@ -1,19 +1,7 @@
-"""The offer: what a wish has to choose from. Nodes that can run its engine, their groups, and the room on each.
+"""Placement feasibility: the eligible nodes, their connectivity, and how many layers each can hold.
 
-Nodes are in the order in which they are preferred: as they were named, else those that hold the files already, then
-those with more free memory, then those with the faster link, then those that joined first.
-
-The search: of all nodes that may take part, those that carry a model together, and rank 0 first among them.
-
-It knows rooms (how many layers a node has space for), in the order in which they are preferred. More room is never
-worse, so the largest rooms say whether any set of n nodes will do; that keeps the search polynomial and complete.
-
-Groups: which nodes can work together, by who reaches whom.
-
-Where the state has no edges nobody has looked, and every node counts as reaching every other. Else a group is a set of
-nodes of which each reaches each (any of them can work together, in any order), or a ring in which each reaches the next
-(all of them, in that order). Groups depend on edges alone, never on memory: so more memory can only help. Finding all
-of them may take for ever, so the search ends after a number of steps; up to seven nodes it always finds all.
+More capacity never hurts, so the n largest nodes decide whether any n nodes can hold a model. This keeps the search
+polynomial and complete.
 """
 
 import math
@@ -38,17 +26,17 @@ _SETS_MAX, _PATHS_MAX = 200, 5000
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Nodes that can work together. `is_ring`: only all of them, in this order."""
+    """Connected nodes: a clique (any subset in any order) or a directed ring (all nodes, in this order)."""
 
     node_ids: tuple[str, ...]
     is_ring: bool = False
 
     def allows(self, size: int) -> bool:
-        """Whether so many of its nodes can be taken."""
+        """Return whether an instance can use exactly `size` nodes of this group."""
         return size == len(self.node_ids) if self.is_ring else size <= len(self.node_ids)
 
     def joins(self, node_ids: Sequence[str]) -> bool:
-        """Whether these nodes can work together in this order."""
+        """Return whether the group connects `node_ids` in the given rank order."""
         if not self.is_ring or node_ids[0] not in self.node_ids:
             return {*node_ids} <= {*self.node_ids}
         start = self.node_ids.index(node_ids[0])
@@ -56,102 +44,111 @@ class Group:
 
 
 def groups(state: State, node_ids: Sequence[str]) -> list[Group]:
-    """The groups among these nodes; every node is in one at least.
+    """Find the cliques and rings among `node_ids`, assuming a full mesh if the state has no edges.
 
-    Sets keep the order of `node_ids`, which may follow memory; what is searched first does not.
+    Every node is in at least one group. Cliques keep the order of `node_ids`, but the search depends only on edges, so
+    more memory can only help. The search is bounded; it is exhaustive for up to seven nodes.
     """
     if not state.edges:
         return [Group(tuple(node_ids))]
-    named = {*node_ids}
-    reach = _reach(state, [each for each in state.nodes if each in named])
-    mutual = _mutual(reach)
+    requested = {*node_ids}
+    adjacency = _reach(state, [node_id for node_id in state.nodes if node_id in requested])
+    mutual = _mutual(adjacency)
     if all(len(others) == len(node_ids) - 1 for others in mutual.values()):
         return [Group(tuple(node_ids))]
-    sets = [Group(tuple(each for each in node_ids if each in found)) for found in _cliques(mutual)]
-    return sets + [Group(_turned(ring, node_ids), is_ring=True) for ring in _rings(reach, mutual)]
+    cliques = [Group(tuple(node_id for node_id in node_ids if node_id in clique)) for clique in _cliques(mutual)]
+    return cliques + [Group(_turned(ring, node_ids), is_ring=True) for ring in _rings(adjacency, mutual)]
 
 
 def partners(state: State, node_ids: Sequence[str]) -> Reach:
-    """With whom each of these nodes can work as a pair."""
+    """Map each node to the nodes connected to it in both directions."""
     return _mutual(_reach(state, node_ids))
 
 
 def stranded(partners: Reach, taken: Collection[str]) -> int:
-    """How many of the nodes that are left could work with nobody any more."""
-    gone = {*taken}
-    return sum(others <= gone for node_id, others in partners.items() if node_id not in gone)
+    """Count the unselected nodes that would have no unselected neighbor left."""
+    selected_ids = {*taken}
+    return sum(others <= selected_ids for node_id, others in partners.items() if node_id not in selected_ids)
 
 
 def _turned(ring: tuple[str, ...], node_ids: Sequence[str]) -> tuple[str, ...]:
-    """The same ring, told from the node that is preferred."""
-    start = ring.index(next(each for each in node_ids if each in ring))
+    """Rotate a ring to start at the member that comes first in `node_ids`."""
+    start = ring.index(next(node_id for node_id in node_ids if node_id in ring))
     return (*ring[start:], *ring[:start])
 
 
 def _mutual(reach: Reach) -> Reach:
-    return {one: {each for each in others if one in reach[each]} for one, others in reach.items()}
+    return {source: {sink for sink in sinks if source in reach[sink]} for source, sinks in reach.items()}
 
 
 def _reach(state: State, node_ids: Sequence[str]) -> dict[str, set[str]]:
-    reach: dict[str, set[str]] = {node_id: set() for node_id in node_ids}
+    adjacency: dict[str, set[str]] = {node_id: set() for node_id in node_ids}
     for edge in state.edges.values():
-        if edge.source in reach and edge.sink in reach and edge.source != edge.sink:
-            reach[edge.source].add(edge.sink)
-    return reach
+        if edge.source in adjacency and edge.sink in adjacency and edge.source != edge.sink:
+            adjacency[edge.source].add(edge.sink)
+    return adjacency
 
 
 def _cliques(mutual: Reach) -> Iterator[set[str]]:
-    """The largest sets in which everybody has everybody (Bron and Kerbosch), at most _SETS_MAX of them."""
-    found = 0
-    todo: list[tuple[set[str], list[str], set[str]]] = [(set(), list(mutual), set())]
-    while todo and found < _SETS_MAX:
-        chosen, open_ones, done = todo.pop()
-        if not open_ones:
-            if not done:
-                found += 1
-                yield chosen
+    """Yield up to `_MAX_CLIQUES` maximal cliques (Bron-Kerbosch)."""
+    count = 0
+    stack: list[tuple[set[str], list[str], set[str]]] = [(set(), list(mutual), set())]
+    while stack and count < _SETS_MAX:
+        clique, candidates, excluded = stack.pop()
+        if not candidates:
+            if not excluded:
+                count += 1
+                yield clique
             continue
-        pivot = max(open_ones, key=lambda each: len(mutual[each].intersection(open_ones)))
-        left, done = list(open_ones), set(done)
-        for each in [each for each in open_ones if each not in mutual[pivot]]:
-            todo.append(({*chosen, each}, [one for one in left if one in mutual[each]], done & mutual[each]))
-            left.remove(each)
-            done.add(each)
+        pivot = max(candidates, key=lambda node_id: len(mutual[node_id].intersection(candidates)))
+        remaining, excluded = list(candidates), set(excluded)
+        for node_id in [node_id for node_id in candidates if node_id not in mutual[pivot]]:
+            stack.append(
+                (
+                    {*clique, node_id},
+                    [other for other in remaining if other in mutual[node_id]],
+                    excluded & mutual[node_id],
+                )
+            )
+            remaining.remove(node_id)
+            excluded.add(node_id)
 
 
 def _rings(reach: Reach, mutual: Reach) -> Iterator[tuple[str, ...]]:
-    """Rings that are no sets of the other kind, shortest first, until _PATHS_MAX ways were tried."""
-    place = {node_id: number for number, node_id in enumerate(reach)}
+    """Yield directed cycles that are not cliques, shortest first, exploring about `_MAX_RING_PATHS` paths at most."""
+    position = {node_id: index for index, node_id in enumerate(reach)}
     paths: list[tuple[str, ...]] = [(node_id,) for node_id in reach]
-    seen: set[frozenset[str]] = set()
-    tried = 0
-    while paths and tried < _PATHS_MAX:
-        longer: list[tuple[str, ...]] = []
+    visited: set[frozenset[str]] = set()
+    n_paths = 0
+    while paths and n_paths < _PATHS_MAX:
+        extended_paths: list[tuple[str, ...]] = []
         for path in paths:
-            # A ring is told once, from the first of its nodes on.
-            ahead = [each for each in reach[path[-1]] if place[each] > place[path[0]] and each not in path]
-            longer += [(*path, each) for each in sorted(ahead, key=place.__getitem__)]
-            tried += len(ahead)
-            if tried > _PATHS_MAX:
+            # Enumerate each ring once, starting from its lowest node.
+            successors = [
+                node_id for node_id in reach[path[-1]] if position[node_id] > position[path[0]] and node_id not in path
+            ]
+            extended_paths += [(*path, node_id) for node_id in sorted(successors, key=position.__getitem__)]
+            n_paths += len(successors)
+            if n_paths > _PATHS_MAX:
                 break
-        for path in longer:
-            if len(path) > 2 and path[0] in reach[path[-1]] and frozenset(path) not in seen:
-                seen.add(frozenset(path))
-                if any(each not in mutual[one] for one in path for each in path if each != one):
+        for path in extended_paths:
+            if len(path) > 2 and path[0] in reach[path[-1]] and frozenset(path) not in visited:
+                visited.add(frozenset(path))
+                if any(node_id not in mutual[source] for source in path for node_id in path if node_id != source):
                     yield path
-        paths = longer
+        paths = extended_paths
 
 
-# Layers follow speed only where machines differ by more than a measurement can be off.
+# Weight the layer split by speed only if nodes differ by more than the measurement error.
 _FASTER = 4.0
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """A node that may take part: how many layers it can have, and how many as rank 0. `speed` 0: not measured.
+    """How many layers a candidate node can hold. `bandwidth` is in bytes per second, or 0 if unmeasured.
 
-    `spare_bytes` are left for layers, less `ends_bytes` on rank 0. A layer takes the same everywhere, so who has more
-    to spare has room for as many layers at least, whatever its rank.
+    `spare_bytes` is available for layers, minus `embedding_bytes` on rank 0. A layer costs the same on every node, so
+    more spare memory never means fewer layers at the same rank.
     """
 
     node_id: str
@@ -163,64 +160,70 @@ class Room:
 
 
 def carry(rooms: Sequence[Room], n_layers: int, rules: Strategy) -> bool:
-    """Whether these nodes together hold a model of so many layers, with one of them as rank 0."""
-    if not rooms or min(room.most for room in rooms) < 1:
+    """Return whether the nodes together can hold `n_layers`, with one of them as rank 0."""
+    if not rooms or min(capacity.most for capacity in rooms) < 1:
         return False
-    able = [room for room in rooms if room.most_first > 0]
-    if not able:
+    eligible = [capacity for capacity in rooms if capacity.most_first > 0]
+    if not eligible:
         return False
-    first = min(able, key=lambda room: room.most - room.most_first)
-    return rules.together(room.most_first if room is first else room.most for room in rooms) >= n_layers
+    first = min(eligible, key=lambda capacity: capacity.most - capacity.most_first)
+    return rules.together(capacity.most_first if capacity is first else capacity.most for capacity in rooms) >= n_layers
 
 
 def largest(rooms: Sequence[Room]) -> list[Room]:
-    """The same rooms, those with most memory first."""
-    return sorted(rooms, key=lambda room: -room.spare_bytes)
+    """Sort nodes by spare memory, largest first."""
+    return sorted(rooms, key=lambda capacity: -capacity.spare_bytes)
 
 
 def preferred(rooms: Sequence[Room], n_layers: int, rules: Strategy, n_nodes: int) -> list[Room]:
-    """The `n_nodes` rooms that carry the model, each as early in the order as can be; `carry` holds for the largest."""
+    """Select the earliest `n_nodes` nodes that can hold the model. The `n_nodes` largest must be able to."""
     if carry(rooms[:n_nodes], n_layers, rules):
         return list(rooms[:n_nodes])
-    by_size, chosen = largest(rooms), list[Room]()
-    for room in rooms:
-        taken = {each.node_id for each in (*chosen, room)}
-        rest = [each for each in by_size if each.node_id not in taken][: n_nodes - len(taken)]
-        if carry([*chosen, room, *rest], n_layers, rules):
-            chosen.append(room)
-        if len(chosen) == n_nodes:
+    by_size, selected = largest(rooms), list[Room]()
+    for capacity in rooms:
+        selected_ids = {node.node_id for node in (*selected, capacity)}
+        rest = [node for node in by_size if node.node_id not in selected_ids][: n_nodes - len(selected_ids)]
+        if carry([*selected, capacity, *rest], n_layers, rules):
+            selected.append(capacity)
+        if len(selected) == n_nodes:
             break
-    return chosen
+    return selected
 
 
 def led(rooms: Sequence[Room], n_layers: int, rules: Strategy, *, is_ring: bool = False) -> list[Room]:
-    """The same rooms in order of rank: the first that can be rank 0 is; in a ring everybody keeps the next one."""
-    for place, first in enumerate(rooms):
-        held = [room.most_first if room is first else room.most for room in rooms]
-        if first.most_first > 0 and rules.together(held) >= n_layers:
-            return [*rooms[place:], *rooms[:place]] if is_ring else [first, *rooms[:place], *rooms[place + 1 :]]
+    """Order nodes by rank, starting with the first that can be rank 0. A ring is only rotated."""
+    for index, first in enumerate(rooms):
+        layer_limits = [capacity.most_first if capacity is first else capacity.most for capacity in rooms]
+        if first.most_first > 0 and rules.together(layer_limits) >= n_layers:
+            return [*rooms[index:], *rooms[:index]] if is_ring else [first, *rooms[:index], *rooms[index + 1 :]]
     return list(rooms)
 
 
 def cut(ranks: Sequence[Room], n_layers: int, rules: Strategy) -> list[range] | None:
-    """The layers of each of these ranks: by the memory that is left for layers and, where it differs much, by speed."""
-    weights = [float(max(1, room.spare_bytes - (0 if rank else room.ends_bytes))) for rank, room in enumerate(ranks)]
-    speeds = [room.speed for room in ranks]
+    """Assign layers to ranks in proportion to spare memory and, if it differs widely, bandwidth."""
+    weights = [
+        float(max(1, capacity.spare_bytes - (0 if rank else capacity.ends_bytes)))
+        for rank, capacity in enumerate(ranks)
+    ]
+    speeds = [capacity.speed for capacity in ranks]
     if min(speeds) > 0 and max(speeds) >= _FASTER * min(speeds):
         weights = [weight * speed for weight, speed in zip(weights, speeds, strict=True)]
-    most = [room.most if rank else room.most_first for rank, room in enumerate(ranks)]
-    return rules.split(n_layers, weights, most)
+    layer_limits = [capacity.most if rank else capacity.most_first for rank, capacity in enumerate(ranks)]
+    return rules.split(n_layers, weights, layer_limits)
 
 
 CONTEXT_DEFAULT, CONTEXT_STEP = 8192, 512
-# Free memory is compared in steps, four from one size to its double: machines that are alike are told apart by what
-# does not change each second.
+# Compare free memory in logarithmic buckets so that small fluctuations do not reorder similar machines.
 _STEPS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """See the module. `sizes`: the numbers of nodes that the wish and the strategy allow, rising."""
+    """A placement command with its candidate nodes, their groups and their memory.
+
+    `node_ids` is in order of preference: as requested, else by downloaded files, free memory, link speed and join
+    order. `node_counts` lists the allowed numbers of nodes in ascending order.
+    """
 
     wish: PlaceInstance
     strategy: StrategyName
@@ -233,105 +236,110 @@ class Offer:
 
     @property
     def card(self) -> ModelCard:
-        """The model."""
+        """The card of the model to place."""
         return self.wish.model_card
 
     @property
     def rules(self) -> Strategy:
-        """How it is to be split."""
+        """The rules of the sharding strategy."""
         return rules_of(self.strategy)
 
     def cost(self, context_tokens: int, n_nodes: int, *, on_cpu: bool, precision: Precision | None = None) -> Cost:
-        """What each of n ranks takes."""
+        """Estimate the memory cost per rank when the model is sharded across `n_nodes`."""
         parts, engine = self.rules.parts(n_nodes), self.wish.engine
         return cost_of(self.card, engine, context_tokens, parts=parts, on_cpu=on_cpu, precision=precision)
 
     def on_cpu(self, node_id: str) -> bool:
-        """Whether the engine computes on the processor of a node."""
+        """Return whether the engine runs on the node's CPU."""
         return runs_on_cpu(self.wish.engine, self.state.nodes[node_id].facts)
 
     def rooms(self, context_tokens: int, n_nodes: int) -> dict[str, Room]:
-        """Each node's room for one part of n; hundreds of groups may ask for the same."""
+        """Return each node's capacity as one of `n_nodes` ranks. Cached, since hundreds of groups may need it."""
         key = (context_tokens, self.rules.parts(n_nodes))
         if key not in self._rooms:
             self._rooms[key] = dict(self._each_room(context_tokens, n_nodes))
         return self._rooms[key]
 
     def _each_room(self, context_tokens: int, n_nodes: int) -> Iterator[tuple[str, Room]]:
-        costs = {each: self.cost(context_tokens, n_nodes, on_cpu=each) for each in (False, True)}
+        costs = {flag: self.cost(context_tokens, n_nodes, on_cpu=flag) for flag in (False, True)}
         for node_id in self.node_ids:
             cost, usable = costs[self.on_cpu(node_id)], self.memory[node_id].usable_bytes
-            most, first = (min(self.card.n_layers, cost.layers_in(usable, is_first=each)) for each in (False, True))
+            max_layers, max_layers_as_rank0 = (
+                min(self.card.n_layers, cost.layers_in(usable, is_first=flag)) for flag in (False, True)
+            )
             speed = self.state.nodes[node_id].facts.bytes_per_second or 0.0
-            yield node_id, Room(node_id, usable - cost.runner_bytes, cost.ends_bytes, most, first, speed)
+            yield (
+                node_id,
+                Room(node_id, usable - cost.runner_bytes, cost.ends_bytes, max_layers, max_layers_as_rank0, speed),
+            )
 
 
 def offered(state: State, wish: PlaceInstance) -> Offer | Refused:
-    """What there is for a wish, or why there is nothing whatever the memory."""
+    """Collect the candidates for a command, or reject it if it is infeasible regardless of memory."""
     strategy, card = wish.strategy or "pipeline", wish.model_card
-    able = _able(state, wish)
-    if isinstance(able, Refused):
-        return able
-    asked = len(wish.nodes) if wish.layers else wish.min_nodes
-    most = asked if wish.layers else len(able)
-    sizes = tuple(size for size in range(asked, most + 1) if fault_of(wish, strategy, size) is None)
-    # Of one node there is only to say that it is one: who has more wants to know what is wrong with those.
-    fault = fault_of(wish, strategy, max(asked, min(2, most))) if not sizes else None
-    if fault is None and len(able) < asked:
-        fault = f"{asked} nodes are asked for, {len(able)} can run {card.model_id}{left_out(state, wish)}"
-    if fault is not None:
-        return refused(fault, "exo node list")
+    eligible = _able(state, wish)
+    if isinstance(eligible, Refused):
+        return eligible
+    min_nodes = len(wish.nodes) if wish.layers else wish.min_nodes
+    max_nodes = min_nodes if wish.layers else len(eligible)
+    sizes = tuple(size for size in range(min_nodes, max_nodes + 1) if fault_of(wish, strategy, size) is None)
+    # With several nodes available, explain why two fail: the error for one node is uninformative.
+    error = fault_of(wish, strategy, max(min_nodes, min(2, max_nodes))) if not sizes else None
+    if error is None and len(eligible) < min_nodes:
+        error = f"{min_nodes} nodes requested, but {len(eligible)} can run {card.model_id}{left_out(state, wish)}"
+    if error is not None:
+        return refused(error, "exo node list")
     memory = node_memory(state, wish.engine)
-    node_ids = tuple(able if wish.nodes else sorted(able, key=_Liking(state, card, memory).of))
+    node_ids = tuple(eligible if wish.nodes else sorted(eligible, key=_Liking(state, card, memory).of))
     return Offer(wish, strategy, node_ids, tuple(groups(state, node_ids)), memory, sizes, state)
 
 
 def fault_of(wish: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
-    """Why a model cannot be split over so many nodes in this way, whatever their memory, or None."""
-    facts, rules, card = engine_facts(wish.engine), rules_of(strategy), wish.model_card
-    if n_nodes > 1 and not facts.splits:
-        return f"the engine {wish.engine} cannot split a model"
-    if n_nodes > 1 and facts.splits_known and card.family not in rules.families:
-        return f"{card.model_id} is of the family {card.family}, which cannot be split by {strategy}"
+    """Return why the strategy cannot shard the model across `n_nodes`, regardless of memory, or None."""
+    profile, rules, card = engine_facts(wish.engine), rules_of(strategy), wish.model_card
+    if n_nodes > 1 and not profile.splits:
+        return f"the {wish.engine} engine cannot split a model"
+    if n_nodes > 1 and profile.splits_known and card.family not in rules.families:
+        return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
     return rules.fault(card, n_nodes)
 
 
 def left_out(state: State, wish: PlaceInstance) -> str:
-    """For the end of a refusal: which nodes could help, were they not cordoned."""
-    left = cordoned(state, wish.nodes)
-    return f"; {said(left)}" if left else ""
+    """Return a suffix for a rejection that names the cordoned candidates; empty if there are none."""
+    cordoned_ids = cordoned(state, wish.nodes)
+    return f"; {said(cordoned_ids)}" if cordoned_ids else ""
 
 
 def refused(reason: str, hint: str) -> Refused:
-    """A no that no memory would change."""
+    """Build a rejection for a placement that more memory would not make feasible."""
     return Refused("infeasible", reason, hint, ExitCode.INFEASIBLE)
 
 
 def _able(state: State, wish: PlaceInstance) -> Sequence[str] | Refused:
-    """The nodes that can run the engine, of those that were named, else of all."""
+    """Return the requested nodes (default: all) that are uncordoned and can run the model, or a rejection."""
     if unknown := [name for name in wish.nodes if name not in state.nodes]:
-        return Refused("not_found", f"no node {unknown[0]!a}", "exo node list", ExitCode.NOT_FOUND)
-    named = tuple(dict.fromkeys(wish.nodes)) or tuple(state.nodes)
-    left = cordoned(state, named)
-    pool = tuple(each for each in named if each not in left)
-    if left and (wish.layers or not pool):
-        return Refused("cordoned", said(left), f"exo node uncordon {left[0]}", ExitCode.INFEASIBLE)
+        return Refused("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
+    requested = tuple(dict.fromkeys(wish.nodes)) or tuple(state.nodes)
+    cordoned_ids = cordoned(state, requested)
+    pool = tuple(node_id for node_id in requested if node_id not in cordoned_ids)
+    if cordoned_ids and (wish.layers or not pool):
+        return Refused("cordoned", said(cordoned_ids), f"exo node uncordon {cordoned_ids[0]}", ExitCode.INFEASIBLE)
     if wish.model_card.own_code:
-        # A node keeps to its own word about this, whoever places what: it is only spared what it would refuse.
-        trusting = tuple(each for each in pool if state.nodes[each].facts.trusts_code)
+        # Each node enforces this itself; filtering only avoids placements that it would reject.
+        trusting = tuple(node_id for node_id in pool if state.nodes[node_id].facts.trusts_code)
         if not trusting or (wish.layers and trusting != pool):
             return refused(own_code_refused(wish.model_card.model_id), f"exo node start {TRUST}")
         pool = trusting
-    able = [each for each in pool if runs_on(wish.engine, state.nodes[each].facts)]
-    if able and (len(able) == len(pool) or not wish.layers):
-        return able
-    without = next((each for each in pool if each not in able), None)
-    where = "no node has" if not able else f"node {without} does not have"
+    eligible = [node_id for node_id in pool if runs_on(wish.engine, state.nodes[node_id].facts)]
+    if eligible and (len(eligible) == len(pool) or not wish.layers):
+        return eligible
+    unsupported_node = next((node_id for node_id in pool if node_id not in eligible), None)
+    subject = "no node has" if not eligible else f"node {unsupported_node} does not have"
     if (name := engine_name(wish.engine)) not in ENGINES:
-        return refused(f"there is no engine {name!a}: {where} it", "exo place --help")
+        return refused(f"unknown engine {name!a}: {subject} it", "exo place --help")
     if engine_facts(name).is_extra:
-        return refused(f"{where} the engine {name}", f"pip install 'exo-cli[{name}]'")
-    return refused(f"{where} a backend for the engine {wish.engine}", "pip install 'exo-cli[cpu]'")
+        return refused(f"{subject} the {name} engine", f"pip install 'exo-cli[{name}]'")
+    return refused(f"{subject} a backend for the {wish.engine} engine", "pip install 'exo-cli[cpu]'")
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,14 +349,14 @@ class _Liking:
     memory: dict[str, NodeMemory]
 
     def of(self, node_id: str) -> tuple[float, int, int]:
-        """What sorts a node before others; sorting keeps the order of joining among equals."""
-        steps = int(_STEPS * math.log2(1 + self.memory[node_id].usable_bytes))
+        """Rank a node by downloaded files, usable memory and link speed. Ties keep the join order."""
+        memory_bucket = int(_STEPS * math.log2(1 + self.memory[node_id].usable_bytes))
         link = self.state.nodes[node_id].facts.link_megabits or 0
-        return -held(self.state, node_id, self.card), -steps, -link
+        return -held(self.state, node_id, self.card), -memory_bucket, -link
 
 
 def held(state: State, node_id: str, card: ModelCard) -> float:
-    """The part of a model's files that a node has, 0 to 1; a failed download counts as none."""
+    """Return the fraction of a model that a node has downloaded. A failed download counts as 0."""
     progress = state.downloads.get(node_id, {}).get(card.model_id)
     if progress is None or progress.kind == DownloadKind.FAILED:
         return 0.0
@@ -358,8 +366,8 @@ def held(state: State, node_id: str, card: ModelCard) -> float:
 
 
 def contexts(wish: PlaceInstance) -> list[int]:
-    """The sizes of context to choose from, rising: the one asked for, else steps up to the default."""
+    """Return the requested context length, or ascending steps up to the default, capped at the model's limit."""
     if wish.context_tokens is not None:
         return [min(wish.context_tokens, wish.model_card.context_length)]
-    most = min(CONTEXT_DEFAULT, wish.model_card.context_length)
-    return [*range(CONTEXT_STEP, most, CONTEXT_STEP), most]
+    max_tokens = min(CONTEXT_DEFAULT, wish.model_card.context_length)
+    return [*range(CONTEXT_STEP, max_tokens, CONTEXT_STEP), max_tokens]

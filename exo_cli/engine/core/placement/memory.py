@@ -1,8 +1,7 @@
-"""Memory: what a shard takes, what a node has for it, and what is promised to others already.
+"""The memory model: shard costs, node capacity and reservations, all in bytes.
 
-A placement is charged what its shards were placed for from the moment it is decided until it is deleted or has failed
-for good, whether they are loaded or not: a context that is still empty is promised too. Therefore a node says what all
-its runners together may take, and not only what is free just now. All sizes are bytes.
+An instance reserves its full cost, including an empty KV cache, from placement until deletion or permanent failure,
+loaded or not. Nodes therefore report the budget for all their runners, not just currently free memory.
 """
 
 from collections.abc import Iterator
@@ -17,7 +16,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import rules_of
 from exo_cli.engine.core.topology import NodeFacts
 
-# Kept back on each node: free memory is an estimate, and changes below a sixteenth are not reported.
+# Each node keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
 MARGIN_SHARE, MARGIN_MOST_BYTES = 32, 1 << 30
 # Prefill buffers and KV cache growth do not shrink with the context, so working memory is reserved for at least this
 # many tokens.
@@ -26,23 +25,20 @@ _MIN_STEP_TOKENS = 4096
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What a rank takes: `runner_bytes` whatever it holds, `ends_bytes` more on rank 0, `layer_bytes` for each layer.
-
-    Layers have their part of the cache with them.
-    """
+    """The memory cost of a rank: fixed overhead, embeddings (rank 0 only), and weights plus KV cache per layer."""
 
     runner_bytes: int
     ends_bytes: int
     layer_bytes: int
 
     def of(self, n_layers: int, *, is_first: bool) -> int:
-        """What a rank with so many layers takes."""
+        """Return the memory needed by a rank with `n_layers`. `is_first` means rank 0."""
         return self.runner_bytes + is_first * self.ends_bytes + n_layers * self.layer_bytes
 
     def layers_in(self, room_bytes: int, *, is_first: bool) -> int:
-        """How many layers a rank can have in so much room; 0 when not even one."""
-        left = room_bytes - self.runner_bytes - is_first * self.ends_bytes
-        return max(0, left // max(1, self.layer_bytes))
+        """Return how many layers fit in `capacity_bytes`. `is_first` means rank 0."""
+        spare_bytes = room_bytes - self.runner_bytes - is_first * self.ends_bytes
+        return max(0, spare_bytes // max(1, self.layer_bytes))
 
 
 def cost_of(
@@ -54,38 +50,40 @@ def cost_of(
     on_cpu: bool = True,
     precision: Precision | None = None,
 ) -> Cost:
-    """What the ranks of a model take. `parts`: into how many each layer is cut. `on_cpu`: where it computes."""
-    facts = engine_facts(engine)
-    ends, layers, unpacked = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
-    width = facts.cpu_number_bytes if on_cpu else 2
+    """Estimate a model's memory cost per rank. `tp_size` is the number of ranks that share each layer."""
+    profile = engine_facts(engine)
+    embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
+    element_bytes = profile.cpu_number_bytes if on_cpu else 2
     if precision == "float32":
-        ends, layers = 4 * _embedding_numbers(card), 4 * int(layers * 8 / _bits(card))
-        unpacked = layers // card.n_layers if _is_packed(card) else 0
+        embedding, layers = 4 * _embedding_numbers(card), 4 * int(layers * 8 / _bits(card))
+        dequantize_bytes = layers // card.n_layers if _is_packed(card) else 0
     if engine == "llamacpp" and _embedding_numbers(card) == card.vocab_size * card.hidden_size:
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
-        ends *= 2
-    ends += facts.token_bytes * card.vocab_size
+        embedding *= 2
+    embedding += profile.token_bytes * card.vocab_size
     step_tokens = max(context_tokens, min(_MIN_STEP_TOKENS, card.context_length))
-    step = on_cpu * facts.step_bytes * card.n_heads * step_tokens // parts
-    # What unpacking the last layer takes beside it is free again before the first step.
-    runner = facts.runner_bytes + on_cpu * facts.cpu_bytes + max(step, unpacked)
+    step = on_cpu * profile.step_bytes * card.n_heads * step_tokens // parts
+    # The dequantization buffer is freed before the first step, so the two peaks do not add up.
+    runner = profile.runner_bytes + on_cpu * profile.cpu_bytes + max(step, dequantize_bytes)
     if not on_cpu:
         # Per token of a prefill batch, in float32: logits, three MLP activations and the attention mask.
-        activations = card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + facts.contexts * context_tokens
-        runner += 4 * facts.gpu_batch_tokens * activations
-    cache = card.kv_bytes(facts.contexts * context_tokens, 1, width)
+        activations = (
+            card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + profile.contexts * context_tokens
+        )
+        runner += 4 * profile.gpu_batch_tokens * activations
+    cache = card.kv_bytes(profile.contexts * context_tokens, 1, element_bytes)
     layer = -(-(-(-layers // card.n_layers) + cache) // parts)
-    return Cost(runner, ends, layer)
+    return Cost(runner, embedding, layer)
 
 
 def weight_bytes(card: ModelCard, precision: Precision | None, *, on_cpu: bool) -> tuple[float, float]:
-    """What is read of the weights for one token: of the head, which is one matrix, and of each layer.
+    """Return the bytes read per token for the output head and for one layer.
 
-    A CPU takes as long for a packed number as it takes to read one of 16 bits.
+    On a CPU, a quantized weight takes as long to process as reading a 16-bit one.
     """
-    width = 4 if precision == "float32" else max(_bits(card) / 8, 2 * on_cpu)
-    numbers = (card.storage_bytes - card.embedding_bytes) * 8 / _bits(card)
-    return width * card.vocab_size * card.hidden_size, width * numbers / card.n_layers
+    element_bytes = 4 if precision == "float32" else max(_bits(card) / 8, 2 * on_cpu)
+    n_weights = (card.storage_bytes - card.embedding_bytes) * 8 / _bits(card)
+    return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
 
 
 def _is_packed(card: ModelCard) -> bool:
@@ -93,32 +91,33 @@ def _is_packed(card: ModelCard) -> bool:
 
 
 def _bits(card: ModelCard) -> float:
-    """What each weight takes in a layer: in groups of 64 a scale and a bias make half a bit more."""
+    """Return the bits per layer weight. A scale and bias per group of 64 add half a bit."""
     return (card.bits or 16) + 0.5 * _is_packed(card)
 
 
 def _embedding_numbers(card: ModelCard) -> int:
-    """How many numbers embedding and head are: one matrix, or two where the head has its own.
+    """Return the element count of the embedding and output head: one matrix if tied, else two.
 
-    A GGUF file packs an embedding less than the layers: of 4 bits there are up to 8.5 in one, 9 or more in two.
+    GGUF quantizes embeddings less than layers: in a 4-bit model, one matrix takes up to 8.5 bits per element and two
+    take 9 or more.
     """
     size = card.vocab_size * card.hidden_size
-    two = 9 if card.source == "gguf" and _is_packed(card) else 2 * (card.bits or 16)
-    return 2 * size if card.embedding_bytes * 8 >= two * size else size
+    min_untied_bits = 9 if card.source == "gguf" and _is_packed(card) else 2 * (card.bits or 16)
+    return 2 * size if card.embedding_bytes * 8 >= min_untied_bits * size else size
 
 
 def shard_bytes(instance: Instance, shard: Shard) -> int:
-    """What a shard was placed for; of one in an older log, what it would be placed for now."""
+    """Return a shard's reserved memory, estimating it for old logs that did not record it."""
     if shard.memory_bytes is not None:
         return shard.memory_bytes
-    parts = rules_of(instance.strategy).parts(len(instance.shards))
-    cost = cost_of(instance.model_card, instance.engine, instance.context_tokens, parts=parts)
+    tp_size = rules_of(instance.strategy).parts(len(instance.shards))
+    cost = cost_of(instance.model_card, instance.engine, instance.context_tokens, parts=tp_size)
     return cost.of(len(shard.layers), is_first=shard.rank == 0)
 
 
 @dataclass(frozen=True, slots=True)
 class NodeMemory:
-    """What a node has: `free_bytes` for all its runners, of it `reserved_bytes` promised and a margin kept back."""
+    """A node's memory budget for all runners (`free_bytes`), with its headroom (`margin_bytes`) and reservations."""
 
     free_bytes: int
     margin_bytes: int
@@ -126,12 +125,12 @@ class NodeMemory:
 
     @property
     def usable_bytes(self) -> int:
-        """What the next placement may take."""
+        """The memory available to a new placement."""
         return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
 
 
 def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
-    """What each node has for an engine. On a CUDA node, VRAM and host memory are separate pools."""
+    """Return each node's memory budget for an engine. On a CUDA node, VRAM and host memory are separate pools."""
 
     def bypasses_vram(name: str, node_id: str) -> bool:
         facts = state.nodes[node_id].facts
@@ -145,17 +144,17 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
             reserved[shard.node_id] += size
             runner = state.runners.get(shard.runner_id)
             loaded[shard.node_id] += size if runner is not None and runner.status.type in SERVING else 0
-    found: dict[str, NodeMemory] = {}
+    by_node: dict[str, NodeMemory] = {}
     for node_id, node in state.nodes.items():
         free = None if bypasses_vram(engine, node_id) else node.facts.model_memory_bytes
-        # A node of an earlier version says what is free: what is loaded there is out of it already.
+        # Older nodes report only available memory, so add back the loaded shards.
         free = node.facts.memory_available_bytes + loaded[node_id] if free is None else free
-        found[node_id] = NodeMemory(free, margin_bytes(node.facts), reserved[node_id])
-    return found
+        by_node[node_id] = NodeMemory(free, margin_bytes(node.facts), reserved[node_id])
+    return by_node
 
 
 def margin_bytes(facts: NodeFacts) -> int:
-    """What is kept back on a node."""
+    """Return the memory that placement leaves unused on a node."""
     return min(MARGIN_MOST_BYTES, facts.memory_bytes // MARGIN_SHARE)
 
 
@@ -166,10 +165,12 @@ def _held(state: State) -> Iterator[tuple[Instance, Shard]]:
 
 
 def has_given_up(state: State, instance: Instance) -> bool:
-    """Whether an instance has failed for good: nothing of it is tried again until somebody says so."""
+    """Return whether an instance or its download has failed and will not be retried without a manual restart."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return True
     model_id = instance.model_card.model_id
     downloads = [state.downloads.get(node_id, {}).get(model_id) for node_id in instance.node_ids]
-    return any(each is not None and each.kind == DownloadKind.FAILED and each.permanent for each in downloads)
+    return any(
+        download is not None and download.kind == DownloadKind.FAILED and download.permanent for download in downloads
+    )

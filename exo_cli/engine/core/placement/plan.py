@@ -1,7 +1,4 @@
-"""Speed: a guess at how fast a plan answers, from how fast its nodes read their memory.
-
-A plan: which node is to hold which layers, what that takes, and what is missing for it.
-"""
+"""Placement plans: the layers and memory assigned to each node, and the estimated decode speed."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,7 +11,7 @@ from exo_cli.engine.core.shards import Instance, Precision, Shard
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What a node is to hold. `missing_bytes`: what it has too little for that."""
+    """One node's layers in a plan. `missing_bytes` is the node's memory shortfall."""
 
     node_id: str
     layers: range
@@ -25,7 +22,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One way to place a model, its parts in order of rank, and the offer that it was chosen from."""
+    """A solution to a placement problem, with its shards in rank order."""
 
     offer: Offer
     context_tokens: int
@@ -33,25 +30,25 @@ class Plan:
 
     @property
     def missing_bytes(self) -> int:
-        """What its nodes have too little of memory in all; 0 when it fits."""
-        return sum(part.missing_bytes for part in self.parts)
+        """The total memory shortfall; 0 if the plan fits."""
+        return sum(shard.missing_bytes for shard in self.parts)
 
     def instance(self, command_id: str) -> Instance:
-        """The instance that a command with this id makes of it."""
+        """Create the instance for this plan, deriving its IDs from `command_id`."""
         instance_id, card = instance_id_for(command_id), self.offer.card
         shards = tuple(
             Shard(
                 runner_id=runner_id_for(instance_id, rank),
-                node_id=part.node_id,
+                node_id=shard.node_id,
                 rank=rank,
                 world_size=len(self.parts),
-                start_layer=part.layers.start,
-                end_layer=part.layers.stop,
+                start_layer=shard.layers.start,
+                end_layer=shard.layers.stop,
                 n_layers=card.n_layers,
-                memory_bytes=part.memory_bytes,
-                precision=part.precision,
+                memory_bytes=shard.memory_bytes,
+                precision=shard.precision,
             )
-            for rank, part in enumerate(self.parts)
+            for rank, shard in enumerate(self.parts)
         )
         return Instance(
             instance_id=instance_id,
@@ -65,11 +62,11 @@ class Plan:
 
 
 def planned(offer: Offer, context_tokens: int, node_ids: Sequence[str], layers: Sequence[range]) -> Plan:
-    """The plan in which these nodes get these layers, in order of rank."""
+    """Build the plan that assigns `layers[rank]` to `node_ids[rank]`."""
     return Plan(
         offer,
         context_tokens,
-        tuple(_part(offer, context_tokens, node_ids, rank, own) for rank, own in enumerate(layers)),
+        tuple(_part(offer, context_tokens, node_ids, rank, shard_layers) for rank, shard_layers in enumerate(layers)),
     )
 
 
@@ -88,24 +85,22 @@ def _part(offer: Offer, context_tokens: int, node_ids: Sequence[str], rank: int,
 
 
 def tokens_per_second(plan: Plan, active_share: float = 1.0) -> float | None:
-    """How many tokens of one answer may come in a second; None where nobody knows how fast a node reads.
+    """Estimate the decode speed of one request, or return None if a node's memory bandwidth is unknown.
 
-        tokens per second = 1 / sum over nodes (bytes of weights that a token needs / bytes read a second)
+        tokens per second = 1 / sum over nodes (weight bytes read per token / bandwidth)
 
-    A token needs each weight once and computes little with it, so that reading is what it waits for. (Pope et al.,
-    "Efficiently Scaling Transformer Inference", 2022: small batches are bound by memory.) The nodes of a pipeline
-    follow each other; of those that share each layer, all at work at once, the slowest counts instead of the sum.
-    Caches, networks, what is computed and who else uses the machine are left out.
-    `active_share`: the part of a layer's weights that a token needs; a mixture of experts asks a few of them.
+    Decoding small batches is memory-bound (Pope et al., "Efficiently Scaling Transformer Inference", 2022). Pipeline
+    stages add up; with tensor parallelism the slowest rank counts. Caches, network, compute and other load are ignored.
+    `active_fraction` is the fraction of a layer's weights used per token (below 1 for a mixture of experts).
     """
     seconds: list[float] = []
-    parts = plan.offer.rules.parts(len(plan.parts))
-    for rank, part in enumerate(plan.parts):
-        speed = plan.offer.state.nodes[part.node_id].facts.bytes_per_second
-        if speed is None:
+    tp_size = plan.offer.rules.parts(len(plan.parts))
+    for rank, shard in enumerate(plan.parts):
+        bandwidth = plan.offer.state.nodes[shard.node_id].facts.bytes_per_second
+        if bandwidth is None:
             return None
-        on_cpu = plan.offer.wish.engine == "mlx" and plan.offer.on_cpu(part.node_id)
-        head, layer = weight_bytes(plan.offer.card, part.precision, on_cpu=on_cpu)
-        seconds.append((active_share * layer / parts * len(part.layers) + head * (rank == 0)) / speed)
-    whole = sum(seconds) if parts == 1 else max(seconds)
-    return 1 / whole if whole else None
+        on_cpu = plan.offer.wish.engine == "mlx" and plan.offer.on_cpu(shard.node_id)
+        head, layer = weight_bytes(plan.offer.card, shard.precision, on_cpu=on_cpu)
+        seconds.append((active_share * layer / tp_size * len(shard.layers) + head * (rank == 0)) / bandwidth)
+    token_seconds = sum(seconds) if tp_size == 1 else max(seconds)
+    return 1 / token_seconds if token_seconds else None

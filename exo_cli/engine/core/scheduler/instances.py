@@ -1,7 +1,4 @@
-"""Wishes: what follows from what people ask of instances, and from nobody asking for one any more.
-
-The decider's half that knows placement; see there.
-"""
+"""Instance lifecycle decisions for the decider: turn place, unload, delete and restart commands into events."""
 
 from collections.abc import Collection
 
@@ -38,13 +35,13 @@ Decision = tuple[Event, ...] | Refused
 
 
 def unchanged(state: State, wish: PlaceInstance) -> Instance | None:
-    """The instance that already satisfies a wish."""
+    """Return an instance that already satisfies the command, unless the command requires a new one."""
     return None if wish.new else next(iter(fitting(state, wish)), None)
 
 
 def fitting(state: State, wish: PlaceInstance) -> list[Instance]:
-    """All that are as a wish has it, whether or not it asks for another one."""
-    return list(staying(state, [each for each in state.instances.values() if _fits(each, wish)]))
+    """Return the instances that satisfy the command, ignoring `new` and preferring those not draining."""
+    return list(staying(state, [instance for instance in state.instances.values() if _fits(instance, wish)]))
 
 
 def _fits(instance: Instance, wish: PlaceInstance) -> bool:
@@ -60,26 +57,27 @@ def _fits(instance: Instance, wish: PlaceInstance) -> bool:
 
 
 def with_engine(state: State, wish: PlaceInstance, *, mlx_supported: bool = True) -> PlaceInstance:
-    """A wish for which nobody has named an engine, with the one that suits.
+    """Choose the engine for a command that does not specify one, and return the updated command.
 
     A model that is already placed keeps its engine. An unsplit GGUF model goes to llamacpp, unless mlx can run it and
-    llamacpp has no room or would leave a GPU unused. Everything else goes to mlx.
+    llamacpp does not fit or would leave a GPU unused. Everything else goes to mlx.
     """
     with_mlx, with_llamacpp = (wish.model_copy(update={"engine": name}) for name in ("mlx", "llamacpp"))
-    for each in (with_llamacpp, with_mlx):
-        if unchanged(state, each):
-            return each
-    is_whole = wish.model_card.source == "gguf" and wish.min_nodes == 1 and not (wish.strategy or wish.layers)
+    for candidate in (with_llamacpp, with_mlx):
+        if unchanged(state, candidate):
+            return candidate
+    is_unsharded_gguf = wish.model_card.source == "gguf" and wish.min_nodes == 1 and not (wish.strategy or wish.layers)
     pool = [node.facts for node_id, node in state.nodes.items() if not wish.nodes or node_id in wish.nodes]
-    if not is_whole or not any(runs_on("llamacpp", each) for each in pool):
+    if not is_unsharded_gguf or not any(runs_on("llamacpp", candidate) for candidate in pool):
         return with_mlx
-    if not mlx_supported or not any(runs_on("mlx", each) for each in pool):
+    if not mlx_supported or not any(runs_on("mlx", candidate) for candidate in pool):
         return with_llamacpp
     plan = planned(state, with_llamacpp)[1]
     if not isinstance(plan, Plan) or plan.missing_bytes:
         return with_mlx
     gpu_needs_mlx = any(
-        has_gpu(each) and (not runs_on("llamacpp", each) or runs_on_cpu("llamacpp", each)) for each in pool
+        has_gpu(candidate) and (not runs_on("llamacpp", candidate) or runs_on_cpu("llamacpp", candidate))
+        for candidate in pool
     )
     return with_mlx if gpu_needs_mlx and plan.offer.on_cpu(plan.parts[0].node_id) else with_llamacpp
 
@@ -89,37 +87,36 @@ def _shares(instance: Instance) -> dict[str, int]:
 
 
 def placed(state: State, wish: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
-    """A model is placed; what has to go for it goes first."""
+    """Return the events that place a model, evictions first; none if a matching instance exists."""
     if unchanged(state, wish):
         return ()
-    gone, plan = planned(state, wish, busy)
+    evicted, plan = planned(state, wish, busy)
     if isinstance(plan, Refused):
         return plan
-    ends = [event for each in gone for event in ended(state, each.instance_id, DeleteReason.EVICTED)]
-    return (*ends, InstanceCreated(instance=plan.instance(command_id)))
+    evictions = [event for instance in evicted for event in ended(state, instance.instance_id, DeleteReason.EVICTED)]
+    return (*evictions, InstanceCreated(instance=plan.instance(command_id)))
 
 
 def planned(
     state: State, wish: PlaceInstance, busy: Collection[str] = ()
 ) -> tuple[tuple[Instance, ...], Plan | Refused]:
-    """The plan for a wish, or why there is none, and the instances that go for it.
+    """Return the instances to evict and the resulting plan or rejection.
 
-    They are as few as will do of those that nobody uses, the least recently used first; none where the wish does not
-    allow it.
+    If the command allows eviction, a minimal set of idle instances is chosen, least recently used first.
     """
     if not wish.evict:
         return (), plan_for(state, wish)
     idle = tuple(least_recently_used(state, busy))
-    gone = in_the_way(state, wish, idle)
-    # Where not even all of them are enough, the refusal tells of what there would be without them.
-    plan = plan_for(without(state, idle if gone is None else gone), wish)
+    evicted = in_the_way(state, wish, idle)
+    # If evicting every idle instance is not enough, report the shortfall that would remain.
+    plan = plan_for(without(state, idle if evicted is None else evicted), wish)
     if isinstance(plan, Refused):
         return (), with_those_in_use(plan, state, wish, idle)
-    return gone or (), plan
+    return evicted or (), plan
 
 
 def kept(state: State, wish: KeepInstance) -> Decision:
-    """An instance is kept for longer or shorter than before."""
+    """Return the event that updates an instance's keep-alive; none if it is unchanged."""
     instance = state.instances.get(wish.instance_id)
     if instance is None:
         return _no_instance(wish.instance_id)
@@ -129,7 +126,7 @@ def kept(state: State, wish: KeepInstance) -> Decision:
 
 
 def unloaded(state: State, wish: UnloadInstance, busy: Collection[str]) -> Decision:
-    """An instance that nobody uses ends; nothing happens where somebody does after all."""
+    """Return the events that delete an expired idle instance; none if it has been used since."""
     instance = state.instances.get(wish.instance_id)
     if instance is None or not is_expired(state, instance, wish.at, busy):
         return ()
@@ -137,19 +134,19 @@ def unloaded(state: State, wish: UnloadInstance, busy: Collection[str]) -> Decis
 
 
 def _no_instance(instance_id: str) -> Refused:
-    return Refused("not_found", f"no instance {instance_id!a}", "exo runners", ExitCode.NOT_FOUND)
+    return Refused("not_found", f"instance {instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
 
 
 def deleted(state: State, wish: DeleteInstance) -> Decision:
-    """An instance is taken off."""
+    """Return the events that delete an instance; none if it is already shutting down."""
     if wish.instance_id in state.instances:
         return ended(state, wish.instance_id, DeleteReason.REQUESTED)
-    is_going = any(instance_id_in(runner_id) == wish.instance_id for runner_id in state.runners)
-    return () if is_going else _no_instance(wish.instance_id)
+    is_shutting_down = any(instance_id_in(runner_id) == wish.instance_id for runner_id in state.runners)
+    return () if is_shutting_down else _no_instance(wish.instance_id)
 
 
 def ended(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, ...]:
-    """An instance ends: its open tasks are cancelled first, then it goes. Its runners report their own shutdown."""
+    """Return the events that cancel an instance's open tasks and then delete it. Runners report their own shutdown."""
     cancelled = [
         TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.CANCELLED)
         for task_id, task in state.tasks.items()
@@ -159,12 +156,12 @@ def ended(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, 
 
 
 def restarted(state: State, wish: RestartInstance) -> Decision:
-    """All runners of an instance shut down, and what failed to come is asked for again."""
+    """Return the events that shut down an instance's runners and retry its failed downloads."""
     instance = state.instances.get(wish.instance_id)
     if instance is None:
         return _no_instance(wish.instance_id)
-    if (refusal := displaced(state, instance)) is not None:
-        return refusal
+    if (rejection := displaced(state, instance)) is not None:
+        return rejection
     events: list[Event] = []
     for runner_id in instance.runner_ids:
         runner = state.runners.get(runner_id)
@@ -176,16 +173,16 @@ def restarted(state: State, wish: RestartInstance) -> Decision:
     for node_id in instance.node_ids:
         progress = state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         if progress is not None and progress.kind == DownloadKind.FAILED:
-            afresh = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False}
-            events.append(NodeDownloadProgress(download_progress=progress.model_copy(update=afresh)))
+            reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False}
+            events.append(NodeDownloadProgress(download_progress=progress.model_copy(update=reset)))
     return tuple(events)
 
 
 def forgotten(state: State, wish: ForgetRunner) -> Decision:
-    """A runner that will not report its end has ended."""
+    """Return the event that removes a failed or orphaned runner, which cannot report its own shutdown."""
     runner = state.runners.get(wish.runner_id)
     if runner is None:
-        return Refused("not_found", f"no runner {wish.runner_id!a}", "exo runners", ExitCode.NOT_FOUND)
+        return Refused("not_found", f"runner {wish.runner_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
     shard = state.shard_of_runner(wish.runner_id)
     if shard is not None and shard.node_id in state.nodes and not isinstance(runner.status, RunnerFailed):
         return Refused(
@@ -198,5 +195,5 @@ def forgotten(state: State, wish: ForgetRunner) -> Decision:
 
 
 def shutdown(runner_id: str, attempt: int | None) -> RunnerStatusUpdated:
-    """A runner leaves the state."""
+    """Build the event that removes a runner from the state."""
     return RunnerStatusUpdated(runner_id=runner_id, runner_status=RunnerShutdown(), attempt=attempt)
