@@ -1,8 +1,7 @@
-"""The OpenBLAS that a runner gets in front of the reference BLAS in mlx's own wheel: ten times faster prefill on a CPU.
+"""Preload OpenBLAS into runners in place of MLX's reference BLAS, for ten times faster CPU prefill.
 
-The node's side: it imports no mlx, and finds what is to be preloaded. The wheel scipy-openblas32 has an OpenBLAS with
-every name prefixed; the wheel patchelf renames those that mlx calls, in a copy, once for each version. Where that is
-not to be had, the system's own OpenBLAS serves. On macOS mlx uses Accelerate and nothing is needed.
+This runs in the node and does not import MLX. The scipy-openblas32 wheel prefixes its symbols, so patchelf renames
+those that MLX calls in a copy cached per version. The fallback is the system OpenBLAS. On macOS, MLX uses Accelerate.
 """
 
 import ctypes.util
@@ -30,33 +29,33 @@ _RENAMED = (
 
 
 def blas_environment(cache_folder: Path, threads: int) -> dict[str, str]:
-    """What to add to the environment of a runner with `threads` threads; nothing where there is nothing to add."""
+    """Return the environment variables that preload OpenBLAS into a runner; empty if it is unavailable."""
     library = openblas(cache_folder)
     if library is None:
         return {}
-    before = os.environ.get("LD_PRELOAD")
-    preload = f"{library}:{before}" if before else str(library)
+    existing = os.environ.get("LD_PRELOAD")
+    preload = f"{library}:{existing}" if existing else str(library)
     return {"LD_PRELOAD": preload, "OPENBLAS_NUM_THREADS": str(threads)}
 
 
 def openblas(cache_folder: Path) -> Path | None:
-    """A library to preload, made in `cache_folder` if need be; None where there is none."""
+    """Return an OpenBLAS library to preload, patching one into `cache_folder` if needed, or None."""
     if sys.platform != "linux":
         return None
     try:
         return _from_wheel(cache_folder) or _from_system()
     except (OSError, subprocess.SubprocessError):
-        # A wheel that cannot be used is no reason to run nothing: it only gets slower.
+        # An unusable wheel only costs speed, so it is not an error.
         return _from_system()
 
 
 def _from_wheel(cache_folder: Path) -> Path | None:
-    source, tool = _wheel_library(), _patchelf()
-    if source is None or tool is None:
+    source, patchelf = _wheel_library(), _patchelf()
+    if source is None or patchelf is None:
         return None
-    facts = source.stat()
-    target = cache_folder / f"openblas-{version(_PACKAGE)}-{facts.st_size}-{int(facts.st_mtime)}" / "libopenblas.so"
-    return made_once(target.parent, lambda draft: _rename(source, draft, target.name, tool)) / target.name
+    stat = source.stat()
+    target = cache_folder / f"openblas-{version(_PACKAGE)}-{stat.st_size}-{int(stat.st_mtime)}" / "libopenblas.so"
+    return made_once(target.parent, lambda staging: _rename(source, staging, target.name, patchelf)) / target.name
 
 
 def _rename(source: Path, draft: Path, name: str, tool: Path) -> None:
@@ -67,7 +66,7 @@ def _rename(source: Path, draft: Path, name: str, tool: Path) -> None:
     subprocess.run(
         [tool, "--rename-dynamic-symbols", names, copy], check=True, capture_output=True, timeout=_RENAME_SECONDS
     )
-    # The name inside must not be that of the original, or a process that has both would get one of them twice.
+    # Change the soname, or the loader would treat the copy and the original as one library.
     subprocess.run([tool, "--set-soname", name, copy], check=True, capture_output=True, timeout=_RENAME_SECONDS)
     copy.chmod(0o755)
 
@@ -80,17 +79,17 @@ def _wheel_library() -> Path | None:
         return None
     if spec is None or spec.origin is None:
         return None
-    found = sorted((Path(spec.origin).parent / "lib").glob("lib*openblas*.so*"))
-    return found[0] if found else None
+    libraries = sorted((Path(spec.origin).parent / "lib").glob("lib*openblas*.so*"))
+    return libraries[0] if libraries else None
 
 
 def _patchelf() -> Path | None:
-    beside = Path(sysconfig.get_path("scripts")) / "patchelf"
-    found = str(beside) if beside.is_file() else shutil.which("patchelf")
-    return Path(found) if found else None
+    bundled = Path(sysconfig.get_path("scripts")) / "patchelf"
+    path = str(bundled) if bundled.is_file() else shutil.which("patchelf")
+    return Path(path) if path else None
 
 
 def _from_system() -> Path | None:
-    """The loader finds it by its name; what matters is that it has the names that mlx calls."""
+    """Return the soname of the system OpenBLAS, whose symbols need no renaming, or None."""
     name = ctypes.util.find_library("openblas")
     return Path(name) if name else None

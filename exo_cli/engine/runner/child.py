@@ -1,17 +1,16 @@
-"""The process that holds a shard: obeys the node's orders, reports what it does, and dies with the node.
+"""The runner process: holds one shard, executes the node's commands and exits with the node.
 
-    python -m exo_cli.engine.runner.child [--cache FOLDER] [--trust-remote-code] [--prefixes FOLDER BYTES]
-                                                               a runner: orders on stdin, reports on stdout
-    python -m exo_cli.engine.runner.child --probe              one line about what could run here
-    python -m exo_cli.engine.runner.child --convert SRC DST    a GGUF file as a folder that mlx-lm reads
-    python -m exo_cli.engine.runner.child --pack SRC DST BITS  a model folder with fewer bits a weight
+    python -m exo_cli.engine.runner.child [--cache DIR] [--trust-remote-code] [--prefixes DIR BYTES]
+                                                               read commands on stdin, report on stdout
+    python -m exo_cli.engine.runner.child --probe              print the available backends
+    python -m exo_cli.engine.runner.child --convert SRC DST    convert a GGUF file to an mlx-lm directory
+    python -m exo_cli.engine.runner.child --pack SRC DST BITS  quantize a model
 
-It knows the order of statuses and that each task has exactly one Done. It knows nothing of models: engines do, and
-are imported when the first order says which one. A task that fails fails alone; a failure anywhere else is reported
-as RunnerFailed with the status in which it happened, and ends the process with code 1; so is the loss of the group.
+The engine is imported when Assign names it. Each task gets exactly one Done, and a task error fails only that task.
+Any other error, including the loss of a rank, is reported as RunnerFailed with the current status and exits with 1.
 
-Its standard error is a file, and the words of a request never reach it: a task's error is written there as its stack
-and its class. The whole sentence is in Done, for the client alone.
+Stderr goes to a log file, which must never contain request content. Task errors are logged as class and traceback
+only; the message goes to the client in Done.
 """
 
 import argparse
@@ -56,10 +55,10 @@ CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 
 
 class Child:
-    """One shard's life. `run` returns the exit code."""
+    """The main loop and status state machine of a runner process."""
 
     def __init__(self, inbox: Inbox, outgoing: Outgoing, own: Own) -> None:
-        """Nothing is loaded before an order says so; no order can make it run code that it does not trust."""
+        """Start idle, without an engine. Remote code trust comes from `options`; no command can change it."""
         self._inbox, self._outgoing, self._own = inbox, outgoing, own
         self._status: RunnerStatus = RunnerIdle()
         self._setting: Setting | None = None
@@ -69,14 +68,14 @@ class Child:
         self._note: str | None = None
 
     def run(self) -> int:
-        """Obey until Stop, or until something fails that is no task."""
+        """Execute commands until Stop or a fatal error, and return the exit code."""
         self._report(RunnerIdle())
         try:
             while not isinstance(entry := self._next(), Stop):
                 try:
                     self._obey(entry)
                 except CalledOffError:
-                    # Stop is next in the line, or behind orders that it calls off.
+                    # A Stop is queued, possibly behind commands that it cancels.
                     continue
             self._end()
         except Exception as error:
@@ -91,7 +90,10 @@ class Child:
         return 0
 
     def _next(self) -> Entry:
-        """The next order whose turn has come: a request begins beside those at work, anything else after them."""
+        """Step the engine until the next command can run, and return that command.
+
+        A request can join the running batch; other commands wait until the batch is empty.
+        """
         while self._work is not None and self._work.count:
             if self._work.has_room and self._inbox.has_request():
                 break
@@ -107,8 +109,8 @@ class Child:
                 if self._work is not None and self._place.shard.rank == 0:
                     self._engine.skip()
                     self._report_if_idle()
-            case Unreadable(fault):
-                raise OrderError(f"an order cannot be read: {fault}")
+            case Unreadable(error):
+                raise OrderError(f"malformed command: {error}")
             case _ if self._inbox.stopping():
                 return
             case Assign():
@@ -129,12 +131,12 @@ class Child:
                 self._report(RunnerReady())
                 self._report_memory()
             case _:
-                raise OrderError(f"{entry.type} is not handled in line")
+                raise OrderError(f"unexpected queued command {entry.type}")
 
     def _assign(self, order: Assign) -> None:
         shard = order.instance.shard_of(order.runner_id)
         if shard is None or self._setting is not None:
-            raise OrderError(f"{order.runner_id} has no shard in this instance, or was assigned before")
+            raise OrderError(f"{order.runner_id} has no shard in this instance, or is already assigned")
         self._inbox.may_refuse = shard.rank == 0
         self._setting = Setting(order.instance, shard, order.threads, order.precision, *self._own)
         self._held = engine_for(self._setting)
@@ -142,12 +144,12 @@ class Child:
     def _load(self, model_path: Path) -> None:
         total = len(self._place.shard.layers)
         self._report(RunnerLoading(layers_loaded=0, total_layers=total))
-        seen = 0
+        reported_layers = 0
 
         def progress(loaded: int, total: int) -> None:
-            nonlocal seen
-            if loaded > seen:
-                seen = loaded
+            nonlocal reported_layers
+            if loaded > reported_layers:
+                reported_layers = loaded
                 self._report(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
         loaded = self._engine.load(model_path, progress, self._inbox.stopping)
@@ -181,13 +183,13 @@ class Child:
     @property
     def _engine(self) -> Engine:
         if self._held is None:
-            raise OrderError("an order came before Assign")
+            raise OrderError("command received before Assign")
         return self._held
 
     @property
     def _place(self) -> Setting:
         if self._setting is None:
-            raise OrderError("an order came before Assign")
+            raise OrderError("command received before Assign")
         return self._setting
 
     def _expect(self, order: Connect | Load | Warmup, *statuses: str) -> None:
@@ -199,59 +201,59 @@ class Child:
         self._outgoing.send(StatusReport(status=status))
 
     def _report_memory(self) -> None:
-        work = self._work
+        worker = self._work
         self._outgoing.send(
             Memory(
                 resident_bytes=oneshot.resident_bytes(),
                 model_bytes=self._model_bytes,
                 cache_bytes=self._engine.cache_bytes,
-                prompt_tokens=work.prompt_tokens if work else 0,
-                cached_tokens=work.cached_tokens if work else 0,
+                prompt_tokens=worker.prompt_tokens if worker else 0,
+                cached_tokens=worker.cached_tokens if worker else 0,
                 note=self._note,
             )
         )
 
 
 def _live(own: Own) -> int:
-    # A Ctrl-C on the terminal reaches everybody there; what it means for a runner is the node's to say.
+    # Ctrl-C reaches the whole process group, but only the node decides when a runner stops.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    # What was preloaded is for this process, not for one that a library may start.
+    # Subprocesses must not inherit the preloaded library.
     os.environ.pop("LD_PRELOAD", None)
-    orders, reports = own_pipes()
-    outgoing = Outgoing(reports)
-    inbox = Inbox(orders, outgoing.send)
+    command_fd, report_fd = own_pipes()
+    writer = Outgoing(report_fd)
+    inbox = Inbox(command_fd, writer.send)
     inbox.start()
-    return Child(inbox, outgoing, own).run()
+    return Child(inbox, writer, own).run()
 
 
 def _default_cache() -> Path:
-    if named := os.environ.get(CACHE_VARIABLE):
-        return Path(named)
+    if configured := os.environ.get(CACHE_VARIABLE):
+        return Path(configured)
     from platformdirs import user_cache_path
 
     return user_cache_path("exo") / "models"
 
 
 def main(arguments: list[str]) -> int:
-    """Be a runner, or do one of the other things."""
-    if arguments and (errand := oneshot.ERRANDS.get(arguments[0])):
-        return errand(*arguments[1:])
-    parser = argparse.ArgumentParser(prog="exo_cli.engine.runner.child", description="A runner, for a node to start.")
-    parser.add_argument("--cache", type=Path, metavar="FOLDER", help="where converted models are kept")
-    parser.add_argument(TRUST, action="store_true", dest="trusts_code", help="run code that comes with a model")
+    """Run a one-shot job if the first argument names one, else the runner loop. Return the exit code."""
+    if arguments and (job := oneshot.ERRANDS.get(arguments[0])):
+        return job(*arguments[1:])
+    parser = argparse.ArgumentParser(prog="exo_cli.engine.runner.child", description="Runner process for a node.")
+    parser.add_argument("--cache", type=Path, metavar="DIR", help="cache directory for converted models")
+    parser.add_argument(TRUST, action="store_true", dest="trusts_code", help="allow a model's remote code")
     parser.add_argument(
-        PREFIXES, nargs=2, metavar=("FOLDER", "BYTES"), help="leave what was read of conversations there"
+        PREFIXES, nargs=2, metavar=("DIR", "BYTES"), help="persist the prefix cache in DIR, up to BYTES"
     )
-    parser.add_argument(CPU_DTYPE, choices=CPU_DTYPES, help="how weights are held on a CPU")
-    chosen = parser.parse_args(arguments)
-    folder, size = chosen.prefixes or (None, 0)
-    kept = (folder and Path(folder), int(size))
-    return _live(Own(chosen.cache or _default_cache(), chosen.trusts_code, *kept, chosen.cpu_dtype))
+    parser.add_argument(CPU_DTYPE, choices=CPU_DTYPES, help="weight dtype on a CPU")
+    args = parser.parse_args(arguments)
+    folder, size = args.prefixes or (None, 0)
+    prefix_cache = (folder and Path(folder), int(size))
+    return _live(Own(args.cache or _default_cache(), args.trusts_code, *prefix_cache, args.cpu_dtype))
 
 
 if __name__ == "__main__":
-    # Not through the interpreter's own end: threads of libraries may be anywhere, and there is nothing left to do.
+    # Skip interpreter shutdown: library threads may still be running, and nothing needs cleanup.
     code = main(sys.argv[1:])
     sys.stdout.flush()
     sys.stderr.flush()

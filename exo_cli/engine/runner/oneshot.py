@@ -1,6 +1,6 @@
-"""What the child program does beside being a runner: probe the machine for engines, make models, tell of itself.
+"""One-shot jobs of the runner program (probe, convert, quantize), and process diagnostics.
 
-The first two need mlx, which only this process may import. Each prints one line at most.
+The jobs need MLX, which only the runner program may import. Each prints at most one line.
 """
 
 import json
@@ -17,27 +17,27 @@ from exo_cli.engine.inference import EngineError
 
 
 def probe() -> int:
-    """Print one JSON line about what could run here, or one line on why nothing can (then the code is 1)."""
+    """Print the available backends and engines as one JSON line, or print the error and return 1."""
     from exo_cli.engine.inference.capabilities import facts
 
     try:
-        found = facts()
+        result = facts()
     except EngineError as error:
         sys.stdout.write(f"{error}\n")
         return 1
-    sys.stdout.write(json.dumps(found) + "\n")
+    sys.stdout.write(json.dumps(result) + "\n")
     return 0
 
 
 def convert(source: str, target: str) -> int:
-    """Make the folder `target` of a GGUF file; what went wrong is one line on standard error."""
+    """Convert a GGUF file to the mlx-lm directory `target` and return the exit code. Errors go to stderr."""
     from exo_cli.engine.inference.mlx.gguf import converted
 
     return _made(lambda: converted(Path(source), Path(target)))
 
 
 def pack(source: str, target: str, bits: str) -> int:
-    """Make the folder `target` of the one at `source`, with so many bits a weight; the same about what went wrong."""
+    """Quantize the model in `source` into `target` and return the exit code. Errors go to stderr."""
     from exo_cli.engine.inference.mlx.device import backends
 
     try:
@@ -61,30 +61,30 @@ def _made(make: Callable[[], Path]) -> int:
 
 
 def _end_with_parent(parent: int) -> None:
-    """Nobody wants what is made for somebody who is gone."""
+    """Poll the parent process and exit when it dies."""
     while os.getppid() == parent:
         time.sleep(1.0)
     os._exit(1)
 
 
 ERRANDS: Mapping[str, Callable[..., int]] = {"--probe": probe, "--convert": convert, "--pack": pack}
-"""What the child program is asked for by its first argument; the others are theirs."""
+"""Jobs by their first command-line argument. The remaining arguments are passed to the job."""
 
 
 def print_stack(error: BaseException) -> None:
-    """Say on standard error where an error happened, without its message: that may quote what somebody asked."""
-    each: BaseException | None = error
-    while each is not None:
-        sys.stderr.write(f"{type(each).__name__}, whose message is not for this file, at:\n")
-        traceback.print_tb(each.__traceback__)
-        each = each.__cause__
+    """Print the tracebacks of an error and its causes to stderr, omitting messages that may quote a request."""
+    cause: BaseException | None = error
+    while cause is not None:
+        sys.stderr.write(f"{type(cause).__name__}, message redacted, at:\n")
+        traceback.print_tb(cause.__traceback__)
+        cause = cause.__cause__
 
 
 def resident_bytes() -> int:
-    """What this process holds in memory."""
+    """Return the resident set size of this process."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:
-        import psutil  # Only where there is no /proc: 15 ms at each start are saved elsewhere.
+        import psutil  # Imported lazily to save 15 ms of startup where /proc exists.
 
         return int(psutil.Process().memory_info().rss)

@@ -1,7 +1,7 @@
-"""What goes over the pipes of a runner: orders to the child, reports from it. One JSON object a line.
+"""The JSON lines protocol between a node and its runner processes.
 
-Orders come on the child's standard input; end of file there means that the node is gone, and the child ends at once.
-Reports leave on the child's original standard output, which the child moves away from fd 1 before anything can print.
+Commands arrive on the runner's stdin; EOF means that the node died, and the runner exits immediately. Reports use the
+original stdout, which the runner moves off fd 1 before any library can print.
 """
 
 import json
@@ -21,7 +21,7 @@ from exo_cli.engine.core.tools import ToolCall
 
 
 class Assign(Value):
-    """The first order: which shard this process is for. `model_path` is a folder, or a GGUF file, on this machine."""
+    """Assign a shard to the runner. Always the first command."""
 
     type: Literal["Assign"] = "Assign"
     instance: Instance
@@ -31,27 +31,27 @@ class Assign(Value):
 
 
 class Connect(Value):
-    """Join the group: `ring` has `host:port` of every rank in order."""
+    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order."""
 
     type: Literal["Connect"] = "Connect"
     ring: tuple[str, ...]
 
 
 class Load(Value):
-    """Read the weights of the shard from `model_path`."""
+    """Load the shard's weights from `model_path`, a local directory or GGUF file."""
 
     type: Literal["Load"] = "Load"
     model_path: str
 
 
 class Warmup(Value):
-    """Run the path of a request once."""
+    """Warm up the engine by running the request path once."""
 
     type: Literal["Warmup"] = "Warmup"
 
 
 class Generate(Value):
-    """Work on a task. Rank 0 gets the params; the other ranks get None and follow rank 0 through the group."""
+    """Start a task. Only rank 0 receives `params`; the other ranks follow it over the ring."""
 
     type: Literal["Generate"] = "Generate"
     task_id: AnId
@@ -66,7 +66,7 @@ class Cancel(Value):
 
 
 class Stop(Value):
-    """End: free the model, report RunnerShutdown, exit 0."""
+    """Free the model, report RunnerShutdown and exit with code 0."""
 
     type: Literal["Stop"] = "Stop"
 
@@ -75,14 +75,14 @@ Order = Annotated[Assign | Connect | Load | Warmup | Generate | Cancel | Stop, F
 
 
 class StatusReport(Value):
-    """The status of the runner, as the child sees it. A RunnerFailed is followed by exit."""
+    """A runner status change. The process exits after reporting RunnerFailed."""
 
     type: Literal["StatusReport"] = "StatusReport"
     status: RunnerStatus
 
 
 class StepText(Value):
-    """What one task wrote in a step. Without a token a part of its prompt was read, or held-back text came free."""
+    """One task's text output in a step. `tokens` is 0 for prefill progress or a flush of buffered text."""
 
     task_id: AnId
     text: str = ""
@@ -100,7 +100,7 @@ class StepImage(Value):
 
 
 class Step(Value):
-    """One frame carries a step of all tasks that were in it (rank 0 only); `texts` are in their order."""
+    """The ordered outputs of all tasks in one engine step. Only rank 0 sends it."""
 
     type: Literal["Step"] = "Step"
     texts: tuple[StepText, ...] = ()
@@ -108,7 +108,7 @@ class Step(Value):
 
 
 class Done(Value):
-    """A task ended; exactly one for each Generate, whatever happened. A task that fails fails alone."""
+    """The final result of a task. Every Generate gets exactly one, even on failure."""
 
     type: Literal["Done"] = "Done"
     task_id: AnId
@@ -122,9 +122,9 @@ class Done(Value):
 
 
 class Memory(Value):
-    """What is held: `resident_bytes` by the process, `model_bytes` of weights, `cache_bytes` of requests.
+    """Memory usage of the process, its weights and its KV caches, with prefix cache counters.
 
-    Of `prompt_tokens` that all requests had, `cached_tokens` were known and not read again. `note` is on the weights.
+    `cached_tokens` counts the cache hits among all `prompt_tokens` so far. `note` describes how the weights are held.
     """
 
     type: Literal["Memory"] = "Memory"
@@ -142,16 +142,16 @@ ORDERS: TypeAdapter[Order] = TypeAdapter(Order)
 REPORTS: TypeAdapter[Report] = TypeAdapter(Report)
 LIMIT_BYTES = 16 * 1024 * 1024
 ORDER_LIMIT_BYTES = 4 * MAX_REQUEST_BYTES
-"""A chat of many short turns is written nearly three times as long here as by the client, who may write 16 MiB."""
+"""A conversation of many short turns can nearly triple in size when the client's request is re-encoded."""
 
 
 def encode(frame: Value) -> bytes:
-    """One line, newline included."""
+    """Encode a frame as one newline-terminated JSON line."""
     return frame.model_dump_json().encode() + b"\n"
 
 
 def encode_order(order: Order) -> bytes:
-    """Encode an order, replacing a request that cannot be sent with one that the runner rejects as `bad_request`.
+    """Encode a command, replacing a request that cannot be sent with one that the runner rejects as `bad_request`.
 
     The request cannot simply be dropped: the other ranks already count it, and rank 0 must tell them to skip it.
     """

@@ -1,16 +1,10 @@
-"""An errand: what the child program does beside being a runner, for somebody who waits for it. Cancelling ends it.
+"""The node's side of runner processes: spawn them, exchange commands and reports, and shut them down.
 
-The parent side of a runner: starts its process, hears it, sees it out. Orders in, reports out, one end.
+Each runner is exec'd in its own session, so Ctrl-C stops the node and the node stops its runners. If the node is
+killed, a runner exits on stdin EOF. Runner output is untrusted: lines, tails and log files are bounded.
 
-The child is started by exec in a session of its own, so that the Ctrl-C of a terminal ends the node and the node ends
-its runners. If the node itself is killed, the child sees the end of its standard input and ends.
-
-Invariants: reports are handed on one at a time and in order; the last is the one report of how it ended, and comes
-after the process is reaped; no exit of `run` leaves a process, a zombie or a descriptor behind.
-
-What a runner writes, taken in by its node: bytes of a pipe up to the death of the process, lines, the log file.
-
-Knows nothing of reports or statuses. Nothing here trusts the child: lines, tails and files are bounded.
+Reports are delivered one at a time and in order. The last is the only terminal status and follows the reaping of the
+process. `ProcessHost.run` never leaks a process, zombie or file descriptor.
 """
 
 import fcntl
@@ -47,36 +41,36 @@ LOG_FILE_BYTES = 1 << 20
 
 
 class OverlongLineError(ValueError):
-    """A line without an end within the limit."""
+    """A line exceeded the size limit."""
 
 
 class Intake:
-    """The reading end of one pipe of a child.
+    """The read end of a child's pipe.
 
-    End of file is not enough to know that all was read: a process that the child started may hold the pipe open for
-    ever. All that the child itself wrote lies in the pipe when it is dead, so then that much is taken and no more.
+    EOF may never come if a grandchild holds the pipe open. Once the child exits, all its output is already buffered, so
+    only those bytes are read.
     """
 
     def __init__(self, stream: trio.lowlevel.FdStream) -> None:
-        """Take over the stream; `close` closes it."""
+        """Take ownership of `stream`."""
         self._stream = stream
         self._waiting = trio.CancelScope()
         self._left_bytes: int | None = None
 
     async def receive(self) -> bytes:
-        """The next bytes; none at the end."""
+        """Return the next chunk, or empty bytes at the end of the output."""
         if self._left_bytes is None:
             with trio.CancelScope() as self._waiting:
                 return await self._stream.receive_some(CHUNK_BYTES)
         return self._rest()
 
     def child_died(self) -> None:
-        """No more than what lies in the pipe now is to come."""
+        """Limit further reads to the bytes now buffered in the pipe."""
         self._left_bytes = _readable_bytes(self._stream.fileno())
         self._waiting.cancel()
 
     def close(self) -> None:
-        """Let go of the pipe."""
+        """Close the pipe."""
         self._stream.close()
 
     def _rest(self) -> bytes:
@@ -91,52 +85,52 @@ class Intake:
 
 
 def _readable_bytes(fd: int) -> int:
-    answer = fcntl.ioctl(fd, termios.FIONREAD, bytes(4))
-    return int.from_bytes(answer, sys.byteorder)
+    result = fcntl.ioctl(fd, termios.FIONREAD, bytes(4))
+    return int.from_bytes(result, sys.byteorder)
 
 
 class Lines:
-    """Bytes that come in pieces, as whole lines."""
+    """A buffer that splits a byte stream into lines."""
 
     def __init__(self, limit_bytes: int) -> None:
-        """Lines longer than `limit_bytes` are refused."""
+        """Limit an unterminated line to `limit_bytes`."""
         self._limit_bytes = limit_bytes
         self._held = bytearray()
 
     def feed(self, chunk: bytes) -> "Iterator[bytes]":
-        """The lines that `chunk` completes.
+        """Append `chunk` and yield the completed lines.
 
         Raises:
-            OverlongLineError: more than the limit came without an end of line.
+            OverlongLineError: the unterminated line exceeds the limit.
         """
-        first = len(self._held)
+        scan_start = len(self._held)
         self._held += chunk
         start = 0
-        while (end := self._held.find(b"\n", max(start, first))) >= 0:
+        while (end := self._held.find(b"\n", max(start, scan_start))) >= 0:
             yield bytes(self._held[start:end])
             start = end + 1
         del self._held[:start]
         if len(self._held) > self._limit_bytes:
-            raise OverlongLineError(f"a line of more than {self._limit_bytes} bytes")
+            raise OverlongLineError(f"line exceeds {self._limit_bytes} bytes")
 
 
 class Tail:
-    """The last lines of a text that comes in pieces, made fit to be shown: no control characters, bounded."""
+    """The last lines of a byte stream, truncated and with control characters replaced for display."""
 
     def __init__(self) -> None:
-        """Nothing yet."""
+        """Create an empty tail."""
         self._lines: deque[str] = deque(maxlen=TAIL_LINES)
         self._open = b""
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next piece."""
-        *whole, self._open = (self._open + chunk).replace(b"\r", b"\n").split(b"\n")
+        """Append a chunk of output."""
+        *lines, self._open = (self._open + chunk).replace(b"\r", b"\n").split(b"\n")
         self._open = self._open[-4 * TAIL_LINE_CHARACTERS :]
-        self._lines.extend(line for line in map(_shown, whole[-4 * TAIL_LINES :]) if line)
+        self._lines.extend(line for line in map(_shown, lines[-4 * TAIL_LINES :]) if line)
 
     @property
     def text(self) -> str:
-        """The lines, the last one last."""
+        """The retained lines, oldest first."""
         lines = [*self._lines, *([last] if (last := _shown(self._open)) else [])]
         return "\n".join(lines[-TAIL_LINES:])
 
@@ -146,7 +140,7 @@ def _shown(line: bytes) -> str:
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
-# -P: a folder that the node happens to stand in must not lend its files to the child's imports.
+# -P keeps the working directory off the child's import path.
 CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _MESSAGE_CHARACTERS = 4000
@@ -156,7 +150,7 @@ _FROM_OUTSIDE = {signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
 
 @dataclass(frozen=True, slots=True)
 class Ladder:
-    """How long an asked-for end may take: after Stop, after SIGTERM, and after SIGKILL (then it is given up)."""
+    """How long to wait for a runner to exit after Stop, after SIGTERM and after SIGKILL."""
 
     stop_seconds: float = 3.0
     terminate_seconds: float = 3.0
@@ -164,7 +158,7 @@ class Ladder:
 
 
 class ProcessHost:
-    """Runners as child processes of this node. A `ports.RunnerHost`."""
+    """A `ports.RunnerHost` that starts runners as child processes."""
 
     def __init__(
         self,
@@ -185,7 +179,7 @@ class ProcessHost:
     async def run(
         self, assign: Assign, on_start: "Callable[[Runner], None]", on_report: "Callable[[Report], Awaitable[None]]"
     ) -> None:
-        """Start a process, hand on its reports until it is reaped, then report how it ended."""
+        """Spawn a runner, forward its reports until it is reaped, then report its final status."""
         try:
             process = await self._spawn(assign.threads)
         except OSError as error:
@@ -198,7 +192,7 @@ class ProcessHost:
         await on_report(StatusReport(status=runner.ending()))
 
     async def _spawn(self, threads: int) -> trio.Process:
-        # Threads of a matrix library spin: each runner has as many as it was assigned, whatever the environment says.
+        # BLAS threads busy-wait, so the assigned count overrides the environment.
         counts = dict.fromkeys(_THREAD_VARIABLES, str(threads))
         return await trio.lowlevel.open_process(
             self._command,
@@ -212,15 +206,15 @@ class ProcessHost:
 
 
 def log_path(log_dir: Path, runner_id: str) -> Path:
-    """Where the standard error of a runner goes; what came before is beside it, with `.1` added."""
+    """Return the path of a runner's stderr log. The rotated file has the suffix `.1`."""
     return log_dir / f"{runner_id}.log"
 
 
 class Runner:
-    """One process, from its first order to its end. A `ports.RunnerHandle`."""
+    """The supervisor of one runner process. Implements `ports.RunnerHandle`."""
 
     def __init__(self, process: trio.Process, log: RotatingFile, ladder: Ladder, watch: Watch) -> None:
-        """Take over a started process; `live` does the rest."""
+        """Take ownership of a started process. Call `supervise` next."""
         self.pid = process.pid
         self._process = process
         self._ladder, self._watch = ladder, watch
@@ -238,21 +232,21 @@ class Runner:
         self._dead = trio.Event()
 
     async def send(self, order: Order) -> None:
-        """Give an order; it is written whole or not at all. Stop starts the ladder, without waiting for its end."""
+        """Queue a command, which is never partially written. Stop begins the shutdown without waiting for it."""
         if isinstance(order, Stop):
             self._ask_to_end()
         else:
             await self._outbox.send(order)
 
     async def stop(self) -> None:
-        """Ask, then SIGTERM, then SIGKILL; returns when the process is reaped. Any number of callers, any time."""
+        """Send Stop, then SIGTERM, then SIGKILL, until the process is reaped. Idempotent."""
         self._ask_to_end()
         await self._dead.wait()
 
     async def live(
         self, assign: Assign, on_start: "Callable[[Runner], None]", on_report: "Callable[[Report], Awaitable[None]]"
     ) -> None:
-        """Everything between start and reaping."""
+        """Send `assign`, then forward commands and reports until the process is reaped."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._see_out)
@@ -264,20 +258,20 @@ class Runner:
             await self._clean_up()
 
     def ending(self) -> RunnerStatus:
-        """How it ended, for the last report. What was known first counts: asked for, said by the child, or seen."""
+        """Return the terminal status. The first known cause wins: a stop request, a reported failure or the exit."""
         code = self._process.returncode
-        verdict = self._verdict or RunnerFailed(error_message=_death(code, self._tail.text))
-        if not isinstance(verdict, RunnerFailed):
-            return verdict
-        ended = {"signal": -code} if code is not None and code < 0 else {"exit_code": code}
-        return verdict.model_copy(update={"phase": verdict.phase or self._phase, **ended})
+        status = self._verdict or RunnerFailed(error_message=_death(code, self._tail.text))
+        if not isinstance(status, RunnerFailed):
+            return status
+        exit_fields = {"signal": -code} if code is not None and code < 0 else {"exit_code": code}
+        return status.model_copy(update={"phase": status.phase or self._phase, **exit_fields})
 
     def _ask_to_end(self) -> None:
         self._verdict = self._verdict or RunnerShutdown()
         self._ends.set()
 
     async def _see_out(self) -> None:
-        """Wait for the death; meanwhile write orders and, once the end has begun, climb the ladder."""
+        """Run the command writer, watchdog and shutdown escalation until the process exits."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_orders)
             nursery.start_soon(self._climb, nursery.cancel_scope)
@@ -292,22 +286,22 @@ class Runner:
         assert self._stdin is not None, "started with pipes"
         with self._orders:
             try:
-                async for order in self._orders:
-                    self._watch.ordered(order)
-                    await self._stdin.send_all(encode_order(order))
+                async for command in self._orders:
+                    self._watch.ordered(command)
+                    await self._stdin.send_all(encode_order(command))
             except trio.BrokenResourceError:
-                return  # It reads no more; how it ends says why, and later orders find the channel broken.
+                return  # The runner closed stdin. Its exit status explains why, and later sends fail.
 
     async def _watch_over(self) -> None:
-        """End one that shows no progress. Asking would not help: it does not listen."""
-        fault: str | None = None
-        while fault is None:
+        """Kill the runner if it stalls; a stalled runner would not react to Stop."""
+        error: str | None = None
+        while error is None:
             await trio.sleep(WATCH_SECONDS)
-            # While this node is behind in hearing, nobody knows whether there is silence.
-            blind = self._is_behind or self._ends.is_set()
+            # Unread reports may show progress, so do not count time while the node is behind.
+            is_paused = self._is_behind or self._ends.is_set()
             is_stopped = self._watch.follows and _is_stopped(self.pid)
-            fault = None if blind else self._watch.passed(WATCH_SECONDS, is_stopped=is_stopped)
-        self._verdict = self._verdict or RunnerFailed(error_message=fault)
+            error = None if is_paused else self._watch.passed(WATCH_SECONDS, is_stopped=is_stopped)
+        self._verdict = self._verdict or RunnerFailed(error_message=error)
         self._ends.set()
         self._kill()
 
@@ -317,12 +311,14 @@ class Runner:
             if isinstance(self._verdict, RunnerShutdown):
                 await self._offer_stop()
             await trio.sleep_forever()
-        self._verdict = self._verdict or RunnerFailed(error_message="the runner closed its reports and lived on")
+        self._verdict = self._verdict or RunnerFailed(
+            error_message="the runner closed its report pipe but did not exit"
+        )
         self._process.terminate()
         await trio.sleep(self._ladder.terminate_seconds)
         self._kill()
         await trio.sleep(self._ladder.kill_seconds)
-        waiting.cancel()  # It hangs inside the system: those who wait for its end hear of it all the same.
+        waiting.cancel()  # The process is stuck in the kernel. Release the waiters anyway.
 
     async def _offer_stop(self) -> None:
         try:
@@ -338,22 +334,22 @@ class Runner:
                 for line in lines.feed(chunk):
                     await self._hear(REPORTS.validate_json(line), on_report)
             except (ValidationError, OverlongLineError) as error:
-                self._verdict = self._verdict or RunnerFailed(error_message=f"not a report: {_fault(error)}")
+                self._verdict = self._verdict or RunnerFailed(error_message=f"invalid report: {_fault(error)}")
                 self._ends.set()
                 self._kill()
                 return
             self._is_behind = False
-        # A line without its end was cut off by the death. And who cannot report is of no use, should it live on.
+        # Discard any line truncated by the exit. A runner that closed its pipe but is still alive must be stopped.
         self._ends.set()
 
     async def _hear(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
-        """Hand a report on. One of the end is kept back until it is true that the process is gone."""
+        """Forward a report, deferring a terminal status until the process has exited."""
         self._watch.heard(report)
         if not isinstance(report, StatusReport):
             await on_report(report)
         elif isinstance(report.status, RunnerFailed | RunnerShutdown):
-            unasked = RunnerFailed(error_message="the runner ended without being asked")
-            self._verdict = self._verdict or (report.status if isinstance(report.status, RunnerFailed) else unasked)
+            unexpected = RunnerFailed(error_message="the runner shut down unexpectedly")
+            self._verdict = self._verdict or (report.status if isinstance(report.status, RunnerFailed) else unexpected)
             self._ends.set()
         else:
             self._phase = report.status.type
@@ -365,7 +361,7 @@ class Runner:
             self._log.write(chunk)
 
     def _kill(self) -> None:
-        # Not reaped yet, so the number is still its own. The group goes with it: nobody else would end what it started.
+        # The PID cannot be reused before it is reaped. Kill the whole group to avoid orphans.
         if self._process.poll() is None:
             os.killpg(self.pid, signal.SIGKILL)
 
@@ -390,45 +386,45 @@ def _is_stopped(pid: int) -> bool:
 
 
 def _death(code: int | None, last_words: str) -> str:
-    """How a process ended that nobody asked to, with what it said last unless somebody else ended it."""
+    """Describe an unexpected exit, with the tail of stderr unless an external signal caused it."""
     if code is None:
-        return "killed, but the system has not let it go"
-    how = f"ended with exit code {code}" if code >= 0 else f"killed by signal {-code} ({_signal_name(-code)})"
+        return "killed, but the process has not exited"
+    cause = f"exited with code {code}" if code >= 0 else f"killed by signal {-code} ({_signal_name(-code)})"
     if not last_words or -code in _FROM_OUTSIDE:
-        return how
-    return f"{how}; its last words:\n{last_words[-_MESSAGE_CHARACTERS:]}"
+        return cause
+    return f"{cause}; last output:\n{last_words[-_MESSAGE_CHARACTERS:]}"
 
 
 def _signal_name(number: int) -> str:
     try:
         return signal.Signals(number).name
     except ValueError:
-        return "no name"
+        return "unknown"
 
 
 def _fault(error: ValidationError | OverlongLineError) -> str:
-    """What is wrong with a line; nothing of the line itself, which may be what somebody asked or was told."""
+    """Describe a parse error without quoting the line, which may contain a prompt or generated text."""
     if isinstance(error, OverlongLineError):
         return str(error)
     return error.errors(include_url=False, include_context=False, include_input=False)[0]["msg"][:200]
 
 
 async def run(*arguments: str | Path) -> None:
-    """Have the child program do one thing, which `arguments` say.
+    """Run a one-shot job of the runner program and wait for it. Cancellation terminates the process.
 
     Raises:
-        BadDataError: it cannot be done with this model, or without mlx; its one line says why.
-        FailedError: the child ended without a word; killed, most often, for want of memory.
+        BadDataError: the model is unsupported or MLX is unavailable.
+        FailedError: the process died without an error message, usually from running out of memory.
     """
     command = [*CHILD, *map(str, arguments)]
-    done = await trio.run_process(
+    process = await trio.run_process(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, capture_stderr=True, check=False,
         start_new_session=True,
     )  # fmt: skip
-    said = done.stderr.decode(errors="replace").strip().splitlines()
-    if done.returncode == ExitCode.UNAVAILABLE and said:
-        raise BadDataError(said[-1][:500], backend_install_command())
-    if done.returncode == 1 and said:
-        raise BadDataError(said[-1][:500], "exo models search  # models that mlx reads as they are")
-    if done.returncode:
-        raise FailedError(f"the process that works on the model ended with code {done.returncode}", "exo node list")
+    stderr_lines = process.stderr.decode(errors="replace").strip().splitlines()
+    if process.returncode == ExitCode.UNAVAILABLE and stderr_lines:
+        raise BadDataError(stderr_lines[-1][:500], backend_install_command())
+    if process.returncode == 1 and stderr_lines:
+        raise BadDataError(stderr_lines[-1][:500], "exo models search  # models that mlx loads without conversion")
+    if process.returncode:
+        raise FailedError(f"the model conversion process exited with code {process.returncode}", "exo node list")

@@ -1,7 +1,7 @@
-"""The watch on a runner that owes something: not how long its work takes counts, but how long it shows no progress.
+"""Stall detection for runners, based on the time since their last progress.
 
-A process that is stopped, or stuck in a system call or a collective, says nothing and never will; everybody who waits
-for it would wait for ever. Silence is counted in ticks of the node, so a machine that slept holds it against nobody.
+A runner that is suspended, or stuck in a system call or collective, would block its clients forever. Time is counted
+in node ticks, so system sleep does not cause a timeout.
 """
 
 import os
@@ -23,7 +23,7 @@ from exo_cli.engine.runner.protocol import (
 )
 
 VARIABLE = "EXO_STALL_SECONDS"
-# What each order is ended by, and what is being done meanwhile.
+# For each setup command: the status that completes it and the name of the phase.
 _SETUP: dict[type[Order], tuple[type[RunnerStatus], str]] = {
     Assign: (RunnerIdle, "starting"),
     Connect: (RunnerConnected, "connecting to its group"),
@@ -34,11 +34,10 @@ _SETUP: dict[type[Order], tuple[type[RunnerStatus], str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """Seconds without any progress after which a runner is given up, by what it does.
+    """Seconds without progress after which a runner is killed, by phase.
 
-    Long, because a healthy runner that is killed helps nobody: a large model on a slow CPU takes minutes for a part of
-    a prompt, and a load may be a conversion, or come from a disk that has to wake. Only to take a request up is no
-    work at all.
+    The limits are generous to spare healthy runners: a prefill chunk can take minutes on a slow CPU, and loading may
+    involve a conversion or a sleeping disk. Only accepting a request takes no work.
     """
 
     starting: float = 120.0
@@ -51,19 +50,19 @@ class Patience:
 
     @classmethod
     def of(cls, environ: Mapping[str, str] = os.environ) -> "Patience":
-        """The usual one, or EXO_STALL_SECONDS for everything, where that is a positive number (`inf`: for ever)."""
+        """Use EXO_STALL_SECONDS for every phase if it is positive (`inf` disables timeouts), else the defaults."""
         try:
-            wanted = float(environ.get(VARIABLE, ""))
+            seconds = float(environ.get(VARIABLE, ""))
         except ValueError:
             return cls()
-        return cls(*([wanted] * len(cls.__slots__))) if wanted > 0 else cls()
+        return cls(*([seconds] * len(cls.__slots__))) if seconds > 0 else cls()
 
 
 class Watch:
-    """What one runner owes, and for how long it has been silent."""
+    """A tracker of one runner's outstanding work and the time since its last progress."""
 
     def __init__(self, patience: Patience) -> None:
-        """It owes nothing yet."""
+        """Start with no outstanding work."""
         self._patience = patience
         self._setup: type[Order] | None = None
         self._tasks: dict[str, None] = {}
@@ -73,20 +72,20 @@ class Watch:
         self._silent_seconds = 0.0
 
     def ordered(self, order: Order) -> None:
-        """An order was written to it."""
+        """Record a command sent to the runner."""
         if isinstance(order, Assign):
             shard = order.instance.shard_of(order.runner_id)
-            # Other ranks follow rank 0 in silence: when one of them is stuck, so is rank 0.
+            # Other ranks report no steps. If one of them stalls, rank 0 stalls too.
             self._follows = shard is not None and shard.rank > 0
         if type(order) in _SETUP:
             self._setup = type(order)
         elif isinstance(order, Generate):
-            # Who is ready says at once that it runs, whatever its rank: one that was stopped while idle does not.
+            # Every ready rank reports RunnerRunning at once, which exposes one that was suspended while idle.
             self._takes_up = self._takes_up or (self._is_ready and not self._tasks)
             self._tasks[order.task_id] = None
 
     def heard(self, report: Report) -> None:
-        """It said something. That one of those in line is refused or called off is no sign of the one at work."""
+        """Record a report as progress, except a Done for any task but the oldest, which may only have been queued."""
         if isinstance(report, Done):
             is_first = report.task_id == next(iter(self._tasks), None)
             self._tasks.pop(report.task_id, None)
@@ -103,37 +102,37 @@ class Watch:
 
     @property
     def follows(self) -> bool:
-        """Whether it works on a task in silence, as all ranks but 0 do."""
+        """Whether the runner has a task on a nonzero rank, where it reports no steps."""
         return self._follows and bool(self._tasks)
 
     def passed(self, seconds: float, *, is_stopped: bool = False) -> str | None:
-        """So much time has passed; a sentence when that was too much of silence. `is_stopped`: by a signal."""
-        doing, limit = self._owed(is_stopped=is_stopped)
-        if doing is None:
+        """Advance the timer and return an error message on timeout. `is_stopped` means suspended by a signal."""
+        phase, limit = self._owed(is_stopped=is_stopped)
+        if phase is None:
             self._silent_seconds = 0.0
             return None
         self._silent_seconds += seconds
         if self._silent_seconds < limit:
             return None
-        return f"no progress for {self._silent_seconds:.0f} s while {doing}"
+        return f"no progress for {self._silent_seconds:.0f} s while {phase}"
 
     def _owed(self, *, is_stopped: bool) -> tuple[str | None, float]:
         if self._setup is not None:
-            doing = _SETUP[self._setup][1]
+            phase = _SETUP[self._setup][1]
             limits = {
                 Assign: self._patience.starting,
                 Connect: self._patience.connecting,
                 Load: self._patience.loading,
                 Warmup: self._patience.warming_up,
             }
-            return doing, limits[self._setup]
+            return phase, limits[self._setup]
         if self._tasks and self._takes_up:
-            return "taking up a request", self._patience.taking_up
+            return "accepting a request", self._patience.taking_up
         if self.follows and is_stopped:
-            # Before rank 0, which waits for it, is taken for the one that hangs.
+            # Time out before rank 0, which is waiting for this rank, gets the blame.
             return "stopped by a signal", self._patience.decoding / 2
         if self.follows or not self._tasks:
             return None, 0.0
         if self._tasks.keys() <= self._writing:
             return "decoding", self._patience.decoding
-        return "reading a prompt", self._patience.prefill
+        return "prefilling", self._patience.prefill

@@ -1,21 +1,4 @@
-"""The tasks that a runner works on: taken up from its line, gone on with step by step, each to its one Done.
-
-It knows the engine and the frames, and not where orders come from. A task that fails fails alone; the loss of the group
-ends them all, and is raised.
-
-The child's way out: frames on a descriptor that nobody else writes to.
-
-Libraries print on fd 1 when they like. `own_pipes` moves both pipes of the node away from fds 0 and 1 before anything
-can print: what is printed then goes to standard error, and what reads standard input finds it empty.
-
-The child's way in: a thread that reads orders, obeys at once what cannot wait, and lines up the rest.
-
-What cannot wait: the end of the pipe (the node is gone: the process ends, wherever the main thread is), Cancel, and
-Stop (which calls off everything before it). It knows which tasks are open, and refuses more than the bound.
-
-Only rank 0 of a group refuses, and what it refuses still takes its turn in the line, so that the ranks, which hear of
-every task in the same order, can be told to pass over it.
-"""
+"""Request handling inside a runner process: the command inbox, the report writer and the worker."""
 
 import hashlib
 import json
@@ -58,14 +41,17 @@ _TASK_ID: TypeAdapter[str] = TypeAdapter(AnId)
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A task that has its Done already; its turn in the line is kept."""
+    """The queue slot of a rejected or cancelled task whose Done has already been sent.
+
+    All ranks receive tasks in the same order, so rank 0 keeps the slot to tell the others to skip the task.
+    """
 
     task_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """A line that is no order: why."""
+    """An input line that could not be parsed as a command."""
 
     fault: str
 
@@ -74,10 +60,14 @@ Entry = Order | Refusal | Unreadable
 
 
 class Inbox:
-    """Orders in the order of their arrival, and what is known of open tasks. `start` begins to read."""
+    """A FIFO of commands, filled by a reader thread, and the set of open tasks.
+
+    The thread acts immediately on Cancel, on Stop (which cancels all earlier commands) and on EOF (which exits the
+    process). Only rank 0 rejects requests when the queue is full.
+    """
 
     def __init__(self, descriptor: int, answer: Callable[[Done], None]) -> None:
-        """Read from `descriptor`; give refusals to `answer`, which may be called from the reading thread."""
+        """Read commands from `descriptor`. The reader thread calls `send_done` for rejected or cancelled requests."""
         self._descriptor = descriptor
         self._answer = answer
         self._entries: queue.SimpleQueue[Entry] = queue.SimpleQueue()
@@ -89,11 +79,11 @@ class Inbox:
         self.may_refuse = True
 
     def start(self) -> None:
-        """Begin to read, in a thread that never keeps the process alive."""
-        threading.Thread(target=self._read, name="orders", daemon=True).start()
+        """Start the daemon reader thread."""
+        threading.Thread(target=self._read, name="commands", daemon=True).start()
 
     def next(self) -> Entry:
-        """The next order; waits for it. A request that was called off while it waited comes as a refusal."""
+        """Block for the next entry. A request cancelled while queued is returned as a `SkippedTask`."""
         entry, self._ahead = self._ahead or self._entries.get(), None
         if not isinstance(entry, Generate):
             return entry
@@ -102,69 +92,69 @@ class Inbox:
             return entry if entry.task_id in self._open else Refusal(entry.task_id)
 
     def has_request(self) -> bool:
-        """Whether a request is next in the line, or the turn of one that was refused."""
+        """Return whether the next entry is a request or a skipped task, without blocking."""
         if self._ahead is None:
             with suppress(queue.Empty):
                 self._ahead = self._entries.get_nowait()
         return isinstance(self._ahead, Generate | Refusal)
 
     def is_idle(self) -> bool:
-        """Whether no task is open, at work or in the line."""
+        """Return whether no task is running or queued."""
         return not self._open
 
     def stopping(self) -> bool:
-        """Whether Stop has arrived: nothing that came before it is wanted any more."""
+        """Return whether Stop has arrived, cancelling all earlier commands."""
         return self._stopping.is_set()
 
     def cancelled(self, task_id: str) -> bool:
-        """Whether an open task is to end."""
+        """Return whether a task was cancelled or the runner is stopping."""
         return self._stopping.is_set() or self._open.get(task_id, False)
 
     def finish(self, task_id: str) -> None:
-        """A task is over."""
+        """Remove a task from the open tasks."""
         with self._lock:
             self._open.pop(task_id, None)
 
     def _read(self) -> None:
-        held = bytearray()
+        buffer = bytearray()
         while chunk := os.read(self._descriptor, _CHUNK_BYTES):
-            held += chunk
+            buffer += chunk
             if b"\n" in chunk:
-                *lines, held = held.split(b"\n")
+                *lines, buffer = buffer.split(b"\n")
                 for line in lines:
                     self._take(bytes(line))
-            if len(held) > ORDER_LIMIT_BYTES:
-                self._entries.put(Unreadable(f"an order of more than {ORDER_LIMIT_BYTES} bytes"))
-                held = bytearray()
+            if len(buffer) > ORDER_LIMIT_BYTES:
+                self._entries.put(Unreadable(f"command exceeds {ORDER_LIMIT_BYTES} bytes"))
+                buffer = bytearray()
         os._exit(0)
 
     def _take(self, line: bytes) -> None:
         try:
-            order = ORDERS.validate_json(line)
+            command = ORDERS.validate_json(line)
         except ValidationError as error:
             self._take_unreadable(line, error)
             return
-        match order:
+        match command:
             case Cancel():
-                self._cancel(order.task_id)
+                self._cancel(command.task_id)
             case Generate():
-                self._admit(order)
+                self._admit(command)
             case Stop():
                 self._stopping.set()
-                self._entries.put(order)
+                self._entries.put(command)
             case _:
-                self._entries.put(order)
+                self._entries.put(command)
 
     def _cancel(self, task_id: str) -> None:
-        """One at work ends with its next step, one that waits at once."""
+        """Cancel a queued task immediately, or flag a running task to stop at its next step."""
         with self._lock:
-            waits = self.may_refuse and task_id in self._waiting
-            if waits:
+            is_waiting = self.may_refuse and task_id in self._waiting
+            if is_waiting:
                 del self._open[task_id]
                 self._waiting.remove(task_id)
             elif task_id in self._open:
                 self._open[task_id] = True
-        if waits:
+        if is_waiting:
             self._answer(Done(task_id=task_id, reason="cancelled"))
 
     def _admit(self, order: Generate) -> None:
@@ -176,7 +166,7 @@ class Inbox:
                 self._open[order.task_id] = False
                 self._waiting.add(order.task_id)
         if busy:
-            self._refuse(order.task_id, "busy", f"{WAITING_TASKS} tasks wait for this runner already")
+            self._refuse(order.task_id, "busy", f"the runner's queue is full ({WAITING_TASKS} tasks waiting)")
         else:
             self._entries.put(order)
 
@@ -185,31 +175,34 @@ class Inbox:
         self._entries.put(Refusal(task_id))
 
     def _take_unreadable(self, line: bytes, error: ValidationError) -> None:
-        """A request that makes no sense fails alone; any other order that does is a fault of the node."""
+        """Reject a malformed request. Any other malformed command is a bug in the node and fails the runner."""
         first = error.errors(include_url=False, include_input=False)[0]
-        fault = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        message = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
         try:
             fields = cast("dict[str, object]", json.loads(line))
             if fields["type"] == "Generate":
-                self._refuse(_TASK_ID.validate_python(fields["task_id"]), "bad_request", fault)
+                self._refuse(_TASK_ID.validate_python(fields["task_id"]), "bad_request", message)
                 return
         except (ValueError, KeyError, TypeError, RecursionError):
             pass
-        self._entries.put(Unreadable(fault))
+        self._entries.put(Unreadable(message))
 
 
 def own_pipes() -> tuple[int, int]:
-    """(orders, reports): descriptors that are ours alone and that no further process inherits."""
-    orders, reports = os.dup(0), os.dup(1)
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)
-    os.close(nothing)
+    """Move the command and report pipes off fds 0 and 1, and return their new non-inheritable descriptors.
+
+    Library output then goes to stderr and stdin is empty, so neither can corrupt the protocol.
+    """
+    command_fd, report_fd = os.dup(0), os.dup(1)
+    null_fd = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(null_fd, 0)
+    os.close(null_fd)
     os.dup2(2, 1)
-    return orders, reports
+    return command_fd, report_fd
 
 
 class Outgoing:
-    """Writes frames whole, from any thread. When nobody reads any more the process is of no use and ends."""
+    """A thread-safe frame writer. It exits the process if the node closes the pipe."""
 
     def __init__(self, descriptor: int) -> None:
         """Write to `descriptor`."""
@@ -231,14 +224,17 @@ UNNAMED_CODE = "generation_failed"
 
 
 class OrderError(Exception):
-    """An order that makes no sense in this status."""
+    """A command that is malformed or invalid in the runner's current status."""
 
 
 class Work:
-    """What is at work on one engine, by task: the digest of what was asked."""
+    """Runs tasks on an engine and sends exactly one Done for each.
+
+    A task error fails only that task. The loss of a rank fails all tasks and is re-raised.
+    """
 
     def __init__(self, engine: Engine, rank: int, inbox: Inbox, outgoing: Outgoing) -> None:
-        """Nothing is at work."""
+        """Start with no running tasks."""
         self._engine, self._rank = engine, rank
         self._inbox, self._outgoing = inbox, outgoing
         self._digests: dict[str, str] = {}
@@ -246,19 +242,19 @@ class Work:
 
     @property
     def count(self) -> int:
-        """How many are at work."""
+        """The number of running tasks."""
         return len(self._digests)
 
     @property
     def has_room(self) -> bool:
-        """Whether one more may begin."""
+        """Whether the engine can accept another request."""
         return self.count < self._engine.seats
 
     def take_up(self, order: Generate) -> None:
-        """Begin with a task; on another rank than 0 return when it is over.
+        """Start a task. On a nonzero rank, block until it finishes.
 
         Raises:
-            GroupLostError: a rank is gone; the task has its Done.
+            GroupLostError: a rank was lost; the task's Done has been sent.
         """
         self._digests[order.task_id] = ""
         try:
@@ -268,7 +264,7 @@ class Work:
                 return
             self._digests[order.task_id] = _digest(order.params)
             if self._rank != 0:
-                raise EngineError("only rank 0 takes the words of a request", "wrong_rank")
+                raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
             with convert_panics():
                 self._engine.begin(order.task_id, order.params, lambda: self._is_cancelled(order.task_id))
         except Exception as error:
@@ -277,16 +273,16 @@ class Work:
                 raise
 
     def go_on(self) -> None:
-        """One step of all. What they made leaves as one frame.
+        """Run one engine step and send the outputs of all tasks as one frame.
 
         Raises:
-            GroupLostError: a rank is gone; all tasks have their Done.
+            GroupLostError: a rank was lost; every task's Done has been sent.
         """
         try:
             with convert_panics():
                 self._hand_out(list(self._engine.step()))
         except Exception as error:
-            # Not one of them: the next ones would fail the same way.
+            # The error is not specific to one task, so fail them all.
             for task_id in list(self._digests):
                 self._end(task_id, error)
             if isinstance(error, GroupLostError):
@@ -298,22 +294,22 @@ class Work:
 
     def _follow(self) -> None:
         if self._rank == 0:
-            raise EngineError("rank 0 was given a request without its words", "wrong_rank")
+            raise EngineError("rank 0 received a request without parameters", "wrong_rank")
         self._engine.follow()
 
     def _hand_out(self, made: list[tuple[str, Made]]) -> None:
-        pieces = [(task_id, each) for task_id, each in made if isinstance(each, Piece | ToolCall)]
-        images = [StepImage(task_id=task_id, image=each) for task_id, each in made if isinstance(each, Image)]
+        pieces = [(task_id, output) for task_id, output in made if isinstance(output, Piece | ToolCall)]
+        images = [StepImage(task_id=task_id, image=output) for task_id, output in made if isinstance(output, Image)]
         if pieces or images:
-            texts = tuple(_said(task_id, each) for task_id, each in pieces)
+            texts = tuple(_said(task_id, output) for task_id, output in pieces)
             self._outgoing.send(Step(texts=texts, images=tuple(images)))
-        for task_id, each in made:
-            # A step that fails after a task has ended in it ends that once more.
-            if isinstance(each, Result | Exception) and task_id in self._digests:
-                self._end(task_id, each)
+        for task_id, output in made:
+            # A step that fails after a task has finished reports that task twice.
+            if isinstance(output, Result | Exception) and task_id in self._digests:
+                self._end(task_id, output)
 
     def _end(self, task_id: str, ending: Result | Exception) -> None:
-        """The one Done of a task."""
+        """Update the usage counters and send the task's Done."""
         if isinstance(ending, Exception):
             oneshot.print_stack(ending)
             code = ending.code if isinstance(ending, EngineError) else UNNAMED_CODE
@@ -344,7 +340,7 @@ def _said(task_id: str, said: Piece | ToolCall) -> StepText:
 
 
 def sentence(error: BaseException) -> str:
-    """An error as one line for people: what we say ourselves as it is, foreign ones with their class."""
+    """Format an exception as one line, prefixed with its class unless it is an engine or command error."""
     text = " ".join(str(error).split())[:2000]
     if isinstance(error, EngineError | OrderError):
         return text
@@ -353,7 +349,7 @@ def sentence(error: BaseException) -> str:
 
 def _digest(params: GenerationParams) -> str:
     if isinstance(params, ChatParams):
-        words: object = params.model_dump(include={"messages", "tools"}, exclude_defaults=True)
+        content: object = params.model_dump(include={"messages", "tools"}, exclude_defaults=True)
     else:
-        words = [params.prompt, params.image]
-    return hashlib.sha256(json.dumps(words).encode()).hexdigest()[:16]
+        content = [params.prompt, params.image]
+    return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]
