@@ -6,12 +6,12 @@ import platform
 import sys
 from pathlib import Path
 
-HERE = Path(__file__).parent
+BENCH_DIR = Path(__file__).parent
 
 
 def main() -> None:
     """Call `run()` in each selected benchmark module and report its results."""
-    names = sys.argv[1:] or sorted(path.stem for path in HERE.glob("*.py") if not path.stem.startswith("_"))
+    names = sys.argv[1:] or sorted(path.stem for path in BENCH_DIR.glob("*.py") if not path.stem.startswith("_"))
     machine = f"{platform.node()}: {platform.machine()}, {platform.system()}, Python {platform.python_version()}"
     print(machine)
     report: dict[str, object] = {"machine": machine}
@@ -24,7 +24,7 @@ def main() -> None:
             threshold = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {row.bar:g}"
             print(f"{name:10} {row.what:45} {row.value:12,.2f} {row.unit:6} {threshold:8} {row.verdict}", flush=True)
         report[name] = [{**row._asdict(), "verdict": row.verdict} for row in rows]
-    results_dir = HERE / "results"
+    results_dir = BENCH_DIR / "results"
     results_dir.mkdir(exist_ok=True)
     (results_dir / f"{platform.node()}.json").write_text(json.dumps(report, indent=1) + "\n")
 

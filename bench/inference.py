@@ -18,27 +18,27 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from bench.measure import Row, asked, ratio, spread
-from exo_cli.engine.probe import threads_for
+from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
+from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done, Step
-from exo_cli.engine.system.resources import cores
+from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import free_port
 from tests.engine.inference.rank_groups import Group
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import Child
 
-ROUNDS, TOKENS, ANSWER_TOKENS, MANY, CONTEXT = 5, 32, 128, 8, 8192
-THEIR_TOKENS, THEIR_WORDS = 12, 48
-LONG = 2000
+ROUNDS, TOKENS, COMPLETION_TOKENS, BATCH_SIZE, CONTEXT = 5, 32, 128, 8, 8192
+BASELINE_TOKENS, BASELINE_PROMPT_WORDS = 12, 48
+LONG_PROMPT_WORDS = 2000
 
 
-def endless(cache: Path) -> Path:
+def make_model_without_eos(cache: Path) -> Path:
     """Copy the test model, replacing its EOS with a token that it never generates."""
-    from exo_cli.engine.inference.mlx.gguf import converted_in
+    from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
 
     model_dir = cache / "endless"
-    shutil.copytree(converted_in(cache, gguf_file()), model_dir)
+    shutil.copytree(convert_gguf_cached(cache, gguf_file()), model_dir)
     for name, key, value in (
         ("config.json", "eos_token_id", 0),
         ("tokenizer_config.json", "eos_token", "<|endoftext|>"),
@@ -48,20 +48,20 @@ def endless(cache: Path) -> Path:
     return model_dir
 
 
-class Runner:
+class BenchRunner:
     """Drives and times a runner process, or the ranks of a sharded instance."""
 
     def __init__(
         self,
         stack: ExitStack,
-        folder: Path,
+        model_dir: Path,
         cache: Path,
         ranks: int = 1,
         *,
         threads: int = 1,
         precision: str = "auto",
         strategy: str = "pipeline",
-        borders: Sequence[int] | None = None,
+        boundaries: Sequence[int] | None = None,
         has_blas: bool = True,
     ) -> None:
         """Start the ranks and wait until they are ready."""
@@ -69,34 +69,41 @@ class Runner:
         placement = {"layers": LAYERS, "context": CONTEXT, "strategy": strategy}
         precisions = (precision,) * ranks
         self._group = Group(
-            stack, folder, ranks, child=child, threads=threads, precisions=precisions, borders=borders, **placement
+            stack,
+            model_dir,
+            ranks,
+            child=child,
+            threads=threads,
+            precisions=precisions,
+            borders=boundaries,
+            **placement,
         )
-        self.lead = self._group.children[0]
+        self.rank0 = self._group.children[0]
         self._count = 0
 
-    def ask(self, words: int, tokens: int) -> str:
+    def submit(self, words: int, tokens: int) -> str:
         """Submit a unique prompt, to avoid prefix cache hits, and return its task ID."""
         self._count += 1
         text = " ".join(f"{self._count}{number % 10}" for number in range(words // 4))
         self._group.ask(f"t-{self._count}", text, temperature=0, max_tokens=tokens)
         return f"t-{self._count}"
 
-    def done(self, count: int = 1) -> list[Done]:
+    def wait_done(self, count: int = 1) -> list[Done]:
         """Wait for `count` requests to finish and return their final reports."""
-        return [self.lead.until(lambda report: isinstance(report, Done), 600) for _ in range(count)]
+        return [self.rank0.until(lambda report: isinstance(report, Done), 600) for _ in range(count)]
 
-    def reads(self) -> float:
+    def time_prefill(self) -> float:
         """Return the prefill time in seconds per prompt token."""
-        self.ask(400, 1)
-        [done] = self.done()
+        self.submit(400, 1)
+        [done] = self.wait_done()
         return done.usage.first_token_seconds / done.usage.prompt_tokens
 
-    def writes(self, count: int = 1) -> float:
+    def time_decode(self, count: int = 1) -> float:
         """Return seconds per generated token while all `count` concurrent requests are decoding."""
-        task_ids = [self.ask(32, TOKENS) for _ in range(count)]
+        task_ids = [self.submit(32, TOKENS) for _ in range(count)]
         timestamps, decoding_ids, n_finished = list[float](), set[str](), 0
         while n_finished < count:
-            report = self.lead.next(600)
+            report = self.rank0.next(600)
             n_finished += isinstance(report, Done)
             step_ids = {text.task_id for text in report.texts if text.tokens} if isinstance(report, Step) else set()
             decoding_ids |= step_ids
@@ -104,65 +111,65 @@ class Runner:
                 timestamps.append(time.perf_counter())
         return statistics.median(after - before for before, after in itertools.pairwise(timestamps)) / count
 
-    def answers(self, count: int = 1) -> float:
+    def time_end_to_end(self, count: int = 1) -> float:
         """Return seconds per generated token for `count` concurrent requests, including prefill."""
         for _ in range(count):
-            self.ask(32, ANSWER_TOKENS)
-        results = self.done(count)
-        assert [done.usage.tokens for done in results] == [ANSWER_TOKENS] * count
-        return max(done.usage.seconds for done in results) / (count * ANSWER_TOKENS)
+            self.submit(32, COMPLETION_TOKENS)
+        results = self.wait_done(count)
+        assert [done.usage.tokens for done in results] == [COMPLETION_TOKENS] * count
+        return max(done.usage.seconds for done in results) / (count * COMPLETION_TOKENS)
 
 
-def theirs(folder: str) -> None:
+def run_mlx_lm_worker(model_dir: str) -> None:
     """Print mlx_lm's seconds per token for each workload named on stdin. Runs in a subprocess."""
     import mlx_lm
 
-    model, tokenizer = mlx_lm.load(folder)
+    model, tokenizer = mlx_lm.load(model_dir)
     for line in sys.stdin:
-        prompt = tokenizer.encode("word " * THEIR_WORDS)
+        prompt = tokenizer.encode("word " * BASELINE_PROMPT_WORDS)
         start = time.perf_counter()
         match line.strip():
             case "prefill":
                 next(mlx_lm.stream_generate(model, tokenizer, prompt, max_tokens=1))
                 seconds = (time.perf_counter() - start) / len(prompt)
             case "decode":
-                responses = list(mlx_lm.stream_generate(model, tokenizer, prompt[:4], max_tokens=THEIR_TOKENS))
+                responses = list(mlx_lm.stream_generate(model, tokenizer, prompt[:4], max_tokens=BASELINE_TOKENS))
                 seconds = 1 / responses[-1].generation_tps
             case _:
-                batch = mlx_lm.batch_generate(model, tokenizer, [prompt[:4]] * MANY, max_tokens=THEIR_TOKENS)
+                batch = mlx_lm.batch_generate(model, tokenizer, [prompt[:4]] * BATCH_SIZE, max_tokens=BASELINE_TOKENS)
                 seconds = 1 / batch.stats.generation_tps
         print(seconds, flush=True)
 
 
-def launched(folder: str) -> None:
+def run_mlx_launch_rank(model_dir: str) -> None:
     """Run one tensor-parallel rank under `mlx.launch`. Rank 0 prints seconds per token."""
     import mlx.core as mx
     import mlx_lm
     from mlx_lm.utils import sharded_load
 
     group = mx.distributed.init()
-    model, tokenizer = sharded_load(folder, tensor_group=group)
-    responses = list(mlx_lm.stream_generate(model, tokenizer, [1, 2, 3, 4], max_tokens=THEIR_TOKENS))
+    model, tokenizer = sharded_load(model_dir, tensor_group=group)
+    responses = list(mlx_lm.stream_generate(model, tokenizer, [1, 2, 3, 4], max_tokens=BASELINE_TOKENS))
     if group.rank() == 0:
         print(1 / responses[-1].generation_tps, flush=True)
 
 
-def under_their_launcher(folder: Path, ranks: int) -> float:
+def time_mlx_launch(model_dir: Path, ranks: int) -> float:
     """Return seconds per token for tensor-parallel mlx_lm under `mlx.launch`."""
-    program = [sys.executable, "-m", "bench.inference", "rank", str(folder)]
+    program = [sys.executable, "-m", "bench.inference", "rank", str(model_dir)]
     launcher = Path(sys.executable).with_name("mlx.launch")
     command = [str(launcher), "-n", str(ranks), "--backend", "ring", "-p", str(free_port()), "--cwd", str(Path.cwd())]
     process = subprocess.run([*command, "--", *program], check=True, capture_output=True, text=True, timeout=600)
     return float(process.stdout.split()[-1])
 
 
-def gaps(runner: Runner) -> list[float]:
+def time_decode_during_prefill(runner: BenchRunner) -> list[float]:
     """Return one request's inter-token latencies, in seconds, while a long prompt is prefilled."""
-    decode_id = runner.ask(32, 4000)
-    runner.lead.until_tokens(8)
-    prefill_id = runner.ask(LONG, 1)
+    decode_id = runner.submit(32, 4000)
+    runner.rank0.until_tokens(8)
+    prefill_id = runner.submit(LONG_PROMPT_WORDS, 1)
     timestamps: list[float] = []
-    while not isinstance(report := runner.lead.next(600), Done):
+    while not isinstance(report := runner.rank0.next(600), Done):
         if isinstance(report, Step) and any(text.task_id == decode_id and text.tokens for text in report.texts):
             timestamps.append(time.perf_counter())
     assert report.task_id == prefill_id
@@ -170,7 +177,7 @@ def gaps(runner: Runner) -> list[float]:
 
 
 @contextmanager
-def on_one_core() -> Iterator[None]:
+def pin_to_one_core() -> Iterator[None]:
     """Permanently pin processes started inside the block to one core (Linux only)."""
     if sys.platform != "linux":
         yield
@@ -183,9 +190,9 @@ def on_one_core() -> Iterator[None]:
         os.sched_setaffinity(0, allowed)
 
 
-def in_parts(folder: Path, cache: Path) -> list[Row]:
+def measure_sharding(model_dir: Path, cache: Path) -> list[Measurement]:
     """Compare a two-rank pipeline with one single-core runner, and three tensor ranks with `mlx.launch`."""
-    rows = list[Row]()
+    rows = list[Measurement]()
     # Without OpenBLAS, time grows linearly with batch size. Rank 0 has the LM head, which costs about four layers.
     no_blas = {"precision": "stored", "has_blas": False}
     for prefix, streams, options, boundaries, threshold in (
@@ -195,67 +202,84 @@ def in_parts(folder: Path, cache: Path) -> list[Row]:
         ("quantized, without OpenBLAS, ", 4, no_blas, (0, 14, LAYERS), 1.4),
     ):
         with ExitStack() as stack:
-            with on_one_core():
-                single = Runner(stack, folder, cache, **options)
-            pipeline = Runner(stack, folder, cache, ranks=2, borders=boundaries, **options)
-            rounds = [(single.writes(streams), pipeline.writes(streams)) for _ in range(ROUNDS)]
+            with pin_to_one_core():
+                single = BenchRunner(stack, model_dir, cache, **options)
+            pipeline = BenchRunner(stack, model_dir, cache, ranks=2, boundaries=boundaries, **options)
+            rounds = [(single.time_decode(streams), pipeline.time_decode(streams)) for _ in range(ROUNDS)]
         single_seconds, pipeline_seconds = map(list, zip(*rounds, strict=True))
         label = f"{prefix}batch {streams}, two single-core ranks / one"
-        rows.append(Row(label, ratio(single_seconds, pipeline_seconds), threshold, spread=spread(single_seconds)))
+        rows.append(
+            Measurement(
+                label, median_ratio(single_seconds, pipeline_seconds), threshold, spread=relative_spread(single_seconds)
+            )
+        )
         if options:
             rows.append(
-                Row(f"{prefix}batch {streams}, one core, tokens/s", 1 / statistics.median(single_seconds), unit="1/s")
+                Measurement(
+                    f"{prefix}batch {streams}, one core, tokens/s", 1 / statistics.median(single_seconds), unit="1/s"
+                )
             )
-    baseline = under_their_launcher(folder, ranks=3)
+    baseline = time_mlx_launch(model_dir, ranks=3)
     with ExitStack() as stack:
-        tensor = baseline / Runner(stack, folder, cache, ranks=3, strategy="tensor").writes()
-    return [*rows, Row("tensor 3, exo / mlx.launch", tensor)]
+        tensor = baseline / BenchRunner(stack, model_dir, cache, ranks=3, strategy="tensor").time_decode()
+    return [*rows, Measurement("tensor 3, exo / mlx.launch", tensor)]
 
 
-def run() -> list[Row]:
+def run() -> list[Measurement]:
     """Run the prefill, decode, batching and sharding benchmarks on the CPU."""
-    threads = threads_for(cores(), 1)
+    threads = threads_per_runner(usable_cpu_count(), 1)
     with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
         cache = Path(temp_dir)
-        model_dir = endless(cache)
+        model_dir = make_model_without_eos(cache)
         # Stock mlx_lm, without exo's OpenBLAS.
-        with asked("bench.inference", "baseline", model_dir) as (_, query_worker):
-            runner = Runner(stack, model_dir, cache, threads=threads)
+        with spawn_worker("bench.inference", "baseline", model_dir) as (_, query_worker):
+            runner = BenchRunner(stack, model_dir, cache, threads=threads)
             rounds = [
                 (
-                    runner.reads(),
+                    runner.time_prefill(),
                     *query_worker("prefill"),
-                    runner.writes(),
+                    runner.time_decode(),
                     *query_worker("decode"),
-                    runner.writes(MANY),
+                    runner.time_decode(BATCH_SIZE),
                     *query_worker("batch"),
                 )
                 for _ in range(ROUNDS)
             ]
         prefill, base_prefill, decode, base_decode, batch, base_batch = map(list, zip(*rounds, strict=True))
-        end_to_end = [(runner.answers(), runner.answers(MANY)) for _ in range(ROUNDS)]
-        gaps_seconds = sorted(gaps(runner))
-        runner.lead.close()
-        sharding_rows = in_parts(model_dir, cache)
+        end_to_end = [(runner.time_end_to_end(), runner.time_end_to_end(BATCH_SIZE)) for _ in range(ROUNDS)]
+        gaps_seconds = sorted(time_decode_during_prefill(runner))
+        runner.rank0.close()
+        sharding_rows = measure_sharding(model_dir, cache)
     single_total, batch_total = map(list, zip(*end_to_end, strict=True))
     median = statistics.median(gaps_seconds)
     return [
-        Row("prefill, exo / stock mlx_lm", ratio(base_prefill, prefill), 10, spread=spread(base_prefill)),
-        Row("one stream, exo / stock mlx_lm", ratio(base_decode, decode), 2, spread=spread(base_decode)),
-        Row("eight streams, exo / stock mlx_lm", ratio(base_batch, batch), 8, spread=spread(base_batch)),
-        Row("eight chats / one, including prefill", ratio(single_total, batch_total), 4.5, spread=spread(single_total)),
-        Row(
+        Measurement(
+            "prefill, exo / stock mlx_lm", median_ratio(base_prefill, prefill), 10, spread=relative_spread(base_prefill)
+        ),
+        Measurement(
+            "one stream, exo / stock mlx_lm", median_ratio(base_decode, decode), 2, spread=relative_spread(base_decode)
+        ),
+        Measurement(
+            "eight streams, exo / stock mlx_lm", median_ratio(base_batch, batch), 8, spread=relative_spread(base_batch)
+        ),
+        Measurement(
+            "eight chats / one, including prefill",
+            median_ratio(single_total, batch_total),
+            4.5,
+            spread=relative_spread(single_total),
+        ),
+        Measurement(
             "token latency during prefill, p99 / median",
             gaps_seconds[int(0.99 * len(gaps_seconds))] / median,
             3,
             at_least=False,
         ),
         *sharding_rows,
-        Row("prefill, tokens/s", 1 / statistics.median(prefill), unit="1/s"),
-        Row("one stream, tokens/s", 1 / statistics.median(decode), unit="1/s"),
-        Row("eight streams, tokens/s", 1 / statistics.median(batch), unit="1/s"),
+        Measurement("prefill, tokens/s", 1 / statistics.median(prefill), unit="1/s"),
+        Measurement("one stream, tokens/s", 1 / statistics.median(decode), unit="1/s"),
+        Measurement("eight streams, tokens/s", 1 / statistics.median(batch), unit="1/s"),
     ]
 
 
 if __name__ == "__main__":
-    {"baseline": theirs, "rank": launched}[sys.argv[1]](sys.argv[2])
+    {"baseline": run_mlx_lm_worker, "rank": run_mlx_launch_rank}[sys.argv[1]](sys.argv[2])

@@ -18,53 +18,53 @@ from typing import Any
 
 import psutil
 
-from bench.measure import Row, asked, ratio, spread
-from exo_cli.engine.probe import threads_for
+from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
+from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done
-from exo_cli.engine.system.resources import cores
+from exo_cli.engine.system.resources import usable_cpu_count
 from tests.engine.inference.llamacpp_env import FOLDER
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import Child
 
-ROUNDS, TOKENS, MANY, CONTEXT = 5, 64, 8, 4096
-KINDS = {"prefill": (1, 400, 1), "decode": (1, 0, TOKENS), "batch": (MANY, 0, TOKENS)}
+ROUNDS, TOKENS, BATCH_SIZE, CONTEXT = 5, 64, 8, 4096
+WORKLOADS = {"prefill": (1, 400, 1), "decode": (1, 0, TOKENS), "batch": (BATCH_SIZE, 0, TOKENS)}
 """(concurrent requests, padding words per prompt, max tokens) for each workload."""
 
 
-def questions(kind: str, number: int) -> list[str]:
+def make_prompts(workload: str, round_index: int) -> list[str]:
     """Build unique prompts that produce long completions."""
-    count, words, _ = KINDS[kind]
+    count, words, _ = WORKLOADS[workload]
     # The unique part comes first, to avoid prefix cache hits.
-    return [f"{number} ships and {index} birds: tell a long story. {'word ' * words}" for index in range(count)]
+    return [f"{round_index} ships and {index} birds: tell a long story. {'word ' * words}" for index in range(count)]
 
 
-def ours(child: Child, kind: str, number: int) -> float:
+def time_runner(child: Child, workload: str, round_index: int) -> float:
     """Return the seconds an exo runner takes to complete one round of a workload."""
     start = time.perf_counter()
-    for index, text in enumerate(questions(kind, number)):
-        child.ask(f"{kind}-{number}-{index}", text, temperature=0, max_tokens=KINDS[kind][2])
-    for _ in range(KINDS[kind][0]):
+    for index, text in enumerate(make_prompts(workload, round_index)):
+        child.ask(f"{workload}-{round_index}-{index}", text, temperature=0, max_tokens=WORKLOADS[workload][2])
+    for _ in range(WORKLOADS[workload][0]):
         assert child.until(lambda report: isinstance(report, Done), 600).reason != "error"
     return time.perf_counter() - start
 
 
-def a_server(threads: int) -> Any:
+def start_llamacpp_server(threads: int) -> Any:
     """Start llama.cpp's server with the test model and the same slot count as exo's engine."""
     import xllamacpp
 
     params = xllamacpp.CommonParams()
     params.model.path = str(gguf_file())
-    params.n_ctx, params.n_parallel, params.kv_unified = CONTEXT, MANY, True
+    params.n_ctx, params.n_parallel, params.kv_unified = CONTEXT, BATCH_SIZE, True
     params.cpuparams.n_threads = params.cpuparams_batch.n_threads = threads
     return xllamacpp.Server(params)
 
 
-def theirs(threads: int) -> None:
+def run_llamacpp_worker(threads: int) -> None:
     """Print llama.cpp's time for each `WORKLOAD ROUND` line on stdin. Runs in a subprocess."""
-    server = a_server(threads)
+    server = start_llamacpp_server(threads)
 
-    def ask(text: str, tokens: int) -> None:
+    def complete(text: str, tokens: int) -> None:
         messages = [{"role": "user", "content": text}]
         server.handle_chat_completions({"messages": messages, "max_tokens": tokens, "temperature": 0})
 
@@ -72,8 +72,8 @@ def theirs(threads: int) -> None:
         workload, round_index = line.split()
         start = time.perf_counter()
         clients = [
-            threading.Thread(target=ask, args=(text, KINDS[workload][2]))
-            for text in questions(workload, int(round_index))
+            threading.Thread(target=complete, args=(text, WORKLOADS[workload][2]))
+            for text in make_prompts(workload, int(round_index))
         ]
         for client in clients:
             client.start()
@@ -82,9 +82,9 @@ def theirs(threads: int) -> None:
         print(time.perf_counter() - start, flush=True)
 
 
-def run() -> list[Row]:
+def run() -> list[Measurement]:
     """Measure the llamacpp engine's speed and memory use on the CPU."""
-    threads = threads_for(cores(), 1)
+    threads = threads_per_runner(usable_cpu_count(), 1)
     timings: dict[tuple[str, str], list[float]] = {}
     with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
         cache = Path(temp_dir)
@@ -93,35 +93,40 @@ def run() -> list[Row]:
         for engine, child in (("mlx", mlx_runner), ("llamacpp", llamacpp_runner)):
             child.make_ready(engine, model=gguf_file(), threads=threads, layers=LAYERS, context=CONTEXT)
         environment = {**os.environ, "PYTHONPATH": str(FOLDER)}
-        pid, query_worker = stack.enter_context(asked("bench.llamacpp", threads, environment=environment))
+        pid, query_worker = stack.enter_context(spawn_worker("bench.llamacpp", threads, environment=environment))
         # Run the mlx engine separately: it would evict the next measurement's data from the CPU caches.
         llamacpp_sides = {
-            "exo": partial(ours, llamacpp_runner),
+            "exo": partial(time_runner, llamacpp_runner),
             "baseline": lambda workload, round_index: query_worker(f"{workload} {round_index}")[0],
         }
-        for sides in (llamacpp_sides, {"mlx": partial(ours, mlx_runner)}):
-            for round_index, workload, side in product(range(ROUNDS + 1), KINDS, sides):
+        for sides in (llamacpp_sides, {"mlx": partial(time_runner, mlx_runner)}):
+            for round_index, workload, side in product(range(ROUNDS + 1), WORKLOADS, sides):
                 seconds = sides[side](workload, round_index)
                 if round_index:
                     timings.setdefault((side, workload), []).append(seconds)
         memory = [psutil.Process(process_id).memory_info().rss for process_id in (llamacpp_runner.pid, pid)]
 
-    def row(what: str, kind: str, bar: float) -> Row:
-        baseline = timings["baseline", kind]
-        return Row(f"{what}, exo / llama.cpp", ratio(baseline, timings["exo", kind]), bar, spread=spread(baseline))
+    def compare(label: str, workload: str, threshold: float) -> Measurement:
+        baseline = timings["baseline", workload]
+        return Measurement(
+            f"{label}, exo / llama.cpp",
+            median_ratio(baseline, timings["exo", workload]),
+            threshold,
+            spread=relative_spread(baseline),
+        )
 
     return [
-        row("prefill", "prefill", 0.9),
-        row("one stream", "decode", 0.9),
-        row("eight streams", "batch", 0.85),
-        Row("memory, exo / llama.cpp", memory[0] / memory[1], 1.5, at_least=False),
+        compare("prefill", "prefill", 0.9),
+        compare("one stream", "decode", 0.9),
+        compare("eight streams", "batch", 0.85),
+        Measurement("memory, exo / llama.cpp", memory[0] / memory[1], 1.5, at_least=False),
         *(
-            Row(f"{workload}, llamacpp / mlx", ratio(timings["mlx", workload], timings["exo", workload]))
-            for workload in KINDS
+            Measurement(f"{workload}, llamacpp / mlx", median_ratio(timings["mlx", workload], timings["exo", workload]))
+            for workload in WORKLOADS
         ),
-        Row("one stream, seconds", statistics.median(timings["exo", "decode"]), unit="s"),
+        Measurement("one stream, seconds", statistics.median(timings["exo", "decode"]), unit="s"),
     ]
 
 
 if __name__ == "__main__":
-    theirs(int(sys.argv[1]))
+    run_llamacpp_worker(int(sys.argv[1]))

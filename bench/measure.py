@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 ROUNDS = 5
-NOISY = 0.15
+MAX_SPREAD = 0.15
 
 
-class Row(NamedTuple):
+class Measurement(NamedTuple):
     """A benchmark result. The field names are the keys in bench/results/*.json.
 
     `what` is the label and `bar` the pass threshold: a minimum if `at_least`, otherwise a maximum. `spread` is the
@@ -30,18 +30,18 @@ class Row(NamedTuple):
     def verdict(self) -> str:
         if self.bar is None:
             return ""
-        if self.spread > NOISY:
+        if self.spread > MAX_SPREAD:
             return "noisy"
         return "holds" if (self.value >= self.bar) == self.at_least or self.value == self.bar else "MISSED"
 
 
-def interleaved(
-    work: Mapping[str, Callable[[], object]], rounds: int = ROUNDS, clock: Callable[[], float] = time.process_time
+def time_interleaved(
+    workloads: Mapping[str, Callable[[], object]], rounds: int = ROUNDS, clock: Callable[[], float] = time.process_time
 ) -> dict[str, list[float]]:
     """Time the workloads in alternation after one warmup round. Return seconds per round (CPU time by default)."""
-    timings: dict[str, list[float]] = {name: [] for name in work}
+    timings: dict[str, list[float]] = {name: [] for name in workloads}
     for round_index in range(rounds + 1):
-        for name, run in work.items():
+        for name, run in workloads.items():
             start = clock()
             run()
             if round_index:
@@ -50,7 +50,7 @@ def interleaved(
 
 
 @contextmanager
-def asked(
+def spawn_worker(
     module: str, *args: object, environment: Mapping[str, str] | None = None
 ) -> Iterator[tuple[int, Callable[[str], list[float]]]]:
     """Run a module as a subprocess. Yield its PID and a function that sends a line and reads back a line of numbers."""
@@ -61,20 +61,20 @@ def asked(
         assert process.stdin is not None
         assert process.stdout is not None
 
-        def ask(line: str) -> list[float]:
+        def query(line: str) -> list[float]:
             process.stdin.write(f"{line}\n")
             process.stdin.flush()
             return [float(value) for value in process.stdout.readline().split()]
 
-        yield process.pid, ask
+        yield process.pid, query
         process.stdin.close()
 
 
-def ratio(floor: list[float], other: list[float]) -> float:
+def median_ratio(numerators: list[float], denominators: list[float]) -> float:
     """Return the median of the pairwise ratios of two series."""
-    return statistics.median(a / b for a, b in zip(floor, other, strict=True))
+    return statistics.median(a / b for a, b in zip(numerators, denominators, strict=True))
 
 
-def spread(taken: list[float]) -> float:
+def relative_spread(samples: list[float]) -> float:
     """Return the range of the samples as a fraction of their median."""
-    return (max(taken) - min(taken)) / statistics.median(taken)
+    return (max(samples) - min(samples)) / statistics.median(samples)

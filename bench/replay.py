@@ -10,11 +10,11 @@ from datetime import timedelta
 from itertools import count
 from pathlib import Path
 
-from bench.measure import Row, interleaved, ratio, spread
-from bench.synthetic_logs import BEGAN, events_of, instance_of, write
+from bench.measure import Measurement, median_ratio, relative_spread, time_interleaved
+from bench.synthetic_logs import START_TIME, generate_events, make_instance, write_segments
 from exo_cli.engine.core.events import By, Event, InstanceCreated, NodeJoined, Record, RunnerStatusUpdated, TermStarted
 from exo_cli.engine.core.protocol.log_format import decode_line, encode_record
-from exo_cli.engine.core.replay.fold import Fold
+from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.runners import (
     RunnerConnecting,
     RunnerIdle,
@@ -24,19 +24,19 @@ from exo_cli.engine.core.runners import (
     RunnerStatus,
 )
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
 
 EVENTS = 100_000
-LONG, SHORT = 1_000_000, 10_000
-ONE_FILE = Limits(segment_bytes=1 << 40)
-COMING_UP: tuple[RunnerStatus, ...] = (
+LONG_LOG_EVENTS, SHORT_LOG_EVENTS = 1_000_000, 10_000
+SINGLE_SEGMENT = LogLimits(segment_bytes=1 << 40)
+STARTUP_STATUSES: tuple[RunnerStatus, ...] = (
     RunnerIdle(),
     RunnerConnecting(),
     RunnerLoading(layers_loaded=5, total_layers=15),
 )
 # On Linux a child inherits its parent's maxrss, so read VmHWM instead.
-SIZE = """
+PEAK_RSS_SCRIPT = """
 import resource, sys
 from pathlib import Path
 from exo_cli.engine.replay import replay
@@ -48,27 +48,29 @@ else:
 """
 
 
-def all_up(n_runners: int) -> Iterator[Event]:
+def generate_runner_events(n_runners: int) -> Iterator[Event]:
     """Yield events for two-runner instances that start up, then alternate between running and ready forever."""
     yield TermStarted(master="n-0", cluster_id="c-bench")
     for number in range(2):
         facts = NodeFacts(name="n", version="1", memory_bytes=1 << 34, memory_available_bytes=1 << 33, cores=8)
         yield NodeJoined(node_id=f"n-{number}", facts=facts, incarnation=1)
-    instances = [instance_of(f"i-{number:012}", ["n-0", "n-1"]) for number in range(n_runners // 2)]
+    instances = [make_instance(f"i-{number:012}", ["n-0", "n-1"]) for number in range(n_runners // 2)]
     for instance in instances:
         yield InstanceCreated(instance=instance)
     runner_ids = [runner_id for instance in instances for runner_id in instance.runner_ids]
     for step in count():
-        status = COMING_UP[step] if step < len(COMING_UP) else (RunnerRunning() if step % 2 else RunnerReady())
+        status = (
+            STARTUP_STATUSES[step] if step < len(STARTUP_STATUSES) else (RunnerRunning() if step % 2 else RunnerReady())
+        )
         for runner_id in runner_ids:
             yield RunnerStatusUpdated(runner_id=runner_id, runner_status=status, attempt=1)
 
 
-def records_of(n_runners: int, n_events: int) -> list[Record]:
+def make_records(n_runners: int, n_events: int) -> list[Record]:
     """Build runner status records, round-tripped through the log encoding."""
     by, records = By(node="n-0"), list[Record]()
-    for index, event in zip(range(n_events), all_up(n_runners), strict=False):
-        at = BEGAN + timedelta(milliseconds=50 * index)
+    for index, event in zip(range(n_events), generate_runner_events(n_runners), strict=False):
+        at = START_TIME + timedelta(milliseconds=50 * index)
         line = encode_record(Record(index=index, term=1, at=at, by=by, cause=index - 1 if index else None, event=event))
         record = decode_line(line)
         assert isinstance(record, Record)
@@ -76,7 +78,7 @@ def records_of(n_runners: int, n_events: int) -> list[Record]:
     return records
 
 
-def decode_alone(path: Path) -> None:
+def decode_records(path: Path) -> None:
     """Parse each log record with pydantic without applying it, as the baseline for replay."""
     decode = Record.model_validate_json
     with path.open("rb") as file:
@@ -85,53 +87,61 @@ def decode_alone(path: Path) -> None:
                 decode(line[:-19] + b"}")
 
 
-def checked(path: Path) -> None:
+def replay_with_checks(path: Path) -> None:
     result = replay(str(path), check=True)
     assert result["exit_code"] == 0, "the benchmark log must pass all checks"
 
 
-def memory_bytes(path: Path) -> int:
+def measure_peak_rss(path: Path) -> int:
     """Return the peak RSS, in bytes, of a process that replays the log."""
-    process = subprocess.run([sys.executable, "-c", SIZE, str(path)], check=True, capture_output=True, text=True)
+    process = subprocess.run(
+        [sys.executable, "-c", PEAK_RSS_SCRIPT, str(path)], check=True, capture_output=True, text=True
+    )
     return int(process.stdout) * (1 if sys.platform == "darwin" else 1024)
 
 
-def against_decoding(folder: Path) -> Iterator[Row]:
-    [path] = write(folder / "one", events_of(EVENTS), ONE_FILE).iterdir()
+def measure_replay_throughput(directory: Path) -> Iterator[Measurement]:
+    [path] = write_segments(directory / "one", generate_events(EVENTS), SINGLE_SEGMENT).iterdir()
     work = {
-        "baseline": lambda: decode_alone(path),
+        "baseline": lambda: decode_records(path),
         "plain": lambda: replay(str(path)),
-        "checked": lambda: checked(path),
+        "checked": lambda: replay_with_checks(path),
     }
-    timings = interleaved(work)
-    noise = spread(timings["baseline"])
-    yield Row("replay / decoding alone", ratio(timings["baseline"], timings["plain"]), 0.5, spread=noise)
-    yield Row("replay --check / decoding alone", ratio(timings["baseline"], timings["checked"]), 0.3, spread=noise)
-    yield Row("replay, events/s", EVENTS / min(timings["plain"]), unit="1/s")
-    yield Row("replay --check, events/s", EVENTS / min(timings["checked"]), unit="1/s")
+    timings = time_interleaved(work)
+    noise = relative_spread(timings["baseline"])
+    yield Measurement("replay / decoding alone", median_ratio(timings["baseline"], timings["plain"]), 0.5, spread=noise)
+    yield Measurement(
+        "replay --check / decoding alone", median_ratio(timings["baseline"], timings["checked"]), 0.3, spread=noise
+    )
+    yield Measurement("replay, events/s", EVENTS / min(timings["plain"]), unit="1/s")
+    yield Measurement("replay --check, events/s", EVENTS / min(timings["checked"]), unit="1/s")
 
 
-def many_runners() -> Iterator[Row]:
+def measure_runner_scaling() -> Iterator[Measurement]:
     """Compare the per-event fold cost with 10 and 10,000 runners, excluding decoding."""
     for check, name in ((False, "fold an event"), (True, "fold and check an event")):
         work = {}
         for n_runners in (10, 10_000):
-            records = records_of(n_runners, 3 * n_runners + 40_000)
-            fold = Fold(check=check)
+            records = make_records(n_runners, 3 * n_runners + 40_000)
+            fold = LogFold(check=check)
             for record in records[:-20_000]:
                 fold.feed(record)
-            work[str(n_runners)] = _Again(fold, records[-20_000:])
-        timings = interleaved(work, rounds=7)
-        noise = spread(timings["10"])
-        yield Row(
-            f"{name}, 10,000 runners / 10", ratio(timings["10000"], timings["10"]), 2, at_least=False, spread=noise
+            work[str(n_runners)] = _RepeatedFold(fold, records[-20_000:])
+        timings = time_interleaved(work, rounds=7)
+        noise = relative_spread(timings["10"])
+        yield Measurement(
+            f"{name}, 10,000 runners / 10",
+            median_ratio(timings["10000"], timings["10"]),
+            2,
+            at_least=False,
+            spread=noise,
         )
 
 
-class _Again:
+class _RepeatedFold:
     """Feeds the same records to a fold on each call, rewinding only the log index."""
 
-    def __init__(self, fold: Fold, records: list[Record]) -> None:
+    def __init__(self, fold: LogFold, records: list[Record]) -> None:
         self.fold = fold
         self.records = records
 
@@ -141,51 +151,60 @@ class _Again:
             self.fold.feed(record)
 
 
-def memory(folder: Path) -> Iterator[Row]:
-    small = memory_bytes(write(folder / "short", events_of(SHORT)))
-    large = memory_bytes(folder / "long")
-    yield Row("replay memory, 1 M events / 10 k", large / small, 1.2, at_least=False)
-    yield Row("replay memory, 1 M events", large / 2**20, unit="MiB")
+def measure_memory_scaling(directory: Path) -> Iterator[Measurement]:
+    small = measure_peak_rss(write_segments(directory / "short", generate_events(SHORT_LOG_EVENTS)))
+    large = measure_peak_rss(directory / "long")
+    yield Measurement("replay memory, 1 M events / 10 k", large / small, 1.2, at_least=False)
+    yield Measurement("replay memory, 1 M events", large / 2**20, unit="MiB")
 
 
-def questions(folder: Path) -> Iterator[Row]:
+def measure_queries(directory: Path) -> Iterator[Measurement]:
     """Measure query latency on a million events: without a sidecar index, while building it, and with it."""
-    log_dir = str(folder / "long")
-    for segment in (folder / "long").iterdir():
+    log_dir = str(directory / "long")
+    for segment in (directory / "long").iterdir():
         os.utime(segment, (0, 0))  # a recently modified log gets no sidecar
-    serial_seconds = seconds_of(lambda: replay(log_dir, at=LONG - 1))  # a target index forces a single-process fold
-    yield Row("serial fold of 1 M events", serial_seconds, unit="s")
-    parallel_seconds = seconds_of(lambda: replay(log_dir))
-    yield Row("parallel fold of 1 M events", parallel_seconds, unit="s")
+    serial_seconds = time_call(
+        lambda: replay(log_dir, at=LONG_LOG_EVENTS - 1)
+    )  # a target index forces a single-process fold
+    yield Measurement("serial fold of 1 M events", serial_seconds, unit="s")
+    parallel_seconds = time_call(lambda: replay(log_dir))
+    yield Measurement("parallel fold of 1 M events", parallel_seconds, unit="s")
     if (os.cpu_count() or 1) > 1:
-        yield Row("serial / parallel", serial_seconds / parallel_seconds, 1.5)
-    yield Row("--check of 1 M events", seconds_of(lambda: replay(log_dir, check=True)), unit="s")
-    item = replay(log_dir, at=LONG // 2)["item"]
+        yield Measurement("serial / parallel", serial_seconds / parallel_seconds, 1.5)
+    yield Measurement("--check of 1 M events", time_call(lambda: replay(log_dir, check=True)), unit="s")
+    item = replay(log_dir, at=LONG_LOG_EVENTS // 2)["item"]
     assert isinstance(item, dict)
     runner = next(iter(item["state"]["runners"]))
 
-    def ask(*args: str) -> float:
+    def time_query(*args: str) -> float:
         command = [sys.executable, "-m", "exo_cli", "replay", log_dir, *args]
-        environment = {**os.environ, "EXO_HOME": str(folder / "home")}
-        return seconds_of(lambda: subprocess.run(command, check=True, capture_output=True, env=environment))
+        environment = {**os.environ, "EXO_HOME": str(directory / "home")}
+        return time_call(lambda: subprocess.run(command, check=True, capture_output=True, env=environment))
 
-    yield Row("first query, building the sidecar", ask("--at", "5"), unit="s")
-    queries = {"--at": ("--at", str(LONG // 2)), "--explain": ("--explain", runner)}
-    queries["--why"] = ("--at", str(LONG // 2), "--why", runner)
+    yield Measurement("first query, building the sidecar", time_query("--at", "5"), unit="s")
+    queries = {"--at": ("--at", str(LONG_LOG_EVENTS // 2)), "--explain": ("--explain", runner)}
+    queries["--why"] = ("--at", str(LONG_LOG_EVENTS // 2), "--why", runner)
     for name, args in queries.items():
-        yield Row(f"{name} with the sidecar, whole process", min(ask(*args) for _ in range(3)), 1, False, unit="s")
+        yield Measurement(
+            f"{name} with the sidecar, whole process", min(time_query(*args) for _ in range(3)), 1, False, unit="s"
+        )
 
 
-def seconds_of(work: Callable[[], object]) -> float:
+def time_call(work: Callable[[], object]) -> float:
     """Return the wall time of a call in seconds."""
     start = time.monotonic()
     work()
     return time.monotonic() - start
 
 
-def run() -> list[Row]:
+def run() -> list[Measurement]:
     """Run all replay benchmarks."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        write(directory / "long", events_of(LONG))
-        return [*against_decoding(directory), *many_runners(), *memory(directory), *questions(directory)]
+        write_segments(directory / "long", generate_events(LONG_LOG_EVENTS))
+        return [
+            *measure_replay_throughput(directory),
+            *measure_runner_scaling(),
+            *measure_memory_scaling(directory),
+            *measure_queries(directory),
+        ]

@@ -21,30 +21,30 @@ from typing import NamedTuple
 
 import psutil
 
-from bench.inference import endless
-from bench.llamacpp import a_server
-from bench.measure import Row, ratio, spread
-from exo_cli.engine.probe import threads_for
+from bench.inference import make_model_without_eos
+from bench.llamacpp import start_llamacpp_server
+from bench.measure import Measurement, median_ratio, relative_spread
+from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.system.resources import cores
+from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import Home, free_port, wait_until
 from tests.engine.inference.llamacpp_env import FOLDER
 from tests.engine.inference.smollm import gguf_file
 
 ROUNDS, TOKENS, TOKEN = 20, 2000, "word"
-SAID = [{"role": "user", "content": "hi"}]
+MESSAGES = [{"role": "user", "content": "hi"}]
 CLIENTS, MODEL_ROUNDS, MODEL_TOKENS = (1, 4, 8, 16), 9, 16
-WAIT_SECONDS = 600
+TIMEOUT_SECONDS = 600
 
 
-def connected(port: int) -> http.client.HTTPConnection:
+def open_connection(port: int) -> http.client.HTTPConnection:
     """Open an HTTP connection to a local port."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_SECONDS)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)
     connection.connect()
     return connection
 
 
-def streamed(connection: http.client.HTTPConnection, **params: object) -> Iterator[str]:
+def stream_http_chat(connection: http.client.HTTPConnection, **params: object) -> Iterator[str]:
     """Send a streaming chat completion request and yield its text deltas."""
     headers = {"content-type": "application/json"}
     connection.request("POST", "/v1/chat/completions", json.dumps({"stream": True, **params}), headers)
@@ -57,7 +57,7 @@ def streamed(connection: http.client.HTTPConnection, **params: object) -> Iterat
 
 
 @contextmanager
-def serving(home: Home) -> Iterator[tuple[int, int]]:
+def start_exo_serve(home: Home) -> Iterator[tuple[int, int]]:
     """Start `exo serve` for a node and yield its port and PID."""
     server = home.begin("serve", "--listen", "127.0.0.1:0")
     url = wait_until(lambda: server.err.partition("/v1")[0] if "/v1" in server.err else "", "its address", 30)
@@ -67,66 +67,68 @@ def serving(home: Home) -> Iterator[tuple[int, int]]:
 # HTTP overhead.
 
 
-def through_socket(home: Home) -> Iterator[str]:
+def stream_rpc_chat(home: Home) -> Iterator[str]:
     """Send a chat request over the node's RPC socket and yield its text deltas."""
     with home.client() as client:
-        for event in client.stream("chat", model="m", messages=SAID, sampling={"max_tokens": TOKENS}):
+        for event in client.stream("chat", model="m", messages=MESSAGES, sampling={"max_tokens": TOKENS}):
             yield event["text"] if event["type"] == "chunk" else ""
 
 
-def timed(pieces: Iterator[str]) -> tuple[float, float]:
+def time_stream(chunks: Iterator[str]) -> tuple[float, float]:
     """Return the time to first token and the mean time per token, in seconds. A chunk may hold several tokens."""
     start = time.perf_counter()
-    text = next(chunk for chunk in pieces if chunk)
+    text = next(chunk for chunk in chunks if chunk)
     ttft = time.perf_counter() - start
-    text += "".join(pieces)
+    text += "".join(chunks)
     assert text == TOKEN * TOKENS
     return ttft, (time.perf_counter() - start) / TOKENS
 
 
-def beside_the_socket(home: Home, folder: Path) -> list[Row]:
+def compare_with_rpc(home: Home, folder: Path) -> list[Measurement]:
     """Measure the overhead of HTTP relative to the RPC socket."""
     home.start()
     script = folder / "script"
     script.write_text(f"repeat forever token {TOKEN}\n")
     home.place("m", script)
-    with serving(home) as (port, _):
+    with start_exo_serve(home) as (port, _):
         transports = (
-            lambda: through_socket(home),
-            lambda: streamed(connected(port), model="m", messages=SAID, max_tokens=TOKENS),
+            lambda: stream_rpc_chat(home),
+            lambda: stream_http_chat(open_connection(port), model="m", messages=MESSAGES, max_tokens=TOKENS),
         )
-        rounds = [[timed(transport()) for transport in transports] for _ in range(ROUNDS + 1)][1:]
+        rounds = [[time_stream(transport()) for transport in transports] for _ in range(ROUNDS + 1)][1:]
     (socket_ttft, socket_tpot), (http_ttft, http_tpot) = (
         zip(*(sample[transport] for sample in rounds), strict=True) for transport in range(2)
     )
-    speed_ratio = ratio([*socket_tpot], [*http_tpot])
+    speed_ratio = median_ratio([*socket_tpot], [*http_tpot])
     return [
-        Row("first token, socket", 1000 * statistics.median(socket_ttft), unit="ms"),
-        Row("first token, exo serve", 1000 * statistics.median(http_ttft), unit="ms"),
-        Row("tokens/s, socket", 1 / statistics.median(socket_tpot), unit="1/s"),
-        Row("tokens/s, exo serve", 1 / statistics.median(http_tpot), unit="1/s"),
-        Row("tokens/s, exo serve / socket", speed_ratio, 0.8, spread=spread([*socket_tpot])),
+        Measurement("first token, socket", 1000 * statistics.median(socket_ttft), unit="ms"),
+        Measurement("first token, exo serve", 1000 * statistics.median(http_ttft), unit="ms"),
+        Measurement("tokens/s, socket", 1 / statistics.median(socket_tpot), unit="1/s"),
+        Measurement("tokens/s, exo serve", 1 / statistics.median(http_tpot), unit="1/s"),
+        Measurement("tokens/s, exo serve / socket", speed_ratio, 0.8, spread=relative_spread([*socket_tpot])),
     ]
 
 
 # Comparison with other servers.
 
 
-class Server(NamedTuple):
+class BenchServer(NamedTuple):
     """A server under test: its port, its name for the test model, and its processes."""
 
     port: int
     model: str
     pids: tuple[int, ...]
 
-    def answers(self, count: int, number: int) -> tuple[float, list[float]]:
+    def time_concurrent_chats(self, count: int, round_index: int) -> tuple[float, list[float]]:
         """Run `count` clients with unique prompts. Return seconds per token and each client's time to first token."""
 
-        def ask(connection: http.client.HTTPConnection) -> float:
-            text = f"{number} ships and {connections.index(connection)} birds: tell a long story."
+        def run_client(connection: http.client.HTTPConnection) -> float:
+            text = f"{round_index} ships and {connections.index(connection)} birds: tell a long story."
             messages = [{"role": "user", "content": text}]
             start = time.perf_counter()
-            chunks = streamed(connection, model=self.model, messages=messages, max_tokens=MODEL_TOKENS, temperature=0)
+            chunks = stream_http_chat(
+                connection, model=self.model, messages=messages, max_tokens=MODEL_TOKENS, temperature=0
+            )
             next(chunk for chunk in chunks if chunk)
             ttft = time.perf_counter() - start
             for _ in chunks:
@@ -134,10 +136,10 @@ class Server(NamedTuple):
             return ttft
 
         # Connect sequentially: mlx_lm.server has a listen backlog of five and drops the rest.
-        connections = [connected(self.port) for _ in range(count)]
+        connections = [open_connection(self.port) for _ in range(count)]
         start = time.perf_counter()
         with ThreadPoolExecutor(count) as clients:
-            ttfts = [*clients.map(ask, connections)]
+            ttfts = [*clients.map(run_client, connections)]
         return (time.perf_counter() - start) / (count * MODEL_TOKENS), ttfts
 
     @property
@@ -150,30 +152,30 @@ class Server(NamedTuple):
         return sum(process.memory_info().rss for process in by_pid.values())
 
 
-def widened(folder: Path) -> Path:
+def convert_to_float32(model_dir: Path) -> Path:
     """Convert a model to float32, exo's CPU compute dtype, because mlx_lm computes in the stored dtype."""
-    output_dir = folder.with_name("wide")
-    args = ("--hf-path", folder, "--mlx-path", output_dir, "--dequantize", "--dtype", "float32")
+    output_dir = model_dir.with_name("wide")
+    args = ("--hf-path", model_dir, "--mlx-path", output_dir, "--dequantize", "--dtype", "float32")
     subprocess.run([sys.executable, "-m", "mlx_lm", "convert", *args], check=True, capture_output=True)
     return output_dir
 
 
 @contextmanager
-def mlx_lm_server(folder: Path, cache: Path) -> Iterator[Server]:
+def spawn_mlx_lm_server(folder: Path, cache: Path) -> Iterator[BenchServer]:
     """Run `mlx_lm.server` with the same BLAS and thread count as exo's runners."""
     port = free_port()
     command = [sys.executable, "-m", "mlx_lm", "server", "--model", str(folder), "--port", str(port)]
-    environment = os.environ | blas_environment(cache, threads_for(cores(), 1))
+    environment = os.environ | blas_environment(cache, threads_per_runner(usable_cpu_count(), 1))
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
-            server = Server(port, "default_model", (process.pid,))
-            wait_until(lambda: _answers(port), "mlx_lm.server", 60)
+            server = BenchServer(port, "default_model", (process.pid,))
+            wait_until(lambda: _is_server_ready(port), "mlx_lm.server", 60)
             yield server
         finally:
             process.terminate()
 
 
-def _answers(port: int) -> bool:
+def _is_server_ready(port: int) -> bool:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     try:
         connection.request("GET", "/v1/models")
@@ -185,7 +187,7 @@ def _answers(port: int) -> bool:
 
 
 @contextmanager
-def llamacpp_server(threads: int) -> Iterator[Server]:
+def spawn_llamacpp_server(threads: int) -> Iterator[BenchServer]:
     """Run llama.cpp's server in a subprocess, with the same slot count as exo's engine."""
     command = [sys.executable, "-m", "bench.serve", str(threads)]
     environment = os.environ | {"PYTHONPATH": str(FOLDER)}
@@ -195,33 +197,35 @@ def llamacpp_server(threads: int) -> Iterator[Server]:
         assert process.stdin is not None
         assert process.stdout is not None
         port = next(int(line.rpartition(":")[2]) for line in process.stdout if line.startswith("http://"))
-        yield Server(port, "any", (process.pid,))
+        yield BenchServer(port, "any", (process.pid,))
         process.stdin.close()
 
 
-def answer_with_llamacpp(threads: int) -> None:
+def run_llamacpp_worker(threads: int) -> None:
     """Start llama.cpp's server, print its address, and serve until stdin closes."""
-    server = a_server(threads)
+    server = start_llamacpp_server(threads)
     print(server.listening_address, flush=True)
     sys.stdin.read()
 
 
-def beside_mlx_lm(home: Home, folder: Path) -> list[Row]:
+def compare_with_mlx_lm(home: Home, folder: Path) -> list[Measurement]:
     """Compare `exo serve` with `mlx_lm.server` on the same weights."""
-    model = endless(folder)
-    return _beside(home, "mlx_lm.server", mlx_lm_server(widened(model), folder), model=str(model), engine="mlx")
+    model = make_model_without_eos(folder)
+    return _compare_servers(
+        home, "mlx_lm.server", spawn_mlx_lm_server(convert_to_float32(model), folder), model=str(model), engine="mlx"
+    )
 
 
-def beside_llamacpp(home: Home, _folder: Path) -> list[Row]:
+def compare_with_llamacpp(home: Home, _folder: Path) -> list[Measurement]:
     """Compare `exo serve` with llama.cpp's server on the same GGUF file, if the library is installed."""
     if not FOLDER.is_dir():
         return []
     home.environment["PYTHONPATH"] = str(FOLDER)
-    baseline = llamacpp_server(threads_for(cores(), 1))
-    return _beside(home, "llama.cpp's server", baseline, model=str(gguf_file()), engine="llamacpp")
+    baseline = spawn_llamacpp_server(threads_per_runner(usable_cpu_count(), 1))
+    return _compare_servers(home, "llama.cpp's server", baseline, model=str(gguf_file()), engine="llamacpp")
 
 
-def placed(home: Home, **placement: str) -> str:
+def place_and_wait(home: Home, **placement: str) -> str:
     """Place a model, wait until it is ready, and return its name."""
     with home.client() as client:
         item = client.call("place", deadline_seconds=60, **placement)["item"]
@@ -230,44 +234,52 @@ def placed(home: Home, **placement: str) -> str:
     return str(item["model"])
 
 
-def _beside(home: Home, name: str, other: AbstractContextManager[Server], **placement: str) -> list[Row]:
+def _compare_servers(
+    home: Home, name: str, baseline_server: AbstractContextManager[BenchServer], **placement: str
+) -> list[Measurement]:
     """Measure `exo serve` and a baseline server at each concurrency level in `CLIENTS`."""
     home.start()
-    model = placed(home, **placement)
-    with serving(home) as (port, pid), other as baseline:
-        exo = Server(port, model, (home.pid, pid))
+    model = place_and_wait(home, **placement)
+    with start_exo_serve(home) as (port, pid), baseline_server as baseline:
+        exo = BenchServer(port, model, (home.pid, pid))
         timings = {
             count: [
-                (*exo.answers(count, round_index), *baseline.answers(count, round_index))
+                (*exo.time_concurrent_chats(count, round_index), *baseline.time_concurrent_chats(count, round_index))
                 for round_index in range(MODEL_ROUNDS + 1)
             ][1:]
             for count in CLIENTS
         }
         memory = [server.memory_bytes / (1 << 20) for server in (exo, baseline)]
     return [
-        *(row for count, rounds in timings.items() for row in _compared(name, count, rounds)),
-        Row(f"memory, exo compared with {name}", memory[0], unit="MiB"),
-        Row(f"memory, {name}", memory[1], unit="MiB"),
+        *(row for count, rounds in timings.items() for row in _summarize_rounds(name, count, rounds)),
+        Measurement(f"memory, exo compared with {name}", memory[0], unit="MiB"),
+        Measurement(f"memory, {name}", memory[1], unit="MiB"),
     ]
 
 
-def _compared(name: str, count: int, rounds: list[tuple[float, list[float], float, list[float]]]) -> list[Row]:
+def _summarize_rounds(
+    name: str, count: int, rounds: list[tuple[float, list[float], float, list[float]]]
+) -> list[Measurement]:
     tpot, ttfts, baseline_tpot, baseline_ttfts = zip(*rounds, strict=True)
     # Pool all rounds, because which requests land in a round's first batch is arbitrary.
     ttft, baseline_ttft = (statistics.median(itertools.chain(*samples)) for samples in (ttfts, baseline_ttfts))
     overhead_ms = 1000 * (ttft - baseline_ttft)
-    noise = spread([*baseline_tpot])
+    noise = relative_spread([*baseline_tpot])
     return [
-        Row(f"{count} clients, {name}, tokens/s", 1 / statistics.median(baseline_tpot), unit="1/s"),
-        Row(f"{count} clients, exo serve / {name}", ratio([*baseline_tpot], [*tpot]), 0.97, spread=noise),
-        Row(f"{count} clients, first token overhead (p50)", overhead_ms, 15, at_least=False, spread=noise, unit="ms"),
+        Measurement(f"{count} clients, {name}, tokens/s", 1 / statistics.median(baseline_tpot), unit="1/s"),
+        Measurement(
+            f"{count} clients, exo serve / {name}", median_ratio([*baseline_tpot], [*tpot]), 0.97, spread=noise
+        ),
+        Measurement(
+            f"{count} clients, first token overhead (p50)", overhead_ms, 15, at_least=False, spread=noise, unit="ms"
+        ),
     ]
 
 
-def run() -> list[Row]:
+def run() -> list[Measurement]:
     """Run each server comparison on a fresh node."""
-    rows = list[Row]()
-    for compare in (beside_the_socket, beside_mlx_lm, beside_llamacpp):
+    rows = list[Measurement]()
+    for compare in (compare_with_rpc, compare_with_mlx_lm, compare_with_llamacpp):
         with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
             home = Home(Path(name) / "home", Path(name) / "scratch")
             stack.callback(home.close)
@@ -276,4 +288,4 @@ def run() -> list[Row]:
 
 
 if __name__ == "__main__":
-    answer_with_llamacpp(int(sys.argv[1]))
+    run_llamacpp_worker(int(sys.argv[1]))

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import psutil
 
-from bench.measure import Row, ratio, spread
-from exo_cli.engine.core.models.weight_files import Need
+from bench.measure import Measurement, median_ratio, relative_spread
+from exo_cli.engine.core.models.weight_files import FileSelection
 from exo_cli.engine.store.manifest import Manifest
 from tests.e2e.cluster import Home, wait_until
 from tests.support.fake_hub import COMMIT, LARGE, NEEDED, WEIGHTS, Hub, git_blob, running, sha256
 
 ROUNDS, MEGABYTES = 3, 256
-PLAIN = """
+PLAIN_DOWNLOAD_SCRIPT = """
 import http.client, os, sys
 connection = http.client.HTTPConnection(sys.argv[1])
 connection.request("GET", sys.argv[2])
@@ -31,7 +31,7 @@ with open(sys.argv[3], "wb", buffering=0) as target:
 """
 
 
-def seconds(*args: object) -> float:
+def time_python_process(*args: object) -> float:
     """Return the wall time of a Python subprocess, keeping its stdin open until it exits."""
     start = time.perf_counter()
     with subprocess.Popen(
@@ -41,22 +41,30 @@ def seconds(*args: object) -> float:
     return time.perf_counter() - start
 
 
-def from_hub(files: dict[str, bytes], folder: Path) -> tuple[list[float], list[float]]:
+def time_hub_download(files: dict[str, bytes], directory: Path) -> tuple[list[float], list[float]]:
     """Return seconds per round for a plain HTTP download and for exo's hub download process."""
     baseline, exo = [], []
     with running(Hub(files=files)) as hub:
         for number in range(ROUNDS + 1):
             path = f"/org/tiny/resolve/{COMMIT}/{LARGE}"
-            baseline.append(seconds("-c", PLAIN, hub.url.removeprefix("http://"), path, folder / "plain"))
+            baseline.append(
+                time_python_process(
+                    "-c", PLAIN_DOWNLOAD_SCRIPT, hub.url.removeprefix("http://"), path, directory / "plain"
+                )
+            )
             command = f"import os; os.environ['HF_ENDPOINT'] = {hub.url!r}; import runpy, sys; sys.argv[0] = 'hub';"
             command += "runpy.run_module('exo_cli.engine.store.hub', run_name='__main__')"
-            exo.append(seconds("-c", command, "files", "org/tiny", Need().word, folder / f"hub-{number}"))
+            exo.append(
+                time_python_process(
+                    "-c", command, "files", "org/tiny", FileSelection().argument, directory / f"hub-{number}"
+                )
+            )
     return baseline[1:], exo[1:]  # the hub computes hashes during the first round
 
 
-def between_nodes(files: dict[str, bytes], folder: Path) -> tuple[float, float]:
+def time_peer_download(files: dict[str, bytes], directory: Path) -> tuple[float, float]:
     """Return the wall time of a node-to-node transfer from its first byte, and the sender's CPU time, in seconds."""
-    homes = [Home(folder / f"home-{name}", folder / f"scratch-{name}") for name in "ab"]
+    homes = [Home(directory / f"home-{name}", directory / f"scratch-{name}") for name in "ab"]
     source_dir, target_dir = (home.paths.models / "org--tiny" for home in homes)
     source_dir.mkdir(parents=True)
     for name, content in files.items():
@@ -78,20 +86,22 @@ def between_nodes(files: dict[str, bytes], folder: Path) -> tuple[float, float]:
             home.close()
 
 
-def run() -> list[Row]:
+def run() -> list[Measurement]:
     """Measure download throughput with files that fit in the page cache."""
     files = {**NEEDED, LARGE: WEIGHTS * MEGABYTES}
     megabytes = len(files[LARGE]) / 1e6
     with tempfile.TemporaryDirectory() as temp_dir:
-        baseline, exo = from_hub(files, Path(temp_dir))
+        baseline, exo = time_hub_download(files, Path(temp_dir))
     peer_timings = []
     for _ in range(ROUNDS):
         with tempfile.TemporaryDirectory() as temp_dir:
-            peer_timings.append(between_nodes(files, Path(temp_dir)))
+            peer_timings.append(time_peer_download(files, Path(temp_dir)))
     return [
-        Row("plain read from a hub", megabytes / statistics.median(baseline), unit="MB/s"),
-        Row("hub process", megabytes / statistics.median(exo), unit="MB/s"),
-        Row("hub process / plain read", ratio(baseline, exo), spread=spread(baseline)),
-        Row("peer download", megabytes / statistics.median(elapsed for elapsed, _ in peer_timings), unit="MB/s"),
-        Row("sender CPU", statistics.median(cpu / elapsed for elapsed, cpu in peer_timings), unit="cores"),
+        Measurement("plain read from a hub", megabytes / statistics.median(baseline), unit="MB/s"),
+        Measurement("hub process", megabytes / statistics.median(exo), unit="MB/s"),
+        Measurement("hub process / plain read", median_ratio(baseline, exo), spread=relative_spread(baseline)),
+        Measurement(
+            "peer download", megabytes / statistics.median(elapsed for elapsed, _ in peer_timings), unit="MB/s"
+        ),
+        Measurement("sender CPU", statistics.median(cpu / elapsed for elapsed, cpu in peer_timings), unit="cores"),
     ]

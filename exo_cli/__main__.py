@@ -5,12 +5,12 @@ import sys
 
 def main() -> int:
     """Handle `--version` and `__complete` directly, and pass any other command line to the app."""
-    _fill_missing()
+    _open_missing_stdio()
     argv = sys.argv[1:]
     if argv[:1] == ["__complete"]:
-        from exo_cli.complete import run
+        from exo_cli.complete import run_completion
 
-        return run(argv[1:], _plugins)
+        return run_completion(argv[1:], _list_plugin_commands)
     if argv == ["--version"]:
         import os
 
@@ -32,7 +32,7 @@ def main() -> int:
     return app(argv)
 
 
-def _fill_missing() -> None:
+def _open_missing_stdio() -> None:
     """Open /dev/null on any closed standard stream, so that no socket or file takes its descriptor.
 
     Writes to a closed stderr are discarded. A closed stdout is opened read-only so that writes still fail.
@@ -53,11 +53,13 @@ def _fill_missing() -> None:
         sys.stderr = open(2, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
 
 
-def _plugins() -> list[tuple[str, str]]:
+def _list_plugin_commands() -> list[tuple[str, str]]:
     from exo_cli import plugins
 
     return [
-        (plugin.name, plugin.summary) for plugin in plugins.offered(cached=False) if plugin.standing == plugins.RUNS
+        (plugin.name, plugin.summary)
+        for plugin in plugins.discover_plugins(cached=False)
+        if plugin.standing == plugins.ACTIVE
     ]
 
 

@@ -14,8 +14,8 @@ import typer
 
 from exo_cli import __version__
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Answering, Endpoint, Message, local_endpoint
-from exo_cli.engine.client.watch import Keeping
+from exo_cli.engine.client.endpoint import Endpoint, Message, ResponseStream, local_endpoint
+from exo_cli.engine.client.watch import ReconnectingClient
 from exo_cli.engine.core.errors import (
     AuthError,
     BadDataError,
@@ -31,14 +31,14 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.core.lib.units import seconds_of
+from exo_cli.engine.core.lib.units import parse_duration
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
-from exo_cli.settings import source_of
+from exo_cli.settings import option_source
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
-from exo_cli.ui.output import Showing
+from exo_cli.ui.output import OutputPrinter
 from exo_cli.ui.table import Table
 from exo_cli.ui.views import Column, Kind
 
@@ -73,7 +73,7 @@ class PluginFacts(Protocol):
     def run(self, host: "Host", arguments: list[str]) -> int: ...
 
 
-class Host(Showing):
+class Host(OutputPrinter):
     """Execution context of a command.
 
     Attributes:
@@ -112,7 +112,7 @@ class Host(Showing):
         """Connect to the node. The caller must close the client."""
         return Client(self.endpoint)
 
-    def asynchronous(self) -> "AsyncClient":
+    def async_client(self) -> "AsyncClient":
         """Create a trio client for concurrent requests to the node."""
         from exo_cli.engine.client.async_client import AsyncClient
 
@@ -124,7 +124,7 @@ class Host(Showing):
 
         return port_holder(port)
 
-    def command(self) -> dict[str, Any]:
+    def command_metadata(self) -> dict[str, Any]:
         """Build the metadata for a cluster command: a new idempotency key, the client version and the user."""
         import getpass
 
@@ -139,10 +139,10 @@ class Host(Showing):
     def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float) -> Message:
         """Wait until an instance is `ready` or `deleted` and return it. Progress goes to stderr."""
         params: Message = {"instance_id": instance_id, "for": goal, "timeout_seconds": timeout_seconds}
-        stream = Keeping(client, self.console.say).stream("wait", **params)
+        stream = ReconnectingClient(client, self.console.info).stream("wait", **params)
         return self.follow(stream).get("item") or {}
 
-    def bring_up(self, client: Client, item: Message, timeout_seconds: float) -> Message:
+    def wait_until_ready(self, client: Client, item: Message, timeout_seconds: float) -> Message:
         """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
         instance_id, previous_message = str(item["instance_id"]), self.interrupted
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
@@ -155,15 +155,15 @@ class Host(Showing):
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
         self.interrupted = previous_message
-        self.console.progress(views.progress_line(ready))
+        self.console.progress(views.format_instance_progress(ready))
         self.console.end_progress()
         return {**item, **ready}
 
-    def follow(self, waiting: Answering, hear: Callable[[Message], None] | None = None) -> Message:
+    def follow(self, waiting: ResponseStream, hear: Callable[[Message], None] | None = None) -> Message:
         """Consume an RPC stream and return its result. Each event goes to `hear`, by default `show_progress`."""
         try:
             while True:
-                (hear or self.hear)(next(waiting))
+                (hear or self.show_progress)(next(waiting))
         except StopIteration as stop:
             result: Message = stop.value
             return result
@@ -171,10 +171,10 @@ class Host(Showing):
             waiting.close()
             self.console.end_progress()
 
-    def hear(self, event: Message) -> None:
+    def show_progress(self, event: Message) -> None:
         """Display a progress event, and ignore other events."""
         if event.get("type") == "progress":
-            self.console.progress(views.progress_line(event.get("item") or {}))
+            self.console.progress(views.format_instance_progress(event.get("item") or {}))
 
     def fail_all(self, errors: Sequence[ExoError]) -> NoReturn:
         """Print every error, then exit with the code that ranks first in `PRECEDENCE`."""
@@ -183,21 +183,27 @@ class Host(Showing):
         codes = {int(error.exit_code) for error in errors}
         raise typer.Exit(next((code for code in PRECEDENCE if code in codes), 1))
 
+    # Aliases for the names released in 0.1.0.
+    asynchronous = async_client
+    command = command_metadata
+    hear = show_progress
+    bring_up = wait_until_ready
+
 
 # Shared options, accepted both before and after the command name.
 
 
-def model_name(given: str) -> str:
+def normalize_model_name(given: str) -> str:
     """Strip the `model/` prefix and make a relative path absolute, since the node has another working directory."""
     name = given.removeprefix("model/")
     return os.path.abspath(Path(name).expanduser()) if name.startswith(("./", "../", "~/")) else name  # noqa: PTH100
 
 
-def keep_alive_seconds(given: str | None) -> int | None:
+def parse_keep_alive(given: str | None) -> int | None:
     """Parse `--keep-alive` into seconds: 0 for `forever`, None if unset. Raises UsageError."""
     if given is None or given == "forever":
         return None if given is None else 0
-    if (seconds := seconds_of(given)) is None:
+    if (seconds := parse_duration(given)) is None:
         raise UsageError(
             f"--keep-alive: invalid duration {given!a} (expected 90s, 10m, 1h or 'forever')", "exo place --help"
         )
@@ -224,7 +230,7 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
         return
     host = Host.of(ctx)
     if value == "help":
-        for name in _fields_of(ctx):
+        for name in _available_fields(ctx):
             host.console.data(name)
         raise typer.Exit
     host.fields = tuple(field.strip().removeprefix(".") for field in value.split(","))
@@ -234,32 +240,32 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
 def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence[str]) -> None:
     """Raise UsageError if a field is unknown or the output format does not support `--fields`."""
     if paths:
-        from exo_cli.ui.output import check
+        from exo_cli.ui.output import validate_fields
 
-        command, source = _command(ctx), source_of(ctx, option)
+        command, source = _command_name(ctx), option_source(ctx, option)
         fields_hint = (
             f"exo {command} --fields help" if any(param.name == "fields" for param in ctx.command.params) else ""
         )
         hint = "exo config explain" if source else fields_hint or f"exo help {command}"
-        check(paths, _fields_of(ctx), hint, f" (from {source})" if source else "")
+        validate_fields(paths, _available_fields(ctx), hint, f" (from {source})" if source else "")
     if host.fields and host.output in {Format.JSON, Format.NAME, Format.VALUE}:
         raise UsageError(f"--fields requires table or jsonl output, not -o {host.output}", "exo help output")
 
 
-def _fields_of(ctx: typer.Context) -> tuple[str, ...]:
-    from exo_cli.schemas import fields_of
+def _available_fields(ctx: typer.Context) -> tuple[str, ...]:
+    from exo_cli.schemas import get_command_fields
 
-    return fields_of(_command(ctx))
+    return get_command_fields(_command_name(ctx))
 
 
-def _command(ctx: typer.Context) -> str:
+def _command_name(ctx: typer.Context) -> str:
     return ctx.command_path.partition(" ")[2]
 
 
 def _set_endpoint(ctx: typer.Context, value: str | None) -> None:
     if value is None:
         return
-    source = source_of(ctx, "endpoint") or "--endpoint"
+    source = option_source(ctx, "endpoint") or "--endpoint"
     if source == "EXO_ENDPOINT" and Host.of(ctx).chosen is not None:
         return  # --endpoint preceded the command name and takes precedence
     address = f"unix:{value}" if value.startswith("/") else value
@@ -311,3 +317,8 @@ EndpointOption = Annotated[
 HeadersOption = Annotated[
     bool, typer.Option("--headers/--no-headers", help="Print table headers.", callback=_set_headers)
 ]
+
+
+# Aliases for the names released in 0.1.0.
+model_name = normalize_model_name
+keep_alive_seconds = parse_keep_alive

@@ -24,17 +24,17 @@ from typer.core import TyperCommand, TyperGroup
 
 from exo_cli import __version__
 from exo_cli.api import EndpointOption, FieldsOption, HeadersOption, Host, OutputOption, PluginFacts
-from exo_cli.commands import TABLE
+from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, UsageError
-from exo_cli.engine.core.lib.units import seconds_of
+from exo_cli.engine.core.lib.units import parse_duration
 from exo_cli.engine.system.paths import find_paths
-from exo_cli.settings import check, configure, forgive, source_of
+from exo_cli.settings import apply_settings, check_settings, defer_setting_errors, option_source
 from exo_cli.ui.console import Console
 
-UNSURE = object()
+DEFER_TO_TYPER = object()
 
 
-def lighten(command: Any) -> Any:
+def install_fast_conversion(command: Any) -> Any:
     """Make a command tree convert simple parameter values without pydantic, and return the command.
 
     typer converts every option through pydantic, even omitted ones, and importing it would double the startup time of
@@ -42,89 +42,89 @@ def lighten(command: Any) -> Any:
     TIME options accept durations such as `90s` or `10m` as well as seconds.
     """
     for parameter in command.params:
-        _lighten(parameter)
+        _install_fast_converter(parameter)
     for child in getattr(command, "commands", {}).values():
-        lighten(child)
+        install_fast_conversion(child)
     return command
 
 
-def _lighten(parameter: Any) -> None:
+def _install_fast_converter(parameter: Any) -> None:
     typer_process_value = parameter.process_value
 
-    def process_value(ctx: Any, given: Any) -> Any:
-        value = light_value(parameter, given)
-        if value is UNSURE:
-            return typer_process_value(ctx, given)
+    def process_value(ctx: Any, raw: Any) -> Any:
+        value = convert_value(parameter, raw)
+        if value is DEFER_TO_TYPER:
+            return typer_process_value(ctx, raw)
         return value if parameter.callback is None else parameter.callback(ctx, parameter, value)
 
     parameter.process_value = process_value
 
 
-def light_value(parameter: Any, given: Any) -> Any:
+def convert_value(parameter: Any, raw: Any) -> Any:
     """Convert a raw value to the parameter's type, or return `DEFER_TO_TYPER`."""
-    if given is None:
-        return UNSURE if parameter.required else () if _takes_many(parameter) else None
+    if raw is None:
+        return DEFER_TO_TYPER if parameter.required else () if _is_variadic(parameter) else None
     value_type = parameter.type_descriptor.annotation
-    if _takes_many(parameter):
-        return tuple(given) if value_type == list[str] and given and not isinstance(given, str) else UNSURE
+    if _is_variadic(parameter):
+        return tuple(raw) if value_type == list[str] and raw and not isinstance(raw, str) else DEFER_TO_TYPER
     if value_type is str or value_type is bool:
-        return given if isinstance(given, value_type) else UNSURE
+        return raw if isinstance(raw, value_type) else DEFER_TO_TYPER
     if value_type is int or value_type is float:
-        return _number(value_type, given, parameter)
-    return _word(given, parameter.type_descriptor.choices or ())
+        return _parse_number(value_type, raw, parameter)
+    return _parse_choice(raw, parameter.type_descriptor.choices or ())
 
 
-def _takes_many(parameter: Any) -> bool:
+def _is_variadic(parameter: Any) -> bool:
     return bool(getattr(parameter, "multiple", False)) or parameter.nargs != 1
 
 
-def _number(kind: type[int] | type[float], given: Any, parameter: Any) -> Any:
+def _parse_number(value_type: type[int] | type[float], raw: Any, parameter: Any) -> Any:
     if parameter.metavar == "TIME":
-        return _seconds(str(given))
+        return _parse_seconds(str(raw))
     try:
-        number = kind(given)
+        number = value_type(raw)
     except (TypeError, ValueError):
-        return UNSURE
-    if kind is float and not math.isfinite(number):
+        return DEFER_TO_TYPER
+    if value_type is float and not math.isfinite(number):
         raise typer.BadParameter("must be a finite number")
     if parameter.min is not None and not number >= parameter.min:
-        return UNSURE
-    return UNSURE if parameter.max is not None and not number <= parameter.max else number
+        return DEFER_TO_TYPER
+    return DEFER_TO_TYPER if parameter.max is not None and not number <= parameter.max else number
 
 
-def _seconds(given: str) -> float:
-    seconds = float(given) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,3})?", given) else seconds_of(given)
+def _parse_seconds(raw: str) -> float:
+    seconds = float(raw) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,3})?", raw) else parse_duration(raw)
     if seconds is None:
-        raise typer.BadParameter(f"{given!a} is not a duration (e.g. 90s, 5m or 1h)")
+        raise typer.BadParameter(f"{raw!a} is not a duration (e.g. 90s, 5m or 1h)")
     return seconds
 
 
-def _word(given: Any, choices: tuple[Any, ...]) -> Any:
+def _parse_choice(raw: Any, choices: tuple[Any, ...]) -> Any:
     for choice in choices:
-        if given == (choice.value if isinstance(choice, enum.Enum) else choice):
+        if raw == (choice.value if isinstance(choice, enum.Enum) else choice):
             return choice
-    return UNSURE
+    return DEFER_TO_TYPER
 
 
-BUILTIN = {row.name: row for row in TABLE}
+BUILTIN_COMMANDS = {row.name: row for row in COMMANDS}
 # These commands accept `--fields`.
-READING = frozenset(
+READ_ONLY_COMMANDS = frozenset(
     {
         "cluster show", "config explain", "diff", "doctor", "doctor network", "models", "models fit", "models list",
         "models search", "models show", "node list", "node logs", "node show", "plugin doctor", "plugin list",
         "runners", "runners list", "runners why", "status", "tasks", "tasks list", "tasks show",
     }
 )  # fmt: skip
-ColorWord = Literal["auto", "always", "never"]
+ColorMode = Literal["auto", "always", "never"]
 
 
-def _set_color(ctx: typer.Context, value: ColorWord | None) -> None:
+def _set_color(ctx: typer.Context, value: ColorMode | None) -> None:
     if value is not None:
         Host.of(ctx).console.color = value
 
 
 ColorOption = Annotated[
-    ColorWord | None, typer.Option("--color", help="When to use color.", show_default="auto", callback=_set_color)
+    ColorMode | None, typer.Option("--color", help="When to use color.", show_default="auto", callback=_set_color)
 ]
 
 
@@ -138,7 +138,7 @@ VerboseOption = Annotated[
 ]
 
 
-def _answer_help(ctx: typer.Context, value: bool) -> None:
+def _print_help(ctx: typer.Context, value: bool) -> None:
     if value:
         Host.of(ctx).console.data(ctx.get_help())
         raise typer.Exit
@@ -147,11 +147,11 @@ def _answer_help(ctx: typer.Context, value: bool) -> None:
 # typer creates its own --help too late for `install_fast_conversion`.
 HelpOption = Annotated[
     bool,
-    typer.Option("--help", "-h", help="Show this message and exit.", is_eager=True, callback=_answer_help),
+    typer.Option("--help", "-h", help="Show this message and exit.", is_eager=True, callback=_print_help),
 ]
 
 
-def _common(
+def _declare_common_options(
     fields: FieldsOption = None,
     color: ColorOption = None,
     verbose: VerboseOption = False,
@@ -160,31 +160,31 @@ def _common(
     """Declare the shared options, which act through callbacks. `fields` must be first: most commands omit it."""
 
 
-def load(name: str) -> Any:
+def load_builtin_command(name: str) -> Any:
     """Import a built-in command and add the common options to it and its subcommands."""
-    module, _, attribute = BUILTIN[name].target.partition(":")
+    module, _, attribute = BUILTIN_COMMANDS[name].target.partition(":")
     command = typer.main.get_command(getattr(importlib.import_module(module), attribute))
     command.name = name
-    _add_common(command)
-    return configure(lighten(command))
+    _add_common_options(command)
+    return apply_settings(install_fast_conversion(command))
 
 
-def _add_common(command: Any) -> None:
+def _add_common_options(command: Any) -> None:
     template = typer.Typer(rich_markup_mode=None, add_completion=False)
-    template.command()(_common)
+    template.command()(_declare_common_options)
     parameters = typer.main.get_command(template).params
     for parameter in parameters:
         parameter.expose_value = False
 
-    def visit(each: Any, path: str) -> None:
-        each.params.extend(parameters if path in READING else parameters[1:])
-        for name, child in getattr(each, "commands", {}).items():
+    def visit(subcommand: Any, path: str) -> None:
+        subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else parameters[1:])
+        for name, child in getattr(subcommand, "commands", {}).items():
             visit(child, f"{path} {name}")
 
     visit(command, command.name)
 
 
-class Stub(TyperCommand):
+class HelpStub(TyperCommand):
     """Placeholder that lists a command's name and summary in help without importing it."""
 
 
@@ -193,28 +193,28 @@ class LazyGroup(TyperGroup):
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the built-in command names in table order, followed by the plugin names."""
-        return [*BUILTIN, *(plugin.name for plugin in _running(ctx))]
+        return [*BUILTIN_COMMANDS, *(plugin.name for plugin in _active_plugins(ctx))]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Return a help stub for the command, or None if it is unknown."""
-        if cmd_name in BUILTIN:
-            return Stub(cmd_name, help=BUILTIN[cmd_name].summary, rich_markup_mode=None)
-        summaries = (plugin.summary for plugin in _running(ctx) if plugin.name == cmd_name)
-        return next((Stub(cmd_name, help=summary, rich_markup_mode=None) for summary in summaries), None)
+        if cmd_name in BUILTIN_COMMANDS:
+            return HelpStub(cmd_name, help=BUILTIN_COMMANDS[cmd_name].summary, rich_markup_mode=None)
+        summaries = (plugin.summary for plugin in _active_plugins(ctx) if plugin.name == cmd_name)
+        return next((HelpStub(cmd_name, help=summary, rich_markup_mode=None) for summary in summaries), None)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Load the command named by the first argument."""
         name, rest = args[0], args[1:]
-        check(ctx, name, rest)
-        if name in BUILTIN:
-            return name, load(name), rest
-        for plugin in _running(ctx):
+        check_settings(ctx, name, rest)
+        if name in BUILTIN_COMMANDS:
+            return name, load_builtin_command(name), rest
+        for plugin in _active_plugins(ctx):
             if plugin.name == name:
-                return name, Foreign(plugin), rest
-        raise _unknown(name, rest, self.list_commands(ctx))
+                return name, PluginCommand(plugin), rest
+        raise _unknown_command_error(name, rest, self.list_commands(ctx))
 
 
-class Foreign(TyperCommand):
+class PluginCommand(TyperCommand):
     """Command that imports a plugin on invocation and passes it all arguments."""
 
     def __init__(self, plugin: PluginFacts) -> None:
@@ -232,22 +232,22 @@ class Foreign(TyperCommand):
         raise typer.Exit(self.plugin.run(Host.of(ctx), list(ctx.args)))
 
 
-def _running(ctx: Any) -> list[PluginFacts]:
+def _active_plugins(ctx: Any) -> list[PluginFacts]:
     """Return the plugins that can run by name. There are none without a host, as when generating man pages."""
     host: Host | None = ctx.find_object(Host)
     return [] if host is None else [plugin for plugin in host.plugins() if plugin.standing == "runs"]
 
 
-def _unknown(name: str, rest: Sequence[str], known: Sequence[str]) -> UsageError:
+def _unknown_command_error(name: str, rest: Sequence[str], commands: Sequence[str]) -> UsageError:
     from difflib import get_close_matches
 
     from exo_cli._command_table import TABLE as TREE
 
-    similar = [f"exo {command} --help" for command in get_close_matches(name, known, n=2)]
+    similar = [f"exo {command} --help" for command in get_close_matches(name, commands, n=2)]
     subcommands = [
         f"exo {group} {name} --help" for group, command in TREE["commands"].items() if name in command["commands"]
     ]
-    suggestion = _ELSEWHERE.get(name, "")
+    suggestion = _COMMAND_SUGGESTIONS.get(name, "")
     hints = (
         [f"exo {suggestion.replace('MODEL', shlex.join(rest) or 'MODEL')}"]
         if suggestion
@@ -256,7 +256,7 @@ def _unknown(name: str, rest: Sequence[str], known: Sequence[str]) -> UsageError
     return UsageError(f"unknown command {name!a}", *hints or ["exo --help"])
 
 
-_ELSEWHERE = {
+_COMMAND_SUGGESTIONS = {
     "create": "place MODEL",
     "describe": "runners why",
     "get": "runners  # or: exo node list, exo tasks",
@@ -291,7 +291,7 @@ def _set_plugins(ctx: typer.Context, value: bool) -> None:
         Host.of(ctx).plugins = tuple
 
 
-def _answer_version(value: bool) -> None:
+def _print_version(value: bool) -> None:
     if value:
         Console().data(f"exo {__version__}")
         raise typer.Exit
@@ -314,29 +314,29 @@ def root(
         ),
     ] = True,
     version: Annotated[
-        bool, typer.Option("--version", help="Print the version.", is_eager=True, callback=_answer_version)
+        bool, typer.Option("--version", help="Print the version.", is_eager=True, callback=_print_version)
     ] = False,
     help: HelpOption = False,  # noqa: A002 - the option's name
 ) -> None:
     """Run large language models on the machines you have."""
 
 
-REPORTS_KEPT = 10
+MAX_CRASH_REPORTS = 10
 # typer does not export its usage error class, so reach it through an exported subclass.
-Complaint: Any = typer.BadParameter.mro()[2]
+TyperUsageError: Any = typer.BadParameter.mro()[2]
 
 
-def new_host() -> Host:
+def create_host() -> Host:
     """Create a host with the standard streams and lazy plugin discovery."""
 
     @cache  # help calls this once per plugin
-    def offered() -> Sequence[PluginFacts]:
+    def list_plugins() -> Sequence[PluginFacts]:
         from exo_cli import plugins
 
-        return plugins.offered()
+        return plugins.discover_plugins()
 
     host = Host(Console())
-    host.plugins = offered
+    host.plugins = list_plugins
     return host
 
 
@@ -344,42 +344,42 @@ def main(argv: list[str]) -> int:
     """Run a command line and return its exit code. SIGINT and SIGPIPE terminate the process."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    host = new_host()
-    host.machine = _asks_for_json(argv)
+    host = create_host()
+    host.machine = _wants_json(argv)
     try:
-        return run(host, argv)
+        return run_command(host, argv)
     except KeyboardInterrupt:
         # A second Ctrl-C terminates immediately.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         with suppress(OSError):
             host.console.end_progress()
-            host.console.say(host.interrupted)
-        die_of(signal.SIGINT)
+            host.console.info(host.interrupted)
+        exit_by_signal(signal.SIGINT)
     except BrokenPipeError:
-        die_of(signal.SIGPIPE)
+        exit_by_signal(signal.SIGPIPE)
     except InternalError as error:
-        return _end(host, kept(error, error.__cause__ or error))
+        return _report_error(host, attach_crash_report(error, error.__cause__ or error))
     except OSError as error:
-        if _is_adrift():
-            return _end(host, FailedError("the current directory no longer exists", "cd ~"))
-        if (hint := _how_to_write(error, argv)) is None:
-            return _end(host, kept(InternalError(_bug(error)), error))
-        _drop_output()
+        if _is_cwd_deleted():
+            return _report_error(host, FailedError("the current directory no longer exists", "cd ~"))
+        if (hint := _write_error_hint(error, argv)) is None:
+            return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
+        _discard_stdout()
         target = "output" if error.filename is None else str(error.filename)
-        return _end(host, FailedError(f"cannot write {target}: {error.strerror}", hint))
+        return _report_error(host, FailedError(f"cannot write {target}: {error.strerror}", hint))
     except ExoError as error:
-        return _end(host, error)
+        return _report_error(host, error)
     except Exception as error:
-        return _end(host, kept(InternalError(_bug(error)), error))
+        return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
 
 
-def _bug(error: Exception) -> str:
+def _format_bug(error: Exception) -> str:
     return f"this is a bug in exo: {type(error).__name__}: {error}"
 
 
-def run(host: Host, argv: list[str]) -> int:
+def run_command(host: Host, argv: list[str]) -> int:
     """Parse and invoke a command line, and return its exit code. Parse errors raise UsageError."""
-    command = forgive(configure(lighten(typer.main.get_command(app))))
+    command = defer_setting_errors(apply_settings(install_fast_conversion(typer.main.get_command(app))))
     try:
         with command.make_context("exo", list(argv), obj=host) as ctx:
             command.invoke(ctx)
@@ -387,28 +387,28 @@ def run(host: Host, argv: list[str]) -> int:
     except typer.Exit as exit_request:
         sys.stdout.flush()
         return exit_request.exit_code
-    except Complaint as error:
-        raise usage_error(error, argv) from None
+    except TyperUsageError as error:
+        raise to_usage_error(error, argv) from None
     return 0
 
 
-def usage_error(complaint: Any, argv: Sequence[str]) -> ExoError:
+def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
-    context: Any = getattr(complaint, "ctx", None)
-    text = complaint.format_message()
-    path = context.command_path if context else _command_in(argv)
+    context: Any = getattr(error, "ctx", None)
+    text = error.format_message()
+    path = context.command_path if context else _find_command_path(argv)
     if text.startswith("Usage:"):
         text = "Missing command"
     text = text.replace("Value error, ", "").replace("Input should be ", "should be ")
-    parameter = getattr(complaint, "param", None)
-    source = source_of(context, parameter.name) if context and parameter else None
+    parameter = getattr(error, "param", None)
+    source = option_source(context, parameter.name) if context and parameter else None
     message = text[:1].lower() + text[1:].rstrip(".")
     if source:
         return UsageError(f"{message} (from {source})", "exo config explain", f"{path} --help")
     return UsageError(message, f"{path} --help")
 
 
-def _command_in(argv: Sequence[str]) -> str:
+def _find_command_path(argv: Sequence[str]) -> str:
     """Derive the command path from argv, for parse errors that carry no context."""
     from exo_cli._command_table import TABLE as TREE
 
@@ -420,7 +420,7 @@ def _command_in(argv: Sequence[str]) -> str:
     return path
 
 
-def _asks_for_json(argv: Sequence[str]) -> bool:
+def _wants_json(argv: Sequence[str]) -> bool:
     """Return whether argv requests JSON output. Runs before parsing so that parse errors are JSON too."""
     for index, arg in enumerate(argv):
         if arg == "--":
@@ -431,16 +431,16 @@ def _asks_for_json(argv: Sequence[str]) -> bool:
     return False
 
 
-def _end(host: Host, error: ExoError) -> int:
+def _report_error(host: Host, error: ExoError) -> int:
     try:
         host.console.error(error, machine=host.machine)
         sys.stdout.flush()
     except BrokenPipeError:
-        die_of(signal.SIGPIPE)
+        exit_by_signal(signal.SIGPIPE)
     return int(error.exit_code)
 
 
-def kept(error: InternalError, cause: BaseException) -> InternalError:
+def attach_crash_report(error: InternalError, cause: BaseException) -> InternalError:
     """Write the traceback to a crash report and add the report's path to the error."""
     import traceback
 
@@ -451,7 +451,7 @@ def kept(error: InternalError, cause: BaseException) -> InternalError:
         path = directory / f"crash-{os.getpid()}.log"
         path.touch(mode=0o600)
         path.write_text("".join(report), errors="backslashreplace")
-        for old in sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)[:-REPORTS_KEPT]:
+        for old in sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)[:-MAX_CRASH_REPORTS]:
             old.unlink()
     except (OSError, ExoError) as write_error:
         error.message += f"\ncannot write crash report: {write_error}"
@@ -461,7 +461,7 @@ def kept(error: InternalError, cause: BaseException) -> InternalError:
     return error
 
 
-def _how_to_write(error: OSError, argv: Sequence[str]) -> str | None:
+def _write_error_hint(error: OSError, argv: Sequence[str]) -> str | None:
     """Return a hint for a failed output write, or None if the error has another cause."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EIO}:
         return "df -h"
@@ -472,7 +472,7 @@ def _how_to_write(error: OSError, argv: Sequence[str]) -> str | None:
     return None
 
 
-def _is_adrift() -> bool:
+def _is_cwd_deleted() -> bool:
     """Return whether the working directory was deleted, which breaks relative path resolution."""
     try:
         os.getcwd()  # noqa: PTH109 - pathlib is slow to import
@@ -481,19 +481,19 @@ def _is_adrift() -> bool:
     return False
 
 
-def _drop_output() -> None:
+def _discard_stdout() -> None:
     """Redirect buffered and future stdout to /dev/null."""
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def die_of(number: signal.Signals) -> NoReturn:
+def exit_by_signal(signum: signal.Signals) -> NoReturn:
     """Terminate the process with a signal's default action. Flush stdout first, or discard it for SIGPIPE."""
     with suppress(OSError, ValueError):
-        if number == signal.SIGPIPE:
-            _drop_output()
+        if signum == signal.SIGPIPE:
+            _discard_stdout()
         sys.stdout.flush()
-    signal.signal(number, signal.SIG_DFL)
-    os.kill(os.getpid(), number)
+    signal.signal(signum, signal.SIG_DFL)
+    os.kill(os.getpid(), signum)
     signal.pause()
     raise AssertionError("the signal ends the process")

@@ -11,26 +11,26 @@ TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_OK = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-:/@+=,%.")
-BUDGET_SECONDS = 0.08
-MOST = 200
+_SAFE_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-:/@+=,%.")
+TIMEOUT_SECONDS = 0.08
+MAX_CANDIDATES = 200
 
-Found = list[tuple[str, str]]
+Candidates = list[tuple[str, str]]
 
 
-def run(argv: list[str], plugins: "Callable[[], Found]" = list) -> int:
+def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) -> int:
     """Print one `value<TAB>description` line per candidate and then `:done`, or `:files` to complete file names.
 
     bash passes the partial line and its word-break characters, and receives only values; zsh and fish pass words.
     `plugins` lists the plugin commands and is called only when completing a top-level command name.
     """
     try:
-        shell, words, current, breaks = _read(argv)
-        matches, prefix = candidates(words, current, plugins)
+        shell, words, current, breaks = _parse_request(argv)
+        matches, prefix = find_candidates(words, current, plugins)
     except Exception:
         return 1
     try:
-        sys.stdout.write(_written(shell, current, breaks, matches, prefix))
+        sys.stdout.write(_format_candidates(shell, current, breaks, matches, prefix))
         sys.stdout.flush()
     except OSError:
         import os
@@ -40,30 +40,32 @@ def run(argv: list[str], plugins: "Callable[[], Found]" = list) -> int:
     return 0
 
 
-def _written(shell: str, current: str, breaks: str, found: "Found | None", prefix: str) -> str:
-    if found is None:
+def _format_candidates(shell: str, current: str, breaks: str, matches: "Candidates | None", prefix: str) -> str:
+    if matches is None:
         return ":files\n"
     lines: list[str] = []
-    for value, description in found:
+    for value, description in matches:
         if shell == "bash":
             start = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
             lines.append((prefix + value)[start:] + ("" if value.endswith("=") else " "))
         else:
-            lines.append(f"{prefix}{value}\t{_printable(description)}")
+            lines.append(f"{prefix}{value}\t{_sanitize_description(description)}")
     return "\n".join([*lines, ":done\n"])
 
 
-def _read(argv: list[str]) -> tuple[str, list[str], str, str]:
+def _parse_request(argv: list[str]) -> tuple[str, list[str], str, str]:
     """Return the shell, the complete words after the program name, the current word and bash's word breaks."""
     shell = argv[0]
     if shell == "bash":
-        words, current = split(argv[1])
+        words, current = split_partial_line(argv[1])
         return shell, words[1:], current, argv[2] if len(argv) > 2 else ""
     rest = argv[2:] if argv[1:2] == ["--"] else argv[1:]
     return shell, rest[:-1], rest[-1] if rest else "", ""
 
 
-def candidates(words: list[str], current: str, plugins: "Callable[[], Found]") -> "tuple[Found | None, str]":
+def find_candidates(
+    words: list[str], current: str, plugins: "Callable[[], Candidates]"
+) -> "tuple[Candidates | None, str]":
     """Return the candidates for `current` (None for file names) and the prefix to put before each."""
     from exo_cli._command_table import PLUGINS, TABLE
 
@@ -94,7 +96,7 @@ def candidates(words: list[str], current: str, plugins: "Callable[[], Found]") -
         if isinstance(pending, list):  # comma-separated values
             completed, comma, current = current.rpartition(",")
             prefix += completed + comma
-        matches = _values(pending)
+        matches = _complete_value(pending)
     elif current.startswith("-") and not options_ended:
         matches = [
             (name, text) for name, (text, _) in node["options"].items() if name.startswith("--") or current == "-"
@@ -103,18 +105,18 @@ def candidates(words: list[str], current: str, plugins: "Callable[[], Found]") -
         matches = [(name, child["help"]) for name, child in node["commands"].items() if name not in PLUGINS]
         matches += plugins() if at_root else []
     else:
-        matches = _argument(node["arguments"], position)
+        matches = _complete_argument(node["arguments"], position)
     return None if matches is None else [candidate for candidate in matches if candidate[0].startswith(current)], prefix
 
 
-def _argument(arguments: list[tuple[str, bool]], seen: int) -> Found | None:
+def _complete_argument(arguments: list[tuple[str, bool]], position: int) -> Candidates | None:
     """Return the candidates for a positional argument. The last argument may be variadic."""
-    if not arguments or (seen >= len(arguments) and not arguments[-1][1]):
+    if not arguments or (position >= len(arguments) and not arguments[-1][1]):
         return []
-    return _values(arguments[min(seen, len(arguments) - 1)][0])
+    return _complete_value(arguments[min(position, len(arguments) - 1)][0])
 
 
-def _values(kind: "str | tuple[str, ...] | list[str]") -> Found | None:
+def _complete_value(kind: "str | tuple[str, ...] | list[str]") -> Candidates | None:
     if isinstance(kind, (tuple, list)):
         return [(value, "") for value in kind]
     if kind == "file":
@@ -123,35 +125,35 @@ def _values(kind: "str | tuple[str, ...] | list[str]") -> Found | None:
         from exo_cli._command_table import SETTINGS
 
         return [(key, "") for key in SETTINGS]
-    return [] if kind in {"", "number", "time"} else _of_node(kind)
+    return [] if kind in {"", "number", "time"} else _complete_resource(kind)
 
 
-def _of_node(kind: str) -> Found:
+def _complete_resource(kind: str) -> Candidates:
     """Return resource names from the local node, falling back to its last cached response."""
     from exo_cli.engine.system.paths import find_paths
 
     paths = find_paths()
     cache = f"{paths.cache}/complete-{kind}"
-    lines = _ask(str(paths.control_socket), kind)
+    lines = _query_node(str(paths.control_socket), kind)
     if lines is None:
-        lines = _remembered(cache) or (_catalogue() if kind == "model" else [])
+        lines = _read_cache(cache) or (_read_catalog() if kind == "model" else [])
     else:
-        _remember(cache, lines)
-    matches: Found = []
-    for line in lines[:MOST]:
+        _write_cache(cache, lines)
+    matches: Candidates = []
+    for line in lines[:MAX_CANDIDATES]:
         value, _, description = line.partition("\t")
-        if value and _OK.issuperset(value) and not value.startswith("-"):
+        if value and _SAFE_CHARS.issuperset(value) and not value.startswith("-"):
             matches.append((value, description))
     return matches
 
 
-def _ask(path: str, kind: str) -> list[str] | None:
+def _query_node(path: str, kind: str) -> list[str] | None:
     import json
     import socket
     import time
 
     # Startup time counts against the timeout, but the node always gets at least half.
-    remaining = BUDGET_SECONDS - min(time.process_time(), BUDGET_SECONDS / 2)
+    remaining = TIMEOUT_SECONDS - min(time.process_time(), TIMEOUT_SECONDS / 2)
     deadline = time.monotonic() + remaining
     connection = socket.socket(socket.AF_UNIX)
     try:
@@ -174,7 +176,7 @@ def _ask(path: str, kind: str) -> list[str] | None:
         connection.close()
 
 
-def _remembered(cache: str) -> list[str]:
+def _read_cache(cache: str) -> list[str]:
     try:
         with open(cache, encoding="utf-8", errors="replace") as file:  # noqa: PTH123 - pathlib is slow to import
             return file.read().split("\n")
@@ -182,7 +184,7 @@ def _remembered(cache: str) -> list[str]:
         return []
 
 
-def _catalogue() -> list[str]:
+def _read_catalog() -> list[str]:
     """Return completion lines for the built-in model catalog, used when nothing is cached."""
     import json
 
@@ -190,24 +192,24 @@ def _catalogue() -> list[str]:
         return [f"{row['name']}\t{row['repository']}" for row in json.load(file)]
 
 
-def _remember(cache: str, lines: list[str]) -> None:
+def _write_cache(cache: str, lines: list[str]) -> None:
     import os
 
     temp_path = f"{cache}.{os.getpid()}"
     try:
         os.makedirs(os.path.dirname(cache), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
         with open(temp_path, "w", encoding="utf-8", errors="replace") as file:  # noqa: PTH123
-            file.write("\n".join(line.replace("\n", " ") for line in lines[:MOST]))
+            file.write("\n".join(line.replace("\n", " ") for line in lines[:MAX_CANDIDATES]))
         os.replace(temp_path, cache)  # noqa: PTH105
     except OSError:
         pass
 
 
-def _printable(text: str) -> str:
+def _sanitize_description(text: str) -> str:
     return "".join(char if char.isprintable() else " " for char in text)[:120]
 
 
-def split(line: str) -> tuple[list[str], str]:
+def split_partial_line(line: str) -> tuple[list[str], str]:
     """Split an unfinished line by shell rules into its complete words and the current word."""
     words: list[str] = []
     word, quote, escaped, started = "", "", False, False

@@ -8,8 +8,8 @@ from typing import Any
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
-from exo_cli.engine.core.lib.units import bytes_said
-from exo_cli.engine.system.files import shown
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.system.files import quote_path
 
 # Closing quotes are optional so that an unterminated string is scanned only once.
 _TOML_STRING_OR_COMMENT = (
@@ -18,7 +18,7 @@ _TOML_STRING_OR_COMMENT = (
 )
 
 
-def document_in(file: str, option: str, write_one: str) -> object:
+def load_json(file: str, option: str, hint: str) -> object:
     """Load JSON from a file (`-` for stdin). Errors name `option`; `hint` is a command that writes a valid file.
 
     Raises:
@@ -26,9 +26,9 @@ def document_in(file: str, option: str, write_one: str) -> object:
         BadDataError: the file is unreadable, is invalid JSON or exceeds a limit.
     """
     try:
-        document = json.loads(_read(file, option))
+        document = json.loads(_read_document(file, option))
     except ValueError:
-        raise BadDataError(f"{option}: {file} is not valid JSON", write_one) from None
+        raise BadDataError(f"{option}: {file} is not valid JSON", hint) from None
     except RecursionError:
         raise _limit_error(f"{option}: {file}", limits.TOO_DEEP, file) from None
     if violation := limits.find_violation(document, allow_nan=True):
@@ -36,12 +36,12 @@ def document_in(file: str, option: str, write_one: str) -> object:
     return document
 
 
-def table_in(file: str, option: str, write_one: str) -> dict[str, Any]:
+def load_toml(file: str, option: str, hint: str) -> dict[str, Any]:
     """Load TOML from a file (`-` for stdin). Arguments and errors are as for `load_json`."""
     try:
-        return parse_toml(_read(file, option).decode(), f"{option}: {file}", file)
+        return parse_toml(_read_document(file, option).decode(), f"{option}: {file}", file)
     except ValueError as error:
-        raise BadDataError(f"{option}: {file} is not valid TOML: {error}", write_one) from None
+        raise BadDataError(f"{option}: {file} is not valid TOML: {error}", hint) from None
 
 
 def parse_toml(text: str, subject: str, file: str) -> dict[str, Any]:
@@ -68,11 +68,11 @@ def parse_toml(text: str, subject: str, file: str) -> dict[str, Any]:
 
 
 def _limit_error(subject: str, violation: str, file: str) -> BadDataError:
-    return BadDataError(f"{subject} {violation}", f"head -c 500 {shown(file)}")
+    return BadDataError(f"{subject} {violation}", f"head -c 500 {quote_path(file)}")
 
 
-def _read(file: str, option: str) -> bytes:
-    content = bytes_in(file, option, limits.MAX_FILE_BYTES + 1)
+def _read_document(file: str, option: str) -> bytes:
+    content = read_input_bytes(file, option, limits.MAX_FILE_BYTES + 1)
     check_file_size(content, f"{option}: {file}", file)
     return content
 
@@ -80,15 +80,17 @@ def _read(file: str, option: str) -> bytes:
 def check_file_size(content: bytes, subject: str, file: str) -> None:
     """Raise BadDataError if the content read from `file` exceeds the size limit."""
     if len(content) > limits.MAX_FILE_BYTES:
-        raise BadDataError(f"{subject} is larger than {bytes_said(limits.MAX_FILE_BYTES)}", f"ls -lh {shown(file)}")
+        raise BadDataError(
+            f"{subject} is larger than {format_bytes(limits.MAX_FILE_BYTES)}", f"ls -lh {quote_path(file)}"
+        )
 
 
-def bytes_in(file: str, option: str, most_bytes: int) -> bytes:
+def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
     """Read up to `max_bytes` from a file (`-` for stdin). Raises NotFoundError, or BadDataError if unreadable."""
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as stream:
-            return stream.read(most_bytes)
+            return stream.read(max_bytes)
     except FileNotFoundError:
-        raise NotFoundError(f"{option}: no such file: {file}", f"ls {shown(Path(file).parent)}") from None
+        raise NotFoundError(f"{option}: no such file: {file}", f"ls {quote_path(Path(file).parent)}") from None
     except OSError as error:
-        raise BadDataError(f"{option}: cannot read {file}: {error.strerror}", f"ls -l {shown(file)}") from None
+        raise BadDataError(f"{option}: cannot read {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None

@@ -18,86 +18,88 @@ import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 
 from exo_cli import __version__
-from exo_cli.app import LazyGroup, app, load
-from exo_cli.commands import TABLE
-from exo_cli.commands.config import options as config_options
+from exo_cli.app import LazyGroup, app, load_builtin_command
+from exo_cli.commands import COMMANDS
+from exo_cli.commands.config import iter_config_options as config_options
 from exo_cli.commands.events import event_types
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.options import CPU_DTYPES
-from exo_cli.plugins.loader import own_plugins
-from exo_cli.schemas import fields_of, generate
+from exo_cli.plugins.loader import load_bundled_plugins
+from exo_cli.schemas import generate, get_command_fields
 from exo_cli.ui.console import Format
-from exo_cli.ui.roff import escaped, paragraphs
+from exo_cli.ui.roff import escape_roff, format_paragraphs
 
 _INLINE = re.compile(r"`([^`]+)`|\[([^]]+)\]\([^)]+\)")
 
 
-def guide_page(markdown: str, name: str, head: str) -> str:
+def markdown_to_man(markdown: str, name: str, header: str) -> str:
     """Convert Markdown to a man page. The first line is the title; `header` is the `.TH` line.
 
     Supports headings, paragraphs, code, links and two-column tables.
     """
     title, _, rest = markdown.partition("\n")
     description = title.removeprefix("# ")
-    name_line = f"{escaped(name)} \\- {escaped(description[:1].lower() + description[1:])}"
-    return "\n".join([head, ".SH NAME", name_line, ".SH DESCRIPTION", *_lines(rest.strip())]) + "\n"
+    name_line = f"{escape_roff(name)} \\- {escape_roff(description[:1].lower() + description[1:])}"
+    return "\n".join([header, ".SH NAME", name_line, ".SH DESCRIPTION", *_render_blocks(rest.strip())]) + "\n"
 
 
-def _lines(text: str) -> Iterator[str]:
+def _render_blocks(text: str) -> Iterator[str]:
     """Yield the roff lines for each Markdown block, leaving fenced code unformatted."""
     is_first = True
     for index, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
         if index % 2:
-            yield from (".PP", ".nf", *map(escaped, piece.rstrip().split("\n")), ".fi")
+            yield from (".PP", ".nf", *map(escape_roff, piece.rstrip().split("\n")), ".fi")
             continue
         for block in filter(None, piece.strip().split("\n\n")):
             if block.startswith("## "):
-                yield f".SH {escaped(block[3:].upper())}"
+                yield f".SH {escape_roff(block[3:].upper())}"
             elif block.startswith("|"):
-                yield from _table(block)
+                yield from _render_table(block)
             else:
                 yield from (() if is_first else (".PP",))
-                yield from map(_said, block.split("\n"))
+                yield from map(_render_inline, block.split("\n"))
             is_first = block.startswith("## ")
 
 
-def _table(block: str) -> Iterator[str]:
+def _render_table(block: str) -> Iterator[str]:
     """Render a two-column table as tagged paragraphs under the first column's header."""
     rows = [re.split(r"(?<!\\) \| ", line.strip("| ")) for line in block.split("\n")]
-    yield f".SS {escaped(rows[0][0])}"
+    yield f".SS {escape_roff(rows[0][0])}"
     for left, right in rows[2:]:
-        yield from (".TP", _said(left), _said(right))
+        yield from (".TP", _render_inline(left), _render_inline(right))
 
 
-def _said(line: str) -> str:
+def _render_inline(line: str) -> str:
     """Render a line of prose as roff, with inline code in bold."""
     out, end = "", 0
     for match in _INLINE.finditer(line):
-        out += escaped(line[end : match.start()]) + (f"\\fB{escaped(match[1])}\\fR" if match[1] else escaped(match[2]))
+        out += escape_roff(line[end : match.start()]) + (
+            f"\\fB{escape_roff(match[1])}\\fR" if match[1] else escape_roff(match[2])
+        )
         end = match.end()
-    return out + escaped(line[end:])
+    return out + escape_roff(line[end:])
 
 
-CHECKOUT = Path(__file__).parents[1]
+REPO_ROOT = Path(__file__).parents[1]
 COMMAND_TABLE = "exo_cli/_command_table.py"
 EXIT_CODES_PAGE = "man/man7/exo-exit-codes.7"
-MENDS = "python -m exo_cli.manual write"
-EXAMPLES = CHECKOUT / "docs/scripting.md"
-GENERAL = sorted(CHECKOUT.glob("man/man[57]/*"))
-TOPICS = sorted(page.stem.removeprefix("exo-") for page in GENERAL)
-Kind = str | tuple[str, ...] | list[str] | None
+REGENERATE_COMMAND = "python -m exo_cli.manual write"
+SCRIPTING_GUIDE = REPO_ROOT / "docs/scripting.md"
+TOPIC_PAGES = sorted(REPO_ROOT.glob("man/man[57]/*"))
+TOPICS = sorted(page.stem.removeprefix("exo-") for page in TOPIC_PAGES)
+CompletionKind = str | tuple[str, ...] | list[str] | None
 # Completion candidates by metavar.
-KINDS: dict[str, Kind] = {
+COMPLETION_KINDS: dict[str, CompletionKind] = {
     "INSTANCE": "instance", "NODE": "node", "RUNNER": "runner", "MODEL": "model", "LOG": "file", "FILE": "file",
     "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
     "DTYPE": CPU_DTYPES, "KIND": generate.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "WHAT": ("ready", "running", "created", "deleted"),
     "TYPE": tuple(event_types()),
-    "TOPIC|COMMAND": (*(row.name for row in TABLE), *TOPICS),
+    "TOPIC|COMMAND": (*(row.name for row in COMMANDS), *TOPICS),
 }  # fmt: skip
 
 
-def tree() -> tuple[Any, Any]:
+def build_root_command() -> tuple[Any, Any]:
     """Return the root command and its context."""
     root: Any = typer.main.get_command(app)
     assert isinstance(root, LazyGroup), "the app is built with LazyGroup"
@@ -105,11 +107,11 @@ def tree() -> tuple[Any, Any]:
     return root, context
 
 
-def children(command: Any, context: Any) -> Iterator[tuple[str, Any, Any]]:
+def iter_subcommands(command: Any, context: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yield the name, command and context of each visible subcommand."""
     subcommands: dict[str, Any] = {}
     if isinstance(command, LazyGroup):
-        subcommands = {row.name: load(row.name) for row in TABLE} | own_plugins()
+        subcommands = {row.name: load_builtin_command(row.name) for row in COMMANDS} | load_bundled_plugins()
     elif isinstance(command, TyperGroup):
         subcommands = {name: command.get_command(context, name) for name in command.list_commands(context)}
     for name, child in subcommands.items():
@@ -117,24 +119,24 @@ def children(command: Any, context: Any) -> Iterator[tuple[str, Any, Any]]:
             yield name, child, typer.Context(child, info_name=name, parent=context)
 
 
-def summary(command: Any) -> str:
+def command_summary(command: Any) -> str:
     """Return the first line of a command's help, without the final period."""
     return str(command.help or "").strip().split("\n")[0].rstrip(".")
 
 
-def choices(parameter: Any) -> tuple[str, ...]:
+def parameter_choices(parameter: Any) -> tuple[str, ...]:
     """Return a parameter's allowed values, or an empty tuple if it is unrestricted."""
     values = parameter.type_descriptor.choices or ()
     return tuple(str(choice.value if isinstance(choice, enum.Enum) else choice) for choice in values)
 
 
-def options(command: Any, context: Any) -> list[Any]:
+def visible_options(command: Any, context: Any) -> list[Any]:
     """Return a command's non-hidden options, with --help last."""
     params = [param for param in command.get_params(context) if isinstance(param, TyperOption) and not param.hidden]
     return sorted(params, key=lambda param: param.name == "help")
 
 
-def arguments(command: Any, context: Any) -> list[Any]:
+def visible_arguments(command: Any, context: Any) -> list[Any]:
     """Return a command's non-hidden arguments."""
     return [param for param in command.get_params(context) if isinstance(param, TyperArgument) and not param.hidden]
 
@@ -142,10 +144,10 @@ def arguments(command: Any, context: Any) -> list[Any]:
 # -- completion table --------------- ----------------------------------------------------------------------------------
 
 
-def completion_table() -> str:
+def render_completion_table() -> str:
     """Return the source of the `_command_table` module."""
-    table = _node(*tree())
-    return f'''"""Command tree for shell completion. Generated by `{MENDS}`; do not edit."""
+    table = _build_completion_node(*build_root_command())
+    return f'''"""Command tree for shell completion. Generated by `{REGENERATE_COMMAND}`; do not edit."""
 
 # fmt: off
 # ruff: noqa: E501
@@ -154,105 +156,123 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-TABLE: "dict[str, Any]" = {_literal(table, "")}
+TABLE: "dict[str, Any]" = {_format_literal(table, "")}
 # Bundled plugin commands, available only when plugins are enabled.
-PLUGINS = {tuple(own_plugins())}
+PLUGINS = {tuple(load_bundled_plugins())}
 # Keys accepted by exo config.
 SETTINGS = {tuple(key for key, _ in config_options(table))}
 '''
 
 
-def _literal(value: object, indent: str) -> str:
+def _format_literal(value: object, indent: str) -> str:
     """Format a value as a Python literal with one key per line, to keep diffs small."""
     if not isinstance(value, dict) or not value:
         return repr(value)
     inner = indent + " "
-    rows = [f"{inner}{key!r}: {_literal(item, inner)},\n" for key, item in value.items()]
+    rows = [f"{inner}{key!r}: {_format_literal(item, inner)},\n" for key, item in value.items()]
     return "{\n" + "".join(rows) + indent + "}"
 
 
-def _node(command: Any, context: Any) -> dict[str, Any]:
-    option_entries, fields = dict[str, tuple[str, Kind]](), [*fields_of(context.command_path.partition(" ")[2]), "help"]
-    for option in options(command, context):
-        kind = fields if option.name == "fields" else _value_kind(option)
-        for name in _names(option, long_last=False):
+def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
+    option_entries, fields = (
+        dict[str, tuple[str, CompletionKind]](),
+        [*get_command_fields(context.command_path.partition(" ")[2]), "help"],
+    )
+    for option in visible_options(command, context):
+        kind = fields if option.name == "fields" else _completion_kind(option)
+        for name in _option_flags(option, long_last=False):
             option_entries[name] = ((option.help or "").rstrip("."), kind)
     return {
-        "help": summary(command),
-        "commands": {name: _node(child, child_context) for name, child, child_context in children(command, context)},
+        "help": command_summary(command),
+        "commands": {
+            name: _build_completion_node(child, child_context)
+            for name, child, child_context in iter_subcommands(command, context)
+        },
         "options": option_entries,
-        "arguments": [(_value_kind(argument) or "", argument.nargs == -1) for argument in arguments(command, context)],
+        "arguments": [
+            (_completion_kind(argument) or "", argument.nargs == -1) for argument in visible_arguments(command, context)
+        ],
     }
 
 
-def _names(option: Any, *, long_last: bool) -> list[str]:
+def _option_flags(option: Any, *, long_last: bool) -> list[str]:
     """Return an option's flags in a stable order; typer builds those of --help from a set."""
     return sorted((*option.opts, *option.secondary_opts), key=lambda flag: flag.startswith("--") is long_last)
 
 
-def _value_kind(parameter: Any) -> Kind:
+def _completion_kind(parameter: Any) -> CompletionKind:
     is_number = parameter.type_descriptor.annotation in {int, float}
     fallback = "" if not is_number else "time" if parameter.metavar == "TIME" else "number"
-    kind = choices(parameter) or KINDS.get(parameter.metavar or "", fallback)
+    kind = parameter_choices(parameter) or COMPLETION_KINDS.get(parameter.metavar or "", fallback)
     return None if getattr(parameter, "is_flag", False) else kind
 
 
 # -- man pages --------------------------------------------------------------------------------------------------------
 
 
-def page(command: Any, context: Any, path: tuple[str, ...]) -> str:
+def render_command_page(command: Any, context: Any, path: tuple[str, ...]) -> str:
     """Render the man page of one command."""
     name = "-".join(path)
-    subcommands = [(entry, child) for entry, child, _ in children(command, context)]
+    subcommands = [(entry, child) for entry, child, _ in iter_subcommands(command, context)]
     lines = [
-        f'.\\" Generated by {escaped(MENDS)}; do not edit.',
-        f'.TH {name.upper()} 1 {_date()} "exo {__version__}" "exo Manual"',
+        f'.\\" Generated by {escape_roff(REGENERATE_COMMAND)}; do not edit.',
+        f'.TH {name.upper()} 1 {_page_date()} "exo {__version__}" "exo Manual"',
         ".SH NAME",
-        f"{escaped(name)} \\- {escaped(summary(command))}",
+        f"{escape_roff(name)} \\- {escape_roff(command_summary(command))}",
         ".SH SYNOPSIS",
-        f".B {escaped(' '.join(path))}",
-        *(escaped(piece) for piece in command.collect_usage_pieces(context)),
+        f".B {escape_roff(' '.join(path))}",
+        *(escape_roff(piece) for piece in command.collect_usage_pieces(context)),
         ".SH DESCRIPTION",
-        *paragraphs(command.help or summary(command)),
-        *_section("ARGUMENTS", [_argument_lines(entry) for entry in arguments(command, context)]),
-        *_section("OPTIONS", [_option_lines(entry, context) for entry in options(command, context)]),
-        *_section("COMMANDS", [_command_lines(name, entry, summary(child)) for entry, child in subcommands]),
+        *format_paragraphs(command.help or command_summary(command)),
+        *_render_section("ARGUMENTS", [_render_argument(entry) for entry in visible_arguments(command, context)]),
+        *_render_section("OPTIONS", [_render_option(entry, context) for entry in visible_options(command, context)]),
+        *_render_section(
+            "COMMANDS", [_render_subcommand(name, entry, command_summary(child)) for entry, child in subcommands]
+        ),
         ".SH EXIT STATUS",
         "0 on success. For other codes, see",
         ".BR exo\\-exit\\-codes (7).",
         ".SH SEE ALSO",
-        *_see_also(path, [entry for entry, _ in subcommands]),
+        *_render_see_also(path, [entry for entry, _ in subcommands]),
     ]
     return "\n".join(lines) + "\n"
 
 
-def _date() -> str:
+def _page_date() -> str:
     """Return a reproducible page date: SOURCE_DATE_EPOCH if set, otherwise the Unix epoch."""
     seconds = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d")
 
 
-def _section(title: str, entries: list[list[str]]) -> list[str]:
+def _render_section(title: str, entries: list[list[str]]) -> list[str]:
     return [f".SH {title}", *(line for entry in entries for line in entry)] if entries else []
 
 
-def _argument_lines(argument: Any) -> list[str]:
-    return [".TP", f".I {escaped(argument.metavar or argument.name.upper())}", *paragraphs(argument.help or "")]
+def _render_argument(argument: Any) -> list[str]:
+    return [
+        ".TP",
+        f".I {escape_roff(argument.metavar or argument.name.upper())}",
+        *format_paragraphs(argument.help or ""),
+    ]
 
 
-def _option_lines(option: Any, context: Any) -> list[str]:
-    names = _names(option, long_last=True)
-    alternatives = "|".join(choices(option))
-    value = "" if option.is_flag else f" \\fI{escaped(option.metavar or alternatives or option.name.upper())}\\fR"
-    lines = [".TP", ", ".join(f"\\fB{escaped(flag)}\\fR" for flag in names) + value, *paragraphs(option.help or "")]
-    if default := _default(option, context):
-        lines.append(f"Default: {escaped(default)}.")
+def _render_option(option: Any, context: Any) -> list[str]:
+    names = _option_flags(option, long_last=True)
+    alternatives = "|".join(parameter_choices(option))
+    value = "" if option.is_flag else f" \\fI{escape_roff(option.metavar or alternatives or option.name.upper())}\\fR"
+    lines = [
+        ".TP",
+        ", ".join(f"\\fB{escape_roff(flag)}\\fR" for flag in names) + value,
+        *format_paragraphs(option.help or ""),
+    ]
+    if default := _format_default(option, context):
+        lines.append(f"Default: {escape_roff(default)}.")
     if option.envvar:
-        lines.append(f"Environment: \\fB{escaped(str(option.envvar))}\\fR.")
+        lines.append(f"Environment: \\fB{escape_roff(str(option.envvar))}\\fR.")
     return lines
 
 
-def _default(option: Any, context: Any) -> str:
+def _format_default(option: Any, context: Any) -> str:
     """Format an option's default, or return an empty string if there is none to show."""
     if isinstance(option.show_default, str):
         return option.show_default
@@ -264,50 +284,55 @@ def _default(option: Any, context: Any) -> str:
     return "" if default is None else str(getattr(default, "value", default))
 
 
-def _command_lines(name: str, command: str, text: str) -> list[str]:
-    return [".TP", f".BR {escaped(name)}\\-{escaped(command)} (1)", escaped(text)]
+def _render_subcommand(name: str, command: str, text: str) -> list[str]:
+    return [".TP", f".BR {escape_roff(name)}\\-{escape_roff(command)} (1)", escape_roff(text)]
 
 
-def _see_also(path: tuple[str, ...], below: list[str]) -> list[str]:
+def _render_see_also(path: tuple[str, ...], subcommands: list[str]) -> list[str]:
     pages = [("-".join(path[:-1]), 1)] if len(path) > 1 else []
-    pages += [("-".join((*path, name)), 1) for name in below]
+    pages += [("-".join((*path, name)), 1) for name in subcommands]
     if len(path) == 1:
-        pages += [(topic.stem, int(topic.suffix[1:])) for topic in GENERAL]
+        pages += [(topic.stem, int(topic.suffix[1:])) for topic in TOPIC_PAGES]
     return [
-        f".BR {escaped(name)} ({section}){',' if index < len(pages) else ''}"
+        f".BR {escape_roff(name)} ({section}){',' if index < len(pages) else ''}"
         for index, (name, section) in enumerate(pages, 1)
     ]
 
 
-def pages() -> dict[str, str]:
+def render_command_pages() -> dict[str, str]:
     """Render the man page of every command, keyed by path."""
     pages: dict[str, str] = {}
 
     def visit(command: Any, context: Any, path: tuple[str, ...]) -> None:
         file = f"man/man1/{'-'.join(path)}.1"
         assert file not in pages, f"two commands would share {file}: command names must not contain hyphens"
-        pages[file] = page(command, context, path)
-        for name, child, child_context in children(command, context):
+        pages[file] = render_command_page(command, context, path)
+        for name, child, child_context in iter_subcommands(command, context):
             visit(child, child_context, (*path, name))
 
-    visit(*tree(), ("exo",))
+    visit(*build_root_command(), ("exo",))
     return pages
 
 
 # -- write and check --------------------------------------------------------------------------------------------------
 
 
-def texts() -> dict[str, str]:
+def render_generated_files() -> dict[str, str]:
     """Render every generated file, keyed by its path in the repository."""
-    schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.texts().items()}
-    header = f'.TH EXO\\-SCRIPTING 7 {_date()} "exo {__version__}" "exo Manual"'
-    scripting = guide_page(EXAMPLES.read_text(encoding="utf-8"), "exo-scripting", header)
-    return {COMMAND_TABLE: completion_table(), **schemas, **pages(), "man/man7/exo-scripting.7": scripting}
+    schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.render_schema_files().items()}
+    header = f'.TH EXO\\-SCRIPTING 7 {_page_date()} "exo {__version__}" "exo Manual"'
+    scripting = markdown_to_man(SCRIPTING_GUIDE.read_text(encoding="utf-8"), "exo-scripting", header)
+    return {
+        COMMAND_TABLE: render_completion_table(),
+        **schemas,
+        **render_command_pages(),
+        "man/man7/exo-scripting.7": scripting,
+    }
 
 
-def exit_code_faults() -> list[str]:
+def validate_exit_code_page() -> list[str]:
     """Return one error per mismatch between the exit code man page and `ExitCode`."""
-    text = (CHECKOUT / EXIT_CODES_PAGE).read_text()
+    text = (REPO_ROOT / EXIT_CODES_PAGE).read_text()
     documented = {int(value): name for value, name in re.findall(r"^\.B (\d+) ([a-z_]+)$", text, re.MULTILINE)}
     expected = {code.value: code.name.lower() for code in ExitCode}
     return [
@@ -322,25 +347,25 @@ def main(argv: list[str]) -> int:
     if argv not in (["write"], ["check"]):
         sys.stderr.write("usage: python -m exo_cli.manual write|check\n")
         return 2
-    expected = texts()
+    expected = render_generated_files()
     patterns = ("man/man1/*.1", "exo_cli/schemas/*.json")
-    present = {str(path.relative_to(CHECKOUT)) for pattern in patterns for path in CHECKOUT.glob(pattern)}
+    present = {str(path.relative_to(REPO_ROOT)) for pattern in patterns for path in REPO_ROOT.glob(pattern)}
     stale = [
         path
         for path, text in expected.items()
-        if not (CHECKOUT / path).is_file() or (CHECKOUT / path).read_text(encoding="utf-8") != text
+        if not (REPO_ROOT / path).is_file() or (REPO_ROOT / path).read_text(encoding="utf-8") != text
     ]
     extra = sorted(present - expected.keys())
-    errors = exit_code_faults()
+    errors = validate_exit_code_page()
     sys.stderr.writelines(f"{error}\n" for error in errors)
     if argv == ["check"]:
-        sys.stderr.writelines(f"{path} is out of date; run: {MENDS}\n" for path in stale + extra)
+        sys.stderr.writelines(f"{path} is out of date; run: {REGENERATE_COMMAND}\n" for path in stale + extra)
         return int(bool(stale or extra or errors))
     for path in stale:
-        (CHECKOUT / path).parent.mkdir(parents=True, exist_ok=True)
-        (CHECKOUT / path).write_text(expected[path], encoding="utf-8")
+        (REPO_ROOT / path).parent.mkdir(parents=True, exist_ok=True)
+        (REPO_ROOT / path).write_text(expected[path], encoding="utf-8")
     for path in extra:
-        (CHECKOUT / path).unlink()
+        (REPO_ROOT / path).unlink()
     return int(bool(errors))
 
 

@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
-from exo_cli.engine.system.paths import NAME, find_paths, unusable
+from exo_cli.engine.system.paths import APP_NAME, find_paths, path_error
 
-FILE = "config.toml"
-OFF = "EXO_NO_CONFIG"
+CONFIG_FILE = "config.toml"
+NO_CONFIG_ENV = "EXO_NO_CONFIG"
 # These options only make sense for a single invocation. Use EXO_NO_PLUGINS to disable plugins.
-NEVER = frozenset({"detach", "help", "plugins", "print", "version", "watch", "why"})
+UNCONFIGURABLE_OPTIONS = frozenset({"detach", "help", "plugins", "print", "version", "watch", "why"})
 # These commands must work with a broken config: they help to fix it, or run at shell startup.
-WITHOUT = frozenset({"completion", "doctor", "help", "schema", "version"})
-_META = "exo.settings"
-_RANKS = ("DEFAULT", "DEFAULT_MAP", "ENVIRONMENT", "COMMANDLINE")
-_YES, _NO = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
+CONFIG_EXEMPT_COMMANDS = frozenset({"completion", "doctor", "help", "schema", "version"})
+_CONTEXT_KEY = "exo.settings"
+_SOURCE_PRECEDENCE = ("DEFAULT", "DEFAULT_MAP", "ENVIRONMENT", "COMMANDLINE")
+_TRUE_VALUES, _FALSE_VALUES = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
 
 
-class Found:
+class SettingValue:
     """A setting's value and the environment variable or file it came from."""
 
     __slots__ = ("source", "value")
@@ -34,17 +34,20 @@ class Found:
         self.value, self.source = value, source
 
 
-def variable_of(key: str) -> str:
+def env_var_name(key: str) -> str:
     """Return the environment variable for a key: `EXO_PLACE_KEEP_ALIVE` for `place.keep-alive`."""
     return f"EXO_{key.replace('.', '_').replace('-', '_').upper()}"
 
 
-def files() -> tuple[Path, ...]:
+def config_files() -> tuple[Path, ...]:
     """Return the config file paths in precedence order: user, then system."""
     directories = [
         directory for directory in os.environ.get("XDG_CONFIG_DIRS", "").split(":") if directory.startswith("/")
     ]
-    return (find_paths().config / FILE, *(Path(directory) / NAME / FILE for directory in directories or ("/etc/xdg",)))
+    return (
+        find_paths().config / CONFIG_FILE,
+        *(Path(directory) / APP_NAME / CONFIG_FILE for directory in directories or ("/etc/xdg",)),
+    )
 
 
 class Settings:
@@ -59,32 +62,34 @@ class Settings:
     def __init__(self) -> None:
         """Read the config files. If one fails to load, record the error and ignore them all."""
         self.sources: dict[str, str] = {}
-        self.slip: Exception | None = None
+        self.value_error: Exception | None = None
         self.tables: list[tuple[str, dict[str, Any]]] = []
-        self.fault: ExoError | None = None
+        self.load_error: ExoError | None = None
         try:
-            self.tables = [] if os.environ.get(OFF) else [(str(file), read(file)) for file in files()]
+            self.tables = (
+                [] if os.environ.get(NO_CONFIG_ENV) else [(str(file), read_config(file)) for file in config_files()]
+            )
         except ExoError as error:
-            self.fault = error
+            self.load_error = error
 
-    def find(self, key: str) -> Found | None:
+    def find(self, key: str) -> SettingValue | None:
         """Return the highest-precedence value of a key, or None if it is unset."""
-        if os.environ.get(OFF):
+        if os.environ.get(NO_CONFIG_ENV):
             return None
-        if env_value := os.environ.get(name := variable_of(key)):
-            return Found(env_value, name)
+        if env_value := os.environ.get(name := env_var_name(key)):
+            return SettingValue(env_value, name)
         for file, table in self.tables:
-            if (value := inside(table, key)) is not None:
-                return Found(value, file)
+            if (value := lookup_key(table, key)) is not None:
+                return SettingValue(value, file)
         return None
 
-    def written(self) -> Iterator[str]:
+    def file_keys(self) -> Iterator[str]:
         """Yield every key in the config files."""
         for _, table in self.tables:
-            yield from keys_in(table)
+            yield from iter_keys(table)
 
 
-def read(file: Path) -> dict[str, Any]:
+def read_config(file: Path) -> dict[str, Any]:
     """Parse a config file, treating a missing file as empty. Raises ExoError."""
     try:
         if file.is_fifo():  # reading could block forever
@@ -100,16 +105,16 @@ def read(file: Path) -> dict[str, Any]:
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
-        raise unusable(file, error, "cannot read") from None
+        raise path_error(file, error, "cannot read") from None
     except UnicodeDecodeError:
         raise BadDataError(f"{file} is not UTF-8 text", f"file {file}") from None
     try:
         return parse_toml(text, str(file), str(file))
     except ValueError as error:
-        raise BadDataError(f"{file} is not valid TOML: {error}", f"{OFF}=1 exo config path") from None
+        raise BadDataError(f"{file} is not valid TOML: {error}", f"{NO_CONFIG_ENV}=1 exo config path") from None
 
 
-def inside(table: dict[str, Any], key: str) -> object:
+def lookup_key(table: dict[str, Any], key: str) -> object:
     """Return the value at a dotted key such as `place.timeout`, or None if it is missing or a table."""
     value: object = table
     for name in key.split("."):
@@ -119,46 +124,46 @@ def inside(table: dict[str, Any], key: str) -> object:
     return None if isinstance(value, dict) else value
 
 
-def keys_in(table: dict[str, Any], before: str = "") -> Iterator[str]:
+def iter_keys(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
     """Yield the dotted key of every value in a nested table."""
     for name, value in table.items():
         if isinstance(value, dict):
-            yield from keys_in(cast("dict[str, Any]", value), f"{before}{name}.")
+            yield from iter_keys(cast("dict[str, Any]", value), f"{prefix}{name}.")
         else:
-            yield f"{before}{name}"
+            yield f"{prefix}{name}"
 
 
-def settings_of(ctx: Any) -> Settings:
+def get_settings(ctx: Any) -> Settings:
     """Return the settings cached on the context, loading them on first use."""
-    if _META not in ctx.meta:
-        ctx.meta[_META] = Settings()
-    return cast("Settings", ctx.meta[_META])
+    if _CONTEXT_KEY not in ctx.meta:
+        ctx.meta[_CONTEXT_KEY] = Settings()
+    return cast("Settings", ctx.meta[_CONTEXT_KEY])
 
 
-def check(ctx: Any, name: str, rest: Sequence[str]) -> None:
+def check_settings(ctx: Any, name: str, rest: Sequence[str]) -> None:
     """Raise any deferred settings error, unless the command helps to fix it or needs no settings."""
-    settings = settings_of(ctx)
-    error = settings.fault or (None if name == "config" else settings.slip)
-    if error is None or name in WITHOUT or (name, *rest[:1]) == ("config", "path"):
+    settings = get_settings(ctx)
+    error = settings.load_error or (None if name == "config" else settings.value_error)
+    if error is None or name in CONFIG_EXEMPT_COMMANDS or (name, *rest[:1]) == ("config", "path"):
         return
     if {"-h", "--help"}.isdisjoint(takewhile(lambda arg: arg != "--", rest)):
         raise error
 
 
-def source_of(ctx: Any, name: str) -> str | None:
+def option_source(ctx: Any, name: str) -> str | None:
     """Return the variable or file that set an option, or None for the command line or the default."""
     source = ctx.get_parameter_source(name)
     if source is None or source.name in {"COMMANDLINE", "DEFAULT"}:
         return None
-    return settings_of(ctx).sources.get(name, variable_of(name))
+    return get_settings(ctx).sources.get(name, env_var_name(name))
 
 
-def is_given(ctx: Any, name: str) -> bool:
+def is_option_set(ctx: Any, name: str) -> bool:
     """Return whether an option was set on the command line, in the environment or in a config file."""
     return bool(ctx.get_parameter_source(name).name != "DEFAULT")
 
 
-def untyped(ctx: Any) -> dict[str, list[str]]:
+def implicit_options(ctx: Any) -> dict[str, list[str]]:
     """Map each parameter not set on the command line to its flags. These yield to explicit options in a conflict."""
     params = ctx.command.params
     return {
@@ -166,72 +171,75 @@ def untyped(ctx: Any) -> dict[str, list[str]]:
     }
 
 
-def configure(command: Any) -> Any:
+def apply_settings(command: Any) -> Any:
     """Make omitted options in a command tree fall back to the settings, and return the command."""
-    for parameter in dict.fromkeys(_parameters(command)):
-        if (name := long_name(parameter)) is not None:
-            _configure(parameter, name)
+    for parameter in dict.fromkeys(_iter_parameters(command)):
+        if (name := setting_name(parameter)) is not None:
+            _apply_setting(parameter, name)
     return command
 
 
-def forgive(root: Any) -> Any:
+def defer_setting_errors(root: Any) -> Any:
     """Defer errors in the root options' settings to `check_settings`, which knows the subcommand. Return the root."""
     for parameter in root.params:
-        _forgive(parameter)
+        _defer_parameter_error(parameter)
     return root
 
 
-def _forgive(parameter: Any) -> None:
+def _defer_parameter_error(parameter: Any) -> None:
     original = parameter.process_value
 
-    def process_value(ctx: Any, given: Any) -> Any:
+    def process_value(ctx: Any, raw: Any) -> Any:
         try:
-            return original(ctx, given)
+            return original(ctx, raw)
         except Exception as error:
             if ctx.get_parameter_source(parameter.name).name == "COMMANDLINE":
                 raise
             if not isinstance(error, ExoError):
                 error.__dict__.update(ctx=ctx, param=parameter)  # typer uses these to name the option
-            settings_of(ctx).slip = error
+            get_settings(ctx).value_error = error
             return None
 
     parameter.process_value = process_value
 
 
-def _parameters(command: Any) -> Iterator[Any]:
+def _iter_parameters(command: Any) -> Iterator[Any]:
     """Yield the parameters of a command and its subcommands. Shared parameters repeat."""
     yield from command.params
     for child in getattr(command, "commands", {}).values():
-        yield from _parameters(child)
+        yield from _iter_parameters(child)
 
 
-def long_name(parameter: Any) -> str | None:
+def setting_name(parameter: Any) -> str | None:
     """Return an option's setting name (`keep-alive` for `--keep-alive`), or None if it is not configurable."""
     names = [flag.removeprefix("--") for flag in parameter.opts if flag.startswith("--")]
-    return names[0] if names and names[0] not in NEVER and not parameter.hidden else None
+    return names[0] if names and names[0] not in UNCONFIGURABLE_OPTIONS and not parameter.hidden else None
 
 
-def _configure(parameter: Any, name: str) -> None:
+def _apply_setting(parameter: Any, name: str) -> None:
     typer_consume_value = parameter.consume_value
 
     def consume_value(ctx: Any, opts: Any) -> Any:
         value, source = typer_consume_value(ctx, opts)
         if source.name == "COMMANDLINE":
             return value, source
-        settings = settings_of(ctx)
+        settings = get_settings(ctx)
         setting = settings.find(".".join([*ctx.command_path.split()[1:], name]))
         if setting is None:
             return value, source
         rank = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
-        if any(_RANKS.index(other) > _RANKS.index(rank) for other in (source.name, *_above(ctx, parameter.name))):
+        if any(
+            _SOURCE_PRECEDENCE.index(other) > _SOURCE_PRECEDENCE.index(rank)
+            for other in (source.name, *_parent_sources(ctx, parameter.name))
+        ):
             return value, source
         settings.sources[parameter.name] = setting.source
-        return _as_typed(parameter, setting.value), type(source)[rank]
+        return _to_cli_value(parameter, setting.value), type(source)[rank]
 
     parameter.consume_value = consume_value
 
 
-def _above(ctx: Any, name: str) -> Iterator[str]:
+def _parent_sources(ctx: Any, name: str) -> Iterator[str]:
     """Yield the option's source in each parent command, so that a setting cannot override a stronger source."""
     parent = ctx.parent
     while parent is not None:
@@ -240,11 +248,11 @@ def _above(ctx: Any, name: str) -> Iterator[str]:
         parent = parent.parent
 
 
-def _as_typed(parameter: Any, value: Any) -> Any:
+def _to_cli_value(parameter: Any, value: Any) -> Any:
     """Convert a setting to the form that the command-line parser would produce."""
     if getattr(parameter, "is_flag", False):
         text = str(value).lower()
-        return text in _YES if text in _YES | _NO else value
+        return text in _TRUE_VALUES if text in _TRUE_VALUES | _FALSE_VALUES else value
     if getattr(parameter, "multiple", False) or parameter.nargs != 1:
         return [str(item) for item in (value if isinstance(value, list) else str(value).split())]
     return str(value)

@@ -6,7 +6,7 @@ import typer
 
 from exo_cli.api import Host
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.client.watch import RECONNECT_SECONDS, Changing, Delta, Keeping
+from exo_cli.engine.client.watch import RECONNECT_SECONDS, Delta, ListTracker, ReconnectingClient
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.ui import views
 from exo_cli.ui.console import Format
@@ -21,33 +21,35 @@ ReconnectOption = Annotated[
         show_default="1m",
     ),
 ]
-__all__ = ["RECONNECT_SECONDS", "ReconnectOption", "WatchOption", "watch"]
+__all__ = ["RECONNECT_SECONDS", "ReconnectOption", "WatchOption", "watch_resource"]
 
 
-def watch(host: Host, kind: views.Kind, what: str, reconnect_seconds: float) -> NoReturn:
+def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_seconds: float) -> NoReturn:
     """Watch a resource list until interrupted: redraw the table on a terminal, or print each change to a pipe."""
-    tracker = Changing(kind.key)
+    tracker = ListTracker(kind.key)
     with host.connect() as client:
-        for event in Keeping(client, host.console.say, reconnect_seconds).stream("watch", what=what):
+        for event in ReconnectingClient(client, host.console.info, reconnect_seconds).stream("watch", what=resource):
             if event.get("type") == "changed":
-                deltas = tracker.take(event)
+                deltas = tracker.update(event)
                 if host.format is Format.TABLE and host.console.on_terminal:
                     host.console.clear_screen()
-                    host.show_list(kind, event, f"no {what}")
+                    host.show_list(kind, event, f"no {resource}")
                 else:
-                    _tell(host, kind, deltas)
+                    _print_deltas(host, kind, deltas)
     raise UnavailableError("the node closed the watch stream", "exo node show")
 
 
-def _tell(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
+def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
     if host.machine:
-        host.lines(delta._replace(object=delta.object and host.picked(delta.object))._asdict() for delta in deltas)
+        host.show_json_lines(
+            delta._replace(object=delta.object and host.select_fields(delta.object))._asdict() for delta in deltas
+        )
         return
-    rows = [_gone(delta.object) if delta.type == "DELETED" else delta.object for delta in deltas if delta.object]
+    rows = [_mark_gone(delta.object) if delta.type == "DELETED" else delta.object for delta in deltas if delta.object]
     if rows or any(delta.type == "SYNCED" for delta in deltas):
         host.show_list(kind, {"items": rows})
         host.headers = False
 
 
-def _gone(item: Message) -> Message:
+def _mark_gone(item: Message) -> Message:
     return {**item, **{key: "gone" for key in ("status", "state", "phase") if key in item}}

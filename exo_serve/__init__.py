@@ -11,7 +11,7 @@ import typer
 from exo_cli.api import EndpointOption, FailedError, Host, UsageError, install_command
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-LISTEN = "127.0.0.1:8000"
+DEFAULT_LISTEN = "127.0.0.1:8000"
 
 
 @app.command()
@@ -19,7 +19,7 @@ def serve(
     ctx: typer.Context,
     listen: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="Listen address; port 0 picks a free port.")
-    ] = LISTEN,
+    ] = DEFAULT_LISTEN,
     api_key_file: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Require an API key from FILE (one per line, mode 600).")
     ] = None,
@@ -48,17 +48,19 @@ def serve(
         raise FailedError(
             f"exo serve requires {error.name}, which is not installed", install_command("serve")
         ) from None
-    from exo_serve.auth import Gate, read_keys
-    from exo_serve.context import Desk
-    from exo_serve.server import run
+    from exo_serve.auth import AccessPolicy, read_keys
+    from exo_serve.context import ServerContext
+    from exo_serve.server import run_server
 
     keys = read_keys(api_key_file) if api_key_file is not None else ()
-    aliases = dict(_pair(entry) for entry in alias or ())
-    context = Desk(host.asynchronous(), Gate(keys, frozenset(allow_origin or ())), aliases, places=auto_place)
-    run(host, listen, context)
+    aliases = dict(_parse_alias(entry) for entry in alias or ())
+    context = ServerContext(
+        host.async_client(), AccessPolicy(keys, frozenset(allow_origin or ())), aliases, auto_place=auto_place
+    )
+    run_server(host, listen, context)
 
 
-def _pair(alias: str) -> tuple[str, str]:
+def _parse_alias(alias: str) -> tuple[str, str]:
     name, _, model = alias.partition("=")
     if not name or not model:
         raise UsageError(f"invalid --alias {alias!a}: expected NAME=MODEL", "exo serve --alias gpt=smollm2")

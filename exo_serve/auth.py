@@ -17,13 +17,13 @@ MAX_KEY_FILE_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Gate:
+class AccessPolicy:
     """Accepted API keys and CORS origins. With no keys, all local clients are accepted."""
 
     keys: Sequence[str] = ()
     origins: frozenset[str] = frozenset()
 
-    def check_page(self, headers: Headers) -> Headers:
+    def check_origin(self, headers: Headers) -> Headers:
         """Validate the Host and Origin headers and return the CORS response headers.
 
         Raises:

@@ -6,50 +6,50 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from exo_cli.api import UnavailableError
-from exo_serve.auth import Gate
-from exo_serve.generation import Asked, Generation
+from exo_serve.auth import AccessPolicy
+from exo_serve.generation import Generation, NodeRequest
 from exo_serve.metrics import Metrics
 
 if TYPE_CHECKING:
     from exo_cli.api import AsyncClient
 
 
-class Generating(Protocol):
+class GenerationBody(Protocol):
     """The body of an inference request in any supported API."""
 
     @property
     def model(self) -> str:
         """The model name or alias."""
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Translate this body into an RPC request for `model`."""
 
 
 @dataclass(slots=True)
-class Desk:
+class ServerContext:
     """The node client, configuration, running requests and metrics of one server."""
 
     node: "AsyncClient"
-    gate: Gate = field(default_factory=Gate)
+    access_policy: AccessPolicy = field(default_factory=AccessPolicy)
     aliases: Mapping[str, str] = field(default_factory=dict[str, str])
-    places: bool = False
+    auto_place: bool = False
     """Whether to place an unplaced model on its first request."""
     running: dict[str, Generation] = field(default_factory=dict[str, Generation])
     metrics: Metrics = field(default_factory=Metrics)
     is_stopping: bool = False
 
-    def asked(self, body: "Generating") -> Asked:
+    def build_node_request(self, body: "GenerationBody") -> NodeRequest:
         """Translate an HTTP body into an RPC request, applying aliases and auto-placement.
 
         Paths are never auto-placed, because that would let clients probe the local file system.
         """
-        request = body.asked(self.aliases.get(body.model, body.model))
-        if not self.places or request.method != "chat" or body.model.startswith(("/", ".")):
+        request = body.to_node_request(self.aliases.get(body.model, body.model))
+        if not self.auto_place or request.method != "chat" or body.model.startswith(("/", ".")):
             return request
-        return Asked(request.method, [{**choice, "place": True} for choice in request.choices])
+        return NodeRequest(request.method, [{**choice, "place": True} for choice in request.choices])
 
     @contextmanager
-    def keeping(self, generation: Generation) -> Iterator[None]:
+    def track(self, generation: Generation) -> Iterator[None]:
         """Register a generation for the duration of the block, so it can be canceled by ID."""
         self.running[generation.generation_id] = generation
         if self.is_stopping:

@@ -19,85 +19,85 @@ from exo_cli.api import ExoError, InternalError
 if TYPE_CHECKING:
     from exo_cli.api import AsyncClient
 
-CLIENT = "exo serve"
+CLIENT_NAME = "exo serve"
 # Buffer size for a slow client. A full buffer applies backpressure to the node.
-HELD_PIECES = 64
-Item = dict[str, Any]
+MAX_BUFFERED_EVENTS = 64
+JsonObject = dict[str, Any]
 _LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class NodeRequest:
     """A streaming RPC method, with one set of parameters per choice."""
 
     method: str
     choices: Sequence[Mapping[str, object]]
 
 
-WATCHING = "events"
+EVENTS_METHOD = "events"
 """The RPC method that follows the event log; the only streaming method used here that runs no inference."""
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class ChoiceDelta:
     """An incremental RPC event for one choice."""
 
     choice: int
-    event: Item
+    event: JsonObject
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class ChoiceResult:
     """The final RPC result of one choice."""
 
     choice: int
-    item: Item
+    item: JsonObject
 
 
-Event = Piece | End
+GenerationEvent = ChoiceDelta | ChoiceResult
 
 
 class Generation:
     """A running request. Call `start`, then `receive_events` until it returns None or raises."""
 
-    def __init__(self, generation_id: str, node: "AsyncClient", asked: Asked) -> None:
+    def __init__(self, generation_id: str, node: "AsyncClient", request: NodeRequest) -> None:
         """Prepare the request without sending it."""
         self.generation_id = generation_id
-        self._node, self.asked = node, asked
-        self.ends = list[End]()
+        self._node, self.request = node, request
+        self.results = list[ChoiceResult]()
         """Results of the choices that have finished."""
-        self.has_begun = False
+        self.has_output = False
         """Whether any choice has produced output."""
-        self._fault: ExoError | None = None
-        self._scopes = [trio.CancelScope() for _ in asked.choices]
-        self._send, self._events = trio.open_memory_channel[Event](HELD_PIECES)
+        self._error: ExoError | None = None
+        self._scopes = [trio.CancelScope() for _ in request.choices]
+        self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 
-    def begin(self, nursery: trio.Nursery) -> None:
+    def start(self, nursery: trio.Nursery) -> None:
         """Start one streaming task per choice."""
         with self._send:
             for choice in range(len(self._scopes)):
-                nursery.start_soon(self._follow, choice, self._send.clone())
+                nursery.start_soon(self._stream_choice, choice, self._send.clone())
 
     def abort(self, error: ExoError) -> bool:
         """Cancel all choices, keeping the first error. Return False, with no effect, if all have already finished."""
-        if len(self.ends) == len(self._scopes):
+        if len(self.results) == len(self._scopes):
             return False
-        self._fault = self._fault or error
+        self._error = self._error or error
         for scope in self._scopes:
             scope.cancel()
         return True
 
-    async def take(self, silence_seconds: float = math.inf) -> list[Event] | None:
+    async def receive_events(self, timeout_seconds: float = math.inf) -> list[GenerationEvent] | None:
         """Wait for an event and return all buffered events: `[]` on timeout, None once every choice has finished.
 
         Raises the ExoError that aborted the generation.
         """
-        with trio.move_on_after(silence_seconds):
+        with trio.move_on_after(timeout_seconds):
             try:
                 events = [await self._events.receive()]
             except trio.EndOfChannel:
-                if self._fault is not None:
-                    raise self._fault from None
+                if self._error is not None:
+                    raise self._error from None
                 return None
             with suppress(trio.WouldBlock, trio.EndOfChannel):
                 while True:
@@ -105,29 +105,31 @@ class Generation:
             return events
         return []
 
-    async def _follow(self, choice: int, send: "trio.MemorySendChannel[Event]") -> None:
+    async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
         with self._scopes[choice], send:
             try:
-                async with self._node.asking(self.asked.method, client=CLIENT, **self.asked.choices[choice]) as events:
+                async with self._node.stream(
+                    self.request.method, client=CLIENT_NAME, **self.request.choices[choice]
+                ) as events:
                     async for event in events:
                         if event.get("type") in {"waiting", "started"}:
                             continue
-                        self.has_begun = True
+                        self.has_output = True
                         try:
                             # Avoid a checkpoint, so events that arrive together are written together.
-                            send.send_nowait(Piece(choice, event))
+                            send.send_nowait(ChoiceDelta(choice, event))
                         except trio.WouldBlock:
-                            await send.send(Piece(choice, event))
-                    result = End(choice, events.result["item"])
-                    self.ends.append(result)
+                            await send.send(ChoiceDelta(choice, event))
+                    result = ChoiceResult(choice, events.result["item"])
+                    self.results.append(result)
                     await send.send(result)
             except ExoError as error:
                 self.abort(error)
             except Exception as error:
-                self.abort(unforeseen(error))
+                self.abort(report_internal_error(error))
 
 
-def unforeseen(error: Exception) -> ExoError:
+def report_internal_error(error: Exception) -> ExoError:
     """Log an unexpected exception and return an error that is safe to send to the client."""
     _LOG.error("request failed", exc_info=error)
     return InternalError(f"internal error in exo serve: {type(error).__name__}")

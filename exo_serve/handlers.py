@@ -11,172 +11,182 @@ from pydantic import Field, WithJsonSchema
 from exo_cli import __version__
 from exo_cli.api import ExoError, NotFoundError, UsageError
 from exo_serve.apis import ollama, openai
-from exo_serve.context import Desk
-from exo_serve.generation import WATCHING, Asked, End, Generation, Item, Piece
+from exo_serve.context import ServerContext
+from exo_serve.generation import EVENTS_METHOD, ChoiceDelta, ChoiceResult, Generation, JsonObject, NodeRequest
 from exo_serve.http import Exchange
 from exo_serve.metrics import METRICS_CONTENT_TYPE
-from exo_serve.streaming import KEEP_ALIVE, KIND, event, tell
-from exo_serve.validation import Asking, read, read_query
+from exo_serve.streaming import SSE_CONTENT_TYPE, SSE_KEEP_ALIVE, encode_sse, stream_generation
+from exo_serve.validation import RequestModel, parse_body, parse_query
 
 # Well below Prometheus's default scrape timeout of 10 seconds.
-NODE_SECONDS = 2.0
+STATUS_TIMEOUT_SECONDS = 2.0
 
 
-async def list_models(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def list_models(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """List placed models, presets and aliases in OpenAI format."""
-    data = [openai.model_item(name) for name in await _models(desk)]
+    data = [openai.format_model_entry(name) for name in await _fetch_instances_by_name(context)]
     await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
 
 
-async def list_tags(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def list_tags(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """List placed models, presets and aliases in Ollama format."""
-    await exchange.reply(200, {"models": [ollama.tag_item(name) for name in await _models(desk)]})
+    await exchange.reply(200, {"models": [ollama.format_tag(name) for name in await _fetch_instances_by_name(context)]})
 
 
-async def list_running(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def list_running(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """List ready models in the format of Ollama's `/api/ps`."""
-    ready = {name: instance for name, instance in (await _models(desk)).items() if instance["status"] == "ready"}
-    await exchange.reply(200, {"models": [ollama.running_item(name, instance) for name, instance in ready.items()]})
+    ready = {
+        name: instance
+        for name, instance in (await _fetch_instances_by_name(context)).items()
+        if instance["status"] == "ready"
+    }
+    await exchange.reply(
+        200, {"models": [ollama.format_running_model(name, instance) for name, instance in ready.items()]}
+    )
 
 
-async def show_tag(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def show_tag(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Describe a placed model in Ollama format."""
-    model = read(await exchange.body(), ollama.ShowRequest).wanted
-    await exchange.reply(200, ollama.shown_item(await model_named(desk, model)))
+    model = parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model
+    await exchange.reply(200, ollama.format_model_details(await find_instance(context, model)))
 
 
-async def pull_tag(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def pull_tag(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Handle an Ollama pull request: succeed if the model is placed, without downloading anything."""
-    await model_named(desk, read(await exchange.body(), ollama.ShowRequest).wanted)
+    await find_instance(context, parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model)
     await exchange.reply(200, {"status": "success"})
 
 
-async def load(desk: Desk, exchange: Exchange, body: ollama.GenerateRequest) -> None:
+async def handle_ollama_load(context: ServerContext, exchange: Exchange, body: ollama.GenerateRequest) -> None:
     """Handle Ollama's empty-prompt request: confirm a load if the model is placed, and reject an unload."""
-    await model_named(desk, desk.aliases.get(body.model, body.model))
+    await find_instance(context, context.aliases.get(body.model, body.model))
     if str(body.keep_alive).rstrip("smh") in {"0", "0.0"}:
         raise UsageError(f"cannot unload {body.model}: it stays loaded until deleted", f"exo delete {body.model}")
-    await exchange.reply(200, ollama.loaded_item(body))
+    await exchange.reply(200, ollama.format_load_response(body))
 
 
-async def greet(_context: Desk, exchange: Exchange, _id: str) -> None:
+async def show_banner(_context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond to the liveness probe that Ollama clients send to `/`."""
-    exchange.begin(200, {"content-type": "text/plain"})
+    exchange.start_response(200, {"content-type": "text/plain"})
     await exchange.end(b"exo is running\n")
 
 
-async def show_version(_context: Desk, exchange: Exchange, _id: str) -> None:
+async def show_version(_context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Report the exo version on Ollama's version endpoint."""
     await exchange.reply(200, {"version": __version__})
 
 
-async def show_model(desk: Desk, exchange: Exchange, model: str) -> None:
+async def show_model(context: ServerContext, exchange: Exchange, model: str) -> None:
     """Describe a placed model in OpenAI format."""
-    await model_named(desk, model)
-    await exchange.reply(200, openai.model_item(model))
+    await find_instance(context, model)
+    await exchange.reply(200, openai.format_model_entry(model))
 
 
-async def model_named(desk: Desk, name: str) -> Item:
+async def find_instance(context: ServerContext, name: str) -> JsonObject:
     """Return the instance that serves a model name, preset or alias. Raises NotFoundError."""
-    if (instance := (await _models(desk)).get(name)) is None:
+    if (instance := (await _fetch_instances_by_name(context)).get(name)) is None:
         raise NotFoundError(f"model {name!a} is not placed", "exo place smollm2", code="no_instance")
     return instance
 
 
-async def _models(desk: Desk) -> dict[str, Item]:
+async def _fetch_instances_by_name(context: ServerContext) -> dict[str, JsonObject]:
     """Map every model name, preset and alias to its instance."""
-    placed = dict[str, Item]()
-    for instance in await _instances(desk):
+    placed = dict[str, JsonObject]()
+    for instance in await _fetch_instances(context):
         placed |= {
             str(name): instance for name in (instance["model"], *instance.get("presets", ())) if name not in placed
         }
-    return placed | {alias: placed[name] for alias, name in desk.aliases.items() if name in placed}
+    return placed | {alias: placed[name] for alias, name in context.aliases.items() if name in placed}
 
 
-async def _instances(desk: Desk) -> list[Item]:
-    return list((await desk.node.call("instances"))["items"])
+async def _fetch_instances(context: ServerContext) -> list[JsonObject]:
+    return list((await context.node.call("instances"))["items"])
 
 
-async def health(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def check_health(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
     try:
-        ready = sorted({str(instance["model"]) for instance in await _instances(desk) if instance["status"] == "ready"})
+        ready = sorted(
+            {str(instance["model"]) for instance in await _fetch_instances(context) if instance["status"] == "ready"}
+        )
         reason = None if ready else "no model is ready"
     except ExoError as error:
         ready, reason = [], error.message
     await exchange.reply(200 if ready else 503, {"status": reason or "ready", "models": ready})
 
 
-async def measure(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def show_metrics(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with server and cluster metrics in Prometheus format."""
     try:
-        status = (await desk.node.call("status", deadline_seconds=NODE_SECONDS))["item"]
+        status = (await context.node.call("status", deadline_seconds=STATUS_TIMEOUT_SECONDS))["item"]
     except ExoError:
         status = None
-    running = [generation for generation in desk.running.values() if generation.asked.method != WATCHING]
-    exchange.begin(200, {"content-type": METRICS_CONTENT_TYPE})
-    await exchange.end(desk.metrics.text(running, status))
+    running = [generation for generation in context.running.values() if generation.request.method != EVENTS_METHOD]
+    exchange.start_response(200, {"content-type": METRICS_CONTENT_TYPE})
+    await exchange.end(context.metrics.render(running, status))
 
 
-_LAST = 1 << 52
+_MAX_LOG_INDEX = 1 << 52
 """Larger than any real log index, and exactly representable as a double."""
 
 
-class EventsQuery(Asking):
+class EventsQuery(RequestModel):
     """Query of `GET /events`. Streaming starts after index `after` (-1: all retained records; default: the latest)."""
 
     after: Annotated[
-        int | None, Field(ge=-1, le=_LAST), WithJsonSchema({"type": "integer", "minimum": -1, "maximum": _LAST})
+        int | None,
+        Field(ge=-1, le=_MAX_LOG_INDEX),
+        WithJsonSchema({"type": "integer", "minimum": -1, "maximum": _MAX_LOG_INDEX}),
     ] = None
 
 
-async def show_state(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def show_state(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with the committed cluster state. Pass its `index` to `/events` to follow later changes."""
-    await exchange.reply(200, (await desk.node.call("state"))["item"])
+    await exchange.reply(200, (await context.node.call("state"))["item"])
 
 
-async def follow_events(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def follow_events(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
     query = dict(exchange.request.query)
     if last_event_id := exchange.request.headers.get("last-event-id"):
         query["after"] = last_event_id
-    after = read_query(query, EventsQuery).after
-    await exchange.body()
+    after = parse_query(query, EventsQuery).after
+    await exchange.read_body()
     if exchange.request.method == "HEAD":  # the stream would never end
-        exchange.begin(200, {"content-type": KIND})
+        exchange.start_response(200, {"content-type": SSE_CONTENT_TYPE})
         await exchange.end()
         return
     params = {"follow": True} if after is None else {"follow": True, "after": after}
-    generation = Generation(f"events-{os.urandom(12).hex()}", desk.node, Asked(WATCHING, [params]))
-    with desk.keeping(generation):
-        await tell(exchange, generation, RecordVoice())
+    generation = Generation(f"events-{os.urandom(12).hex()}", context.node, NodeRequest(EVENTS_METHOD, [params]))
+    with context.track(generation):
+        await stream_generation(exchange, generation, RecordSerializer())
 
 
-class RecordVoice:
+class RecordSerializer:
     """Serializes log records as server-sent events, using the log index as the event ID."""
 
-    kind = KIND
-    silence = KEEP_ALIVE
+    content_type = SSE_CONTENT_TYPE
+    keep_alive_frame = SSE_KEEP_ALIVE
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Return no bytes: this stream has no preamble."""
         return b""
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Serialize a log record, or the initial comment that gives the starting index."""
         if piece.event["type"] == "record":
             record = piece.event["record"]
-            return b"id: %d\n" % record["index"] + event(record)
+            return b"id: %d\n" % record["index"] + encode_sse(record)
         return f": after {piece.event['after']}\n\n".encode()
 
-    def end(self, _end: End) -> bytes:
+    def serialize_result(self, _end: ChoiceResult) -> bytes:
         """Return no bytes: the event log has no final result."""
         return b""
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Return no bytes: this stream has no terminator."""
         return b""
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Serialize an error in OpenAI format. Browsers reconnect automatically."""
-        return openai.broken(error)
+        return openai.encode_stream_error(error)

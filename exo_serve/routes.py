@@ -15,26 +15,26 @@ from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, NotFoundError, UsageError
 from exo_serve import handlers
 from exo_serve.apis import anthropic, ollama, openai, openai_responses
-from exo_serve.apis.openai_responses import ResponseVoice
-from exo_serve.context import Desk
-from exo_serve.generation import Generation, Item, unforeseen
-from exo_serve.http import Exchange, LeftError
-from exo_serve.streaming import Errors, Voice, answer, refuse
-from exo_serve.validation import Asking, read
+from exo_serve.apis.openai_responses import ResponsesApiSerializer
+from exo_serve.context import ServerContext
+from exo_serve.generation import Generation, JsonObject, report_internal_error
+from exo_serve.http import ClientDisconnectedError, Exchange
+from exo_serve.streaming import ErrorFormatter, ResponseSerializer, send_error, send_generation
+from exo_serve.validation import RequestModel, parse_body
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-def document(routes: "Iterable[Route]") -> Item:
+def build_openapi_document(routes: "Iterable[Route]") -> JsonObject:
     """Build an OpenAPI 3.1 document from the routes and their request models."""
     table = tuple(routes)
     mode: JsonSchemaMode = "validation"
     bodies = [(route.body, mode) for route in table if route.body is not None]
     references, schemas = models_json_schema(bodies, ref_template="#/components/schemas/{model}")
-    paths = dict[str, Item]()
+    paths = dict[str, JsonObject]()
     for route in table:
-        operation = paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
+        operation = paths.setdefault(route.path, {})[route.method.lower()] = _build_openapi_operation(route)
         if route.body is not None:
             content = {route.body.media_type: {"schema": references[route.body, mode]}}
             operation["requestBody"] = {"required": True, "content": content}
@@ -46,9 +46,9 @@ def document(routes: "Iterable[Route]") -> Item:
     }
 
 
-def _operation(route: "Route") -> Item:
+def _build_openapi_operation(route: "Route") -> JsonObject:
     responses = {"200": "Successful response", "default": "Error, in this API's format"}
-    operation: Item = {
+    operation: JsonObject = {
         "summary": route.summary,
         "responses": {status: {"description": text} for status, text in responses.items()},
     }
@@ -61,7 +61,7 @@ def _operation(route: "Route") -> Item:
     return operation
 
 
-Handle = Callable[[Desk, Exchange, str], Awaitable[None]]
+RouteHandler = Callable[[ServerContext, Exchange, str], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,10 +75,10 @@ class Route:
     method: str
     path: str
     summary: str
-    handle: Handle
-    body: type[Asking] | None = None
-    errors: Errors = openai.errors
-    query: type[Asking] | None = None
+    handler: RouteHandler
+    body: type[RequestModel] | None = None
+    format_error: ErrorFormatter = openai.format_openai_error
+    query: type[RequestModel] | None = None
 
     def match(self, path: str) -> str | None:
         """Return the `{id}` value in `path` (empty if the route has none), or None if the path does not match."""
@@ -88,45 +88,53 @@ class Route:
         return path.removeprefix(fixed) if path.startswith(fixed) and path != fixed else None
 
 
-def generating(kind: type[Any], voice: Callable[[str, Any], Voice], prefix: str) -> Handle:
+def make_generation_handler(
+    body_type: type[Any], make_serializer: Callable[[str, Any], ResponseSerializer], id_prefix: str
+) -> RouteHandler:
     """Create a handler that parses a `body_type` request, runs inference and serializes the response."""
 
-    async def handle(desk: Desk, exchange: Exchange, _id: str) -> None:
-        body = read(await exchange.body(), kind, exchange.request.headers.get("content-type", ""))
-        await _generate(desk, exchange, body, voice, prefix)
+    async def handle(context: ServerContext, exchange: Exchange, _id: str) -> None:
+        body = parse_body(await exchange.read_body(), body_type, exchange.request.headers.get("content-type", ""))
+        await _generate(context, exchange, body, make_serializer, id_prefix)
 
     return handle
 
 
-async def _generate(desk: Desk, exchange: Exchange, body: Any, voice: Callable[[str, Any], Voice], prefix: str) -> None:
-    generation = Generation(f"{prefix}{os.urandom(12).hex()}", desk.node, desk.asked(body))
+async def _generate(
+    context: ServerContext,
+    exchange: Exchange,
+    body: Any,
+    make_serializer: Callable[[str, Any], ResponseSerializer],
+    id_prefix: str,
+) -> None:
+    generation = Generation(f"{id_prefix}{os.urandom(12).hex()}", context.node, context.build_node_request(body))
     exchange.headers["x-request-id"] = generation.generation_id
-    with desk.keeping(generation):
-        await answer(exchange, generation, voice(generation.generation_id, body), stream=body.stream)
-        desk.metrics.generated(generation.ends)
+    with context.track(generation):
+        await send_generation(exchange, generation, make_serializer(generation.generation_id, body), stream=body.stream)
+        context.metrics.record_usage(generation.results)
 
 
-async def generate_or_load(desk: Desk, exchange: Exchange, _id: str) -> None:
+async def generate_or_load(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Handle Ollama's `/api/generate`, where an empty prompt is a request to load the model."""
-    body = read(await exchange.body(), ollama.GenerateRequest)
+    body = parse_body(await exchange.read_body(), ollama.GenerateRequest)
     if body.prompt:
-        await _generate(desk, exchange, body, ollama.generate_voice, "ollama-")
+        await _generate(context, exchange, body, ollama.create_generate_serializer, "ollama-")
     else:
-        await handlers.load(desk, exchange, body)
+        await handlers.handle_ollama_load(context, exchange, body)
 
 
-async def cancel(desk: Desk, exchange: Exchange, generation_id: str) -> None:
+async def cancel_generation(context: ServerContext, exchange: Exchange, generation_id: str) -> None:
     """Abort a running generation by ID. Its client receives a `cancelled` error."""
-    generation = desk.running.get(generation_id)
+    generation = context.running.get(generation_id)
     if generation is None or not generation.abort(BadStateError("the request was cancelled", code="cancelled")):
         raise NotFoundError(f"no running request with ID {generation_id!a}")
     await exchange.reply(200, {"id": generation_id, "status": "cancelled"})
 
 
-async def describe(_context: Desk, exchange: Exchange, _id: str) -> None:
+async def show_openapi(_context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with the OpenAPI document."""
 
-    await exchange.reply(200, document(ROUTES))
+    await exchange.reply(200, build_openapi_document(ROUTES))
 
 
 ROUTES = (
@@ -134,52 +142,52 @@ ROUTES = (
         "POST",
         "/v1/chat/completions",
         "Create a chat completion",
-        generating(openai.ChatRequest, openai.ChatVoice, "chatcmpl-"),
+        make_generation_handler(openai.ChatRequest, openai.ChatSerializer, "chatcmpl-"),
         openai.ChatRequest,
     ),
     Route(
         "POST",
         "/v1/completions",
         "Create a text completion",
-        generating(openai.CompletionRequest, openai.CompletionVoice, "cmpl-"),
+        make_generation_handler(openai.CompletionRequest, openai.CompletionSerializer, "cmpl-"),
         openai.CompletionRequest,
     ),
     Route(
         "POST",
         "/v1/responses",
         "Create a model response",
-        generating(openai_responses.ResponseRequest, ResponseVoice, "resp_"),
+        make_generation_handler(openai_responses.ResponseRequest, ResponsesApiSerializer, "resp_"),
         openai_responses.ResponseRequest,
     ),
     Route(
         "POST",
         "/v1/images/generations",
         "Generate images",
-        generating(openai.ImageRequest, openai.ImageVoice, "img_"),
+        make_generation_handler(openai.ImageRequest, openai.ImageSerializer, "img_"),
         openai.ImageRequest,
     ),
     Route(
         "POST",
         "/v1/images/edits",
         "Edit an image",
-        generating(openai.ImageEditRequest, openai.ImageVoice, "img_"),
+        make_generation_handler(openai.ImageEditRequest, openai.ImageSerializer, "img_"),
         openai.ImageEditRequest,
     ),
     Route(
         "POST",
         "/v1/messages",
         "Create a message (Anthropic)",
-        generating(anthropic.MessagesRequest, anthropic.MessageVoice, "msg_"),
+        make_generation_handler(anthropic.MessagesRequest, anthropic.MessageSerializer, "msg_"),
         anthropic.MessagesRequest,
-        anthropic.errors,
+        anthropic.format_anthropic_error,
     ),
     Route(
         "POST",
         "/api/chat",
         "Create a chat completion (Ollama)",
-        generating(ollama.ChatRequest, ollama.chat_voice, "ollama-"),
+        make_generation_handler(ollama.ChatRequest, ollama.create_chat_serializer, "ollama-"),
         ollama.ChatRequest,
-        ollama.errors,
+        ollama.format_ollama_error,
     ),
     Route(
         "POST",
@@ -187,24 +195,41 @@ ROUTES = (
         "Create a text completion (Ollama)",
         generate_or_load,
         ollama.GenerateRequest,
-        ollama.errors,
+        ollama.format_ollama_error,
     ),
-    Route("GET", "/api/tags", "List placed models (Ollama)", handlers.list_tags, errors=ollama.errors),
-    Route("GET", "/api/ps", "List ready models (Ollama)", handlers.list_running, errors=ollama.errors),
-    Route("POST", "/api/show", "Show a placed model (Ollama)", handlers.show_tag, ollama.ShowRequest, ollama.errors),
+    Route(
+        "GET", "/api/tags", "List placed models (Ollama)", handlers.list_tags, format_error=ollama.format_ollama_error
+    ),
+    Route(
+        "GET", "/api/ps", "List ready models (Ollama)", handlers.list_running, format_error=ollama.format_ollama_error
+    ),
+    Route(
+        "POST",
+        "/api/show",
+        "Show a placed model (Ollama)",
+        handlers.show_tag,
+        ollama.ShowRequest,
+        ollama.format_ollama_error,
+    ),
     Route(
         "POST",
         "/api/pull",
         "Check that a model is placed (Ollama pull)",
         handlers.pull_tag,
         ollama.ShowRequest,
-        ollama.errors,
+        ollama.format_ollama_error,
     ),
-    Route("GET", "/", "Check that the server is running", handlers.greet),
-    Route("GET", "/api/version", "Show the version (Ollama)", handlers.show_version, errors=ollama.errors),
+    Route("GET", "/", "Check that the server is running", handlers.show_banner),
+    Route(
+        "GET",
+        "/api/version",
+        "Show the version (Ollama)",
+        handlers.show_version,
+        format_error=ollama.format_ollama_error,
+    ),
     Route("GET", "/v1/models", "List placed models", handlers.list_models),
     Route("GET", "/v1/models/{id}", "Show a placed model", handlers.show_model),
-    Route("POST", "/v1/cancel/{id}", "Cancel a request by ID", cancel),
+    Route("POST", "/v1/cancel/{id}", "Cancel a request by ID", cancel_generation),
     Route("GET", "/state", "Show the cluster state", handlers.show_state),
     Route(
         "GET",
@@ -213,52 +238,52 @@ ROUTES = (
         handlers.follow_events,
         query=handlers.EventsQuery,
     ),
-    Route("GET", "/health", "Check that a model is ready", handlers.health),
-    Route("GET", "/metrics", "Get Prometheus metrics", handlers.measure),
-    Route("GET", "/openapi.json", "Get the OpenAPI document", describe),
+    Route("GET", "/health", "Check that a model is ready", handlers.check_health),
+    Route("GET", "/metrics", "Get Prometheus metrics", handlers.show_metrics),
+    Route("GET", "/openapi.json", "Get the OpenAPI document", show_openapi),
 )
 
 
-async def handle(desk: Desk, exchange: Exchange) -> None:
+async def handle_request(context: ServerContext, exchange: Exchange) -> None:
     """Dispatch one request and record it in the metrics. Raises ClientDisconnectedError."""
-    routes = _at(exchange.request.path)
+    routes = _match_routes(exchange.request.path)
     try:
-        await _handle(desk, exchange, routes)
+        await _dispatch(context, exchange, routes)
     finally:
-        desk.metrics.answered(next((route.path for route in routes.values()), "other"), exchange.status)
+        context.metrics.record_request(next((route.path for route in routes.values()), "other"), exchange.status)
 
 
-async def _handle(desk: Desk, exchange: Exchange, routes: Mapping[str, Route]) -> None:
+async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[str, Route]) -> None:
     request = exchange.request
-    default_formatter = ollama.errors if request.path.startswith("/api/") else openai.errors
-    format_error = next((route.errors for route in routes.values()), default_formatter)
+    default_formatter = ollama.format_ollama_error if request.path.startswith("/api/") else openai.format_openai_error
+    format_error = next((route.format_error for route in routes.values()), default_formatter)
     try:
-        exchange.headers.update(desk.gate.check_page(request.headers))
+        exchange.headers.update(context.access_policy.check_origin(request.headers))
         if request.method == "OPTIONS":
-            exchange.begin(204)
+            exchange.start_response(204)
             await exchange.end()
             return
-        desk.gate.check_key(request.headers)
+        context.access_policy.check_key(request.headers)
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
-            raise _nothing_there(request.method, request.path, routes)
-        await route.handle(desk, exchange, route.match(request.path) or "")
+            raise _no_route_error(request.method, request.path, routes)
+        await route.handler(context, exchange, route.match(request.path) or "")
     except ExoError as error:
-        await refuse(exchange, error, format_error)
-    except LeftError:
+        await send_error(exchange, error, format_error)
+    except ClientDisconnectedError:
         raise
     except Exception as error:
-        internal_error = unforeseen(error)
+        internal_error = report_internal_error(error)
         if not exchange.status:
-            await refuse(exchange, internal_error, format_error)
+            await send_error(exchange, internal_error, format_error)
 
 
-def _at(path: str) -> dict[str, Route]:
+def _match_routes(path: str) -> dict[str, Route]:
     """Return the routes that match a path, keyed by HTTP method."""
     return {route.method: route for route in ROUTES if route.match(path) is not None}
 
 
-def _nothing_there(method: str, path: str, routes: Mapping[str, Route]) -> ExoError:
+def _no_route_error(method: str, path: str, routes: Mapping[str, Route]) -> ExoError:
     if routes:
         allow = ", ".join(routes)
         return UsageError(
@@ -267,5 +292,5 @@ def _nothing_there(method: str, path: str, routes: Mapping[str, Route]) -> ExoEr
             details={"allow": allow},
         )
     # The usual cause is a base URL without `/v1`.
-    hint = f"/v1{path}" if _at(f"/v1{path}") else "/openapi.json"
+    hint = f"/v1{path}" if _match_routes(f"/v1{path}") else "/openapi.json"
     return NotFoundError(f"unknown path {path!a}", hint, code="unknown_url")

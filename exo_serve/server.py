@@ -10,30 +10,30 @@ import trio
 
 from exo_cli.api import ConflictError, ExoError, Host, UsageError
 from exo_serve.auth import is_loopback
-from exo_serve.context import Desk
+from exo_serve.context import ServerContext
 from exo_serve.http import Server
-from exo_serve.routes import handle
+from exo_serve.routes import handle_request
 
-LAST_WORDS_SECONDS = 2.0
-NODE_SECONDS = 2.0
+SHUTDOWN_GRACE_SECONDS = 2.0
+NODE_CHECK_TIMEOUT_SECONDS = 2.0
 
 
-def run(host: Host, listen: str, desk: Desk) -> None:
+def run_server(host: Host, listen: str, context: ServerContext) -> None:
     """Serve until a signal arrives. A second signal exits immediately.
 
     Raises:
         UsageError: the address is invalid, or is not loopback and there are no API keys.
         ConflictError: the address cannot be bound.
     """
-    address, port = split(listen)
-    if not desk.gate.keys and not is_loopback(address):
+    address, port = parse_listen_address(listen)
+    if not context.access_policy.keys and not is_loopback(address):
         raise UsageError(
             f"listening on non-loopback address {listen} requires API keys", "exo serve --api-key-file FILE"
         )
-    trio.run(_main, host, address, port, desk)
+    trio.run(_main, host, address, port, context)
 
 
-def split(listen: str) -> tuple[str, int]:
+def parse_listen_address(listen: str) -> tuple[str, int]:
     """Split `HOST:PORT` into host and port. Raises UsageError."""
     address, _, port = listen.rpartition(":")
     if not address or not (port.isascii() and port.isdecimal()) or int(port) > 65535:
@@ -41,26 +41,26 @@ def split(listen: str) -> tuple[str, int]:
     return address.strip("[]"), int(port)
 
 
-async def _main(host: Host, address: str, port: int, desk: Desk) -> None:
+async def _main(host: Host, address: str, port: int, context: ServerContext) -> None:
     stopping = trio.Event()
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         listeners = await _listen(host, address, port)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_heed, signals, host, stopping)
-            nursery.start_soon(_say_where, host, desk, listeners)
-            await serve(desk, listeners, stopping)
+            nursery.start_soon(_handle_signals, signals, host, stopping)
+            nursery.start_soon(_report_startup, host, context, listeners)
+            await serve(context, listeners, stopping)
             nursery.cancel_scope.cancel()
 
 
-async def serve(desk: Desk, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
+async def serve(context: ServerContext, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
     """Serve until `stopping` is set, then give open responses a grace period to send their final error."""
-    server = Server(partial(handle, desk))
+    server = Server(partial(handle_request, context))
 
     async def stop() -> None:
         await stopping.wait()
         server.stop()
-        desk.stop()
-        await trio.sleep(LAST_WORDS_SECONDS)
+        context.stop()
+        await trio.sleep(SHUTDOWN_GRACE_SECONDS)
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
@@ -69,11 +69,11 @@ async def serve(desk: Desk, listeners: list[trio.SocketListener], stopping: trio
         nursery.cancel_scope.cancel()
 
 
-async def _heed(signals: AsyncIterator[int], host: Host, stopping: trio.Event) -> None:
+async def _handle_signals(signals: AsyncIterator[int], host: Host, stopping: trio.Event) -> None:
     async for signum in signals:
         if stopping.is_set():
             os._exit(128 + signum)
-        host.console.say("stopping")
+        host.console.info("stopping")
         stopping.set()
 
 
@@ -87,11 +87,11 @@ async def _listen(host: Host, address: str, port: int) -> list[trio.SocketListen
         raise ConflictError(f"cannot listen on {address}:{port}: {reason}", "exo serve --listen 127.0.0.1:0") from None
 
 
-async def _say_where(host: Host, desk: Desk, listeners: list[trio.SocketListener]) -> None:
+async def _report_startup(host: Host, context: ServerContext, listeners: list[trio.SocketListener]) -> None:
     for listener in listeners:
         address, port = listener.socket.getsockname()[:2]
-        host.console.say(f"serving http://{f'[{address}]' if ':' in address else address}:{port}/v1")
+        host.console.info(f"serving http://{f'[{address}]' if ':' in address else address}:{port}/v1")
     try:
-        await desk.node.call("instances", deadline_seconds=NODE_SECONDS)
+        await context.node.call("instances", deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:
-        host.console.say(f"warning: {error.message}; requests will fail until a node is running")
+        host.console.info(f"warning: {error.message}; requests will fail until a node is running")

@@ -14,15 +14,22 @@ from itertools import groupby
 from typing import Protocol
 
 from exo_cli.api import BadStateError, ExitCode, ExoError
-from exo_serve.generation import End, Event, Generation, Item, Piece, unforeseen
-from exo_serve.http import Exchange, LeftError
+from exo_serve.generation import (
+    ChoiceDelta,
+    ChoiceResult,
+    Generation,
+    GenerationEvent,
+    JsonObject,
+    report_internal_error,
+)
+from exo_serve.http import ClientDisconnectedError, Exchange
 
 KEEP_ALIVE_SECONDS = 10.0
-RETRY_SECONDS = 1
-_TEMPORARY = frozenset({429, 503})
+RETRY_AFTER_SECONDS = 1
+_RETRYABLE_STATUSES = frozenset({429, 503})
 _STREAM_HEADERS = {"cache-control": "no-cache", "x-accel-buffering": "no"}
 # Error codes take precedence over exit codes. Clients retry 429 and 5xx automatically.
-_BY_CODE = {
+_STATUS_BY_ERROR_CODE = {
     "no_key": 401,
     "wrong_key": 401,
     "foreign_page": 403,
@@ -32,7 +39,7 @@ _BY_CODE = {
     "busy": 429,
     "cancelled": 499,
 }
-_BY_EXIT = {
+_STATUS_BY_EXIT_CODE = {
     ExitCode.USAGE: 400,
     ExitCode.NOT_FOUND: 404,
     ExitCode.INFEASIBLE: 400,  # retrying would not help
@@ -42,62 +49,62 @@ _BY_EXIT = {
 }
 
 
-class StreamVoice(Protocol):
+class StreamSerializer(Protocol):
     """Serializes one streaming response in an API's wire format. Choices are numbered from 0."""
 
-    kind: str
+    content_type: str
     """The Content-Type of the stream."""
 
     @property
-    def silence(self) -> bytes:
+    def keep_alive_frame(self) -> bytes:
         """The bytes sent to keep an idle stream open."""
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Serialize the stream's preamble."""
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Serialize incremental output for one choice."""
 
-    def end(self, end: End) -> bytes:
+    def serialize_result(self, end: ChoiceResult) -> bytes:
         """Serialize the final result of one choice."""
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Serialize the terminator of a successful stream."""
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Serialize an error object, followed by the API's stream terminator."""
 
 
-class Voice(StreamVoice, Protocol):
+class ResponseSerializer(StreamSerializer, Protocol):
     """Serializes both streaming and non-streaming responses for one API."""
 
-    def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response body from all deltas and results."""
 
 
-Errors = Callable[[int, ExoError], Item]
+ErrorFormatter = Callable[[int, ExoError], JsonObject]
 """Builds an API's error body from an HTTP status and an error."""
 
 
-def status_of(error: ExoError) -> int:
+def get_http_status(error: ExoError) -> int:
     """Map an error to its HTTP status."""
-    return _BY_CODE.get(error.code) or _BY_EXIT.get(error.exit_code, 500)
+    return _STATUS_BY_ERROR_CODE.get(error.code) or _STATUS_BY_EXIT_CODE.get(error.exit_code, 500)
 
 
-def said(error: ExoError) -> str:
+def format_error_message(error: ExoError) -> str:
     """Format an error's message and hints as one string."""
     return "\n".join([error.message, *(f"try: {hint}" for hint in error.hints)])
 
 
-def text_in(pieces: Sequence[Piece], choice: int = 0, kind: str = "chunk") -> str:
+def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = "chunk") -> str:
     """Concatenate one choice's text deltas of the given kind (`chunk` or `reasoning`)."""
-    return "".join(delta.event["text"] for delta in pieces if delta.choice == choice and delta.event["type"] == kind)
+    return "".join(delta.event["text"] for delta in deltas if delta.choice == choice and delta.event["type"] == kind)
 
 
-def blocks_in(pieces: Sequence[Piece]) -> list[Item]:
+def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[JsonObject]:
     """Convert deltas to ordered content blocks, merging adjacent text of the same type."""
-    blocks = list[Item]()
-    for kind, events in groupby((delta.event for delta in pieces), key=lambda event: str(event["type"])):
+    blocks = list[JsonObject]()
+    for kind, events in groupby((delta.event for delta in deltas), key=lambda event: str(event["type"])):
         if kind == "call":
             blocks += events
         else:
@@ -105,67 +112,73 @@ def blocks_in(pieces: Sequence[Piece]) -> list[Item]:
     return blocks
 
 
-async def refuse(exchange: Exchange, error: ExoError, errors: Errors) -> None:
+async def send_error(exchange: Exchange, error: ExoError, format_error: ErrorFormatter) -> None:
     """Send an error response, with Retry-After and Allow headers where they apply."""
-    status = status_of(error)
-    headers = {"retry-after": str(RETRY_SECONDS)} if status in _TEMPORARY else {}
+    status = get_http_status(error)
+    headers = {"retry-after": str(RETRY_AFTER_SECONDS)} if status in _RETRYABLE_STATUSES else {}
     if methods := error.details.get("allow"):
         headers["allow"] = str(methods)
-    await exchange.reply(status, errors(status, error), headers)
+    await exchange.reply(status, format_error(status, error), headers)
 
 
-async def answer(exchange: Exchange, generation: Generation, voice: Voice, *, stream: bool) -> None:
+async def send_generation(
+    exchange: Exchange, generation: Generation, serializer: ResponseSerializer, *, stream: bool
+) -> None:
     """Run a generation and send its response. Raises any ExoError that occurs before the response starts."""
     if stream:
-        await tell(exchange, generation, voice)
+        await stream_generation(exchange, generation, serializer)
     else:
-        _begin(exchange, generation)
-        await exchange.reply(200, await _whole(generation, voice))
+        _start_generation(exchange, generation)
+        await exchange.reply(200, await _collect_response(generation, serializer))
 
 
-def _begin(exchange: Exchange, generation: Generation) -> None:
+def _start_generation(exchange: Exchange, generation: Generation) -> None:
     disconnect_error = BadStateError(
         "the client closed its side of the connection before the response was complete", code="cancelled"
     )
-    exchange.when_left(partial(generation.abort, disconnect_error))
-    generation.begin(exchange.nursery)
+    exchange.on_disconnect(partial(generation.abort, disconnect_error))
+    generation.start(exchange.nursery)
 
 
-async def _whole(generation: Generation, voice: Voice) -> Item:
-    all_events = list[Event]()
-    while (events := await generation.take()) is not None:
+async def _collect_response(generation: Generation, serializer: ResponseSerializer) -> JsonObject:
+    all_events = list[GenerationEvent]()
+    while (events := await generation.receive_events()) is not None:
         all_events += events
-    deltas = [event for event in all_events if isinstance(event, Piece)]
-    return voice.whole(deltas, [event for event in all_events if isinstance(event, End)])
+    deltas = [event for event in all_events if isinstance(event, ChoiceDelta)]
+    return serializer.build_response(deltas, [event for event in all_events if isinstance(event, ChoiceResult)])
 
 
-async def tell(exchange: Exchange, generation: Generation, voice: StreamVoice) -> None:
+async def stream_generation(exchange: Exchange, generation: Generation, serializer: StreamSerializer) -> None:
     """Run a generation and stream its output. Raises any ExoError that occurs before the stream starts."""
-    _begin(exchange, generation)
-    events = await generation.take(KEEP_ALIVE_SECONDS)
-    exchange.begin(200, {"content-type": voice.kind, **_STREAM_HEADERS}, voice.begin())
+    _start_generation(exchange, generation)
+    events = await generation.receive_events(KEEP_ALIVE_SECONDS)
+    exchange.start_response(
+        200, {"content-type": serializer.content_type, **_STREAM_HEADERS}, serializer.serialize_start()
+    )
     try:
         while events is not None:
-            await exchange.write(b"".join(_said(voice, event) for event in events) or voice.silence)
-            events = await generation.take(KEEP_ALIVE_SECONDS)
-        final_frame = voice.over()
-    except LeftError:
+            await exchange.write(
+                b"".join(_serialize_event(serializer, event) for event in events) or serializer.keep_alive_frame
+            )
+            events = await generation.receive_events(KEEP_ALIVE_SECONDS)
+        final_frame = serializer.serialize_done()
+    except ClientDisconnectedError:
         raise
     except Exception as error:
-        final_frame = voice.broken(error if isinstance(error, ExoError) else unforeseen(error))
+        final_frame = serializer.serialize_error(error if isinstance(error, ExoError) else report_internal_error(error))
     await exchange.end(final_frame)
 
 
-def _said(voice: StreamVoice, event: Event) -> bytes:
-    return voice.piece(event) if isinstance(event, Piece) else voice.end(event)
+def _serialize_event(serializer: StreamSerializer, event: GenerationEvent) -> bytes:
+    return serializer.serialize_delta(event) if isinstance(event, ChoiceDelta) else serializer.serialize_result(event)
 
 
-KIND = "text/event-stream"
-KEEP_ALIVE = b": keep-alive\n\n"
+SSE_CONTENT_TYPE = "text/event-stream"
+SSE_KEEP_ALIVE = b": keep-alive\n\n"
 """An SSE comment, which clients ignore."""
 
 
-def event(data: Item, name: str = "") -> bytes:
+def encode_sse(data: JsonObject, name: str = "") -> bytes:
     """Encode a server-sent event with JSON data and an optional event name."""
     name_line = f"event: {name}\n" if name else ""
     return f"{name_line}data: {json.dumps(data, separators=(',', ':'))}\n\n".encode()
@@ -176,6 +189,6 @@ def now_seconds() -> int:
     return int(time.time())  # noqa: TID251 - wall-clock timestamp
 
 
-def now_text() -> str:
+def now_rfc3339() -> str:
     """Return the current UTC time in RFC 3339 format, as used in Ollama responses."""
     return datetime.fromtimestamp(time.time(), UTC).isoformat().replace("+00:00", "Z")  # noqa: TID251 - timestamp

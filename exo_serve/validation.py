@@ -15,7 +15,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from exo_cli.api import UsageError
 
 
-def fields_of(data: bytes, content_type: str) -> dict[str, str | bytes]:
+def parse_multipart_form(data: bytes, content_type: str) -> dict[str, str | bytes]:
     """Parse a multipart form into its fields: bytes for files, strings otherwise.
 
     Raises:
@@ -27,10 +27,10 @@ def fields_of(data: bytes, content_type: str) -> dict[str, str | bytes]:
     form = BytesParser(policy=HTTP).parsebytes(head + data)
     if not form.is_multipart() or form.defects:
         raise UsageError("invalid multipart form: missing or malformed boundary")
-    return dict(_field(part) for part in cast("list[Message]", form.get_payload()))
+    return dict(_parse_form_field(part) for part in cast("list[Message]", form.get_payload()))
 
 
-def _field(part: Message) -> tuple[str, str | bytes]:
+def _parse_form_field(part: Message) -> tuple[str, str | bytes]:
     name = part.get_param("name", header="content-disposition")
     data = part.get_payload(decode=True)
     if not isinstance(name, str) or not isinstance(data, bytes):
@@ -41,99 +41,99 @@ def _field(part: Message) -> tuple[str, str | bytes]:
         raise UsageError(f"{name}: invalid UTF-8") from None
 
 
-Body = TypeVar("Body", bound="Asking")
-CHOICES_AT_MOST = 8
+Body = TypeVar("Body", bound="RequestModel")
+MAX_CHOICES = 8
 # Matches the union branch labels that pydantic puts between field names in an error location.
-_IS_KIND = re.compile(r"str$|constrained-str$|list\[")
-SEEDS = 1 << 32
+_UNION_BRANCH_PATTERN = re.compile(r"str$|constrained-str$|list\[")
+SEED_LIMIT = 1 << 32
 """Exclusive upper bound for seeds."""
 
 
-class Asking(BaseModel):
+class RequestModel(BaseModel):
     """Base class for request models: strict types and no unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
     media_type: ClassVar[str] = "application/json"
 
 
-class TextPart(Asking):
+class TextPart(RequestModel):
     """A text part of a message."""
 
     type: Literal["text", "input_text", "output_text"]
     text: str
 
 
-def _is_off(value: bool) -> bool:
+def _require_false(value: bool) -> bool:
     if value:
         raise ValueError("should be false")
     return value
 
 
-Off = Annotated[bool, AfterValidator(_is_off), WithJsonSchema({"const": False})]
+AlwaysFalse = Annotated[bool, AfterValidator(_require_false), WithJsonSchema({"const": False})]
 Zero = Annotated[float, Field(ge=0, le=0)]
 Content = str | list[TextPart]
 Penalty = Annotated[float, Field(ge=-2, le=2)]
 Temperature = Annotated[float, Field(ge=0, le=10)]
-Share = Annotated[float, Field(ge=0, le=1)]
-Seed = Annotated[int, Field(ge=0, lt=SEEDS)]
+Probability = Annotated[float, Field(ge=0, le=1)]
+Seed = Annotated[int, Field(ge=0, lt=SEED_LIMIT)]
 Count = Annotated[int, Field(ge=1)]
 Stop = Annotated[str, Field(min_length=1, max_length=256)]
 Stops = Stop | Annotated[list[Stop], Field(max_length=16)]
 
 
-def read(data: bytes, kind: type[Body], content_type: str = "") -> Body:
+def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Body:
     """Parse and validate a request body.
 
     Raises:
         UsageError: the body is invalid; `details["param"]` names the offending field.
     """
     try:
-        if kind.media_type == "application/json":
-            return kind.model_validate_json(data)
-        return kind.model_validate(fields_of(data, content_type), strict=False)
+        if body_type.media_type == "application/json":
+            return body_type.model_validate_json(data)
+        return body_type.model_validate(parse_multipart_form(data, content_type), strict=False)
     except ValidationError as error:
-        raise _refusal(error) from None
+        raise _to_usage_error(error) from None
 
 
-def read_query(query: Mapping[str, str], kind: type[Body]) -> Body:
+def parse_query(query: Mapping[str, str], query_type: type[Body]) -> Body:
     """Validate query parameters. Raises UsageError like `parse_body`."""
     try:
-        return kind.model_validate(query, strict=False)
+        return query_type.model_validate(query, strict=False)
     except ValidationError as error:
-        raise _refusal(error) from None
+        raise _to_usage_error(error) from None
 
 
-def _refusal(error: ValidationError) -> UsageError:
+def _to_usage_error(error: ValidationError) -> UsageError:
     errors = error.errors(include_url=False, include_input=False)
     # For a `str | list` field, report the error inside the list instead of "not a string".
     first = next((detail for detail in errors if detail["type"] != "string_type"), errors[0])
-    param = ".".join(str(part) for part in first["loc"] if not _IS_KIND.match(str(part)))
-    reason = "unknown field" if first["type"] == "extra_forbidden" else _sentence(first["msg"])
+    param = ".".join(str(part) for part in first["loc"] if not _UNION_BRANCH_PATTERN.match(str(part)))
+    reason = "unknown field" if first["type"] == "extra_forbidden" else _normalize_error_message(first["msg"])
     return UsageError(f"{param or 'request body'}: {reason}", details={"param": param or None})
 
 
-def text_of(content: str | Sequence[TextPart] | None) -> str:
+def flatten_content(content: str | Sequence[TextPart] | None) -> str:
     """Join a message's content parts into one string."""
     if content is None or isinstance(content, str):
         return content or ""
     return "".join(part.text for part in content)
 
 
-def stops_of(stops: Stops | None) -> list[str]:
+def normalize_stops(stops: Stops | None) -> list[str]:
     """Return the stop sequences as a list."""
     return [stops] if isinstance(stops, str) else stops or []
 
 
-def without_none(**fields: Any) -> dict[str, Any]:
+def drop_none(**fields: Any) -> dict[str, Any]:
     """Return the fields that are not None, so the node applies its defaults to the rest."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def choosing(temperature: float | None, top_p: float | None) -> dict[str, Any]:
+def build_sampling_params(temperature: float | None, top_p: float | None) -> dict[str, Any]:
     """Build the node's sampling parameters. `top_p=0` means greedy decoding and maps to temperature 0."""
-    return {"temperature": 0.0} if top_p == 0 else without_none(temperature=temperature, top_p=top_p)
+    return {"temperature": 0.0} if top_p == 0 else drop_none(temperature=temperature, top_p=top_p)
 
 
-def _sentence(message: str) -> str:
+def _normalize_error_message(message: str) -> str:
     message = message.removeprefix("Value error, ").replace("Input should", "should")
     return message[:1].lower() + message[1:]

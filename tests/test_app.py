@@ -13,10 +13,10 @@ import typer
 
 from exo_cli import app as app_module
 from exo_cli.app import main
-from exo_cli.commands import TABLE
+from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
-from exo_cli.manual import children, tree
-from exo_cli.plugins.loader import own_plugins
+from exo_cli.manual import build_root_command, iter_subcommands
+from exo_cli.plugins.loader import load_bundled_plugins
 from tests.support.fake_rpc_server import answers, error, result, script
 
 RUNNERS = {"revision": 5, "items": []}
@@ -38,7 +38,7 @@ def test_help_lists_the_table_in_its_order_and_then_the_plugins(exo):
         lines = exo(*words, "--help").out.partition("Commands:\n")[2].splitlines()
         return [tuple(line.split(maxsplit=1)) for line in lines]
 
-    table = [(row.name, row.summary) for row in TABLE]
+    table = [(row.name, row.summary) for row in COMMANDS]
     assert listed("--no-plugins") == table
     assert listed() == [*table, ("serve", "Answer clients of OpenAI, Anthropic and Ollama over HTTP")]
 
@@ -156,15 +156,15 @@ def test_options_work_before_and_after_the_command(exo, node, words):
 
 def test_every_leaf_has_the_common_options_and_readers_have_all():
     def leaves(command, context, path):
-        below = list(children(command, context))
+        below = list(iter_subcommands(command, context))
         if not below:
             yield path, {each.name: each for each in command.params}
         for name, child, inner in below:
             yield from leaves(child, inner, (*path, name))
 
-    found = dict(leaves(*tree(), ()))
+    found = dict(leaves(*build_root_command(), ()))
     # A plugin's options are its own.
-    assert {path[0] for path, options in found.items() if "color" not in options} == own_plugins().keys()
+    assert {path[0] for path, options in found.items() if "color" not in options} == load_bundled_plugins().keys()
     for path in (
         ("node", "list"),
         ("node", "show"),
@@ -205,7 +205,7 @@ def test_a_bug_leaves_a_report_and_no_traceback(exo, monkeypatch, home):
     def boom(*_: object) -> int:
         raise ValueError("unforeseen")
 
-    monkeypatch.setattr(app_module, "run", boom)
+    monkeypatch.setattr(app_module, "run_command", boom)
     ended = exo("runners")
     assert ended.code == 70
     assert "Traceback" not in ended.err
@@ -218,7 +218,7 @@ def test_a_bug_leaves_a_report_and_no_traceback(exo, monkeypatch, home):
 def test_a_bug_is_reported_even_where_nothing_can_be_written(exo, monkeypatch, home):
     home.parent.mkdir(parents=True, exist_ok=True)
     home.write_text("a file where a folder should be")
-    monkeypatch.setattr(app_module, "run", lambda *_: 1 / 0)
+    monkeypatch.setattr(app_module, "run_command", lambda *_: 1 / 0)
     ended = exo("runners")
     assert ended.code == 70
     assert "no report could be written" in ended.err
@@ -303,7 +303,7 @@ def test_typers_own_ends_are_kept(monkeypatch, capsys):
     def leave(*_: object) -> int:
         raise BadDataError("torn")
 
-    monkeypatch.setattr(app_module, "run", leave)
+    monkeypatch.setattr(app_module, "run_command", leave)
     assert main(["runners"]) == 12
     assert typer.Exit(9).exit_code == 9
     assert "torn" in capsys.readouterr().err

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from exo_cli import complete
-from exo_cli.complete import candidates, split
-from exo_cli.manual import children, tree
+from exo_cli.complete import find_candidates, split_partial_line
+from exo_cli.manual import build_root_command, iter_subcommands
 from tests.support.fake_rpc_server import FakeNode, result
 from tests.support.system_requirements import needs
 
@@ -29,11 +29,11 @@ EVIL = [
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch):
     """A fake node on a busy machine may take longer than a person would wait."""
-    monkeypatch.setattr(complete, "BUDGET_SECONDS", 2.0)
+    monkeypatch.setattr(complete, "TIMEOUT_SECONDS", 2.0)
 
 
 def _offers(*words: str) -> list[str] | None:
-    found, prefix = candidates(list(words[:-1]), words[-1], list)
+    found, prefix = find_candidates(list(words[:-1]), words[-1], list)
     return None if found is None else [prefix + value for value, _ in found]
 
 
@@ -87,7 +87,7 @@ def test_short_options_come_only_for_a_single_dash():
     ],
 )
 def test_a_line_is_split_as_a_shell_would(line, words, current):
-    assert split(line) == (words, current)
+    assert split_partial_line(line) == (words, current)
 
 
 def test_the_table_has_every_command_and_option():
@@ -95,14 +95,14 @@ def test_the_table_has_every_command_and_option():
         shown = [each for each in command.get_params(context) if not getattr(each, "hidden", False)]
         names = {name for each in shown for name in (*each.opts, *each.secondary_opts) if name.startswith("-")}
         assert entry["options"].keys() == names
-        below = list(children(command, context))
+        below = list(iter_subcommands(command, context))
         assert list(entry["commands"]) == [name for name, _, _ in below]
         for name, child, inner in below:
             check(entry["commands"][name], child, inner)
 
     from exo_cli._command_table import TABLE
 
-    check(TABLE, *tree())
+    check(TABLE, *build_root_command())
 
 
 # -- names from the node ----------------------------------------------------------------------------------------------
@@ -136,13 +136,13 @@ def test_a_node_that_hangs_costs_its_budget_and_no_more(node):
     node().hello = None
     began = time.monotonic()
     assert _offers("delete", "") == []
-    assert time.monotonic() - began < complete.BUDGET_SECONDS + 0.5
+    assert time.monotonic() - began < complete.TIMEOUT_SECONDS + 0.5
 
 
 @pytest.mark.parametrize("lines", [["x" * 300] * 500, "no list", None, [1, None, {}]])
 def test_a_node_that_lies_breaks_nothing(node, lines):
     node(complete=result({"lines": lines}))
-    assert len(_offers("delete", "") or []) <= complete.MOST
+    assert len(_offers("delete", "") or []) <= complete.MAX_CANDIDATES
 
 
 def test_no_node_no_names(home):
@@ -160,8 +160,8 @@ def test_hostile_names_are_not_offered(node):
 
 
 def test_it_never_fails(capsys):
-    assert complete.run([]) == 1
-    assert complete.run(["bash"]) == 1
+    assert complete.run_completion([]) == 1
+    assert complete.run_completion(["bash"]) == 1
     assert capsys.readouterr() == ("", "")
 
 

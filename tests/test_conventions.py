@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.commands import TABLE
+from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import ENGINES as INFERENCE
@@ -66,20 +66,20 @@ def test_every_module_says_what_it_is_for(trees):
 
 
 def test_every_command_has_its_row():
-    targets = {row.target.partition(":")[0] for row in TABLE}
+    targets = {row.target.partition(":")[0] for row in COMMANDS}
     files = {f"exo_cli.commands.{path.stem}" for path in (ROOT / "exo_cli/commands").glob("[!_]*.py")}
     folders = {f"exo_cli.commands.{path.parent.name}" for path in (ROOT / "exo_cli/commands").glob("*/__init__.py")}
     assert targets == files | folders
     assert all(importlib.util.find_spec(target) for target in targets)
-    assert len({row.name for row in TABLE}) == len(TABLE)
-    assert all(row.summary and not row.summary.endswith(".") and len(row.summary) <= 64 for row in TABLE)
+    assert len({row.name for row in COMMANDS}) == len(COMMANDS)
+    assert all(row.summary and not row.summary.endswith(".") and len(row.summary) <= 64 for row in COMMANDS)
 
 
 def test_every_strategy_has_its_row_and_somebody_who_obeys():
     rooms = ["exo_cli.engine.core.strategies", "exo_cli.engine.inference.mlx.parallel"]
     asks, obeys = ({path.stem for path in (ROOT / room.replace(".", "/")).glob("[!_]*.py")} for room in rooms)
     assert set(STRATEGIES) == asks <= obeys
-    assert {name: (row.rules, row.ranks) for name, row in STRATEGIES.items()} == {
+    assert {name: (row.placement, row.runtime) for name, row in STRATEGIES.items()} == {
         name: (f"{rooms[0]}.{name}", f"{rooms[1]}.{name}") for name in asks
     }
 

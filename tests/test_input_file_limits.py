@@ -6,19 +6,19 @@ import pytest
 
 from exo_cli import settings
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.input_files import document_in, table_in
+from exo_cli.input_files import load_json, load_toml
 from exo_serve.auth import read_keys
 
 
 def read_toml(path):
-    return table_in(str(path), "--file", "hint")
+    return load_toml(str(path), "--file", "hint")
 
 
 def read_json(path):
-    return document_in(str(path), "--tools", "hint")
+    return load_json(str(path), "--tools", "hint")
 
 
-@pytest.mark.parametrize("read", [settings.read, read_toml, read_json, read_keys])
+@pytest.mark.parametrize("read", [settings.read_config, read_toml, read_json, read_keys])
 def test_a_huge_file_is_rejected(tmp_path, read):
     with (tmp_path / "f").open("wb") as sparse:
         sparse.truncate(3 << 30)
@@ -26,7 +26,7 @@ def test_a_huge_file_is_rejected(tmp_path, read):
         read(tmp_path / "f")
 
 
-@pytest.mark.parametrize("read", [settings.read, read_toml])
+@pytest.mark.parametrize("read", [settings.read_config, read_toml])
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -60,7 +60,7 @@ def test_the_example_is_a_command_once_it_is_installed(program, node, tmp_path):
     node(runners=result({"revision": 1, "items": items}))
     site = {"PYTHONPATH": str(tmp_path / "site")}
     assert program("where", "qwen3-4b", **site).out == "n-a\n"
-    assert re.search(r"^ +where +Say on which nodes a model is$", program("--help", **site).out, re.MULTILINE)
+    assert re.search(r"^ +where +List the nodes that run a model$", program("--help", **site).out, re.MULTILINE)
     assert program("where", **site).code == 2
 
 

@@ -11,9 +11,9 @@ import pytest
 
 from exo_cli import manual
 from exo_cli.engine.core.errors import ExitCode
-from exo_cli.engine.core.invariants.convergence import RULES
-from exo_cli.engine.core.invariants.findings import UNHEALED
-from exo_cli.engine.core.replay.upstream import KINDS
+from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES
+from exo_cli.engine.core.invariants.findings import PERMANENT_KINDS
+from exo_cli.engine.core.replay.upstream import UPSTREAM_EVENT_TYPES
 from tests.support.system_requirements import needs
 
 CHECKOUT = Path(__file__).parents[1]
@@ -37,7 +37,7 @@ def test_it_is_the_same_in_every_process(seed):
 def test_check_names_what_is_stale_and_what_mends_it(tmp_path, monkeypatch, capsys):
     shutil.copytree(CHECKOUT / "man", tmp_path / "man")
     (tmp_path / "exo_cli").mkdir()
-    monkeypatch.setattr(manual, "CHECKOUT", tmp_path)
+    monkeypatch.setattr(manual, "REPO_ROOT", tmp_path)
     page = tmp_path / "man/man1/exo-place.1"
     page.write_text(page.read_text() + "more\n")
     (tmp_path / "man/man1/exo-gone.1").write_text("")
@@ -59,23 +59,23 @@ def test_only_write_and_check():
 
 
 def test_every_option_of_help_is_in_its_page():
-    root, context = manual.tree()
+    root, context = manual.build_root_command()
 
     def check(command, context, name):
         written = (CHECKOUT / f"man/man1/{name}.1").read_text()
-        for option in manual.options(command, context):
+        for option in manual.visible_options(command, context):
             for each in (*option.opts, *option.secondary_opts):
-                assert manual.escaped(each) in written, (name, each)
-        for child_name, child, below in manual.children(command, context):
+                assert manual.escape_roff(each) in written, (name, each)
+        for child_name, child, below in manual.iter_subcommands(command, context):
             check(child, below, f"{name}-{child_name}")
 
     check(root, context, "exo")
 
 
-@pytest.mark.parametrize("code", list(ExitCode), ids=lambda code: code.name)
+@pytest.mark.parametrize("code", list(ExitCode), ids=lambda code: code.invitation_id)
 def test_every_exit_code_is_in_its_page(code):
     written = (CHECKOUT / manual.EXIT_CODES_PAGE).read_text()
-    assert f".B {code.value} {code.name.lower()}\n" in written
+    assert f".B {code.value} {code.invitation_id.lower()}\n" in written
 
 
 @pytest.mark.parametrize(
@@ -88,14 +88,14 @@ def test_every_exit_code_is_in_its_page(code):
     ],
 )
 def test_text_is_escaped(text, safe):
-    assert manual.escaped(text) == safe
+    assert manual.escape_roff(text) == safe
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_pages_are_plain_ascii_with_a_name_line(page):
     text = page.read_bytes().decode("ascii")
     stem = page.name.rpartition(".")[0]
-    assert f"\n.SH NAME\n{manual.escaped(stem)} \\- " in text
+    assert f"\n.SH NAME\n{manual.escape_roff(stem)} \\- " in text
     assert all(len(line) < 200 for line in text.splitlines())
 
 
@@ -111,14 +111,20 @@ def test_pages_are_clean(page):
 def test_the_page_on_findings_has_every_kind():
     text = (CHECKOUT / "man/man7/exo-findings.7").read_text()
     listed = re.findall(r"^\.(?:B|BR) ([a-z]+_?[a-z]*)(?: \" \*\")?$", text, re.MULTILINE)
-    assert set(listed) == {*(rule.kind for rule in RULES), *UNHEALED, "no_progress", "diverged", "unreported"}
-    assert set(re.findall(r'^\.BR ([a-z_]+) " \*"$', text, re.MULTILINE)) == UNHEALED
+    assert set(listed) == {
+        *(rule.kind for rule in CONVERGENCE_RULES),
+        *PERMANENT_KINDS,
+        "no_progress",
+        "diverged",
+        "unreported",
+    }
+    assert set(re.findall(r'^\.BR ([a-z_]+) " \*"$', text, re.MULTILINE)) == PERMANENT_KINDS
 
 
 def test_the_page_on_recordings_has_the_table_of_the_translator():
     text = (CHECKOUT / "man/man7/exo-recordings.7").read_text()
     written = re.findall(r'^\.BR (\w+) " \((\w+)\)"$', text, re.MULTILINE)
-    assert dict(written) == {kind: use for kind, (use, _) in KINDS.items()}
+    assert dict(written) == {kind: use for kind, (use, _) in UPSTREAM_EVENT_TYPES.items()}
 
 
 def test_the_examples_for_scripts_come_with_the_program(exo):

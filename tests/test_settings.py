@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from exo_cli._command_table import TABLE
-from exo_cli.commands.config import edited, options
-from exo_cli.settings import variable_of
+from exo_cli.commands.config import edit_toml, iter_config_options
+from exo_cli.settings import env_var_name
 from tests.commands.replay.test_report import STALE
 from tests.commands.test_node_runners import RUNNER
 from tests.support.fake_rpc_server import result
@@ -192,7 +192,7 @@ def test_a_key_that_is_no_option_is_named(exo, file):
     ],
 )  # fmt: skip
 def test_a_change_leaves_the_rest(before, key, value, after):
-    assert edited(before, key, value) == after
+    assert edit_toml(before, key, value) == after
 
 
 def test_only_a_line_end_of_toml_ends_a_line(exo, file):
@@ -237,6 +237,6 @@ def test_no_two_options_share_a_variable():
         "BIN",
         "PLUGIN_API",
     ]
-    names = [variable_of(key) for key, _ in options(TABLE)]
+    names = [env_var_name(key) for key, _ in iter_config_options(TABLE)]
     names += [f"EXO_{each}" for each in others]
     assert [each for each, count in Counter(names).items() if count > 1] == []

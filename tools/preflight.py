@@ -9,15 +9,15 @@ import platform
 import shutil
 import sys
 
-OLDEST_PYTHON, NEWEST_PYTHON = (3, 11), (3, 14)
-OLDEST_GLIBC = (2, 35)
-OLDEST_MACOS = 14
-NEEDED_DISK_BYTES = 3 * 10**9
+MIN_PYTHON, MAX_PYTHON = (3, 11), (3, 14)
+MIN_GLIBC = (2, 35)
+MIN_MACOS = 14
+MIN_DISK_BYTES = 3 * 10**9
 
 
 def check_python(version):
     message = "Python " + ".".join(str(part) for part in version)
-    if OLDEST_PYTHON <= tuple(version[:2]) <= NEWEST_PYTHON:
+    if MIN_PYTHON <= tuple(version[:2]) <= MAX_PYTHON:
         return True, message
     advice = "3.11 to 3.14 is required; install one and run: make env PYTHON=/path/to/python3.12"
     return False, message + ": " + advice
@@ -32,7 +32,7 @@ def check_machine(system, machine, release):
     if machine not in ("x86_64", "aarch64"):
         return False, "Linux on " + machine + ": MLX needs x86_64 or aarch64, and a 64-bit Python"
     name, _, number = release.partition(" ")
-    if name != "glibc" or numbers(number) < OLDEST_GLIBC:
+    if name != "glibc" or parse_version(number) < MIN_GLIBC:
         libc = release or "a C library that is not glibc (musl?)"
         return False, "Linux with " + libc + ": MLX needs glibc 2.35; use Debian 12, Ubuntu 22.04 or newer"
     return True, "Linux on " + machine + ", " + release
@@ -41,45 +41,45 @@ def check_machine(system, machine, release):
 def check_mac(machine, release):
     if machine != "arm64":
         return False, "macOS on " + machine + ": MLX needs Apple silicon, and a Python built for arm64"
-    if numbers(release) < (OLDEST_MACOS,):
+    if parse_version(release) < (MIN_MACOS,):
         return False, "macOS " + release + ": MLX needs macOS 14; update in System Settings, General, Software Update"
     return True, "macOS " + release + " on arm64"
 
 
-def check_disk(free_bytes, folder):
-    message = "%.1f GB free in %s" % (free_bytes / 1e9, folder)
-    if free_bytes >= NEEDED_DISK_BYTES:
+def check_disk(free_bytes, directory):
+    message = "%.1f GB free in %s" % (free_bytes / 1e9, directory)
+    if free_bytes >= MIN_DISK_BYTES:
         return True, message
-    advice = ": %d GB required; free up space or move the project to a larger disk" % (NEEDED_DISK_BYTES // 10**9)
+    advice = ": %d GB required; free up space or move the project to a larger disk" % (MIN_DISK_BYTES // 10**9)
     return False, message + advice
 
 
-def numbers(version):
+def parse_version(version):
     return tuple(int(part) for part in version.split(".") if part.isdigit())
 
 
-def c_library():
+def get_libc_version():
     try:
         return os.confstr(2) or ""  # 2 is _CS_GNU_LIBC_VERSION; old Pythons lack the name
     except (AttributeError, ValueError, OSError):  # unsupported on musl
         return ""
 
 
-def free_bytes(folder):
+def get_free_bytes(directory):
     if hasattr(shutil, "disk_usage"):
-        return shutil.disk_usage(folder).free
-    disk = os.statvfs(folder)
+        return shutil.disk_usage(directory).free
+    disk = os.statvfs(directory)
     return disk.f_bavail * disk.f_frsize
 
 
 def main():
     system = platform.system()
-    release = platform.mac_ver()[0] if system == "Darwin" else c_library()
+    release = platform.mac_ver()[0] if system == "Darwin" else get_libc_version()
     directory = os.getcwd()
     lines = [
         check_python(sys.version_info[:3]),
         check_machine(system, platform.machine(), release),
-        check_disk(free_bytes(directory), directory),
+        check_disk(get_free_bytes(directory), directory),
     ]
     for ok, message in lines:
         sys.stderr.write("%s  %s\n" % ("ok" if ok else "no", message))

@@ -1,7 +1,7 @@
 """Built-in commands, in `exo --help` order. Shell completion loads this module, so it has no imports."""
 
 
-class Row:
+class CommandEntry:
     """A command's name, help summary and Typer app (`module:attribute`)."""
 
     __slots__ = ("name", "summary", "target")
@@ -11,28 +11,28 @@ class Row:
         self.name, self.summary, self.target = name, summary, target
 
 
-TABLE = (
-    Row("node", "Start, stop and inspect nodes", "exo_cli.commands.node:app"),
-    Row("cluster", "Create, join and manage a cluster", "exo_cli.commands.cluster:app"),
-    Row("status", "Show a summary of the cluster", "exo_cli.commands.status:app"),
-    Row("top", "Monitor nodes, runners and running requests", "exo_cli.commands.top:app"),
-    Row("place", "Place a model on the cluster and wait until it is ready", "exo_cli.commands.place:app"),
-    Row("delete", "Delete model instances", "exo_cli.commands.delete:app"),
-    Row("apply", "Apply a placement file to the cluster", "exo_cli.commands.apply:app"),
-    Row("diff", "Show what exo apply would change", "exo_cli.commands.diff:app"),
-    Row("wait", "Wait for resources to reach a condition", "exo_cli.commands.wait:app"),
-    Row("runners", "List and manage runner processes", "exo_cli.commands.runners:app"),
-    Row("tasks", "List and cancel running requests", "exo_cli.commands.tasks:app"),
-    Row("models", "Find, download and manage models", "exo_cli.commands.models:app"),
-    Row("chat", "Chat with a model", "exo_cli.commands.chat:app"),
-    Row("events", "Print cluster events, or run a command for each", "exo_cli.commands.events:app"),
-    Row("state", "Print the current or a past cluster state", "exo_cli.commands.state:app"),
-    Row("replay", "Replay and analyze an event log", "exo_cli.commands.replay:app"),
-    Row("doctor", "Diagnose problems with this machine and the cluster", "exo_cli.commands.doctor:app"),
-    Row("config", "Get and set default options", "exo_cli.commands.config:app"),
-    Row("completion", "Print or install shell completion scripts", "exo_cli.commands.completion:app"),
-    Row("plugin", "List, check and run plugins", "exo_cli.commands.plugin:app"),
-    Row("schema", "Print the JSON Schema of -o json output", "exo_cli.commands.schema:app"),
-    Row("version", "Print the version", "exo_cli.commands.version:app"),
-    Row("help", "Show the manual page for a command or topic", "exo_cli.commands.help:app"),
+COMMANDS = (
+    CommandEntry("node", "Start, stop and inspect nodes", "exo_cli.commands.node:app"),
+    CommandEntry("cluster", "Create, join and manage a cluster", "exo_cli.commands.cluster:app"),
+    CommandEntry("status", "Show a summary of the cluster", "exo_cli.commands.status:app"),
+    CommandEntry("top", "Monitor nodes, runners and running requests", "exo_cli.commands.top:app"),
+    CommandEntry("place", "Place a model on the cluster and wait until it is ready", "exo_cli.commands.place:app"),
+    CommandEntry("delete", "Delete model instances", "exo_cli.commands.delete:app"),
+    CommandEntry("apply", "Apply a placement file to the cluster", "exo_cli.commands.apply:app"),
+    CommandEntry("diff", "Show what exo apply would change", "exo_cli.commands.diff:app"),
+    CommandEntry("wait", "Wait for resources to reach a condition", "exo_cli.commands.wait:app"),
+    CommandEntry("runners", "List and manage runner processes", "exo_cli.commands.runners:app"),
+    CommandEntry("tasks", "List and cancel running requests", "exo_cli.commands.tasks:app"),
+    CommandEntry("models", "Find, download and manage models", "exo_cli.commands.models:app"),
+    CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
+    CommandEntry("events", "Print cluster events, or run a command for each", "exo_cli.commands.events:app"),
+    CommandEntry("state", "Print the current or a past cluster state", "exo_cli.commands.state:app"),
+    CommandEntry("replay", "Replay and analyze an event log", "exo_cli.commands.replay:app"),
+    CommandEntry("doctor", "Diagnose problems with this machine and the cluster", "exo_cli.commands.doctor:app"),
+    CommandEntry("config", "Get and set default options", "exo_cli.commands.config:app"),
+    CommandEntry("completion", "Print or install shell completion scripts", "exo_cli.commands.completion:app"),
+    CommandEntry("plugin", "List, check and run plugins", "exo_cli.commands.plugin:app"),
+    CommandEntry("schema", "Print the JSON Schema of -o json output", "exo_cli.commands.schema:app"),
+    CommandEntry("version", "Print the version", "exo_cli.commands.version:app"),
+    CommandEntry("help", "Show the manual page for a command or topic", "exo_cli.commands.help:app"),
 )

@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Client, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
-from exo_cli.desired_state import CHANGE, Change, FileOption, PruneOption, declared_in, differences
+from exo_cli.desired_state import CHANGE, FileOption, InstanceChange, PruneOption, load_model_specs, plan_changes
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.ui.console import MACHINE, Format, visible
+from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -37,69 +37,75 @@ def apply(
 
     Old instances are deleted once the new ones are ready, or first if there is not enough memory for both.
     """
-    host, specs = Host.of(ctx), declared_in(file)
+    host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
-        changes = differences(client, specs, prune=prune)
-        applier = Applying(host, client, changes, time.monotonic() + timeout if wait else None)
+        changes = plan_changes(client, specs, prune=prune)
+        applier = ChangeApplier(host, client, changes, time.monotonic() + timeout if wait else None)
         applier.run()
-    if host.format in MACHINE:
+    if host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": [change.item for change in changes]})
 
 
-class Applying:
+class ChangeApplier:
     """Executes planned changes: creations and updates first, then deletions."""
 
-    def __init__(self, host: Host, client: Client, changes: list[Change], end: float | None) -> None:
+    def __init__(self, host: Host, client: Client, changes: list[InstanceChange], deadline: float | None) -> None:
         """Prepare the changes. `deadline` is a monotonic time, or None to skip waiting."""
-        self._host, self._client, self._changes, self._end = host, client, changes, end
-        self._going = [change for change in changes if change.action == "deleted"]
+        self._host, self._client, self._changes, self._deadline = host, client, changes, deadline
+        self._pending_deletes = [change for change in changes if change.action == "deleted"]
 
     def run(self) -> None:
         """Apply all changes. Stop at the first failure, skipping the remaining deletions."""
         desired = [change for change in self._changes if change.action != "deleted"]
         for change in desired:
             if change.instance_id is None:
-                change.instance_id = str(self._placed(change)["instance_id"])
-            elif change.asked:
-                params = {"instance_id": change.instance_id, **change.asked}
-                self._client.call("keep", **params, **self._host.command())
-            self._say(change)
+                change.instance_id = str(self._place_or_free_memory(change)["instance_id"])
+            elif change.to_node_request:
+                params = {"instance_id": change.instance_id, **change.to_node_request}
+                self._client.call("keep", **params, **self._host.command_metadata())
+            self._print_change(change)
         for change in desired:
-            if self._end is not None:
-                self._host.bring_up(self._client, {"instance_id": change.instance_id}, self._left())
-        self._delete()
+            if self._deadline is not None:
+                self._host.wait_until_ready(
+                    self._client, {"instance_id": change.instance_id}, self._remaining_seconds()
+                )
+        self._delete_pending()
 
-    def _placed(self, change: Change) -> Message:
+    def _place_or_free_memory(self, change: InstanceChange) -> Message:
         try:
             return self._place(change)
         except InfeasibleError:
-            if not self._going:
+            if not self._pending_deletes:
                 raise
-        self._delete()
+        self._delete_pending()
         return self._place(change)
 
-    def _place(self, change: Change) -> Message:
-        item: Message = self._client.call("place", deadline_seconds=60, **change.asked, **self._host.command())["item"]
+    def _place(self, change: InstanceChange) -> Message:
+        item: Message = self._client.call(
+            "place", deadline_seconds=60, **change.to_node_request, **self._host.command_metadata()
+        )["item"]
         return item
 
-    def _delete(self) -> None:
-        deletes, self._going = self._going, []
+    def _delete_pending(self) -> None:
+        deletes, self._pending_deletes = self._pending_deletes, []
         for change in deletes:
             with suppress(NotFoundError):  # already deleted
-                self._client.call("delete", instance_id=change.instance_id, **self._host.command())
+                self._client.call("delete", instance_id=change.instance_id, **self._host.command_metadata())
         for change in deletes:
-            if self._end is not None:
+            if self._deadline is not None:
                 with suppress(NotFoundError):
-                    self._host.wait_instance(self._client, str(change.instance_id), "deleted", self._left())
-            self._say(change)
+                    self._host.wait_instance(
+                        self._client, str(change.instance_id), "deleted", self._remaining_seconds()
+                    )
+            self._print_change(change)
 
-    def _left(self) -> float:
-        assert self._end is not None, "only called when waiting"
-        return max(0.001, self._end - time.monotonic())
+    def _remaining_seconds(self) -> float:
+        assert self._deadline is not None, "only called when waiting"
+        return max(0.001, self._deadline - time.monotonic())
 
-    def _say(self, change: Change) -> None:
-        name = visible(str(change.instance_id))
+    def _print_change(self, change: InstanceChange) -> None:
+        name = sanitize(str(change.instance_id))
         if self._host.format is Format.NAME:
             self._host.console.data(f"instance/{name}")
-        elif self._host.format not in MACHINE:
-            self._host.console.data(f"{change.action} {name} {visible(change.model)}")
+        elif self._host.format not in MACHINE_FORMATS:
+            self._host.console.data(f"{change.action} {name} {sanitize(change.model)}")

@@ -24,34 +24,34 @@ from exo_cli.api import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.client.daemon import check_none_runs, node_started, running, stop_node
+from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running, start_detached_node, stop_node
 from exo_cli.engine.client.endpoint import Message, local_endpoint
-from exo_cli.engine.core.protocol.invitation import DOOR_PORT, Code, parse_code
+from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret, put_aside, read_secret
-from exo_cli.engine.system.paths import HomeLock, Lock, Paths
+from exo_cli.engine.system.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
+from exo_cli.engine.system.paths import HomeLock, Paths, PidLock
 from exo_cli.ui import confirm, views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Table
 
 CLUSTER = views.Kind("Cluster", "cluster", "cluster_id", ())
 INVITATION = views.Kind("Invitation", "invitation", "address", ())
 
 
-def hold(host: Host, command: str) -> Lock:
+def lock_membership(host: Host, command: str) -> PidLock:
     """Return the lock on this machine's cluster membership. Raises UsageError if --endpoint was passed."""
     if host.chosen is not None and host.chosen.source == "--endpoint":
         raise UsageError(
             f"exo cluster {command} acts on this machine and does not accept --endpoint", "exo cluster show"
         )
-    return Lock(host.config.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
+    return PidLock(host.config.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
 
 
-def start(host: Host, options: NodeOptions) -> Message:
+def start_local_node(host: Host, options: NodeOptions) -> Message:
     """Start the local node in the background and return its details."""
-    item = node_started(host.config.output(), *options.words)
-    host.console.say(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
+    item = start_detached_node(host.config.output(), *options.argv)
+    host.console.info(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
     return item
 
 
@@ -60,11 +60,11 @@ def issue_invitation(host: Host, client: Client) -> None:
     reply = client.call("invite")
     item: Message = reply["item"]
     # Quote the address: zsh treats [fd00::1] as a glob.
-    command = f"exo cluster join {quote(item['code'] + '@' + str(item['address']).removesuffix(f':{DOOR_PORT}'))}"
-    if not host.takes_summary:
+    command = f"exo cluster join {quote(item['code'] + '@' + str(item['address']).removesuffix(f':{PAIRING_PORT}'))}"
+    if not host.allows_summary:
         host.show_item(INVITATION, {**reply, "item": {**item, "command": command}})
         return
-    host.console.say(f"run this on the joining machine within {item['seconds_left'] // 60} minutes:")
+    host.console.info(f"run this on the joining machine within {item['seconds_left'] // 60} minutes:")
     host.console.data(command)
 
 
@@ -84,13 +84,15 @@ def promote(
     host = Host.of(ctx)
     with host.connect() as client:
         reply = host.follow(
-            client.stream("promote", node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command())
+            client.stream(
+                "promote", node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command_metadata()
+            )
         )
-    if not host.takes_summary:
+    if not host.allows_summary:
         host.show_item(views.NODE, reply)
     else:
         item = reply["item"]
-        host.console.data(f"{visible(str(item['node_id']))} is the master")
+        host.console.data(f"{sanitize(str(item['node_id']))} is the master")
 
 
 ListenOption = Annotated[
@@ -111,41 +113,45 @@ def init(
     machine. If the cluster already exists, only issues a new join code.
     """
     host = Host.of(ctx)
-    with hold(host, "init"), ExitStack() as stack:
-        options, secret, client = started_with(listen, strict=strict), read_secret(host.config.secret), running()
+    with lock_membership(host, "init"), ExitStack() as stack:
+        options, secret, client = (
+            build_node_options(listen, strict=strict),
+            read_secret(host.config.secret),
+            connect_if_running(),
+        )
         if client is not None:
             stack.enter_context(client)
-            _check_knows(client, secret)
-            _check_listens(client, listen)
+            _check_node_secret(client, secret)
+            _check_listen_address(client, listen)
             if strict:
                 _check_strict(client)
         if secret is None:
-            _found(host, options)
+            _create_cluster(host, options)
         else:
-            host.console.say("this machine already belongs to a cluster")
+            host.console.info("this machine already belongs to a cluster")
             if client is None:
-                start(host, options)
+                start_local_node(host, options)
         issue_invitation(host, client or stack.enter_context(Client(local_endpoint())))
 
 
-def _found(host: Host, options: NodeOptions) -> None:
+def _create_cluster(host: Host, options: NodeOptions) -> None:
     """Generate a secret and start a node with it. Delete the secret if the node fails to start."""
     file = host.config.secret
     try:
-        keep_secret(file, fresh_secret())
-        start(host, options)
+        write_secret(file, generate_secret())
+        start_local_node(host, options)
     except BaseException:
         file.unlink(missing_ok=True)
         raise
-    host.console.say(f"cluster secret written to {file}")
+    host.console.info(f"cluster secret written to {file}")
 
 
-def started_with(listen: str | None, peers: tuple[str, ...] = (), *, strict: bool = False) -> NodeOptions:
+def build_node_options(listen: str | None, peers: tuple[str, ...] = (), *, strict: bool = False) -> NodeOptions:
     """Build the local node's options. Raises UsageError if `listen` is invalid."""
-    from exo_cli.engine.net.addresses import checked_address
+    from exo_cli.engine.net.addresses import parse_address_option
 
     if listen is not None:
-        checked_address(listen, "--listen")
+        parse_address_option(listen, "--listen")
     return NodeOptions(listen=listen, peers=peers, strict=strict)
 
 
@@ -155,7 +161,7 @@ def _check_strict(client: Client) -> None:
         raise ConflictError("the cluster was created without --strict", "exo cluster invite")
 
 
-def _check_knows(client: Client, secret: Secret | None) -> None:
+def _check_node_secret(client: Client, secret: Secret | None) -> None:
     """Raise ConflictError unless the running node has this secret. Nodes read the secret at startup."""
     fingerprint = client.call("cluster")["item"].get("fingerprint")
     if secret is None or fingerprint != secret.fingerprint:
@@ -165,7 +171,7 @@ def _check_knows(client: Client, secret: Secret | None) -> None:
         )
 
 
-def _check_listens(client: Client, listen: str | None) -> None:
+def _check_listen_address(client: Client, listen: str | None) -> None:
     """Raise ConflictError if the running node listens on an address other than `listen`."""
     if listen is not None and listen != (current := client.call("node")["item"]["listen"]):
         raise ConflictError(
@@ -173,9 +179,9 @@ def _check_listens(client: Client, listen: str | None) -> None:
         )
 
 
-STOP_SECONDS = 30.0
-DISMISS_SECONDS = 12.0
-HANDOVER_SECONDS = 20.0  # detecting a newly lost node takes half of this
+STOP_TIMEOUT_SECONDS = 30.0
+DISMISS_TIMEOUT_SECONDS = 12.0
+HANDOVER_TIMEOUT_SECONDS = 20.0  # detecting a newly lost node takes half of this
 
 
 def leave(
@@ -188,45 +194,45 @@ def leave(
     identity are kept.
     """
     host = Host.of(ctx)
-    with hold(host, "leave"):
-        paths, client = host.config, running()
+    with lock_membership(host, "leave"):
+        paths, client = host.config, connect_if_running()
         if client is None and not paths.secret.exists() and not paths.log.exists():
-            host.console.say("this machine is not in a cluster")
+            host.console.info("this machine is not in a cluster")
             return
         if not yes:
             question = "This stops all instances on this machine. Leave the cluster?"
             action, hint = "this machine will leave its cluster", "exo cluster leave --yes"
-            confirm.ask(host.console, question, about=action, unasked=hint)
+            confirm.require_confirmation(host.console, question, subject=action, hint=hint)
         if client is not None:
             with client:
-                _part(host, client)
+                _stop_and_deregister(host, client)
         with HomeLock(paths):
-            archived_log = put_aside(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
-    host.console.say("this machine has left the cluster")
+            archived_log = archive_cluster_files(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
+    host.console.info("this machine has left the cluster")
     if archived_log is not None:
-        host.console.say("event log moved to:")
-        host.console.data(visible(str(archived_log)))
+        host.console.info("event log moved to:")
+        host.console.data(sanitize(str(archived_log)))
 
 
-def _part(host: Host, client: Client) -> None:
+def _stop_and_deregister(host: Host, client: Client) -> None:
     """Stop the local node, then ask a peer to remove it. A node that is still running would rejoin."""
     node_id = client.hello.get("node_id")
     nodes: list[Message] = [] if client.hello.get("solo") else client.call("nodes")["items"]
     if len(nodes) > 1:
-        _hand_over(host, client, node_id)
-    stop_node(client, STOP_SECONDS, host.console.progress)
+        _transfer_leadership(host, client, node_id)
+    stop_node(client, STOP_TIMEOUT_SECONDS, host.console.progress)
     peer_addresses = [node["addresses"][0] for node in nodes if node["node_id"] != node_id and node["addresses"]]
-    if peer_addresses and not any(_is_told(host, address, node_id) for address in peer_addresses):
-        host.console.say("could not notify any peer; they will detect the departure within 10 seconds")
+    if peer_addresses and not any(_notify_departure(host, address, node_id) for address in peer_addresses):
+        host.console.info("could not notify any peer; they will detect the departure within 10 seconds")
     host.console.end_progress()
 
 
-def _hand_over(host: Host, client: Client, node_id: object) -> None:
+def _transfer_leadership(host: Host, client: Client, node_id: object) -> None:
     """Promote a peer, if there is one, and wait until the peers have a quorum without this node.
 
     Otherwise the cluster would stall for 10 seconds, or forever in strict mode.
     """
-    deadline, failed_ids = time.monotonic() + HANDOVER_SECONDS, set[object]()
+    deadline, failed_ids = time.monotonic() + HANDOVER_TIMEOUT_SECONDS, set[object]()
     while time.monotonic() < deadline:
         nodes: list[Message] = client.call("nodes")["items"]
         peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
@@ -240,16 +246,16 @@ def _hand_over(host: Host, client: Client, node_id: object) -> None:
         if not (candidates := [node["node_id"] for node in peers if node["node_id"] not in failed_ids]):
             return
         try:
-            host.follow(client.stream("promote", node_id=candidates[0], timeout_seconds=5.0, **host.command()))
+            host.follow(client.stream("promote", node_id=candidates[0], timeout_seconds=5.0, **host.command_metadata()))
         except ExoError:
             failed_ids.add(candidates[0])  # a non-voter, or just lost
 
 
-def _is_told(host: Host, address: str, node_id: object) -> bool:
+def _notify_departure(host: Host, address: str, node_id: object) -> bool:
     host.console.progress(f"notifying the node at {address}")
     try:
         with Client(Endpoint(address, "the cluster")) as client:
-            client.call("dismiss", deadline_seconds=DISMISS_SECONDS, node_id=node_id, **host.command())
+            client.call("dismiss", deadline_seconds=DISMISS_TIMEOUT_SECONDS, node_id=node_id, **host.command_metadata())
     except NotFoundError:
         return True  # already removed
     except ExoError:
@@ -258,7 +264,7 @@ def _is_told(host: Host, address: str, node_id: object) -> bool:
 
 
 ROTATION = views.Kind("Rotation", "secret", "fingerprint", ())
-ROTATE_SECONDS = 60.0
+ROTATE_TIMEOUT_SECONDS = 60.0
 
 
 def rotate(
@@ -272,37 +278,39 @@ def rotate(
     and rejoin. Runners and running requests are not affected.
     """
     host = Host.of(ctx)
-    with hold(host, "rotate"):
+    with lock_membership(host, "rotate"):
         if read_secret(host.config.secret) is None:
             raise ConflictError("this machine has no cluster secret", "exo cluster init")
         with Client(local_endpoint()) as client:
-            reply = _rotated(host, client, yes=yes)
-    if not host.takes_summary:
+            reply = _request_rotation(host, client, yes=yes)
+    if not host.allows_summary:
         host.show_item(ROTATION, reply)
         return
     item: Message = reply["item"]
     count = len(item["nodes"])
-    host.console.say(f"rotated the secret on {count} {'node' if count == 1 else 'nodes'}; new fingerprint:")
-    host.console.data(visible(str(item["fingerprint"])))
+    host.console.info(f"rotated the secret on {count} {'node' if count == 1 else 'nodes'}; new fingerprint:")
+    host.console.data(sanitize(str(item["fingerprint"])))
     for node in item["late"]:
-        host.console.say(f"{visible(node)} is not responding; it will switch to the new secret when it returns")
+        host.console.info(f"{sanitize(node)} is not responding; it will switch to the new secret when it returns")
     for node in item["outside"]:
-        host.console.say(f"{visible(node)} was excluded; on that machine, run exo cluster leave, then exo cluster join")
+        host.console.info(
+            f"{sanitize(node)} was excluded; on that machine, run exo cluster leave, then exo cluster join"
+        )
 
 
-def _rotated(host: Host, client: Client, *, yes: bool) -> Message:
+def _request_rotation(host: Host, client: Client, *, yes: bool) -> Message:
     try:
-        return client.call("rotate", deadline_seconds=ROTATE_SECONDS, yes=yes)
+        return client.call("rotate", deadline_seconds=ROTATE_TIMEOUT_SECONDS, yes=yes)
     except ConflictError as error:
-        if error.code != "away" or not host.console.is_typed:
+        if error.code != "away" or not host.console.stdin_is_tty:
             raise
-        question, action = f"{visible(error.message)}. Continue?", "nodes may be excluded"
-        confirm.ask(host.console, question, about=action, unasked="exo cluster rotate --yes")
-        return client.call("rotate", deadline_seconds=ROTATE_SECONDS, yes=True)
+        question, action = f"{sanitize(error.message)}. Continue?", "nodes may be excluded"
+        confirm.require_confirmation(host.console, question, subject=action, hint="exo cluster rotate --yes")
+        return client.call("rotate", deadline_seconds=ROTATE_TIMEOUT_SECONDS, yes=True)
 
 
-FOLLOW_SECONDS = 30.0
-_EXAMPLE = "exo cluster join k7mr-3xwt@192.168.1.20"
+JOIN_TIMEOUT_SECONDS = 30.0
+_JOIN_EXAMPLE = "exo cluster join k7mr-3xwt@192.168.1.20"
 
 
 def join(
@@ -329,105 +337,105 @@ def join(
     """
     host = Host.of(ctx)
     if (invitation is None) == (secret_file is None) or (secret_file is None) != (not peer):
-        raise UsageError("specify either CODE@HOST, or --secret-file with --peer", _EXAMPLE)
-    from exo_cli.engine.net.addresses import check_listens
+        raise UsageError("specify either CODE@HOST, or --secret-file with --peer", _JOIN_EXAMPLE)
+    from exo_cli.engine.net.addresses import check_can_listen
 
-    with hold(host, "join"):
-        started_with(listen)
+    with lock_membership(host, "join"):
+        build_node_options(listen)
         if secret_file is None:
             code, address = parse_invitation(sys.stdin.readline() if invitation == "-" else invitation or "")
-            _check_free(host.config)
+            _check_can_join(host.config)
             if listen is not None:
-                check_listens(listen)
-            secret, peers = _let_in(code, *address)
+                check_can_listen(listen)
+            secret, peers = _redeem_join_code(code, *address)
         else:
             peers = tuple(peer or ())
-            secret = _secret_in(secret_file, peers)
-            _check_free(host.config)
-        keep_secret(host.config.secret, secret)
-        _begin(host, started_with(listen, peers))
-        reply = _followed(host)
-    if not host.takes_summary:
+            secret = _load_secret_file(secret_file, peers)
+            _check_can_join(host.config)
+        write_secret(host.config.secret, secret)
+        _start_joining_node(host, build_node_options(listen, peers))
+        reply = _wait_until_joined(host)
+    if not host.allows_summary:
         host.show_item(CLUSTER, reply)
     else:
         item: Message = reply["item"]
-        host.console.say(f"joined a cluster of {len(item['nodes'])} nodes")
-        host.console.data(views.said(item["cluster_id"]))
+        host.console.info(f"joined a cluster of {len(item['nodes'])} nodes")
+        host.console.data(views.format_cell(item["cluster_id"]))
 
 
-def parse_invitation(typed: str) -> tuple[Code, tuple[str, int]]:
+def parse_invitation(text: str) -> tuple[JoinCode, tuple[str, int]]:
     """Parse CODE@HOST[:PORT] into the code and the pairing address. Raises UsageError without revealing the code."""
     from exo_cli.engine.net.addresses import split_address
 
-    code, _, address = typed.strip().rpartition("@")
+    code, _, address = text.strip().rpartition("@")
     if address.count(":") > 1 and not address.startswith("["):
         address = f"[{address}]"  # bare IPv6 address
     has_port = address.rpartition("]")[2].count(":") == 1
     try:
-        return parse_code(code), split_address(address if has_port else f"{address}:{DOOR_PORT}")
+        return parse_join_code(code), split_address(address if has_port else f"{address}:{PAIRING_PORT}")
     except ValueError as error:
-        raise UsageError(f"invalid CODE@HOST: {error}", _EXAMPLE) from None
+        raise UsageError(f"invalid CODE@HOST: {error}", _JOIN_EXAMPLE) from None
 
 
-def _check_free(paths: Paths) -> None:
+def _check_can_join(paths: Paths) -> None:
     """Raise ConflictError if this machine is in a cluster or runs a node. Call this before spending the code."""
     if read_secret(paths.secret) is not None:
         raise ConflictError("this machine already belongs to a cluster", "exo cluster leave")
-    check_none_runs()
-    if n_peers := _other_nodes(paths.log):
+    check_no_node_running()
+    if n_peers := _count_logged_peers(paths.log):
         raise ConflictError(f"this machine belongs to a cluster with {n_peers} other nodes", "exo cluster leave")
 
 
-def _other_nodes(log: Path) -> int:
+def _count_logged_peers(log: Path) -> int:
     """Count the other nodes in the final state of the local event log."""
-    from exo_cli.engine.log.reader import Entry, scan, segments_of
-    from exo_cli.engine.node.bootstrap import Folding
+    from exo_cli.engine.log.reader import ScannedLine, list_segments, scan_log
+    from exo_cli.engine.node.bootstrap import StateBuilder
 
-    if not log.is_dir() or not (segments := segments_of(log)):
+    if not log.is_dir() or not (segments := list_segments(log)):
         return 0
-    fold = Folding()
-    for entry in scan(segments[-1]):
-        if isinstance(entry, Entry):
+    fold = StateBuilder()
+    for entry in scan_log(segments[-1]):
+        if isinstance(entry, ScannedLine):
             fold.visit(entry.line)
     return max(0, len(fold.state.nodes) - 1)
 
 
-def _let_in(code: Code, host: str, port: int) -> tuple[Secret, tuple[str, ...]]:
+def _redeem_join_code(code: JoinCode, host: str, port: int) -> tuple[Secret, tuple[str, ...]]:
     """Exchange a join code for the cluster secret and the peer addresses, with the inviting node first."""
-    from exo_cli.engine.client.pairing import let_in
+    from exo_cli.engine.client.pairing import redeem_join_code
     from exo_cli.engine.net.addresses import join_address
 
-    grant = let_in(host, port, code)
+    grant = redeem_join_code(host, port, code)
     return parse_secret(grant.secret), tuple(dict.fromkeys((join_address(host, grant.port), *grant.addresses)))
 
 
-def _secret_in(file: Path, peers: tuple[str, ...]) -> Secret:
-    from exo_cli.engine.net.addresses import checked_address
+def _load_secret_file(file: Path, peers: tuple[str, ...]) -> Secret:
+    from exo_cli.engine.net.addresses import parse_address_option
 
     for peer in peers:
-        checked_address(peer)
+        parse_address_option(peer)
     if (secret := read_secret(file)) is None:
         raise NotFoundError(f"no such file: {file}", f"ls -l {file.parent}")
     return secret
 
 
-def _begin(host: Host, options: NodeOptions) -> None:
+def _start_joining_node(host: Host, options: NodeOptions) -> None:
     try:
-        start(host, options)
+        start_local_node(host, options)
     except KeyboardInterrupt:
         host.config.secret.unlink(missing_ok=True)  # allow a retry
         raise
     except ExoError as error:
         # `exo chat` may have started a node meanwhile. The code is spent, so keep the secret for a later start.
         first = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
-        error.hints = (f"{first}exo node start --detach {' '.join(options.words)}", *error.hints)
+        error.hints = (f"{first}exo node start --detach {' '.join(options.argv)}", *error.hints)
         raise
     host.interrupted = "interrupted; the node is still joining in the background (exo node show)"
 
 
-def _followed(host: Host) -> Message:
+def _wait_until_joined(host: Host) -> Message:
     """Wait until the local node is a live follower, then return the cluster's details."""
-    deadline = time.monotonic() + FOLLOW_SECONDS
+    deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
     with Client(local_endpoint()) as client:
         while True:
             node: Message = client.call("node")["item"]
@@ -437,7 +445,8 @@ def _followed(host: Host) -> Message:
             if time.monotonic() > deadline:
                 attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["tried"].items())
                 raise WaitTimeoutError(
-                    f"the node is running but found no master within {FOLLOW_SECONDS:.0f} s{attempts}", "exo node show"
+                    f"the node is running but found no master within {JOIN_TIMEOUT_SECONDS:.0f} s{attempts}",
+                    "exo node show",
                 )
             host.console.progress(f"joining: the node is {node['phase']}")
             time.sleep(0.1)
@@ -475,8 +484,8 @@ def show(ctx: typer.Context, output: OutputOption = None, endpoint: EndpointOpti
     host = Host.of(ctx)
     with host.connect() as client:
         reply = client.call("cluster")
-    if host.takes_summary:
-        table = Table(("", ""), tuple(_rows(reply["item"])))
+    if host.allows_summary:
+        table = Table(("", ""), tuple(_summary_rows(reply["item"])))
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(CLUSTER, reply)
@@ -487,17 +496,18 @@ app.command()(rotate)
 app.command()(leave)
 
 
-def _rows(item: Message) -> Iterator[tuple[str, str]]:
-    yield "cluster", views.said(item.get("cluster_id"))
-    yield "fingerprint", views.said(item.get("fingerprint"))
-    yield "master", views.said(item.get("master"))
+def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:
+    yield "cluster", views.format_cell(item.get("cluster_id"))
+    yield "fingerprint", views.format_cell(item.get("fingerprint"))
+    yield "master", views.format_cell(item.get("master"))
     nodes: list[Message] = item.get("nodes") or []
     for node in nodes:
-        yield "node", " ".join(views.said(node.get(key)) for key in ("node_id", "name", "state", "addresses"))
+        yield "node", " ".join(views.format_cell(node.get(key)) for key in ("node_id", "name", "state", "addresses"))
     invitation: Message | None = item.get("invitation")
     if invitation is not None:
         remaining = (
-            f"{views.said(invitation.get('seconds_left'))} s and {views.said(invitation.get('tries_left'))} tries"
+            f"{views.format_cell(invitation.get('seconds_left'))} s and "
+            f"{views.format_cell(invitation.get('tries_left'))} tries"
         )
-        yield "invitation", f"open at {views.said(invitation.get('address'))} for {remaining}"
-    yield "not let in", views.said(item.get("refused"))
+        yield "invitation", f"open at {views.format_cell(invitation.get('address'))} for {remaining}"
+    yield "not let in", views.format_cell(item.get("refused"))

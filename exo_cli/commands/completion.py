@@ -34,7 +34,7 @@ class Shell(StrEnum):
 
 # Per shell: the file name in completions/, the install path under share/, and the rc line that loads it. fish needs no
 # rc line; zsh may need compinit first.
-PLACES = {
+SHELL_SCRIPTS = {
     Shell.BASH: ("exo.bash", "bash-completion/completions/exo", "source {}"),
     Shell.ZSH: (
         "_exo",
@@ -45,8 +45,8 @@ PLACES = {
 }
 
 
-def _script(shell: Shell) -> str:
-    name, install_path, _ = PLACES[shell]
+def _read_script(shell: Shell) -> str:
+    name, install_path, _ = SHELL_SCRIPTS[shell]
     checkout = Path(__file__).parents[2] / "completions"
     for path in (checkout / name, Path(sysconfig.get_path("data")) / "share" / install_path):
         if path.is_file():
@@ -54,15 +54,15 @@ def _script(shell: Shell) -> str:
     raise NotFoundError(f"the {shell} completion script is missing from this installation", reinstall_command())
 
 
-def _printing(shell: Shell) -> Callable[[typer.Context], None]:
+def _make_print_command(shell: Shell) -> Callable[[typer.Context], None]:
     def print_script(ctx: typer.Context) -> None:
-        Host.of(ctx).console.text(_script(shell))
+        Host.of(ctx).console.text(_read_script(shell))
 
     return print_script
 
 
 for _shell in Shell:
-    app.command(_shell.value, help=f"Print the {_shell} completion script.")(_printing(_shell))
+    app.command(_shell.value, help=f"Print the {_shell} completion script.")(_make_print_command(_shell))
 
 
 @app.command()
@@ -75,24 +75,24 @@ def install(
     Shell startup files are not modified. Add the line yourself, e.g. exo completion install >> ~/.bashrc.
     """
     host = Host.of(ctx)
-    shell = shell or _own_shell()
-    _, install_path, line = PLACES[shell]
+    shell = shell or _detect_shell()
+    _, install_path, line = SHELL_SCRIPTS[shell]
     data_home = os.environ.get("XDG_DATA_HOME", "")
     # The XDG specification says to ignore relative paths.
     path = (Path(data_home) if data_home.startswith("/") else Path.home() / ".local/share") / install_path
-    text = _script(shell)
+    text = _read_script(shell)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     except OSError as error:
         raise FailedError(f"cannot write {path}: {error.strerror}", f"exo completion {shell}") from None
-    host.console.say(f"wrote {path}")
+    host.console.info(f"wrote {path}")
     if line:
-        host.console.say(f"add this line to {'~/.zshrc' if shell is Shell.ZSH else '~/.bashrc'}:")
+        host.console.info(f"add this line to {'~/.zshrc' if shell is Shell.ZSH else '~/.bashrc'}:")
         host.console.data(line.format(shlex.quote(str(path))))
 
 
-def _own_shell() -> Shell:
+def _detect_shell() -> Shell:
     name = Path(os.environ.get("SHELL", "")).name
     if name not in set(Shell):
         message = f"{name!a} is not one of {', '.join(Shell)}" if name else "cannot detect the shell: SHELL is not set"

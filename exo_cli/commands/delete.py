@@ -11,19 +11,19 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
 from exo_cli.ui import confirm, views
-from exo_cli.ui.console import MACHINE, Format, described, visible
+from exo_cli.ui.console import MACHINE_FORMATS, Format, error_to_dict, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
-class Target:
+class Deletion:
     """Progress and outcome of deleting one instance."""
 
-    def __init__(self, wish: str) -> None:
+    def __init__(self, selector: str) -> None:
         """Track the instance selected by an ID, ID prefix or model name."""
-        self.item: Message = {"instance_id": wish}
-        self.wish = wish
-        self.gone = self.absent = False
+        self.item: Message = {"instance_id": selector}
+        self.selector = selector
+        self.deleted = self.absent = False
         self.error: ExoError | None = None
 
     @property
@@ -31,15 +31,15 @@ class Target:
         """The full instance ID, once the node has resolved the selector."""
         return str(self.item["instance_id"])
 
-    def begin(self, host: Host, client: Client, *, absent_is_fine: bool) -> None:
+    def submit(self, host: Host, client: Client, *, missing_ok: bool) -> None:
         """Send the delete command and record any error."""
         try:
-            self.item |= client.call("delete", instance_id=self.wish, **host.command())["item"]
-            host.console.say(f"deleting {self.instance_id}")
+            self.item |= client.call("delete", instance_id=self.selector, **host.command_metadata())["item"]
+            host.console.info(f"deleting {self.instance_id}")
         except NotFoundError as error:
-            if absent_is_fine:
+            if missing_ok:
                 self.absent = True
-                host.console.say(f"{visible(self.wish)} not found")
+                host.console.info(f"{sanitize(self.selector)} not found")
             else:
                 self.error = error
         except ExoError as error:
@@ -47,20 +47,20 @@ class Target:
                 error.hints = (f"exo delete {' '.join(map(str, candidates))}  # all of them",)
             self.error = error
 
-    def finish(self, host: Host, client: Client, end: float) -> None:
+    def wait(self, host: Host, client: Client, deadline: float) -> None:
         """Wait for the instance's runners to exit, until the monotonic `deadline`."""
         try:
-            host.wait_instance(client, self.instance_id, "deleted", max(0.0, end - time.monotonic()))
-            self.gone = True
+            host.wait_instance(client, self.instance_id, "deleted", max(0.0, deadline - time.monotonic()))
+            self.deleted = True
         except NotFoundError:
-            self.gone = True
+            self.deleted = True
         except ExoError as error:
             self.error = error
 
-    def document(self) -> Message:
+    def to_item(self) -> Message:
         """Return the outcome for JSON output."""
-        error = None if self.error is None else described(self.error)
-        return {**self.item, "deleted": self.gone, "error": error}
+        error = None if self.error is None else error_to_dict(self.error)
+        return {**self.item, "deleted": self.deleted, "error": error}
 
 
 @app.command()
@@ -86,48 +86,50 @@ def delete(
 ) -> None:
     """Delete model instances and cancel their running requests."""
     host = Host.of(ctx)
-    selectors = _ids(instances or [], every=every)
+    selectors = _parse_selectors(instances or [], delete_all=every)
     with host.connect() as client:
-        targets = [Target(selector) for selector in (_all(host, client, yes=yes) if every else selectors)]
+        targets = [
+            Deletion(selector) for selector in (_confirm_delete_all(host, client, yes=yes) if every else selectors)
+        ]
         # Submit all deletions first so that they run concurrently under one deadline.
         for target in targets:
-            target.begin(host, client, absent_is_fine=ignore_not_found or every)
+            target.submit(host, client, missing_ok=ignore_not_found or every)
         deadline = time.monotonic() + timeout
         for target in targets:
             if wait and not target.absent and target.error is None:
-                target.finish(host, client, deadline)
-            if target.gone and host.format not in MACHINE:
-                _say_gone(host, target)
-    if host.format in MACHINE:
-        host.show_list(views.INSTANCE, {"items": [target.document() for target in targets]})
+                target.wait(host, client, deadline)
+            if target.deleted and host.format not in MACHINE_FORMATS:
+                _print_deleted(host, target)
+    if host.format in MACHINE_FORMATS:
+        host.show_list(views.INSTANCE, {"items": [target.to_item() for target in targets]})
     if failures := [target.error for target in targets if target.error is not None]:
         host.fail_all(failures)
 
 
-def _say_gone(host: Host, target: Target) -> None:
-    name = visible(target.instance_id)
+def _print_deleted(host: Host, target: Deletion) -> None:
+    name = sanitize(target.instance_id)
     host.console.data(f"instance/{name}" if host.format is Format.NAME else f"deleted {name}")
 
 
-def _all(host: Host, client: Client, *, yes: bool) -> list[str]:
+def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:
     """Return the IDs of all instances, asking for confirmation unless `yes` is set."""
     items: list[Message] = client.call("instances")["items"]
     if not items:
-        host.console.say("no instances")
+        host.console.info("no instances")
     elif not yes:
-        names = ", ".join(f"{item['instance_id']} ({views.said(item.get('model'))})" for item in items)
+        names = ", ".join(f"{item['instance_id']} ({views.format_cell(item.get('model'))})" for item in items)
         action, hint = "all instances will be deleted", "exo delete --all --yes"
         question = f"This deletes {names} and cancels their requests. Continue?"
-        confirm.ask(host.console, question, about=action, unasked=hint)
+        confirm.require_confirmation(host.console, question, subject=action, hint=hint)
     return [str(item["instance_id"]) for item in items]
 
 
-def _ids(given: list[str], *, every: bool) -> list[str]:
-    if every == bool(given):
-        message = "INSTANCE cannot be used with --all" if every else "missing argument 'INSTANCE'"
+def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:
+    if delete_all == bool(args):
+        message = "INSTANCE cannot be used with --all" if delete_all else "missing argument 'INSTANCE'"
         raise UsageError(message, "exo delete --help")
     selectors: list[str] = []
-    for arg in given:
+    for arg in args:
         selectors += sys.stdin.read().split() if arg == "-" else [arg]
     for arg in selectors:
         if arg.startswith(("runner/", "node/", "task/")):

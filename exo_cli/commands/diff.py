@@ -3,7 +3,7 @@
 import typer
 
 from exo_cli.api import EndpointOption, ExitCode, HeadersOption, Host, OutputOption
-from exo_cli.desired_state import CHANGE, FileOption, PruneOption, declared_in, differences
+from exo_cli.desired_state import CHANGE, FileOption, PruneOption, load_model_specs, plan_changes
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -18,9 +18,9 @@ def diff(
     endpoint: EndpointOption = None,
 ) -> None:
     """Show what exo apply would change. Exits with 10 if there are differences."""
-    host, specs = Host.of(ctx), declared_in(file)
+    host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
-        changes = [change for change in differences(client, specs, prune=prune) if change.action != "unchanged"]
+        changes = [change for change in plan_changes(client, specs, prune=prune) if change.action != "unchanged"]
     host.show_list(CHANGE, {"items": [change.item for change in changes]}, "no changes")
     if changes:
         raise typer.Exit(ExitCode.DIFFERS)

@@ -10,7 +10,7 @@ import typer
 
 from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.client.watch import Keeping
+from exo_cli.engine.client.watch import ReconnectingClient
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -49,19 +49,19 @@ def events(
     """
     host = Host.of(ctx)
     _check_types(types or [])
-    argv = None if command is None else _words(command)
+    argv = None if command is None else _parse_exec_command(command)
     params: Message = {"follow": follow, **({} if after is None else {"after": after})}
     if not follow and after is None:
         params["whole"] = True
     n_failed = 0
     with host.connect() as client:
-        for message in Keeping(client, host.console.say, reconnect_timeout).stream("events", **params):
+        for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream("events", **params):
             if message.get("type") != "record" or (types and message["record"]["event"]["type"] not in types):
                 continue
             if argv is None:
                 host.console.json_line(message["record"])
             else:
-                n_failed += not _ran(host, argv, message["record"])
+                n_failed += not _run_event_hook(host, argv, message["record"])
     if n_failed:
         raise FailedError(f"{argv[0] if argv else ''} failed for {n_failed} events", "exo events --help")
 
@@ -86,7 +86,7 @@ def _check_types(types: list[str]) -> None:
             raise UsageError(f"unknown event type {name!a}", f"exo events --type {similar[0]}")
 
 
-def _words(command: str) -> list[str]:
+def _parse_exec_command(command: str) -> list[str]:
     """Split the --exec command into argv. Raises UsageError if malformed, NotFoundError if the program is missing."""
     try:
         argv = shlex.split(command)
@@ -99,12 +99,12 @@ def _words(command: str) -> list[str]:
     return argv
 
 
-def _ran(host: Host, words: list[str], record: Message) -> bool:
+def _run_event_hook(host: Host, argv: list[str], record: Message) -> bool:
     """Run the --exec command with a record on stdin and return whether it succeeded. Report a nonzero exit."""
     try:
-        process = subprocess.run(words, input=json.dumps(record).encode() + b"\n", check=False)
+        process = subprocess.run(argv, input=json.dumps(record).encode() + b"\n", check=False)
     except OSError as error:  # e.g. a script without a shebang
-        raise FailedError(f"--exec: cannot run {words[0]}: {error.strerror}", f"head -1 {words[0]}") from None
+        raise FailedError(f"--exec: cannot run {argv[0]}: {error.strerror}", f"head -1 {argv[0]}") from None
     if process.returncode:
-        host.console.say(f"{words[0]} exited with {process.returncode} for record {record['index']}")
+        host.console.info(f"{argv[0]} exited with {process.returncode} for record {record['index']}")
     return process.returncode == 0

@@ -11,11 +11,11 @@ import typer
 
 from exo_cli.api import Host, NotFoundError
 from exo_cli.engine.system.installation import reinstall_command
-from exo_cli.ui.roff import plain
+from exo_cli.ui.roff import roff_to_text
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 # The source checkout, then the wheel's install location.
-FOLDERS = (Path(__file__).parents[2] / "man", Path(sysconfig.get_path("data")) / "share/man")
+MAN_DIRS = (Path(__file__).parents[2] / "man", Path(sysconfig.get_path("data")) / "share/man")
 
 
 @app.command("help")
@@ -31,7 +31,7 @@ def show_help(
     ] = None,
 ) -> None:
     """Show the manual page for a command or topic."""
-    host, pages = Host.of(ctx), _pages()
+    host, pages = Host.of(ctx), _find_man_pages()
     if not about:
         topics = sorted(name for name, page in pages.items() if page.suffix != ".1")
         host.console.data(f"{ctx.find_root().get_help()}\n\nTopics:\n  {'  '.join(topics)}")
@@ -43,12 +43,12 @@ def show_help(
         raise NotFoundError(f"no manual page for {name!a}", *(plugin_hints or similar or ["exo help"]))
     if host.console.on_terminal and (man := shutil.which("man")):
         raise typer.Exit(subprocess.run([man, str(page)], check=False).returncode)
-    host.console.text(plain(page.read_text(encoding="utf-8")))
+    host.console.text(roff_to_text(page.read_text(encoding="utf-8")))
 
 
-def _pages() -> dict[str, Path]:
+def _find_man_pages() -> dict[str, Path]:
     """Return exo's man pages, keyed by name without the `exo-` prefix."""
-    directory = next((path for path in FOLDERS if (path / "man1/exo.1").is_file()), None)
+    directory = next((path for path in MAN_DIRS if (path / "man1/exo.1").is_file()), None)
     if directory is None:
         raise NotFoundError("the manual pages are missing from this installation", reinstall_command())
     return {page.stem.removeprefix("exo-"): page for page in sorted(directory.glob("man[157]/exo*.[157]"))}

@@ -16,17 +16,17 @@ from exo_cli.api import (
     OutputOption,
     UnavailableError,
     UsageError,
-    model_name,
+    normalize_model_name,
 )
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.lib.units import bias_of
-from exo_cli.engine.rpc import TELLING
-from exo_cli.input_files import document_in
+from exo_cli.engine.core.lib.units import parse_logit_bias
+from exo_cli.engine.rpc import STREAMING_METHODS
+from exo_cli.input_files import load_json
 from exo_cli.ui import views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 
 
-def ask(host: Host, method: str, **params: Any) -> Message:
+def call_model_rpc(host: Host, method: str, **params: Any) -> Message:
     """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
     try:
         client = host.connect()
@@ -37,23 +37,25 @@ def ask(host: Host, method: str, **params: Any) -> Message:
         from exo_cli.engine.rpc.handlers import models as handlers_models
 
         try:
-            return handlers_models.ask(method, params, host.hear)
+            return handlers_models.call_without_node(method, params, host.show_progress)
         finally:
             host.console.end_progress()
     with client:
-        if method in TELLING:
+        if method in STREAMING_METHODS:
             return host.follow(client.stream(method, **params))
         return client.call(method, deadline_seconds=60, **params)
 
 
-_WRITE_ONE = "exo models show NAME -o json > card.json"
-_SAMPLING = (
+_EXPORT_HINT = "exo models show NAME -o json > card.json"
+_SAMPLING_PARAMS = (
     "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
     "frequency_penalty",
 )  # fmt: skip
 
-NewName = Annotated[str | None, typer.Argument(metavar="NAME", help="Preset name.", show_default="the name in --file")]
-Source = Annotated[
+PresetNameArgument = Annotated[
+    str | None, typer.Argument(metavar="NAME", help="Preset name.", show_default="the name in --file")
+]
+BaseModelOption = Annotated[
     str | None,
     typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset."),
 ]
@@ -81,7 +83,7 @@ LogitBias = Annotated[
     list[str] | None,
     typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable."),
 ]
-Document = Annotated[
+PresetFileOption = Annotated[
     str | None,
     typer.Option("--file", "-f", metavar="FILE", help="Preset from exo models show NAME -o json; - reads stdin."),
 ]
@@ -90,8 +92,8 @@ Replace = Annotated[bool, typer.Option("--replace", help="Overwrite an existing 
 
 def add(
     ctx: typer.Context,
-    name: NewName = None,
-    source: Source = None,
+    name: PresetNameArgument = None,
+    source: BaseModelOption = None,
     context: Context = None,
     system: System = None,
     temperature: Temperature = None,
@@ -103,7 +105,7 @@ def add(
     presence_penalty: PresencePenalty = None,
     frequency_penalty: FrequencyPenalty = None,
     logit_bias: LogitBias = None,
-    file: Document = None,
+    file: PresetFileOption = None,
     replace: Replace = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
@@ -117,26 +119,31 @@ def add(
     To copy a preset to another node: exo models show NAME -o json | exo models add -f - --endpoint HOST:PORT
     """
     host = Host.of(ctx)
-    params = {} if file is None else _in_document(document_in(file, "--file", _WRITE_ONE))
-    overrides = {"name": name, "from": source and model_name(source), "context_tokens": context, "system": system}
+    params = {} if file is None else _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
+    overrides = {
+        "name": name,
+        "from": source and normalize_model_name(source),
+        "context_tokens": context,
+        "system": system,
+    }
     params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
-        params["logit_bias"] = [_bias(bias) for bias in logit_bias]
-    if sampling := {key: ctx.params[key] for key in _SAMPLING if ctx.params[key] is not None}:
+        params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
+    if sampling := {key: ctx.params[key] for key in _SAMPLING_PARAMS if ctx.params[key] is not None}:
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
     for key, option in (("name", "NAME"), ("from", "--from")):
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    host.show_word(views.MODEL, ask(host, "add_preset", **params, replace=replace), "model")
+    host.show_field(views.MODEL, call_model_rpc(host, "add_preset", **params, replace=replace), "model")
 
 
-def _bias(given: str) -> tuple[int, float]:
-    if (bias := bias_of(given)) is None:
-        raise UsageError(f"--logit-bias: expected TOKEN=B, got {given!a}", "exo models add NAME --logit-bias 198=-100")
+def _parse_logit_bias(text: str) -> tuple[int, float]:
+    if (bias := parse_logit_bias(text)) is None:
+        raise UsageError(f"--logit-bias: expected TOKEN=B, got {text!a}", "exo models add NAME --logit-bias 198=-100")
     return bias
 
 
-def _in_document(document: object) -> Message:
+def _parse_preset_document(document: object) -> Message:
     """Extract the preset parameters from `exo models show -o json` output. Raises BadDataError."""
     match document:
         case {"item": {"model": str(name), "from": str(source)} as item}:
@@ -146,7 +153,7 @@ def _in_document(document: object) -> Message:
                 return {"name": name, "from": source, **settings}
         case _:
             pass
-    raise BadDataError("--file: not a model preset", _WRITE_ONE)
+    raise BadDataError("--file: not a model preset", _EXPORT_HINT)
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -154,7 +161,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_co
 ModelArgument = Annotated[
     str, typer.Argument(metavar="MODEL", help="Short name (qwen3-4b) or Hugging Face ID (org/name).")
 ]
-WordsArgument = Annotated[
+KeywordsArgument = Annotated[
     list[str] | None, typer.Argument(metavar="WORDS", help="Keywords that must all appear in the name.")
 ]
 SourceArgument = Annotated[str, typer.Argument(metavar="FILE", help="mlx-lm model directory or GGUF file.")]
@@ -184,7 +191,7 @@ def models(
     Queries the node, or reads the local model directories if no node is running.
     """
     if ctx.invoked_subcommand is None:
-        _list(Host.of(ctx))
+        _print_models(Host.of(ctx))
 
 
 @app.command("list")
@@ -198,25 +205,25 @@ def list_models(
     """List the models on a machine (same as exo models)."""
     host = Host.of(ctx)
     if not cluster:
-        _list(host)
+        _print_models(host)
         return
     with host.connect() as client:
         reply = client.call("cluster_models", deadline_seconds=60)
-    host.show_list(views.ON_NODE, reply, "no models")
+    host.show_list(views.NODE_MODEL, reply, "no models")
     for name in reply.get("silent") or ():
-        host.console.say(f"no response from {name}")
+        host.console.info(f"no response from {name}")
 
 
-def _list(host: Host) -> None:
-    reply = ask(host, "models")
+def _print_models(host: Host) -> None:
+    reply = call_model_rpc(host, "models")
     host.show_list(views.MODEL, reply, "no models")
     for item in reply["items"]:
-        _warn(host, item)
+        _print_warning(host, item)
 
 
-def _warn(host: Host, item: Message) -> None:
+def _print_warning(host: Host, item: Message) -> None:
     if warning := item.get("warning"):
-        host.console.say(f"warning: {item.get('model')} {warning}")
+        host.console.info(f"warning: {item.get('model')} {warning}")
 
 
 @app.command()
@@ -225,27 +232,27 @@ def show(
 ) -> None:
     """Show a model's download status, missing files and instances."""
     host = Host.of(ctx)
-    host.show_item(views.MODEL, _found(host, model))
+    host.show_item(views.MODEL, _find_model(host, model))
 
 
 @app.command()
 def path(ctx: typer.Context, model: ModelArgument, endpoint: EndpointOption = None) -> None:
     """Print the path of a fully downloaded model."""
     host = Host.of(ctx)
-    item = _found(host, model)["item"]
+    item = _find_model(host, model)["item"]
     if item.get("status") == "absent":
         raise NotFoundError(f"{item.get('from')} is not downloaded", f"exo models pull {item.get('model')}")
     if item.get("missing"):
         missing_files = ", ".join(map(str, item["missing"][:3]))
         raise NotFoundError(f"{item.get('path')} is missing {missing_files}", f"exo models pull {item.get('model')}")
-    host.console.data(visible(str(item.get("path"))))
+    host.console.data(sanitize(str(item.get("path"))))
 
 
-def _found(host: Host, model: str) -> Message:
+def _find_model(host: Host, model: str) -> Message:
     """Return the stored copy of a model that would be loaded, preferring complete ones. Raises NotFoundError."""
-    reply = ask(host, "models", model=model_name(model))
+    reply = call_model_rpc(host, "models", model=normalize_model_name(model))
     if not reply["items"]:
-        name = model_name(model)
+        name = normalize_model_name(model)
         raise NotFoundError(f"{name!a} is not downloaded", f"exo models pull {name}", "exo models")
     return {"revision": reply.get("revision"), "item": reply["items"][0]}
 
@@ -262,19 +269,19 @@ def pull(
 
     Interrupted downloads resume, and complete files are skipped.
     """
-    host, name = Host.of(ctx), model_name(model)
+    host, name = Host.of(ctx), normalize_model_name(model)
     if revision is not None:
         if "@" in name:
             raise UsageError(f"{name!a} already specifies a revision", f"exo models pull {name}")
         name = f"{name}@{revision}"
     host.interrupted = f"interrupted; resume the download with: exo models pull {name}"
-    host.show_word(views.MODEL, ask(host, "pull_model", model=name), "path")
+    host.show_field(views.MODEL, call_model_rpc(host, "pull_model", model=name), "path")
 
 
 @app.command()
 def search(
     ctx: typer.Context,
-    words: WordsArgument = None,
+    words: KeywordsArgument = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
@@ -284,16 +291,16 @@ def search(
     Without keywords, lists the whole catalog. Pass any result to exo place or exo models pull.
     """
     host = Host.of(ctx)
-    reply = ask(host, "search_models", words=" ".join(words or ()))
-    host.show_list(views.FOUND, reply, "no models found")
+    reply = call_model_rpc(host, "search_models", words=" ".join(words or ()))
+    host.show_list(views.MODEL_SEARCH_RESULT, reply, "no models found")
     if reply.get("note"):
-        host.console.say(str(reply["note"]))
+        host.console.info(str(reply["note"]))
 
 
 @app.command()
 def fit(
     ctx: typer.Context,
-    words: WordsArgument = None,
+    words: KeywordsArgument = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
@@ -305,7 +312,7 @@ def fit(
     per token.
     """
     host = Host.of(ctx)
-    host.show_list(views.MODEL_FIT, ask(host, "fit_models", words=" ".join(words or ())), "no models fit")
+    host.show_list(views.MODEL_FIT, call_model_rpc(host, "fit_models", words=" ".join(words or ())), "no models fit")
 
 
 @app.command("import")
@@ -323,8 +330,8 @@ def import_model(
     """
     host = Host.of(ctx)
     params = {"path": source and os.path.abspath(Path(source).expanduser())}  # noqa: PTH100 - do not resolve symlinks
-    name_param = {} if name is None else {"model": model_name(name)}
-    host.show_word(views.MODEL, ask(host, "import_model", **params, **name_param), "path")
+    name_param = {} if name is None else {"model": normalize_model_name(name)}
+    host.show_field(views.MODEL, call_model_rpc(host, "import_model", **params, **name_param), "path")
 
 
 @app.command()
@@ -340,12 +347,12 @@ def convert(
 
     Downloads the model first if needed. Takes a few minutes and as much memory as the model's largest file.
     """
-    host, name = Host.of(ctx), model_name(model)
+    host, name = Host.of(ctx), normalize_model_name(model)
     host.interrupted = f"interrupted; {name} was not converted"
-    name_param = {} if to is None else {"name": model_name(to)}
-    reply = ask(host, "convert_model", model=name, bits=bits, **name_param)
-    host.show_word(views.MODEL, reply, "path")
-    _warn(host, reply["item"])
+    name_param = {} if to is None else {"name": normalize_model_name(to)}
+    reply = call_model_rpc(host, "convert_model", model=name, bits=bits, **name_param)
+    host.show_field(views.MODEL, reply, "path")
+    _print_warning(host, reply["item"])
 
 
 @app.command()
@@ -354,7 +361,7 @@ def verify(
 ) -> None:
     """Verify the checksums of a model's files."""
     host = Host.of(ctx)
-    reply = ask(host, "verify_model", model=model_name(model))
+    reply = call_model_rpc(host, "verify_model", model=normalize_model_name(model))
     host.show_item(views.MODEL, reply)
     item = reply["item"]
     if damaged := item.get("damaged"):
@@ -363,9 +370,9 @@ def verify(
         if not item.get("layers"):
             raise BadDataError(f"{item.get('path')} is missing {missing[0]}", f"exo models pull {item.get('model')}")
         # Not an error: only one shard's layers were requested.
-        host.console.say(f"only some layers are downloaded; get the rest with: exo models pull {item.get('model')}")
+        host.console.info(f"only some layers are downloaded; get the rest with: exo models pull {item.get('model')}")
     if unknown := item.get("unknown"):
-        host.console.say(f"{len(unknown)} files have no known checksum and were not verified")
+        host.console.info(f"{len(unknown)} files have no known checksum and were not verified")
 
 
 @app.command()
@@ -375,10 +382,10 @@ def rm(ctx: typer.Context, model: ModelArgument, output: OutputOption = None, en
     Files that belong to other programs are kept. For a preset, only the preset is deleted.
     """
     host = Host.of(ctx)
-    reply = ask(host, "remove_model", model=model_name(model))
+    reply = call_model_rpc(host, "remove_model", model=normalize_model_name(model))
     host.show_item(views.MODEL, reply)
     if base_model := reply["item"].get("kept"):
-        host.console.say(f"kept the files of {base_model}")
+        host.console.info(f"kept the files of {base_model}")
 
 
 app.command()(add)

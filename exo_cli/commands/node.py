@@ -23,18 +23,24 @@ from exo_cli.api import (
     NotFoundError,
     OutputOption,
     UsageError,
-    keep_alive_seconds,
+    parse_keep_alive,
 )
-from exo_cli.engine.client.daemon import check_none_runs, node_started, stop_node
+from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.client.service import Service, install, service_of, uninstall, wanted
-from exo_cli.engine.core.lib.units import bytes_of
+from exo_cli.engine.client.service import (
+    Service,
+    build_service_spec,
+    create_service,
+    install_service,
+    uninstall_service,
+)
+from exo_cli.engine.core.lib.units import parse_bytes
 from exo_cli.engine.options import CPU_DTYPES, NodeOptions
-from exo_cli.engine.system.log_files import lines_behind
-from exo_cli.engine.system.paths import unusable
-from exo_cli.settings import OFF
+from exo_cli.engine.system.log_files import read_lines_after
+from exo_cli.engine.system.paths import path_error
+from exo_cli.settings import NO_CONFIG_ENV
 from exo_cli.ui import views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.")]
@@ -61,21 +67,21 @@ def drain(
     host = Host.of(ctx)
     with host.connect() as client:
         stream = client.stream(
-            "drain", node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command()
+            "drain", node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command_metadata()
         )
-        reply = host.follow(stream, partial(_hear, host))
-    _show(host, reply, "drained")
+        reply = host.follow(stream, partial(_on_drain_event, host))
+    _print_node_result(host, reply, "drained")
 
 
-def _hear(host: Host, event: Message) -> None:
+def _on_drain_event(host: Host, event: Message) -> None:
     if event.get("type") == "cordoned":
-        name = visible(str((event.get("item") or {}).get("node_id")))
+        name = sanitize(str((event.get("item") or {}).get("node_id")))
         host.interrupted = (
             f"interrupted; node {name} stays cordoned and keeps draining"
             f" (exo node drain {name} waits for it, exo node uncordon {name} cancels it)"
         )
-        host.console.say(f"node {name} is cordoned: it accepts no new instances")
-    host.hear(event)
+        host.console.info(f"node {name} is cordoned: it accepts no new instances")
+    host.show_progress(event)
 
 
 def uncordon(
@@ -84,24 +90,26 @@ def uncordon(
     """Allow placement on a node again. Migrated instances do not move back."""
     host = Host.of(ctx)
     with host.connect() as client:
-        _show(host, client.call("uncordon", node_id=node.removeprefix("node/"), **host.command()), "uncordoned")
+        _print_node_result(
+            host, client.call("uncordon", node_id=node.removeprefix("node/"), **host.command_metadata()), "uncordoned"
+        )
 
 
-def _show(host: Host, reply: Message, word: str) -> None:
-    if not host.takes_summary:
+def _print_node_result(host: Host, reply: Message, status: str) -> None:
+    if not host.allows_summary:
         host.show_item(views.NODE, reply)
     else:
-        host.console.data(f"{word} {visible(str(reply['item']['node_id']))}")
+        host.console.data(f"{status} {sanitize(str(reply['item']['node_id']))}")
 
 
-LINE = views.Kind(
+LOG_LINE = views.Kind(
     "LogLine",
     "line",
     "at",
-    tuple(views.Column(key.upper(), views.shown(key)) for key in ("at", "level", "source", "text")),
+    tuple(views.Column(key.upper(), views.field_formatter(key)) for key in ("at", "level", "source", "text")),
 )
-_LOGGED = re.compile(r"(\d{4}-\d\d-\d\dT\S+Z) ([A-Z]+) ([\w.]+): (.*)")
-_LOOK_SECONDS = 0.2
+_LOG_LINE_PATTERN = re.compile(r"(\d{4}-\d\d-\d\dT\S+Z) ([A-Z]+) ([\w.]+): (.*)")
+_POLL_SECONDS = 0.2
 
 
 def logs(
@@ -121,28 +129,30 @@ def logs(
     except traceback lines, which have only text.
     """
     host = Host.of(ctx)
-    log_lines = _told(host, node, lines, follow) if node or host.chosen else _here(host, lines, follow)
-    if not (host.takes_summary or follow):
-        host.show_list(LINE, {"items": [_item(line) for line in log_lines]})
+    log_lines = (
+        _stream_node_logs(host, node, lines, follow) if node or host.chosen else _read_local_logs(host, lines, follow)
+    )
+    if not (host.allows_summary or follow):
+        host.show_list(LOG_LINE, {"items": [_parse_log_line(line) for line in log_lines]})
         return
     for line in log_lines:
-        if host.takes_summary:
+        if host.allows_summary:
             host.console.text(f"{line}\n")
         elif host.format is Format.JSON:  # a single JSON document cannot be streamed
-            host.lines([_item(line)])
+            host.show_json_lines([_parse_log_line(line)])
         else:
-            host.show_list(LINE, {"items": [_item(line)]})
+            host.show_list(LOG_LINE, {"items": [_parse_log_line(line)]})
             host.headers = False
 
 
-def _item(line: str) -> Message:
+def _parse_log_line(line: str) -> Message:
     """Split a log line into time, level, source and text. Unstructured lines have only text."""
-    match = _LOGGED.fullmatch(line)
+    match = _LOG_LINE_PATTERN.fullmatch(line)
     at, level, source, text = match.groups() if match else (None, None, None, line)
     return {"at": at, "level": level, "source": source, "text": text}
 
 
-def _told(host: Host, node: str | None, count: int, follow: bool) -> Iterator[str]:
+def _stream_node_logs(host: Host, node: str | None, count: int, follow: bool) -> Iterator[str]:
     """Yield log lines over RPC from the connected node, or through it from another node."""
     node_id = node and node.removeprefix("node/")
     with host.connect() as client:
@@ -151,23 +161,23 @@ def _told(host: Host, node: str | None, count: int, follow: bool) -> Iterator[st
                 yield str(event.get("text"))
 
 
-def _here(host: Host, count: int, follow: bool) -> Iterator[str]:
+def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
     """Yield lines from the local log file, which works even if the node is stopped."""
     path = host.config.output()
     try:
-        lines, position = lines_behind(path, None, whole=not follow)
+        lines, position = read_lines_after(path, None, include_partial=not follow)
         if position is None:
             raise NotFoundError(f"no node has run on this machine yet ({path})", "exo node start --detach")
         yield from lines[-count:] if count else ()
         while follow:
-            time.sleep(_LOOK_SECONDS)
-            lines, position = lines_behind(path, position)
+            time.sleep(_POLL_SECONDS)
+            lines, position = read_lines_after(path, position)
             yield from lines
     except OSError as error:
-        raise unusable(path, error, "cannot read") from None
+        raise path_error(path, error, "cannot read") from None
 
 
-NAME_CHARACTERS = 128
+MAX_NAME_LENGTH = 128
 KeepAliveOption = Annotated[
     str | None, typer.Option(metavar="TIME", help="Default idle time before a model is unloaded (e.g. 10m).")
 ]
@@ -206,7 +216,7 @@ ChaosOption = Annotated[
         help="Inject network faults for testing, e.g. drop=5%,lose=1%,delay=10ms-200ms,seed=7.",
     ),
 ]
-PrefixesOption = Annotated[
+SavePrefixesOption = Annotated[
     str | None,
     typer.Option(metavar="SIZE", help="Persist the prefix cache to disk, up to SIZE (e.g. 2GB)."),
 ]
@@ -244,7 +254,7 @@ InterfaceOption = Annotated[
 ]
 
 
-def given(params: Mapping[str, Any]) -> NodeOptions:
+def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
     """Build validated node options from the parameters of `exo node start`. Raises UsageError."""
     options = NodeOptions(
         listen=params["listen"],
@@ -253,12 +263,12 @@ def given(params: Mapping[str, Any]) -> NodeOptions:
         name=params["name"],
         solo=params.get("solo", False),
         engine=params["engine"],
-        keep_alive_seconds=keep_alive_seconds(params["keep_alive"]),
+        keep_alive_seconds=parse_keep_alive(params["keep_alive"]),
         fsync=params["fsync"],
         record=params["record"],
         share=params["share"],
-        trusts_code=params["trust_remote_code"],
-        prefixes_bytes=prefixes_bytes(params["save_prefixes"]),
+        trust_remote_code=params["trust_remote_code"],
+        prefix_cache_bytes=parse_prefix_cache_size(params["save_prefixes"]),
         cpu_dtype=params["cpu_dtype"],
         votes=params["vote"],
         strict=params["strict"],
@@ -266,45 +276,45 @@ def given(params: Mapping[str, Any]) -> NodeOptions:
         interfaces=tuple(params["interface"] or ()),
         chaos=params.get("chaos"),
     )
-    check(options)
+    check_node_options(options)
     return options
 
 
-def prefixes_bytes(given: str | None) -> int:
+def parse_prefix_cache_size(text: str | None) -> int:
     """Parse `--save-prefixes` into bytes, or 0 if unset. Raises UsageError."""
-    size = 0 if given is None else bytes_of(given)
+    size = 0 if text is None else parse_bytes(text)
     if size is None:
         raise UsageError(
-            f"--save-prefixes: invalid size {given!a} (e.g. 500MB or 2GB)", "exo node start --save-prefixes 2GB"
+            f"--save-prefixes: invalid size {text!a} (e.g. 500MB or 2GB)", "exo node start --save-prefixes 2GB"
         )
     return size
 
 
-def check(options: NodeOptions) -> None:
+def check_node_options(options: NodeOptions) -> None:
     """Raise UsageError if a node cannot start with these options."""
-    from exo_cli.engine.net.addresses import FIRST_PORTS, advertised_address, checked_address
-    from exo_cli.engine.net.faults import faults_of
-    from exo_cli.engine.plugins import engine_fault
+    from exo_cli.engine.net.addresses import DEFAULT_BASE_PORTS, parse_address_option, parse_advertised_address
+    from exo_cli.engine.net.faults import parse_chaos_spec
+    from exo_cli.engine.plugins import validate_engine
 
     if options.listen is not None:
-        checked_address(options.listen, "--listen")
+        parse_address_option(options.listen, "--listen")
     if options.advertise is not None:
-        advertised_address(options.advertise, FIRST_PORTS[0])
+        parse_advertised_address(options.advertise, DEFAULT_BASE_PORTS[0])
     for peer in options.peers:
-        checked_address(peer, "--peer")
+        parse_address_option(peer, "--peer")
     if options.strict and options.peers:
         raise UsageError("--strict creates a cluster and cannot be used with --peer", "exo node start --strict")
     if options.chaos is not None:
-        faults_of(options.chaos)
+        parse_chaos_spec(options.chaos)
     for interface in options.interfaces:
         _check_interface(interface)
-    if options.name is not None and (error := _name_fault(options.name)):
+    if options.name is not None and (error := _validate_name(options.name)):
         raise UsageError(f"--name {error}", "exo node start --name desk")
     if options.record is not None:
-        from exo_cli.engine.node.recorder import check_target
+        from exo_cli.engine.node.recorder import check_recording_path
 
-        check_target(options.record)
-    if options.engine is not None and (error := engine_fault(options.engine)):
+        check_recording_path(options.record)
+    if options.engine is not None and (error := validate_engine(options.engine)):
         raise UsageError(error, "exo node start --engine auto")
     if options.cpu_dtype not in (None, *CPU_DTYPES):
         raise UsageError(
@@ -313,36 +323,36 @@ def check(options: NodeOptions) -> None:
         )
 
 
-def _check_interface(wanted: str) -> None:
+def _check_interface(interface: str) -> None:
     """Raise UsageError for an unknown interface name. Accept any IP address, since it may be assigned later."""
     import ipaddress
     import socket
 
     names = [name for _, name in socket.if_nameindex()]
     with suppress(ValueError):
-        ipaddress.ip_address(wanted)
+        ipaddress.ip_address(interface)
         return
-    if wanted not in names:
+    if interface not in names:
         available = ", ".join(names)
         raise UsageError(
-            f"--interface: unknown interface {wanted!a}; available: {available}",
+            f"--interface: unknown interface {interface!a}; available: {available}",
             f"exo node start --interface {names[-1]}",
         )
 
 
-def _name_fault(name: str) -> str | None:
+def _validate_name(name: str) -> str | None:
     if not name.strip():
         return "is empty"
-    if len(name) > NAME_CHARACTERS:
-        return f"has {len(name)} characters, at most {NAME_CHARACTERS} are allowed"
-    return f"contains unprintable characters: {name!a}" if visible(name) != name else None
+    if len(name) > MAX_NAME_LENGTH:
+        return f"has {len(name)} characters, at most {MAX_NAME_LENGTH} are allowed"
+    return f"contains unprintable characters: {name!a}" if sanitize(name) != name else None
 
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
-_OTHERS = {"ctx", "detach", "solo", "output", "chaos"}  # fault injection must not persist
+_NON_SERVICE_PARAMS = {"ctx", "detach", "solo", "output", "chaos"}  # fault injection must not persist
 
 
-def group(start: Callable[..., None]) -> typer.Typer:
+def build_service_app(start: Callable[..., None]) -> typer.Typer:
     """Build the `exo node service` group. Its install command inherits the options of `start`."""
     app = typer.Typer(
         help="Run the local node as a systemd or launchd service.",
@@ -350,56 +360,56 @@ def group(start: Callable[..., None]) -> typer.Typer:
         add_completion=False,
         no_args_is_help=True,
     )
-    install_params, start_params = inspect.signature(_install).parameters, inspect.signature(start).parameters
-    node_params = [param for name, param in start_params.items() if name not in _OTHERS]
+    install_params, start_params = inspect.signature(_install_service).parameters, inspect.signature(start).parameters
+    node_params = [param for name, param in start_params.items() if name not in _NON_SERVICE_PARAMS]
 
     def command(ctx: typer.Context, show: PrintOption = False, **_: object) -> None:
-        _install(ctx, show)
+        _install_service(ctx, show)
 
-    command.__doc__ = _install.__doc__
+    command.__doc__ = _install_service.__doc__
     command.__signature__ = inspect.Signature([*install_params.values(), *node_params])  # type: ignore[attr-defined]
     app.command("install")(command)
-    app.command("uninstall")(_uninstall)
+    app.command("uninstall")(_uninstall_service)
     return app
 
 
-def _install(ctx: typer.Context, show: PrintOption = False) -> None:
+def _install_service(ctx: typer.Context, show: PrintOption = False) -> None:
     """Install a service that starts the node now and at every login.
 
     Accepts the options of exo node start; run it again to change them. Does not require root.
     """
-    host, options = Host.of(ctx), given(ctx.params)
+    host, options = Host.of(ctx), parse_node_options(ctx.params)
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
-    service = _service(host, options.words)
+    service = _build_service(host, options.argv)
     if show:
-        host.console.text(service.text.decode())
+        host.console.text(service.content.decode())
         return
     if not service.file.exists():
-        check_none_runs()  # a manually started node would hold the lock
-    is_new = install(service)
-    host.console.say(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
+        check_no_node_running()  # a manually started node would hold the lock
+    is_new = install_service(service)
+    host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
     for hint in service.hints:
-        host.console.say(f"hint: {hint}")
-    host.console.data(service.wanted.name)
+        host.console.info(f"hint: {hint}")
+    host.console.data(service.spec.name)
 
 
-def _uninstall(ctx: typer.Context) -> None:
+def _uninstall_service(ctx: typer.Context) -> None:
     """Stop the node and remove its service."""
     host = Host.of(ctx)
-    service = _service(host, ())
-    was_installed = uninstall(service)
-    host.console.say(f"removed {service.file}" if was_installed else "no service is installed")
+    service = _build_service(host, ())
+    was_installed = uninstall_service(service)
+    host.console.info(f"removed {service.file}" if was_installed else "no service is installed")
 
 
-def _service(host: Host, words: Sequence[str]) -> Service:
-    return service_of(sys.platform, wanted(host.config, words, os.environ), os.environ)
+def _build_service(host: Host, argv: Sequence[str]) -> Service:
+    return create_service(sys.platform, build_service_spec(host.config, argv, os.environ), os.environ)
 
 
 app = typer.Typer(
     help="Start, stop and inspect nodes.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
 )
-_STARTED = ("node_id", "name", "pid", "listen", "output")
+_STARTUP_FIELDS = ("node_id", "name", "pid", "listen", "output")
 
 
 @app.command()
@@ -419,7 +429,7 @@ def start(
     record: RecordOption = None,
     chaos: ChaosOption = None,
     keep_alive: KeepAliveOption = None,
-    save_prefixes: PrefixesOption = None,
+    save_prefixes: SavePrefixesOption = None,
     cpu_dtype: CpuDtypeOption = None,
     trust_remote_code: TrustOption = False,
     vote: VoteOption = True,
@@ -436,35 +446,35 @@ def start(
     Activations exchanged between the ranks of a sharded model are neither encrypted nor authenticated. Without a
     secret, the node accepts only local connections.
     """
-    host, options = Host.of(ctx), given(ctx.params)
+    host, options = Host.of(ctx), parse_node_options(ctx.params)
     if detach:
-        _start_detached(host, options.words)
+        _start_detached(host, options.argv)
         return
-    from exo_cli.engine.node.node import run
+    from exo_cli.engine.node.node import run_node
 
     host.interrupted = "stopped"
-    run(options, on_ready=lambda info: _say_ready(host, info))
+    run_node(options, on_ready=lambda info: _print_ready(host, info))
 
 
-def _say_ready(host: Host, facts: dict[str, Any]) -> None:
-    listening = f" listening on {facts['listen']}," if facts.get("listen") else ""
-    host.console.say(f"node {facts.get('node_id')} ({facts.get('name')}){listening} pid {facts.get('pid')}")
-    if facts.get("log_dir"):
-        host.console.say(f"event log: {facts['log_dir']}")
+def _print_ready(host: Host, info: dict[str, Any]) -> None:
+    listening = f" listening on {info['listen']}," if info.get("listen") else ""
+    host.console.info(f"node {info.get('node_id')} ({info.get('name')}){listening} pid {info.get('pid')}")
+    if info.get("log_dir"):
+        host.console.info(f"event log: {info['log_dir']}")
 
 
 def _start_detached(host: Host, arguments: list[str]) -> None:
-    check_none_runs()
+    check_no_node_running()
     # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
-    item = node_started(host.config.output(), *arguments, **{OFF: "1"})
+    item = start_detached_node(host.config.output(), *arguments, **{NO_CONFIG_ENV: "1"})
     for address, reason in item["tried"].items():
-        host.console.say(f"warning: peer {address}: {reason} (will retry)")
+        host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):
-        host.console.say(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
-    if not host.takes_summary:
-        host.show_item(views.NODE, {"item": {key: item.get(key) for key in _STARTED}})
+        host.console.info(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
+    if not host.allows_summary:
+        host.show_item(views.NODE, {"item": {key: item.get(key) for key in _STARTUP_FIELDS}})
     else:
-        _say_ready(host, item | {"log_dir": None})
+        _print_ready(host, item | {"log_dir": None})
         host.console.data(f"{item['node_id']} {item['pid']}")
 
 
@@ -495,7 +505,7 @@ def list_nodes(
     """List the nodes of the cluster."""
     host = Host.of(ctx)
     if watch:
-        exo_cli_watch.watch(host, views.NODE, "nodes", reconnect_timeout)
+        exo_cli_watch.watch_resource(host, views.NODE, "nodes", reconnect_timeout)
     with host.connect() as client:
         host.show_list(views.NODE, client.call("nodes"), "no nodes")
 
@@ -519,4 +529,4 @@ def show(
 app.command()(logs)
 app.command()(drain)
 app.command()(uncordon)
-app.add_typer(group(start), name="service")
+app.add_typer(build_service_app(start), name="service")

@@ -14,21 +14,21 @@ from exo_cli.api import (
     Host,
     OutputOption,
     UsageError,
-    keep_alive_seconds,
-    model_name,
+    normalize_model_name,
+    parse_keep_alive,
 )
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.strategies import STRATEGIES
-from exo_cli.input_files import document_in
-from exo_cli.settings import untyped
+from exo_cli.input_files import load_json
+from exo_cli.settings import implicit_options
 from exo_cli.ui import views
-from exo_cli.ui.console import MACHINE
+from exo_cli.ui.console import MACHINE_FORMATS
 
-_HELP = "exo place --help"
+_HELP_HINT = "exo place --help"
 
 
-def request(options: Mapping[str, Any], untyped: Collection[str] = ()) -> Message:
+def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = ()) -> Message:
     """Validate the options, keyed by flag, and build the parameters of the `place` RPC.
 
     `implicit` lists flags that were not on the command line. In a conflict they are ignored instead of rejected.
@@ -38,36 +38,36 @@ def request(options: Mapping[str, Any], untyped: Collection[str] = ()) -> Messag
         NotFoundError: the plan file does not exist.
         BadDataError: the plan file is invalid.
     """
-    for option, excluded in _ALONE.items():
+    for option, excluded in _CONFLICTING_OPTIONS.items():
         if not options[option]:
             continue
-        if conflicts := [name for name in excluded if options[name] and name not in untyped]:
-            raise UsageError(f"{conflicts[0]} cannot be used with {option}", _HELP)
+        if conflicts := [name for name in excluded if options[name] and name not in implicit]:
+            raise UsageError(f"{conflicts[0]} cannot be used with {option}", _HELP_HINT)
         options = {**options, **dict.fromkeys(excluded)}
     if options["--all"] and not options["--dry-run"]:
         raise UsageError("--all requires --dry-run", "exo place smollm2 --dry-run --all")
     params: Message = {"dry_run": options["--dry-run"], **({"all": True} if options["--all"] else {})}
     if options["--plan"]:
-        return plan_of(options["--plan"]) | params
+        return load_plan(options["--plan"]) | params
     if not options["MODEL"]:
         raise UsageError("MODEL is missing", "exo place smollm2")
     params |= {
-        "model": model_name(options["MODEL"]),
+        "model": normalize_model_name(options["MODEL"]),
         "strategy": options["--strategy"],
         "min_nodes": options["--min-nodes"] or 1,
-        "nodes": names_of(options["--nodes"]) if options["--nodes"] is not None else [],
+        "nodes": parse_node_list(options["--nodes"]) if options["--nodes"] is not None else [],
         "context_tokens": options["--context"],
         "new": options["--new"],
         "force": options["--force"],
     }
     params |= {"evict": True} if options["--evict"] else {}
     params |= {"engine": options["--engine"]} if options["--engine"] else {}
-    keep_alive = keep_alive_seconds(options["--keep-alive"])
+    keep_alive = parse_keep_alive(options["--keep-alive"])
     params |= {} if keep_alive is None else {"keep_alive_seconds": keep_alive}
-    return params | (shares_of(options["--layers"]) if options["--layers"] is not None else {})
+    return params | (parse_layer_split(options["--layers"]) if options["--layers"] is not None else {})
 
 
-_ALONE = {
+_CONFLICTING_OPTIONS = {
     "--plan": (
         "MODEL", "--min-nodes", "--strategy", "--nodes", "--layers", "--context", "--new", "--force", "--all",
         "--evict", "--keep-alive", "--engine",
@@ -76,30 +76,30 @@ _ALONE = {
 }  # fmt: skip
 
 
-def names_of(nodes: str) -> list[str]:
+def parse_node_list(nodes: str) -> list[str]:
     """Parse a list such as `a,node/b` into node names or IDs. Raises UsageError."""
     names = [entry.strip().removeprefix("node/") for entry in nodes.split(",")]
     if not all(names):
-        raise UsageError(f"--nodes: {nodes!a} has an empty name", _HELP)
+        raise UsageError(f"--nodes: {nodes!a} has an empty name", _HELP_HINT)
     if duplicates := [name for name in names if names.count(name) > 1]:
-        raise UsageError(f"--nodes: {duplicates[0]!a} is listed twice", _HELP)
+        raise UsageError(f"--nodes: {duplicates[0]!a} is listed twice", _HELP_HINT)
     return names
 
 
-def shares_of(layers: str) -> Message:
+def parse_layer_split(layers: str) -> Message:
     """Parse a split such as `a=2,b=38` into the `nodes` and `layers` RPC parameters. Raises UsageError."""
     layer_counts: dict[str, int] = {}
     for entry in layers.split(","):
         name, _, count = entry.strip().removeprefix("node/").partition("=")
         if not name or not re.fullmatch(r"0*[1-9][0-9]{0,3}", count):
-            raise UsageError(f"--layers: {entry!a} is not NODE=LAYERS with at least one layer", _HELP)
+            raise UsageError(f"--layers: {entry!a} is not NODE=LAYERS with at least one layer", _HELP_HINT)
         if name in layer_counts:
-            raise UsageError(f"--layers: {name!a} is listed twice", _HELP)
+            raise UsageError(f"--layers: {name!a} is listed twice", _HELP_HINT)
         layer_counts[name] = int(count)
     return {"nodes": list(layer_counts), "layers": list(layer_counts.values())}
 
 
-def plan_of(file: str) -> Message:
+def load_plan(file: str) -> Message:
     """Load `place` parameters from saved `exo place --dry-run -o json` output (`-` for stdin).
 
     Raises:
@@ -107,7 +107,7 @@ def plan_of(file: str) -> Message:
         BadDataError: the file is unreadable or is not a plan.
     """
     hint = "exo place MODEL --dry-run -o json > plan.json"
-    match document_in(file, "--plan", hint):
+    match load_json(file, "--plan", hint):
         case {"revision": int(revision), "item": {"wish": {"model": str()} as params}}:
             return {**cast("Mapping[str, object]", params), "planned_at": revision}
         case _:
@@ -117,7 +117,7 @@ def plan_of(file: str) -> Message:
 Strategy = StrEnum("Strategy", [(name.upper(), name) for name in STRATEGIES])  # type: ignore[misc]  # dynamic enum
 
 
-Model = Annotated[
+ModelArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="MODEL",
@@ -125,9 +125,11 @@ Model = Annotated[
         show_default="the model in --plan",
     ),
 ]
-MinNodes = Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Minimum number of nodes to use.")]
-How = Annotated[Strategy | None, typer.Option("--strategy", help="Sharding strategy.", show_default="pipeline")]
-Engine = Annotated[
+MinNodesOption = Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Minimum number of nodes to use.")]
+StrategyOption = Annotated[
+    Strategy | None, typer.Option("--strategy", help="Sharding strategy.", show_default="pipeline")
+]
+EngineOption = Annotated[
     str | None,
     typer.Option(
         "--engine",
@@ -136,18 +138,22 @@ Engine = Annotated[
         show_default="the node's setting, else auto",
     ),
 ]
-Nodes = Annotated[str | None, typer.Option(metavar="NODE,NODE", help="Candidate nodes, in order of preference.")]
-Layers = Annotated[str | None, typer.Option(metavar="NODE=N,...", help="Exact nodes and the number of layers on each.")]
-Context = Annotated[
+NodesOption = Annotated[str | None, typer.Option(metavar="NODE,NODE", help="Candidate nodes, in order of preference.")]
+LayersOption = Annotated[
+    str | None, typer.Option(metavar="NODE=N,...", help="Exact nodes and the number of layers on each.")
+]
+ContextOption = Annotated[
     int | None,
     typer.Option(
         min=1, metavar="TOKENS", help="Context length in tokens.", show_default="the largest that fits, up to 8192"
     ),
 ]
-New = Annotated[bool, typer.Option("--new", help="Create another instance even if one exists.")]
-Force = Annotated[bool, typer.Option("--force", help="Place even if memory is insufficient, with a warning.")]
-Evict = Annotated[bool, typer.Option("--evict", help="Evict idle instances if memory is short, least used first.")]
-KeepAlive = Annotated[
+NewOption = Annotated[bool, typer.Option("--new", help="Create another instance even if one exists.")]
+ForceOption = Annotated[bool, typer.Option("--force", help="Place even if memory is insufficient, with a warning.")]
+EvictOption = Annotated[
+    bool, typer.Option("--evict", help="Evict idle instances if memory is short, least used first.")
+]
+KeepAliveOption = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
@@ -155,14 +161,16 @@ KeepAlive = Annotated[
         show_default="the node's setting, else forever",
     ),
 ]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the placement plan without applying it.")]
-Every = Annotated[bool, typer.Option("--all", help="With --dry-run, list all plans, including infeasible ones.")]
-PlanFile = Annotated[
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the placement plan without applying it.")]
+AllPlansOption = Annotated[
+    bool, typer.Option("--all", help="With --dry-run, list all plans, including infeasible ones.")
+]
+PlanFileOption = Annotated[
     str | None,
     typer.Option("--plan", metavar="FILE", help="Apply a plan from --dry-run -o json if still valid; - reads stdin."),
 ]
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")]
-Timeout = Annotated[
+WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")]
+TimeoutOption = Annotated[
     float, typer.Option(metavar="TIME", help="Maximum time to wait (e.g. 90s, 5m, 1h).", show_default="10m")
 ]
 
@@ -173,22 +181,22 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 @app.command()
 def place(
     ctx: typer.Context,
-    model: Model = None,
-    min_nodes: MinNodes = 1,
-    strategy: How = None,
-    engine: Engine = None,
-    nodes: Nodes = None,
-    layers: Layers = None,
-    context: Context = None,
-    new: New = False,
-    force: Force = False,
-    evict: Evict = False,
-    keep_alive: KeepAlive = None,
-    dry_run: DryRun = False,
-    every: Every = False,
-    plan: PlanFile = None,
-    wait: Wait = True,
-    timeout: Timeout = 600.0,
+    model: ModelArgument = None,
+    min_nodes: MinNodesOption = 1,
+    strategy: StrategyOption = None,
+    engine: EngineOption = None,
+    nodes: NodesOption = None,
+    layers: LayersOption = None,
+    context: ContextOption = None,
+    new: NewOption = False,
+    force: ForceOption = False,
+    evict: EvictOption = False,
+    keep_alive: KeepAliveOption = None,
+    dry_run: DryRunOption = False,
+    every: AllPlansOption = False,
+    plan: PlanFileOption = None,
+    wait: WaitOption = True,
+    timeout: TimeoutOption = 600.0,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
@@ -198,7 +206,7 @@ def place(
     shows the memory required and the closest feasible alternative.
     """
     host = Host.of(ctx)
-    params = request(
+    params = build_place_params(
         {
             "MODEL": model,
             "--min-nodes": min_nodes if min_nodes > 1 else None,
@@ -215,48 +223,48 @@ def place(
             "--all": every,
             "--plan": plan,
         },
-        [flag for flags in untyped(ctx).values() for flag in flags],
+        [flag for flags in implicit_options(ctx).values() for flag in flags],
     )
     with host.connect() as client:
         if dry_run:
             _show_plans(host, client.call("place", deadline_seconds=60, **params))
         else:
-            reply = client.call("place", deadline_seconds=60, **params, **host.command())
-            _see_through(host, client, reply, timeout if wait else None)
+            reply = client.call("place", deadline_seconds=60, **params, **host.command_metadata())
+            _report_and_wait(host, client, reply, timeout if wait else None)
 
 
 def _show_plans(host: Host, reply: Message) -> None:
     """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
-        host.show_list(views.KIND_OF_PLAN, reply)
+        host.show_list(views.PLACEMENT_OPTION, reply)
         if not any(entry.get("why_not") is None for entry in items):
             raise typer.Exit(ExitCode.INFEASIBLE)
         return
     item: Message = reply["item"]
-    _warn(host, item)
-    if host.format in MACHINE:
+    _print_warnings(host, item)
+    if host.format in MACHINE_FORMATS:
         host.show_item(views.INSTANCE, reply)
     else:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
-        host.console.say(views.plan_line(item, reply.get("revision")))
+        host.console.info(views.format_dry_run(item, reply.get("revision")))
 
 
-def _see_through(host: Host, client: Client, reply: Message, timeout: float | None) -> None:
+def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float | None) -> None:
     """Print the instance ID and wait until the instance is ready, unless `timeout` is None."""
     item: Message = reply["item"]
-    if host.format not in MACHINE:
-        host.show_word(views.INSTANCE, reply, "instance_id")
-    _warn(host, item)
+    if host.format not in MACHINE_FORMATS:
+        host.show_field(views.INSTANCE, reply, "instance_id")
+    _print_warnings(host, item)
     if item.get("context_tokens"):
-        host.console.say(views.place_line(item))
+        host.console.info(views.format_placement(item))
     if timeout is not None and item.get("status") != "ready":
-        reply["item"] = host.bring_up(client, item, timeout)
-    if host.format in MACHINE:
-        host.show_word(views.INSTANCE, reply, "instance_id")
+        reply["item"] = host.wait_until_ready(client, item, timeout)
+    if host.format in MACHINE_FORMATS:
+        host.show_field(views.INSTANCE, reply, "instance_id")
 
 
-def _warn(host: Host, item: Message) -> None:
+def _print_warnings(host: Host, item: Message) -> None:
     for instance_id in item.get("evicted") or ():
-        host.console.say(f"evicting idle instance {instance_id}")
+        host.console.info(f"evicting idle instance {instance_id}")
     if item.get("missing_bytes"):
-        host.console.say(views.force_line(item))
+        host.console.info(views.format_force_warning(item))

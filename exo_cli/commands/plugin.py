@@ -18,12 +18,12 @@ app = typer.Typer(
     add_completion=False,
     no_args_is_help=True,
 )
-LOAD_SECONDS = 10.0
-SLOW_MS = 200.0
+IMPORT_TIMEOUT_SECONDS = 10.0
+SLOW_IMPORT_MS = 200.0
 
 
 def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
-    return views.Column(header, lambda item: views.said(item.get(key)), wide=wide, elastic=key == "summary")
+    return views.Column(header, lambda item: views.format_cell(item.get(key)), wide=wide, elastic=key == "summary")
 
 
 COLUMNS = (
@@ -36,7 +36,7 @@ COLUMNS = (
     _column("SUMMARY", "summary"),
 )
 PLUGIN = views.Kind("Plugin", "plugin", "name", COLUMNS)
-EXAMINED = views.Kind(
+PLUGIN_HEALTH = views.Kind(
     "Plugin", "plugin", "name", (*COLUMNS[:4], _column("IMPORT", "import_said"), _column("HEALTH", "health"))
 )
 
@@ -45,7 +45,7 @@ EXAMINED = views.Kind(
 def list_plugins(ctx: typer.Context, output: OutputOption = None, headers: HeadersOption = True) -> None:
     """List installed plugins, including shadowed ones."""
     host = Host.of(ctx)
-    host.show_list(PLUGIN, {"items": [_facts(plugin) for plugin in host.plugins()]}, "no plugins")
+    host.show_list(PLUGIN, {"items": [_plugin_item(plugin) for plugin in host.plugins()]}, "no plugins")
 
 
 @app.command()
@@ -62,12 +62,12 @@ def doctor(
     host = Host.of(ctx)
     plugins = [plugin for plugin in host.plugins() if name in {None, plugin.name}]
     if name is not None and not plugins:
-        raise _unknown(name)
-    items = [_examined(plugin) for plugin in plugins]
+        raise _unknown_plugin_error(name)
+    items = [_check_plugin(plugin) for plugin in plugins]
     traces = [item.pop("trace", "") for item in items]
     for line in "".join(traces).splitlines() if name else ():
-        host.console.say(line)
-    host.show_list(EXAMINED, {"items": items}, "no plugins")
+        host.console.info(line)
+    host.show_list(PLUGIN_HEALTH, {"items": items}, "no plugins")
     if failed := [item["name"] for item in items if item["error"]]:
         raise InternalError(f"cannot load plugins: {', '.join(failed)}", "exo plugin list -o wide", code="plugin")
 
@@ -87,45 +87,47 @@ def execute(
         (plugin for plugin in host.plugins() if plugin.name == name), key=lambda plugin: plugin.standing == "runs"
     )
     if not matches:
-        raise _unknown(name)
+        raise _unknown_plugin_error(name)
     raise typer.Exit(matches[0].run(host, words or []))
 
 
-def _unknown(name: str) -> NotFoundError:
+def _unknown_plugin_error(name: str) -> NotFoundError:
     return NotFoundError(f"unknown plugin {name!a}", "exo plugin list")
 
 
-def _facts(plugin: PluginFacts) -> Message:
+def _plugin_item(plugin: PluginFacts) -> Message:
     keys = ("name", "standing", "source", "dist", "version", "target", "summary")
     return {key: getattr(plugin, key) or None for key in keys}
 
 
-def _examined(plugin: PluginFacts) -> Message:
+def _check_plugin(plugin: PluginFacts) -> Message:
     result: Message = {"import_ms": None, "error": None}
     if plugin.source == "entry point":
-        result |= _probe(plugin)
+        result |= _probe_import(plugin)
     milliseconds, error = result["import_ms"], result["error"]
-    health = "not looked into" if milliseconds is None else "slow to import" if milliseconds > SLOW_MS else "well"
+    health = (
+        "not looked into" if milliseconds is None else "slow to import" if milliseconds > SLOW_IMPORT_MS else "well"
+    )
     return {
-        **_facts(plugin),
+        **_plugin_item(plugin),
         **result,
         "import_said": "-" if milliseconds is None else f"{milliseconds:.0f} ms",
         "health": error or health,
     }
 
 
-def _probe(plugin: PluginFacts) -> Message:
+def _probe_import(plugin: PluginFacts) -> Message:
     try:
         process = subprocess.run(
             [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],
             capture_output=True,
             stdin=subprocess.DEVNULL,
-            timeout=LOAD_SECONDS,
+            timeout=IMPORT_TIMEOUT_SECONDS,
             check=False,
         )
         result: Message = json.loads(process.stdout.splitlines()[-1])
     except subprocess.TimeoutExpired:
-        return {"error": f"import timed out after {LOAD_SECONDS:.0f} s"}
+        return {"error": f"import timed out after {IMPORT_TIMEOUT_SECONDS:.0f} s"}
     except (ValueError, IndexError):
         return {"error": f"import exited with code {process.returncode}"}
     return result

@@ -9,7 +9,7 @@ from exo_cli import watch as exo_cli_watch
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.ui import replay, views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -32,7 +32,7 @@ def runners(
     if ctx.invoked_subcommand is None and reasons:
         why(ctx)
     elif ctx.invoked_subcommand is None:
-        _list(Host.of(ctx), watch, reconnect_timeout)
+        _print_runners(Host.of(ctx), watch, reconnect_timeout)
     elif watch or reasons:
         option = "--watch" if watch else "--why"
         raise UsageError(f"{option} cannot be used with {ctx.invoked_subcommand}", f"exo runners {option}")
@@ -48,12 +48,12 @@ def list_runners(
     endpoint: EndpointOption = None,
 ) -> None:
     """List runners (same as exo runners)."""
-    _list(Host.of(ctx), watch, reconnect_timeout)
+    _print_runners(Host.of(ctx), watch, reconnect_timeout)
 
 
-def _list(host: Host, is_watched: bool, reconnect_seconds: float) -> None:
-    if is_watched:
-        exo_cli_watch.watch(host, views.RUNNER, "runners", reconnect_seconds)
+def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
+    if watching:
+        exo_cli_watch.watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
     with host.connect() as client:
         host.show_list(views.RUNNER, client.call("runners"), "no runners")
 
@@ -70,17 +70,17 @@ def why(
     """Explain what blocks runners: each planner rule and the condition that prevents it."""
     host = Host.of(ctx)
     with host.connect() as client:
-        reply = client.call("why", id=_named(subject))
-    if not host.takes_summary:
-        host.show_list(replay.REASON, reply)
+        reply = client.call("why", id=_strip_kind_prefix(subject))
+    if not host.allows_summary:
+        host.show_list(replay.PLANNER_REASON, reply)
     elif not reply["items"]:
-        host.console.say("no model is placed")
+        host.console.info("no model is placed")
     else:
-        for line in replay.reason_lines(reply["items"]):
+        for line in replay.format_planner_reasons(reply["items"]):
             host.console.data(line)
 
 
-def _named(subject: str) -> str:
+def _strip_kind_prefix(subject: str) -> str:
     """Strip a resource prefix such as `runner/`, leaving the slash in model names intact."""
     return re.sub("^(runner|instance|node|model)/", "", subject)
 
@@ -102,7 +102,7 @@ def logs(
                 has_output = True
                 host.console.text(f"{event.get('text', '')}\n")
     if not has_output:
-        host.console.say("no log output")
+        host.console.info("no log output")
 
 
 @app.command()
@@ -121,7 +121,7 @@ def restart(
     host = Host.of(ctx)
     with host.connect() as client:
         try:
-            reply = client.call("restart", runner_id=_named(runner), **host.command())
+            reply = client.call("restart", runner_id=_strip_kind_prefix(runner), **host.command_metadata())
         except ExoError as error:
             # Suggest one restart at a time so that a replica stays available.
             if isinstance(candidates := error.details.get("candidates"), list):
@@ -130,8 +130,8 @@ def restart(
         if wait:
             instance_id = str(reply["item"].get("instance_id"))
             reply["item"] = host.wait_instance(client, instance_id, "ready", timeout)
-    if host.takes_summary:
-        host.console.data(f"restarted {visible(str(reply['item'].get('instance_id')))}")
+    if host.allows_summary:
+        host.console.data(f"restarted {sanitize(str(reply['item'].get('instance_id')))}")
     else:
         host.show_item(views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE, reply)
 
@@ -143,5 +143,5 @@ def forget(
     """Remove a runner whose node is lost or unresponsive."""
     host = Host.of(ctx)
     with host.connect() as client:
-        reply = client.call("forget", runner_id=runner.removeprefix("runner/"), **host.command())
+        reply = client.call("forget", runner_id=runner.removeprefix("runner/"), **host.command_metadata())
         host.show_item(views.RUNNER, reply)

@@ -20,12 +20,12 @@ def schema(
     ] = None,
 ) -> None:
     """Print the JSON Schema of an output document, or list the document kinds."""
-    host, kinds = Host.of(ctx), {candidate.lower(): candidate for candidate in schemas.kinds()}
+    host, kinds = Host.of(ctx), {candidate.lower(): candidate for candidate in schemas.list_kinds()}
     if kind is None:
         for candidate in kinds.values():
             host.console.data(candidate)
     elif (name := kinds.get(kind.lower())) is not None:
-        host.console.text(schemas.text_of(name))
+        host.console.text(schemas.read_schema(name))
     else:
         similar = [f"exo schema {kinds[candidate]}" for candidate in get_close_matches(kind.lower(), kinds, n=2)]
         raise NotFoundError(f"unknown kind {kind!a}", *(similar or ["exo schema"]))

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import typer
 
 from exo_cli.api import EndpointOption, Host, NotFoundError, UsageError
-from exo_cli.engine.core.lib.json_values import at
+from exo_cli.engine.core.lib.json_values import get_json_path
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -34,14 +34,14 @@ def state(
         with host.connect() as client:
             document = client.call("state")["item"]
     else:
-        document = _state_at(host, index)
-    value = at(document, path)
+        document = _replay_state(host, index)
+    value = get_json_path(document, path)
     if value is None:
         raise NotFoundError(f"path {path!a} not found in the state", "exo state")
     host.console.document(value)
 
 
-def _state_at(host: Host, index: int) -> object:
+def _replay_state(host: Host, index: int) -> object:
     """Replay the local log up to `index`. Raises UsageError for another node, NotFoundError for a missing record."""
     from exo_cli.engine.replay import replay
 
@@ -50,4 +50,4 @@ def _state_at(host: Host, index: int) -> object:
     log = host.config.log
     if not log.exists():
         raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
-    return at(replay(str(log), at=index, cache=host.config.sidecars), "item.state")
+    return get_json_path(replay(str(log), at=index, cache=host.config.sidecars), "item.state")

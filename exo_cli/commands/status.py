@@ -7,8 +7,8 @@ import typer
 
 from exo_cli.api import BadStateError, EndpointOption, ExitCode, FailedError, Format, Host, OutputOption
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.consensus.terms import term_said
-from exo_cli.engine.core.lib.units import bytes_said
+from exo_cli.engine.core.consensus.terms import format_term
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.ui import views
 from exo_cli.ui.table import Table
 
@@ -31,48 +31,56 @@ def status(
     with host.connect() as client:
         reply = client.call("status")
     item: Message = reply.get("item") or {}
-    if host.takes_summary:
-        host.console.table(Table(("", ""), tuple(_rows(item))), headers=False, plain=host.format is Format.PLAIN)
+    if host.allows_summary:
+        host.console.table(
+            Table(("", ""), tuple(_summary_rows(item))), headers=False, plain=host.format is Format.PLAIN
+        )
     else:
         host.show_item(STATUS, reply)
     if check and item.get("health") != "ok":
-        _fail(item)
+        _raise_unhealthy(item)
 
 
-def _rows(item: Message) -> Iterator[tuple[str, str]]:
-    yield "health", views.said(item.get("health"))
-    yield "cluster", views.said(item.get("cluster_id"))
+def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:
+    yield "health", views.format_cell(item.get("health"))
+    yield "cluster", views.format_cell(item.get("cluster_id"))
     term = item.get("term")
-    yield "master", f"{views.said(item.get('master'))}, term {term_said(term) if isinstance(term, int) else '-'}"
+    yield (
+        "master",
+        f"{views.format_cell(item.get('master'))}, term {format_term(term) if isinstance(term, int) else '-'}",
+    )
     if item.get("strict"):
         yield "strict", "requires a quorum of voters"
-    yield "nodes", _counted(item, "nodes", "node_states")
-    yield "instances", _counted(item, "instances", "instance_states")
-    yield "chats", views.said(item.get("chats"))
+    yield "nodes", _format_state_counts(item, "nodes", "node_states")
+    yield "instances", _format_state_counts(item, "instances", "instance_states")
+    yield "chats", views.format_cell(item.get("chats"))
     downloads: list[Message] = item.get("downloads") or []
     yield "downloads", str(len(downloads))
     for download in downloads:
-        progress = f"{bytes_said(download.get('downloaded_bytes'))} of {bytes_said(download.get('total_bytes'))}"
-        yield "download", f"{views.said(download.get('model'))} on {views.said(download.get('node_id'))}: {progress}"
+        progress = f"{format_bytes(download.get('downloaded_bytes'))} of {format_bytes(download.get('total_bytes'))}"
+        yield (
+            "download",
+            f"{views.format_cell(download.get('model'))} on {views.format_cell(download.get('node_id'))}: {progress}",
+        )
     if dropped := item.get("dropped"):
-        yield "dropped", ", ".join(f"{count} {views.said(reason)}" for reason, count in dropped.items())
-    for line in _faults(item):
+        yield "dropped", ", ".join(f"{count} {views.format_cell(reason)}" for reason, count in dropped.items())
+    for line in _format_problems(item):
         yield "fault", line
 
 
-def _counted(item: Message, total: str, states: str) -> str:
+def _format_state_counts(item: Message, total: str, states: str) -> str:
     parts = [f"{count} {state}" for state, count in (item.get(states) or {}).items()]
-    return ", ".join(parts) or views.said(item.get(total))
+    return ", ".join(parts) or views.format_cell(item.get(total))
 
 
-def _faults(item: Message) -> list[str]:
+def _format_problems(item: Message) -> list[str]:
     problems: list[Message] = item.get("faults") or []
-    return [f"{views.said(problem.get('id'))} {views.said(problem.get('what'))}" for problem in problems]
+    return [f"{views.format_cell(problem.get('id'))} {views.format_cell(problem.get('what'))}" for problem in problems]
 
 
-def _fail(item: Message) -> None:
+def _raise_unhealthy(item: Message) -> None:
     """Raise an error that lists the cluster's problems, with the exit code of the most severe."""
-    message = "\n  ".join(["cluster is not healthy:", *_faults(item)])
+    message = "\n  ".join(["cluster is not healthy:", *_format_problems(item)])
     if item.get("health") == "failed":
         raise BadStateError(message, "exo runners why")
     raise FailedError(message, "exo runners why", code="pending", exit_code=ExitCode.PENDING)

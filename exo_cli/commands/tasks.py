@@ -7,7 +7,7 @@ import typer
 from exo_cli import watch as exo_cli_watch
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, UsageError
 from exo_cli.ui import views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -26,7 +26,7 @@ def tasks(
 ) -> None:
     """List the running requests on all nodes."""
     if ctx.invoked_subcommand is None:
-        _list(Host.of(ctx), watch, reconnect_timeout)
+        _print_tasks(Host.of(ctx), watch, reconnect_timeout)
     elif watch:
         raise UsageError(f"--watch cannot be used with {ctx.invoked_subcommand}", "exo tasks --watch")
 
@@ -41,16 +41,16 @@ def list_tasks(
     endpoint: EndpointOption = None,
 ) -> None:
     """List running requests (same as exo tasks)."""
-    _list(Host.of(ctx), watch, reconnect_timeout)
+    _print_tasks(Host.of(ctx), watch, reconnect_timeout)
 
 
-def _list(host: Host, is_watched: bool, reconnect_seconds: float) -> None:
-    if is_watched:
-        exo_cli_watch.watch(host, views.TASK, "tasks", reconnect_seconds)
+def _print_tasks(host: Host, watching: bool, reconnect_seconds: float) -> None:
+    if watching:
+        exo_cli_watch.watch_resource(host, views.TASK, "tasks", reconnect_seconds)
     with host.connect() as client:
         reply = client.call("tasks")
     if reply["silent"]:
-        host.console.say(f"no response from {', '.join(map(str, reply['silent']))}")
+        host.console.info(f"no response from {', '.join(map(str, reply['silent']))}")
     host.show_list(views.TASK, reply, "no tasks")
 
 
@@ -70,6 +70,6 @@ def cancel(
     host = Host.of(ctx)
     with host.connect() as client:
         reply = client.call("cancel_task", task_id=task.removeprefix("task/"))
-    host.console.say(f"cancelled {visible(str(reply['item']['task_id']))}")
-    if not host.takes_summary:
+    host.console.info(f"cancelled {sanitize(str(reply['item']['task_id']))}")
+    if not host.allows_summary:
         host.show_item(views.TASK, reply)

@@ -11,18 +11,18 @@ import typer
 
 from exo_cli.api import Client, Endpoint, EndpointOption, ExoError, Host, UnavailableError
 from exo_cli.ui import views
-from exo_cli.ui.replay import reason_lines
+from exo_cli.ui.replay import format_planner_reasons
 from exo_cli.ui.screen import Screen
-from exo_cli.ui.top import KEYS, Picture, Subject, head, page_lines, top_lines
+from exo_cli.ui.top import KEY_HELP, TopEntry, TopSnapshot, format_top_header, render_detail_page, render_top
 
-LOOK_SECONDS = 1.0
-LINES = 200
+POLL_SECONDS = 1.0
+LOG_LINES = 200
 
 
-def look(client: Client) -> Picture:
+def fetch_snapshot(client: Client) -> TopSnapshot:
     """Fetch the cluster's current status, nodes, runners and tasks."""
     runners = client.call("runners")
-    return Picture(
+    return TopSnapshot(
         cluster=client.call("status")["item"],
         nodes=client.call("nodes")["items"],
         runners=runners["items"],
@@ -31,55 +31,57 @@ def look(client: Client) -> Picture:
     )
 
 
-def page(client: Client, what: str, subject: Subject) -> Sequence[str]:
+def fetch_detail_page(client: Client, page_name: str, subject: TopEntry) -> Sequence[str]:
     """Fetch the lines of the `logs` or `why` page for a node or runner."""
-    if what == "why":
-        return reason_lines(client.call("why", id=subject.name)["items"])
+    if page_name == "why":
+        return format_planner_reasons(client.call("why", id=subject.name)["items"])
     method, key = ("node_logs", "node_id") if subject.kind == "node" else ("runner_logs", "runner_id")
-    stream = client.stream(method, deadline_seconds=10, **{key: subject.name}, lines=LINES)
+    stream = client.stream(method, deadline_seconds=10, **{key: subject.name}, lines=LOG_LINES)
     return [str(event.get("text")) for event in stream if event.get("type") == "line"]
 
 
-class Looking:
+class SnapshotPoller:
     """Refreshes `snapshot` on its own thread and connection, so that a hung node cannot block key handling."""
 
-    def __init__(self, endpoint: Endpoint, first: Picture) -> None:
+    def __init__(self, endpoint: Endpoint, initial: TopSnapshot) -> None:
         """Start polling, beginning with an initial snapshot."""
-        self.picture = first
+        self.snapshot = initial
         self._endpoint = endpoint
-        self._asked: tuple[str, Subject] | None = None
-        self._wakes, self._is_over = threading.Event(), False
-        threading.Thread(target=self._run, daemon=True).start()
+        self._page_request: tuple[str, TopEntry] | None = None
+        self._wakeup, self._stopped = threading.Event(), False
+        threading.Thread(target=self._poll_loop, daemon=True).start()
 
-    def ask(self, what: str | None, subject: Subject | None) -> None:
+    def request_page(self, page_name: str | None, subject: TopEntry | None) -> None:
         """Poll a detail page from now on, or the overview if either argument is None."""
-        self._asked = None if what is None or subject is None else (what, subject)
-        self.picture = replace(self.picture, page=(), fault="")
-        self._wakes.set()
+        self._page_request = None if page_name is None or subject is None else (page_name, subject)
+        self.snapshot = replace(self.snapshot, page=(), error="")
+        self._wakeup.set()
 
     def stop(self) -> None:
         """Signal the polling thread to exit."""
-        self._is_over = True
-        self._wakes.set()
+        self._stopped = True
+        self._wakeup.set()
 
-    def _run(self) -> None:
+    def _poll_loop(self) -> None:
         client: Client | None = None
-        while not self._is_over:
+        while not self._stopped:
             try:
                 client = client or Client(self._endpoint)
-                request = self._asked
+                request = self._page_request
                 snapshot = (
-                    look(client) if request is None else replace(self.picture, page=page(client, *request), fault="")
+                    fetch_snapshot(client)
+                    if request is None
+                    else replace(self.snapshot, page=fetch_detail_page(client, *request), error="")
                 )
-                if request == self._asked:
-                    self.picture = snapshot
+                if request == self._page_request:
+                    self.snapshot = snapshot
             except ExoError as error:
-                self.picture = replace(self.picture, fault=error.message.partition("\n")[0])
+                self.snapshot = replace(self.snapshot, error=error.message.partition("\n")[0])
                 if client is not None and isinstance(error, UnavailableError):
                     client.close()
                     client = None
-            self._wakes.wait(LOOK_SECONDS)
-            self._wakes.clear()
+            self._wakeup.wait(POLL_SECONDS)
+            self._wakeup.clear()
         if client is not None:
             with suppress(OSError):
                 client.close()
@@ -98,129 +100,129 @@ def top(ctx: typer.Context, endpoint: EndpointOption = None) -> None:
     """
     host = Host.of(ctx)
     with host.connect() as client:
-        if Screen.is_there():
-            Live(host, client).run()
+        if Screen.is_supported():
+            Dashboard(host, client).run()
             return
-        snapshot = look(client)
-    host.console.data(head(snapshot))
-    for kind, items in snapshot.lists:
+        snapshot = fetch_snapshot(client)
+    host.console.data(format_top_header(snapshot))
+    for kind, items in snapshot.sections:
         if items:
             host.console.data("")
-            host.console.table(views.table(kind, items), plain=True)
+            host.console.table(views.build_table(kind, items), plain=True)
 
 
-_DRAW_SECONDS = 0.5
-_STEPS = {"down": 1, "j": 1, "up": -1, "k": -1, "page down": 10, "page up": -10}
+_REDRAW_SECONDS = 0.5
+_KEY_STEPS = {"down": 1, "j": 1, "up": -1, "k": -1, "page down": 10, "page up": -10}
 
 
-class Live:
+class Dashboard:
     """Interactive dashboard. Deletions and cancellations are sent synchronously, before the next key is read."""
 
     def __init__(self, host: Host, client: Client) -> None:
         """Fetch the first snapshot and start polling. Raises ExoError if the node does not respond."""
         self._host, self._client = host, client
-        self._looking = Looking(host.endpoint, look(client))
-        self._chosen: Subject | None = None
-        self._page, self._note = "", ""
+        self._poller = SnapshotPoller(host.endpoint, fetch_snapshot(client))
+        self._selected: TopEntry | None = None
+        self._page, self._status_line = "", ""
         # Target of the open confirmation prompt, which stays fixed even if the selection changes.
-        self._doomed: Subject | None = None
+        self._pending_delete: TopEntry | None = None
 
     def run(self) -> None:
         """Redraw the screen and handle keys until the user quits."""
         try:
             with Screen() as screen:
                 while True:
-                    self._choose(0)
+                    self._move_selection(0)
                     self._draw(screen)
-                    key = screen.key(_DRAW_SECONDS)
-                    if key == "gone" or (key == "q" and self._doomed is None):
+                    key = screen.read_key(_REDRAW_SECONDS)
+                    if key == "gone" or (key == "q" and self._pending_delete is None):
                         return
                     if key:
-                        self._press(screen, key)
+                        self._handle_key(screen, key)
         finally:
-            self._looking.stop()
+            self._poller.stop()
 
     def _draw(self, screen: Screen) -> None:
         columns, lines = screen.measure()
-        snapshot = self._looking.picture
-        if self._page and self._chosen is not None:
-            title = f"{self._page}: {self._chosen.kind} {self._chosen.name}"
-            screen.draw(page_lines(snapshot, title, columns, lines))
+        snapshot = self._poller.snapshot
+        if self._page and self._selected is not None:
+            title = f"{self._page}: {self._selected.kind} {self._selected.name}"
+            screen.draw(render_detail_page(snapshot, title, columns, lines))
         else:
-            screen.draw(top_lines(snapshot, self._chosen, columns, lines, self._note or KEYS))
+            screen.draw(render_top(snapshot, self._selected, columns, lines, self._status_line or KEY_HELP))
 
-    def _choose(self, step: int) -> None:
+    def _move_selection(self, step: int) -> None:
         """Move the selection by `step` rows. It follows its item across refreshes, or resets to the first row."""
-        subjects = self._looking.picture.subjects
+        subjects = self._poller.snapshot.entries
         names = [subject[:2] for subject in subjects]
-        current = names.index(self._chosen[:2]) if self._chosen and self._chosen[:2] in names else None
+        current = names.index(self._selected[:2]) if self._selected and self._selected[:2] in names else None
         if not self._page:
             index = 0 if current is None else min(max(current + step, 0), len(subjects) - 1)
-            self._chosen = subjects[index] if subjects else None
+            self._selected = subjects[index] if subjects else None
 
-    def _press(self, screen: Screen, key: str) -> None:
-        if self._doomed is not None:
-            self._answer(key, self._doomed)
+    def _handle_key(self, screen: Screen, key: str) -> None:
+        if self._pending_delete is not None:
+            self._handle_confirmation(key, self._pending_delete)
             return
-        self._note = ""
+        self._status_line = ""
         if self._page:
-            self._show("" if key in {"escape", "back", "left", "h"} else self._page)
-        elif key in _STEPS:
-            self._choose(_STEPS[key])
+            self._set_page("" if key in {"escape", "back", "left", "h"} else self._page)
+        elif key in _KEY_STEPS:
+            self._move_selection(_KEY_STEPS[key])
         elif key == "r":
-            self._replay(screen)
-        elif self._chosen is not None and key in {"l", "w", "d"}:
+            self._launch_replay(screen)
+        elif self._selected is not None and key in {"l", "w", "d"}:
             if key != "d":
-                self._open("logs" if key == "l" else "why", self._chosen)
+                self._open_page("logs" if key == "l" else "why", self._selected)
             else:
-                self._ask(self._chosen)
+                self._prompt_delete(self._selected)
 
-    def _open(self, what: str, subject: Subject) -> None:
+    def _open_page(self, page_name: str, subject: TopEntry) -> None:
         if subject.kind == "task":
-            self._note = f"tasks have no {what} page; select a runner"
+            self._status_line = f"tasks have no {page_name} page; select a runner"
         else:
-            self._show(what)
+            self._set_page(page_name)
 
-    def _show(self, what: str) -> None:
-        if what != self._page:
-            self._page = what
-            self._looking.ask(what or None, self._chosen)
+    def _set_page(self, page_name: str) -> None:
+        if page_name != self._page:
+            self._page = page_name
+            self._poller.request_page(page_name or None, self._selected)
 
-    def _ask(self, subject: Subject) -> None:
+    def _prompt_delete(self, subject: TopEntry) -> None:
         if subject.kind == "node":
-            self._note = f"cannot delete a node; use exo node drain {subject.name}"
+            self._status_line = f"cannot delete a node; use exo node drain {subject.name}"
             return
-        self._doomed = subject
+        self._pending_delete = subject
         instance = f"delete {subject.item.get('instance_id')} ({subject.item.get('model')}) and cancel its requests?"
-        self._note = f"{instance if subject.kind == 'runner' else f'cancel {subject.name}?'} [y/N]"
+        self._status_line = f"{instance if subject.kind == 'runner' else f'cancel {subject.name}?'} [y/N]"
 
-    def _answer(self, key: str, doomed: Subject) -> None:
-        self._doomed, self._note = None, ""
+    def _handle_confirmation(self, key: str, target: TopEntry) -> None:
+        self._pending_delete, self._status_line = None, ""
         if key not in {"y", "Y"}:
             return
-        kind, name, item = doomed
+        kind, name, item = target
         try:
             if kind == "task":
                 self._client.call("cancel_task", task_id=name)
             else:
-                self._client.call("delete", instance_id=item.get("instance_id"), **self._host.command())
-            self._note = f"stopping {name}"
+                self._client.call("delete", instance_id=item.get("instance_id"), **self._host.command_metadata())
+            self._status_line = f"stopping {name}"
         except ExoError as error:
-            self._note = error.message.partition("\n")[0]
+            self._status_line = error.message.partition("\n")[0]
 
-    def _replay(self, screen: Screen) -> None:
+    def _launch_replay(self, screen: Screen) -> None:
         """Run `exo replay --step` in the terminal, starting at the displayed revision."""
         if self._host.endpoint.socket_path is None:
-            self._note = "the event log is remote; run exo replay on that node's machine"
+            self._status_line = "the event log is remote; run exo replay on that node's machine"
             return
         try:
             log = self._client.call("node")["item"].get("log_dir")
         except ExoError as error:
-            self._note = error.message.partition("\n")[0]
+            self._status_line = error.message.partition("\n")[0]
             return
-        revision = str(self._looking.picture.revision)
+        revision = str(self._poller.snapshot.revision)
         # -P keeps the working directory off sys.path.
         argv = [sys.executable, "-P", "-m", "exo_cli", "replay", str(log), "--step", "--at", revision]
-        with screen.lent():
+        with screen.suspend():
             process = subprocess.run(argv, check=False)
-        self._note = "" if process.returncode == 0 else f"exo replay exited with {process.returncode}"
+        self._status_line = "" if process.returncode == 0 else f"exo replay exited with {process.returncode}"

@@ -17,7 +17,7 @@ VERSION = views.Kind("Version", "version", "version", ())
 def version(ctx: typer.Context, output: OutputOption = None) -> None:
     """Print the version. JSON output adds the Python version and platform."""
     host = Host.of(ctx)
-    if host.takes_summary:
+    if host.allows_summary:
         host.console.data(f"exo {__version__}")
         return
     item = {

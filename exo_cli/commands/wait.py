@@ -5,23 +5,23 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOption
-from exo_cli.engine.client.watch import Keeping
+from exo_cli.engine.client.watch import ReconnectingClient
 from exo_cli.ui import views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-AWAITED = views.Kind(
+WAIT_RESULT = views.Kind(
     "Awaited",
     "target",
     "target",
     (
-        views.Column("TARGET", views.shown("target")),
-        views.Column("STATUS", views.shown("status")),
-        views.Column("PROGRESS", views.shown("progress"), elastic=True),
+        views.Column("TARGET", views.field_formatter("target")),
+        views.Column("STATUS", views.field_formatter("status")),
+        views.Column("PROGRESS", views.field_formatter("progress"), elastic=True),
     ),
 )
-FIELDS = ("Instance", "Runner", "Task", "Node")
+TARGET_KINDS = ("Instance", "Runner", "Task", "Node")
 
 
 @app.command()
@@ -73,24 +73,24 @@ def wait(
         "timeout_seconds": timeout,
     }
     with host.connect() as client:
-        reply = host.follow(Keeping(client, host.console.say, reconnect_timeout).stream("wait", **params))
+        reply = host.follow(ReconnectingClient(client, host.console.info, reconnect_timeout).stream("wait", **params))
     if host.format is Format.NAME:
         for item in reply["items"]:
-            host.console.data(visible(str(item["target"])))
+            host.console.data(sanitize(str(item["target"])))
     else:
-        host.show_list(AWAITED, reply)
+        host.show_list(WAIT_RESULT, reply)
 
 
 def _check_paths(paths: list[str], targets: list[str]) -> None:
     """Raise UsageError for a field path that no target has, since it could never match."""
     if not paths:
         return
-    from exo_cli.schemas import fields_in
-    from exo_cli.ui.output import check
+    from exo_cli.schemas import get_kind_fields
+    from exo_cli.ui.output import validate_fields
 
     kinds = {target.partition("/")[0].capitalize() for target in targets}
     candidate_kinds = (
-        [kind for kind in FIELDS if kind in kinds] if kinds <= {*FIELDS} else FIELDS
+        [kind for kind in TARGET_KINDS if kind in kinds] if kinds <= {*TARGET_KINDS} else TARGET_KINDS
     )  # bare names have no kind
-    fields = {field: None for kind in candidate_kinds for field in fields_in(kind)}
-    check(paths, ["target", "status", *fields], "exo wait --help")
+    fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind)}
+    validate_fields(paths, ["target", "status", *fields], "exo wait --help")

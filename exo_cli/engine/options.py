@@ -3,11 +3,11 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from exo_cli.engine.core.models.weight_files import TRUST
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 
-PREFIXES = "--prefixes"
+PREFIX_CACHE_FLAG = "--prefixes"
 """Runner flag that takes the prefix cache directory and its size limit in bytes."""
-CPU_DTYPE, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
+CPU_DTYPE_FLAG, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
 """The node and runner flag that selects the CPU weight dtype, and its allowed values."""
 
 
@@ -39,8 +39,8 @@ class NodeOptions:
     fsync: bool = True
     record: Path | None = None
     share: bool = True
-    trusts_code: bool = False
-    prefixes_bytes: int = 0
+    trust_remote_code: bool = False
+    prefix_cache_bytes: int = 0
     cpu_dtype: str | None = None
     votes: bool = True
     strict: bool = False
@@ -49,7 +49,7 @@ class NodeOptions:
     chaos: str | None = None
 
     @property
-    def words(self) -> list[str]:
+    def argv(self) -> list[str]:
         """The `exo node start` arguments that reproduce these options, except `solo`."""
         keep_alive = self.keep_alive_seconds
         values = {
@@ -59,8 +59,8 @@ class NodeOptions:
             "--engine": self.engine,
             "--record": self.record,
             "--chaos": self.chaos,
-            "--save-prefixes": f"{self.prefixes_bytes}B" if self.prefixes_bytes else None,
-            CPU_DTYPE: self.cpu_dtype,
+            "--save-prefixes": f"{self.prefix_cache_bytes}B" if self.prefix_cache_bytes else None,
+            CPU_DTYPE_FLAG: self.cpu_dtype,
             "--keep-alive": keep_alive if keep_alive is None else f"{keep_alive}s" if keep_alive else "forever",
         }
         switches = {
@@ -69,7 +69,7 @@ class NodeOptions:
             "--no-beacon": not self.beacon,
             "--no-vote": not self.votes,
             "--strict": self.strict,
-            TRUST: self.trusts_code,
+            TRUST_REMOTE_CODE_FLAG: self.trust_remote_code,
         }
         return [
             *(switch for switch, enabled in switches.items() if enabled),
@@ -78,8 +78,10 @@ class NodeOptions:
             *(f"--interface={interface}" for interface in self.interfaces),
         ]
 
-    def runner_words(self, prefixes: Path) -> list[str]:
+    def runner_argv(self, prefix_cache_dir: Path) -> list[str]:
         """Return the command-line arguments passed to every runner on this node."""
-        cache_args = [PREFIXES, str(prefixes), str(self.prefixes_bytes)] if self.prefixes_bytes else []
-        dtype_args = [CPU_DTYPE, self.cpu_dtype] if self.cpu_dtype else []
-        return [*([TRUST] if self.trusts_code else []), *cache_args, *dtype_args]
+        cache_args = (
+            [PREFIX_CACHE_FLAG, str(prefix_cache_dir), str(self.prefix_cache_bytes)] if self.prefix_cache_bytes else []
+        )
+        dtype_args = [CPU_DTYPE_FLAG, self.cpu_dtype] if self.cpu_dtype else []
+        return [*([TRUST_REMOTE_CODE_FLAG] if self.trust_remote_code else []), *cache_args, *dtype_args]

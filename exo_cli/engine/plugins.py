@@ -9,24 +9,24 @@ from importlib.metadata import EntryPoint, entry_points
 
 from exo_cli.engine.core.placement.engines import AUTO, ENGINES
 
-GROUP = "exo.engines.v1"
-_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
+_ENGINE_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
-def plugged_engines() -> dict[str, EntryPoint]:
+def discover_engine_plugins() -> dict[str, EntryPoint]:
     """Return the installed engine plugins by name. The first of any duplicates wins."""
     plugins: dict[str, EntryPoint] = {}
-    for entry_point in entry_points(group=GROUP):
-        if _NAME.fullmatch(entry_point.name):
+    for entry_point in entry_points(group=ENGINE_ENTRY_POINT_GROUP):
+        if _ENGINE_NAME_PATTERN.fullmatch(entry_point.name):
             plugins.setdefault(entry_point.name, entry_point)
     return plugins
 
 
-def engine_fault(engine: str) -> str | None:
+def validate_engine(engine: str) -> str | None:
     """Return an error message if `engine` is unknown on this machine, else None."""
     name, _, argument = engine.partition(":")
     if (name == "scripted" and argument) or engine in (AUTO, "llamacpp", "mlx"):
         return None
-    if name not in ENGINES and name in plugged_engines():
+    if name not in ENGINES and name in discover_engine_plugins():
         return None
     return f"unknown engine {engine!a} (known: {AUTO}, llamacpp, mlx)"

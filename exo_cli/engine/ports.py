@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
     from exo_cli.engine.core.cards import ModelCard
     from exo_cli.engine.core.events import Record
-    from exo_cli.engine.core.models.weight_files import Runs
-    from exo_cli.engine.core.protocol.log_format import Closing, Header
+    from exo_cli.engine.core.models.weight_files import LayerRanges
+    from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader
     from exo_cli.engine.core.protocol.secret import Secret
-    from exo_cli.engine.runner.protocol import Assign, Order, Report
+    from exo_cli.engine.runner.protocol import Assign, Report, RunnerCommand
 
 Handler = Callable[[bytes], Awaitable[bytes]]
-Heard = tuple[str, bytes]
+TopicMessage = tuple[str, bytes]
 
 
 class Transport(Protocol):
@@ -31,7 +31,7 @@ class Transport(Protocol):
     address: str
 
     @property
-    def refused(self) -> dict[str, int]:
+    def rejection_counts(self) -> dict[str, int]:
         """Connections and messages rejected since startup, by reason. Counts are best effort."""
         ...
 
@@ -56,15 +56,15 @@ class Transport(Protocol):
         """Send a message to the subscribers of `topic` (`events` or `gossip`). Never blocks; may drop the message."""
         ...
 
-    def follow(self, address: str, topic: str) -> None:
+    def subscribe(self, address: str, topic: str) -> None:
         """Subscribe to a topic of the node at `address`, reconnecting indefinitely while that node is down."""
         ...
 
-    def unfollow(self, address: str, topic: str) -> None:
+    def unsubscribe(self, address: str, topic: str) -> None:
         """Unsubscribe from a topic of the node at `address`."""
         ...
 
-    async def hear(self) -> list[Heard]:
+    async def receive(self) -> list[TopicMessage]:
         """Wait for published messages and return all that are ready. Cancellation loses no messages."""
         ...
 
@@ -83,7 +83,7 @@ class Transport(Protocol):
 class EventLog(Protocol):
     """A node's ordered, single-writer event log, on disk or in memory."""
 
-    header: "Header"
+    header: "SegmentHeader"
     """The header of the newest segment, with the snapshot that its records apply to."""
 
     @property
@@ -118,7 +118,7 @@ class EventLog(Protocol):
         """Whether the newest segment is due for rotation."""
         ...
 
-    def rotate(self, header: "Header") -> None:
+    def rotate(self, header: "SegmentHeader") -> None:
         """Start a new segment from a snapshot taken at the last record. The oldest segments may be deleted.
 
         Raises:
@@ -126,11 +126,11 @@ class EventLog(Protocol):
         """
         ...
 
-    def restart(self, header: "Header") -> None:
+    def restart(self, header: "SegmentHeader") -> None:
         """Reset the log to a snapshot after joining or diverging. Existing segments move to `abandoned/`."""
         ...
 
-    def close(self, closing: "Closing | None" = None) -> None:
+    def close(self, closing: "SegmentFooter | None" = None) -> None:
         """Write the closing line (the final state hash), if any, and release the file and its lock."""
         ...
 
@@ -140,7 +140,7 @@ class RunnerHandle(Protocol):
 
     pid: int
 
-    async def send(self, order: "Order") -> None:
+    async def send(self, command: "RunnerCommand") -> None:
         """Send a command to the runner. Raises BrokenResourceError if the process has exited."""
         ...
 
@@ -181,11 +181,11 @@ class Store(Protocol):
         """Return the model's path if all files for `layers` (default: all layers) are present, else None."""
         ...
 
-    def layers(self, card: "ModelCard") -> "Runs | None":
+    def local_layers(self, card: "ModelCard") -> "LayerRanges | None":
         """Return the layers present for a partially downloaded model, or None if the model is complete."""
         ...
 
-    def here(self, card: "ModelCard", layers: range | None = None) -> tuple[int, int]:
+    def download_progress(self, card: "ModelCard", layers: range | None = None) -> tuple[int, int]:
         """Return (downloaded, total) bytes of the files for `layers`, or (0, 0) if not yet known."""
         ...
 

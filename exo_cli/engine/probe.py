@@ -23,13 +23,13 @@ import psutil
 from exo_cli import __version__
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.plugins import plugged_engines
+from exo_cli.engine.plugins import discover_engine_plugins
 from exo_cli.engine.system.files import atomic_write
-from exo_cli.engine.system.resources import cores, memory_bytes
+from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
-CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
-PROBE_SECONDS = 20.0
-_NOTHING_SAID = NodeOptions()
+PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
+PROBE_TIMEOUT_SECONDS = 20.0
+_DEFAULT_OPTIONS = NodeOptions()
 _DISTRIBUTIONS = (
     "mlx",
     "mlx-metal",
@@ -58,29 +58,29 @@ class Backends:
     fault: str | None = None
 
 
-def runs_family(family: str) -> bool:
+def supports_architecture(architecture: str) -> bool:
     """Return whether the installed mlx-lm implements an architecture, directly or by remapping it."""
     spec = find_spec("mlx_lm")
     if spec is None or not spec.submodule_search_locations:
         return True  # Unknown without mlx-lm.
     [folder, *_] = map(Path, spec.submodule_search_locations)
-    is_module = (folder / "models" / f"{family}.py").is_file()
-    return is_module or f'"{family}":' in (folder / "utils.py").read_text("utf-8")
+    is_module = (folder / "models" / f"{architecture}.py").is_file()
+    return is_module or f'"{architecture}":' in (folder / "utils.py").read_text("utf-8")
 
 
-def node_facts(
+def probe_node(
     name: str,
     addresses: Sequence[str] = (),
     *,
     log_dir: str | None = None,
     cache: Path | None = None,
     runner_pids: Iterable[int] = (),
-    options: NodeOptions = _NOTHING_SAID,
+    options: NodeOptions = _DEFAULT_OPTIONS,
 ) -> NodeFacts:
     """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'."""
-    capabilities, pids = backends(cache), tuple(runner_pids)
+    capabilities, pids = probe_backends(cache), tuple(runner_pids)
     total, available = memory_bytes()
-    model_bytes = available + sum(map(_held_bytes, pids))
+    model_bytes = available + sum(map(_private_rss_bytes, pids))
     if capabilities.working_set_bytes:
         available, model_bytes = (min(size, capabilities.working_set_bytes) for size in (available, model_bytes))
     if capabilities.names[:1] == ("mlx_cuda",):
@@ -96,18 +96,18 @@ def node_facts(
         bytes_per_second=capabilities.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
         backends=capabilities.names,
-        cores=cores(),
+        cores=usable_cpu_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
         engines=capabilities.engines,
         log_dir=log_dir,
-        trusts_code=options.trusts_code or None,
+        trusts_code=options.trust_remote_code or None,
         votes=None if options.votes else False,
         founds_strict=options.strict or None,
         widens=options.cpu_dtype == "float32" or None,
     )
 
 
-def threads_for(cores: int, runners_on_machine: int) -> int:
+def threads_per_runner(cores: int, runners_on_machine: int) -> int:
     """Return the number of matmul threads for each runner.
 
     One core is left free: on two busy cores, time to first token was 2 to 10 s with two OpenBLAS threads and 0.4 s with
@@ -127,23 +127,23 @@ def interface_addresses() -> tuple[str, ...]:
         if address.family in (socket.AF_INET, socket.AF_INET6)
     ]
     external = [address for address in addresses if not _is_loopback(address)]
-    return tuple(dict.fromkeys(sorted(external or addresses, key=_reach)))
+    return tuple(dict.fromkeys(sorted(external or addresses, key=_address_priority)))
 
 
 def gpu_memory_bytes(runner_pids: Sequence[int], program: str = "nvidia-smi") -> int | None:
     """Return the free memory of MLX's CUDA device plus what the given runners use, or None if unknown."""
     device = os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0].strip() or "0"
-    free = _smi(program, f"--id={device}", "--query-gpu=memory.free")
+    free = _query_nvidia_smi(program, f"--id={device}", "--query-gpu=memory.free")
     if not free or not free[0][0].isdecimal():
         return None  # Unified memory is not reported separately.
-    processes = _smi(program, f"--id={device}", "--query-compute-apps=pid,used_memory")
+    processes = _query_nvidia_smi(program, f"--id={device}", "--query-compute-apps=pid,used_memory")
     runner_sizes = [
         size for pid, size, *_ in processes if pid.isdecimal() and size.isdecimal() and int(pid) in runner_pids
     ]
     return (int(free[0][0]) + sum(map(int, runner_sizes))) << 20
 
 
-def _smi(program: str, *arguments: str) -> list[list[str]]:
+def _query_nvidia_smi(program: str, *arguments: str) -> list[list[str]]:
     """Run nvidia-smi and return its CSV rows (sizes in MiB), or no rows on failure."""
     try:
         process = subprocess.run(
@@ -158,7 +158,7 @@ def _smi(program: str, *arguments: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
 
 
-def _held_bytes(pid: int) -> int:
+def _private_rss_bytes(pid: int) -> int:
     """Return the resident memory that a process would free on exit, excluding shared pages."""
     try:
         memory = psutil.Process(pid).memory_info()
@@ -184,38 +184,38 @@ def free_disk_bytes(folder: Path) -> int:
     return shutil.disk_usage(existing).free
 
 
-def backends(cache: Path | None = None) -> Backends:
+def probe_backends(cache: Path | None = None) -> Backends:
     """Probe the available backends once per process, persisting a successful result in the `cache` directory."""
-    return _backends(cache, installed())
+    return _probe_backends_cached(cache, install_fingerprint())
 
 
 @lru_cache(maxsize=8)
-def _backends(cache: Path | None, installed: str) -> Backends:
+def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
     file = cache / "backends.json" if cache else None
-    if file and (cached := _remembered(file, installed)):
+    if file and (cached := _read_probe_cache(file, fingerprint)):
         return cached
-    result = _ask_child()
+    result = _run_probe_process()
     if file and not result.fault:
         with suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             temporary = file.with_name(f"{file.name}.{os.getpid()}")
             atomic_write(
-                file, json.dumps({"installed": installed, "found": asdict(result)}).encode(), temporary=temporary
+                file, json.dumps({"installed": fingerprint, "found": asdict(result)}).encode(), temporary=temporary
             )
     return result
 
 
-def installed() -> str:
+def install_fingerprint() -> str:
     """Return the probe cache key: platform, package versions, engine plugins and presence of an NVIDIA driver."""
     parts = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
             parts.append(f"{name}={version(name)}")
-    parts += [f"{name}={entry_point.value}" for name, entry_point in plugged_engines().items()]
+    parts += [f"{name}={entry_point.value}" for name, entry_point in discover_engine_plugins().items()]
     return " ".join(parts)
 
 
-def _remembered(file: Path, installed: str) -> Backends | None:
+def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
     try:
         match json.loads(file.read_bytes()):
             case {
@@ -223,41 +223,43 @@ def _remembered(file: Path, installed: str) -> Backends | None:
                 "found": {"names": list(names), "engines": list(engines)} as fields,
             }:
                 limit = fields.get("working_set_bytes")
-                cached = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _speed(fields))
-                return cached if cached_fingerprint == installed and (limit is None or isinstance(limit, int)) else None
+                cached = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(fields))
+                return (
+                    cached if cached_fingerprint == fingerprint and (limit is None or isinstance(limit, int)) else None
+                )
             case _:
                 return None
     except (OSError, ValueError):
         return None
 
 
-def _ask_child() -> Backends:
+def _run_probe_process() -> Backends:
     try:
         process = subprocess.run(
-            CHILD,
+            PROBE_COMMAND,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=PROBE_SECONDS,
+            timeout=PROBE_TIMEOUT_SECONDS,
             check=False,
             start_new_session=True,
         )
         result: object = json.loads(process.stdout) if process.returncode == 0 else None
     except subprocess.TimeoutExpired:
-        return Backends(fault=f"mlx probe timed out after {PROBE_SECONDS:.0f} s")
+        return Backends(fault=f"mlx probe timed out after {PROBE_TIMEOUT_SECONDS:.0f} s")
     except (OSError, ValueError) as error:
         return Backends(fault=f"mlx probe failed ({error})")
     match result:
         case {"backends": list(names), "engines": list(engines), "memory": dict(memory)}:
             limit = memory.get("working_set_bytes")
             limit = limit if isinstance(limit, int) else None
-            return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _speed(memory))
+            return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(memory))
         case _:
             lines = (process.stdout or process.stderr).decode(errors="replace").strip().splitlines()
             return Backends(fault=lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}")
 
 
-def _speed(told: Mapping[str, object]) -> float | None:
-    speed = told.get("bytes_per_second")
+def _parse_bandwidth(result: Mapping[str, object]) -> float | None:
+    speed = result.get("bytes_per_second")
     return float(speed) if isinstance(speed, int | float) and speed > 0 else None
 
 
@@ -265,13 +267,13 @@ def _is_loopback(address: str) -> bool:
     return address.startswith("127.") or address == "::1"
 
 
-_REACH: tuple[Callable[[str], bool], ...] = (
+_ADDRESS_CLASSES: tuple[Callable[[str], bool], ...] = (
     lambda address: ":" not in address and not address.startswith("169.254."),
     lambda address: ":" in address and not address.startswith("fe80:"),
     lambda address: ":" not in address,
 )
 
 
-def _reach(address: str) -> int:
+def _address_priority(address: str) -> int:
     """Return a sort key that puts routable addresses before link-local ones, and IPv4 before IPv6."""
-    return next((rank for rank, matches in enumerate(_REACH) if matches(address)), len(_REACH))
+    return next((rank for rank, matches in enumerate(_ADDRESS_CLASSES) if matches(address)), len(_ADDRESS_CLASSES))

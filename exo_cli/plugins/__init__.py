@@ -7,20 +7,20 @@ entry points, which shadow executables. Shell completion imports this module, so
 import os
 import sys
 
-from exo_cli.commands import TABLE
+from exo_cli.commands import COMMANDS
 
 TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
     from exo_cli.api import Host
 
-GROUP = "exo.commands.v1"
+ENTRY_POINT_GROUP = "exo.commands.v1"
 # Known exo-NAME executables that are not plugins.
-RESERVED = frozenset({"cli", "bench", "tools"})
-OURS = "exo-cli"
+RESERVED_NAMES = frozenset({"cli", "bench", "tools"})
+OWN_EXECUTABLE = "exo-cli"
 """Alternate name of the `exo` executable."""
 ENTRY_POINT, PROGRAM = "entry point", "program"
-RUNS = "runs"
-_FIELDS = 6
+ACTIVE = "runs"
+_CACHE_COLUMNS = 6
 
 
 class Plugin:
@@ -32,24 +32,24 @@ class Plugin:
         """Store the metadata. `target` is `module:attribute` or an executable's path."""
         self.name, self.source, self.target = name, source, target
         self.dist, self.version, self.summary = dist, version, summary
-        self.standing = RUNS
+        self.standing = ACTIVE
 
-    def row(self) -> tuple[str, ...]:
+    def to_cache_row(self) -> tuple[str, ...]:
         """Return the fields stored in the discovery cache."""
         return (self.name, self.source, self.target, self.dist, self.version, self.summary)
 
     def run(self, host: "Host", arguments: list[str]) -> int:
         """Run the plugin with the given arguments and return its exit code."""
-        from exo_cli.plugins.loader import run
+        from exo_cli.plugins.loader import run_plugin
 
-        return run(host, self, arguments)
+        return run_plugin(host, self, arguments)
 
     def __str__(self) -> str:
         """Identify the plugin in error messages."""
         return f"{self.name} ({self.dist} {self.version})" if self.dist else f"{self.name} ({self.target})"
 
 
-def offered(*, cached: bool = True) -> list[Plugin]:
+def discover_plugins(*, cached: bool = True) -> list[Plugin]:
     """Return all installed plugins. Of several with the same name, only the first is active.
 
     EXO_NO_PLUGINS disables all plugins, and EXO_PLUGINS is an allowlist. `cached=False` rescans the distributions,
@@ -57,59 +57,59 @@ def offered(*, cached: bool = True) -> list[Plugin]:
     """
     if os.environ.get("EXO_NO_PLUGINS"):
         return []
-    shadow_reasons = {row.name: "shadowed by the built-in command" for row in TABLE}
-    plugins = [*(entry_points() if cached else scan(sys.path)), *programs()]
+    shadow_reasons = {row.name: "shadowed by the built-in command" for row in COMMANDS}
+    plugins = [*(find_entry_points() if cached else scan_entry_points(sys.path)), *find_executable_plugins()]
     if allowlist := os.environ.get("EXO_PLUGINS"):
         plugins = [plugin for plugin in plugins if plugin.name in allowlist.split(",")]
     for plugin in plugins:
-        if not is_allowed(plugin.name):
-            plugin.standing = "reserved name" if plugin.name in RESERVED else "not a command's name"
+        if not is_valid_command_name(plugin.name):
+            plugin.standing = "reserved name" if plugin.name in RESERVED_NAMES else "not a command's name"
         else:
-            plugin.standing = shadow_reasons.get(plugin.name, RUNS)
+            plugin.standing = shadow_reasons.get(plugin.name, ACTIVE)
             shadow_reasons.setdefault(plugin.name, f"shadowed by {plugin.dist or plugin.target}")
     return plugins
 
 
-def is_allowed(name: str) -> bool:
+def is_valid_command_name(name: str) -> bool:
     """Return whether a name is lowercase alphanumeric ASCII, starts with a letter and is not reserved."""
-    return name.isascii() and name.isalnum() and name[0].isalpha() and name.islower() and name not in RESERVED
+    return name.isascii() and name.isalnum() and name[0].isalpha() and name.islower() and name not in RESERVED_NAMES
 
 
 # -- entry points -----------------------------------------------------------------------------------------------------
 
 
-def entry_points() -> list[Plugin]:
+def find_entry_points() -> list[Plugin]:
     """Return the entry-point plugins, cached until a directory on `sys.path` changes."""
-    key = _key(sys.path)
-    cache = _cache()
+    key = _cache_key(sys.path)
+    cache = _cache_path()
     try:
         with open(cache, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is too slow to import for completion
             cached_key, *rows = file.read().split("\n")
         if cached_key == key:
-            return [Plugin(*cells) for row in rows if len(cells := row.split("\t")) == _FIELDS]
+            return [Plugin(*cells) for row in rows if len(cells := row.split("\t")) == _CACHE_COLUMNS]
     except (OSError, ValueError):
         pass
-    plugins = scan(sys.path)
+    plugins = scan_entry_points(sys.path)
     temp_path = f"{cache}.{os.getpid()}"
     try:
         os.makedirs(os.path.dirname(cache), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
         with open(temp_path, "w", encoding="utf-8") as file:  # noqa: PTH123
-            file.write("\n".join([key, *("\t".join(plugin.row()) for plugin in plugins)]))
+            file.write("\n".join([key, *("\t".join(plugin.to_cache_row()) for plugin in plugins)]))
         os.replace(temp_path, cache)  # noqa: PTH105
     except OSError:
         pass
     return plugins
 
 
-def _cache() -> str:
+def _cache_path() -> str:
     from exo_cli.engine.system.paths import find_paths
 
     return f"{find_paths().cache}/plugins-{sys.version_info[0]}.{sys.version_info[1]}.tsv"
 
 
-def _key(folders: list[str]) -> str:
+def _cache_key(directories: list[str]) -> str:
     parts: list[str] = []
-    for directory in folders:
+    for directory in directories:
         try:
             parts.append(f"{directory}:{os.stat(directory or '.').st_mtime_ns}")  # noqa: PTH116
         except OSError:
@@ -117,27 +117,27 @@ def _key(folders: list[str]) -> str:
     return "\x1f".join(parts).replace("\n", " ")
 
 
-def scan(folders: list[str]) -> list[Plugin]:
+def scan_entry_points(directories: list[str]) -> list[Plugin]:
     """Read the plugin entry points of every distribution in the directories."""
     plugins: list[Plugin] = []
-    for directory in folders:
+    for directory in directories:
         try:
             names = sorted(os.listdir(directory or "."))  # noqa: PTH208
         except OSError:
             continue
         for name in names:
             if name.endswith((".dist-info", ".egg-info")):
-                plugins += _read(f"{directory or '.'}/{name}", folders)
+                plugins += _read_distribution(f"{directory or '.'}/{name}", directories)
     return plugins
 
 
-def _read(folder: str, modules: list[str]) -> list[Plugin]:
-    text = _text(f"{folder}/entry_points.txt")
-    if GROUP not in text:
+def _read_distribution(directory: str, import_paths: list[str]) -> list[Plugin]:
+    text = _read_text(f"{directory}/entry_points.txt")
+    if ENTRY_POINT_GROUP not in text:
         return []
-    dist, _, version = folder.rpartition("/")[2].rpartition(".")[0].partition("-")
+    dist, _, version = directory.rpartition("/")[2].rpartition(".")[0].partition("-")
     summary = ""
-    for line in (_text(f"{folder}/METADATA") or _text(f"{folder}/PKG-INFO")).split("\n"):
+    for line in (_read_text(f"{directory}/METADATA") or _read_text(f"{directory}/PKG-INFO")).split("\n"):
         if not line.strip():
             break
         if line.startswith("Summary:"):
@@ -146,28 +146,28 @@ def _read(folder: str, modules: list[str]) -> list[Plugin]:
     in_group = False
     for line in map(str.strip, text.split("\n")):
         if line.startswith("["):
-            in_group = line == f"[{GROUP}]"
+            in_group = line == f"[{ENTRY_POINT_GROUP}]"
         elif in_group and "=" in line:
             name, target = (part.strip() for part in line.split("=", 1))
             target = target.split(" ")[0]
-            description = _first_line(target.partition(":")[0], modules) or summary
+            description = _read_module_summary(target.partition(":")[0], import_paths) or summary
             cells = (name, ENTRY_POINT, target, dist.replace("_", "-"), version, description)
             plugins.append(Plugin(*(cell.replace("\t", " ") for cell in cells)))
     return plugins
 
 
-def _first_line(module: str, folders: list[str]) -> str:
+def _read_module_summary(module: str, directories: list[str]) -> str:
     """Read the first line of a module's docstring without importing it, so that each command has its own summary."""
     stem = module.replace(".", "/")
-    for directory in folders:
+    for directory in directories:
         for path in (f"{directory or '.'}/{stem}/__init__.py", f"{directory or '.'}/{stem}.py"):
-            opening, quotes, rest = _text(path)[:4000].partition('"""')
+            opening, quotes, rest = _read_text(path)[:4000].partition('"""')
             if quotes and not opening.strip():
                 return rest.partition('"""')[0].partition("\n")[0].strip().rstrip(".")
     return ""
 
 
-def _text(path: str) -> str:
+def _read_text(path: str) -> str:
     try:
         with open(path, encoding="utf-8", errors="replace") as file:  # noqa: PTH123
             return file.read()
@@ -178,10 +178,10 @@ def _text(path: str) -> str:
 # -- programs on PATH -------------------------------------------------------------------------------------------------
 
 
-def programs() -> list[Plugin]:
+def find_executable_plugins() -> list[Plugin]:
     """Return a plugin for each `exo-NAME` executable on PATH."""
     plugins: list[Plugin] = []
-    for directory in search_path():
+    for directory in trusted_path_dirs():
         try:
             names = sorted(os.listdir(directory))  # noqa: PTH208
         except OSError:
@@ -189,12 +189,12 @@ def programs() -> list[Plugin]:
         plugins += [
             Plugin(name[4:], PROGRAM, path, "", "", f"program {name} on PATH")
             for name in names
-            if name.startswith("exo-") and name != OURS and may_run(path := f"{directory}/{name}")
+            if name.startswith("exo-") and name != OWN_EXECUTABLE and is_executable(path := f"{directory}/{name}")
         ]
     return plugins
 
 
-def search_path() -> list[str]:
+def trusted_path_dirs() -> list[str]:
     """Return the PATH entries that are absolute and not world-writable."""
     directories: list[str] = []
     for directory in os.environ.get("PATH", "").split(os.pathsep):
@@ -206,6 +206,6 @@ def search_path() -> list[str]:
     return directories
 
 
-def may_run(path: str) -> bool:
+def is_executable(path: str) -> bool:
     """Return whether the path is an executable file."""
     return os.path.isfile(path) and os.access(path, os.X_OK)  # noqa: PTH113

@@ -8,11 +8,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-FOLDER = Path(__file__).parent
-SUFFIX = ".schema.json"
-ERROR = "Error"
+SCHEMA_DIR = Path(__file__).parent
+SCHEMA_SUFFIX = ".schema.json"
+ERROR_KIND = "Error"
 # The document kinds each command prints. `--fields` and `-o value=PATH` select from their fields.
-PRINTED = {
+KINDS_BY_COMMAND = {
     "apply": ("ChangeList",),
     "cluster init": ("Invitation",),
     "cluster invite": ("Invitation",),
@@ -60,26 +60,26 @@ PRINTED = {
 }
 
 
-def kinds() -> list[str]:
+def list_kinds() -> list[str]:
     """Return the names of all document kinds, including `Error`."""
-    return sorted(path.name.removesuffix(SUFFIX) for path in FOLDER.glob(f"*{SUFFIX}"))
+    return sorted(path.name.removesuffix(SCHEMA_SUFFIX) for path in SCHEMA_DIR.glob(f"*{SCHEMA_SUFFIX}"))
 
 
-def text_of(kind: str) -> str:
+def read_schema(kind: str) -> str:
     """Return the JSON Schema text for a document kind."""
-    return (FOLDER / f"{kind}{SUFFIX}").read_text(encoding="utf-8")
+    return (SCHEMA_DIR / f"{kind}{SCHEMA_SUFFIX}").read_text(encoding="utf-8")
 
 
-def fields_of(command: str) -> tuple[str, ...]:
+def get_command_fields(command: str) -> tuple[str, ...]:
     """Return the field names of the items a command prints, or `()` if any field is allowed."""
-    fields_per_kind = [fields_in(kind) for kind in PRINTED.get(command, ())]
+    fields_per_kind = [get_kind_fields(kind) for kind in KINDS_BY_COMMAND.get(command, ())]
     return tuple(dict.fromkeys(name for names in fields_per_kind for name in names)) if all(fields_per_kind) else ()
 
 
-def fields_in(kind: str) -> tuple[str, ...]:
+def get_kind_fields(kind: str) -> tuple[str, ...]:
     """Return the item field names of a document kind, or `()` if any field is allowed (e.g. plugin kinds)."""
-    if kind not in kinds():
+    if kind not in list_kinds():
         return ()
-    properties: dict[str, Any] = json.loads(text_of(kind))["properties"]
+    properties: dict[str, Any] = json.loads(read_schema(kind))["properties"]
     item: dict[str, Any] = properties["items"]["items"] if "items" in properties else properties["item"]
     return () if item.get("additionalProperties") else tuple(item["properties"])

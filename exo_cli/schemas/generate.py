@@ -7,7 +7,7 @@ from pydantic import BaseModel, TypeAdapter
 
 from exo_cli.engine.core import state
 from exo_cli.engine.core.events import Record
-from exo_cli.schemas import ERROR, SUFFIX
+from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX
 from exo_cli.schemas.models import (
     Awaited,
     Change,
@@ -19,13 +19,13 @@ from exo_cli.schemas.models import (
     FoundModel,
     Instance,
     Invitation,
+    JsonObject,
     KindOfPlan,
     LogLine,
     Model,
     ModelFit,
     Node,
     NodeModel,
-    Plain,
     Plugin,
     Reached,
     Reason,
@@ -38,69 +38,76 @@ from exo_cli.schemas.models import (
 )
 from exo_cli.schemas.replay import Alignment, Lanes, Parting, Replay, Rerun, Trial
 
-SINGLE = (
+ITEM_MODELS = (
     Alignment, Chat, Cluster, Instance, Invitation, Lanes, Model, Node, Parting, Replay, Rerun, Rotation, Runner,
     Status, Task, Trial, Version,
 )  # fmt: skip
-LISTED = (
+LIST_MODELS = (
     Awaited, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel, Plugin,
     Reached, Reason, Runner, Setting, Task,
 )  # fmt: skip
 # Kinds that are printed without an envelope.
-BARE: dict[str, tuple[TypeAdapter[Any], str]] = {
+UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {
     "Delta": (TypeAdapter(Delta), "A line of --watch -o jsonl."),
     "Record": (TypeAdapter(Record), "A line of exo events."),
     "State": (state.ADAPTER, "Output of exo state."),
 }
 
-KINDS = (*(model.__name__ for model in SINGLE), *(f"{model.__name__}List" for model in LISTED), ERROR, *BARE)
+KINDS = (
+    *(model.__name__ for model in ITEM_MODELS),
+    *(f"{model.__name__}List" for model in LIST_MODELS),
+    ERROR_KIND,
+    *UNWRAPPED_KINDS,
+)
 
 
-def texts() -> dict[str, str]:
+def render_schema_files() -> dict[str, str]:
     """Return the contents of every schema file, keyed by file name."""
     item_schemas, list_schemas = (
-        [_document(model, key) for model in models] for models, key in ((SINGLE, "item"), (LISTED, "items"))
+        [_build_document_schema(model, key) for model in models]
+        for models, key in ((ITEM_MODELS, "item"), (LIST_MODELS, "items"))
     )
-    error = _around(Failure, {"error": None}, "An error, printed as one line on stderr.")
+    error = _build_envelope_schema(Failure, {"error": None}, "An error, printed as one line on stderr.")
     unwrapped = [
-        _headed(description, cast("Plain", _tidy(adapter.json_schema()))) for adapter, description in BARE.values()
+        _add_schema_header(description, cast("JsonObject", _simplify_schema(adapter.json_schema())))
+        for adapter, description in UNWRAPPED_KINDS.values()
     ]
     documents = zip(KINDS, [*item_schemas, *list_schemas, error, *unwrapped], strict=True)
-    return {f"{kind}{SUFFIX}": json.dumps(schema, indent=1) + "\n" for kind, schema in documents}
+    return {f"{kind}{SCHEMA_SUFFIX}": json.dumps(schema, indent=1) + "\n" for kind, schema in documents}
 
 
-def _document(shape: type[BaseModel], key: str) -> Plain:
-    name = shape.__name__ + ("List" if key == "items" else "")
-    head: Plain = {"kind": {"const": name}, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
-    return _around(shape, {**head, key: None}, f"Output of -o json: {name}.")
+def _build_document_schema(model: type[BaseModel], key: str) -> JsonObject:
+    name = model.__name__ + ("List" if key == "items" else "")
+    head: JsonObject = {"kind": {"const": name}, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
+    return _build_envelope_schema(model, {**head, key: None}, f"Output of -o json: {name}.")
 
 
-def _around(shape: type[BaseModel], properties: Plain, description: str) -> Plain:
+def _build_envelope_schema(model: type[BaseModel], properties: JsonObject, description: str) -> JsonObject:
     """Build an object schema whose last property holds `model`, or an array of them if it is named `items`."""
-    inner = cast("Plain", _tidy(shape.model_json_schema()))
+    inner = cast("JsonObject", _simplify_schema(model.model_json_schema()))
     definitions = inner.pop("$defs", {})
     key = next(reversed(properties))
     properties = {**properties, key: {"type": "array", "items": inner} if key == "items" else inner}
-    envelope: Plain = {"type": "object", "properties": properties, "required": list(properties)}
-    return _headed(description, {**envelope, **({"$defs": definitions} if definitions else {})})
+    envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
+    return _add_schema_header(description, {**envelope, **({"$defs": definitions} if definitions else {})})
 
 
-def _headed(description: str, schema: Plain) -> Plain:
+def _add_schema_header(description: str, schema: JsonObject) -> JsonObject:
     head = {"$schema": "https://json-schema.org/draft/2020-12/schema", "description": ""}
     return head | schema | {"description": description}
 
 
-def _tidy(schema: object, *, names: bool = False) -> object:
+def _simplify_schema(schema: object, *, keys_are_names: bool = False) -> object:
     """Strip titles and defaults from a schema, and allow fields added by newer versions.
 
     `keys_are_names` means the keys at this level are field or definition names, not schema keywords.
     """
     if isinstance(schema, list):
-        return [_tidy(value) for value in cast("list[object]", schema)]
+        return [_simplify_schema(value) for value in cast("list[object]", schema)]
     if not isinstance(schema, dict):
         return schema
     return {
-        key: _tidy(value, names=key in {"properties", "$defs"} and not names)
-        for key, value in cast("Plain", schema).items()
-        if names or not (key in {"title", "default"} or (key == "additionalProperties" and value is False))
+        key: _simplify_schema(value, keys_are_names=key in {"properties", "$defs"} and not keys_are_names)
+        for key, value in cast("JsonObject", schema).items()
+        if keys_are_names or not (key in {"title", "default"} or (key == "additionalProperties" and value is False))
     }

@@ -75,8 +75,8 @@ class Version(BaseModel):
     platform: str
 
 
-Layers = tuple[int, int]
-Plain = dict[str, Any]
+LayerRange = tuple[int, int]
+JsonObject = dict[str, Any]
 
 
 class Node(BaseModel):
@@ -111,7 +111,7 @@ class Node(BaseModel):
     tried: dict[str, str] | None = None
     unmet: list[str] | None = None
     alone: str | None = None
-    beacon: Plain | None = None
+    beacon: JsonObject | None = None
     changed: str | None = None
     replicated: bool | None = None
 
@@ -127,7 +127,7 @@ class Runner(BaseModel):
     strategy: str | None
     rank: int | None
     world_size: int | None
-    layers: Layers | None
+    layers: LayerRange | None
     status: str | None
     since: str | None
     error: str | None
@@ -162,7 +162,7 @@ class Shard(BaseModel):
     """The part of a placement assigned to one node."""
 
     node_id: str
-    layers: Layers
+    layers: LayerRange
     memory_bytes: int
     precision: str | None
 
@@ -174,7 +174,7 @@ class Failure(BaseModel):
     exit: int
     message: str
     hints: list[str]
-    details: Plain
+    details: JsonObject
     causes: list[str] = Field(default=[], description="Underlying causes, included with --verbose.")
 
 
@@ -204,7 +204,7 @@ class Instance(BaseModel):
     memory: list[NodeFit] | None = None
     nearest: Nearest | None = None
     shards: list[Shard] | None = None
-    wish: Plain | None = None
+    wish: JsonObject | None = None
     fitting: list[str] | None = None
 
 
@@ -291,7 +291,7 @@ class Model(BaseModel):
 
     model: str
     status: str | None = None
-    layers: list[Layers] | None = None
+    layers: list[LayerRange] | None = None
     here_bytes: int | None = None
     total_bytes: int | None = None
     keeper: str | None = None
@@ -302,7 +302,7 @@ class Model(BaseModel):
     warning: str | None = None
     origin: str | None = Field(default=None, alias="from")
     context_tokens: int | None = None
-    sampling: Plain | None = None
+    sampling: JsonObject | None = None
     logit_bias: list[tuple[int, float]] | None = None
     system: str | None = None
     right: list[str] | None = None
@@ -326,7 +326,7 @@ class NodeModel(BaseModel):
     missing: list[str] | None
     instances: list[str] | None
     path: str | None
-    layers: list[Layers] | None = None
+    layers: list[LayerRange] | None = None
     warning: str | None = None
     progress: str | None = None
     error: str | None = None
@@ -407,7 +407,7 @@ class Delta(BaseModel):
 
     type: Literal["ADDED", "MODIFIED", "DELETED", "SYNCED", "RESYNC"]
     revision: int | None
-    object: Plain | None
+    object: JsonObject | None
 
 
 class Chat(BaseModel):
@@ -422,5 +422,5 @@ class Chat(BaseModel):
     seed: int | None
     stopped_by: str | None = None
     reasoning: str | None = None
-    calls: list[Plain] | None = None
-    logprobs: Plain | None = None
+    calls: list[JsonObject] | None = None
+    logprobs: JsonObject | None = None

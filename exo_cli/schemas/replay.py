@@ -5,7 +5,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from exo_cli.engine.core.state import State
-from exo_cli.schemas.models import Plain, Reason
+from exo_cli.schemas.models import JsonObject, Reason
 
 
 class Finding(BaseModel):
@@ -32,25 +32,25 @@ class Replay(BaseModel):
     torn_tail: Any
     state: State
     findings: list[Finding]
-    notes: Plain
-    compared: list[Plain] | None = None
-    story: Plain | None = None
+    notes: JsonObject
+    compared: list[JsonObject] | None = None
+    story: JsonObject | None = None
     why: list[Reason] | None = None
-    statistics: Plain | None = None
-    moments: list[Plain] | None = None
+    statistics: JsonObject | None = None
+    moments: list[JsonObject] | None = None
 
 
 class Alignment(BaseModel):
     """A comparison of several nodes' logs."""
 
-    logs: list[Plain]
+    logs: list[JsonObject]
     agreed_upto: int
-    first_difference: Plain | None
+    first_difference: JsonObject | None
     history: str
     findings: list[Finding]
     events: int
     state_hash: str
-    notes: Plain
+    notes: JsonObject
 
 
 class Lanes(BaseModel):
@@ -61,7 +61,7 @@ class Lanes(BaseModel):
     first_at: str | None
     last_at: str | None
     left_out: int
-    lanes: list[Plain]
+    lanes: list[JsonObject]
     findings: list[Finding]
 
 
@@ -80,7 +80,7 @@ class Parting(BaseModel):
     records: int
     parts_at: Any
     there: Any
-    at_end: list[Plain]
+    at_end: list[JsonObject]
     torn_tail: Any
 
 
@@ -92,5 +92,5 @@ class Rerun(BaseModel):
     version: str
     node_id: str
     inputs: int
-    difference: Plain | None
+    difference: JsonObject | None
     torn_tail: str | None

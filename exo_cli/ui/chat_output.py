@@ -6,7 +6,7 @@ from enum import StrEnum
 
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.ui import views
-from exo_cli.ui.console import PROSE, Console, visible, wants_color
+from exo_cli.ui.console import PROSE_CONTROLS, Console, sanitize, should_use_color
 
 
 class AnswerFormat(StrEnum):
@@ -31,38 +31,38 @@ class AnswerWriter:
         self.calls = list[Message]()
         self.logprobs = list[object]()
         self.about: Message = {}
-        self._is_thinking = self._is_in_line = False
+        self._in_reasoning = self._has_partial_line = False
 
     @property
-    def has_begun(self) -> bool:
+    def has_output(self) -> bool:
         """Whether any text, reasoning or tool call has been received."""
         return bool(self.text or self.reasoning or self.calls)
 
-    def chunk(self, piece: str, logprobs: list[object] | None = None) -> None:
+    def write_text(self, piece: str, logprobs: list[object] | None = None) -> None:
         """Write a text delta, with the logprobs (if requested) of the tokens that end in it."""
-        self._end_thoughts()
+        self._end_reasoning()
         self.text += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT:
             # Update before writing, because Ctrl-C may interrupt the write.
-            self._is_in_line = not piece.endswith("\n") if piece else self._is_in_line
+            self._has_partial_line = not piece.endswith("\n") if piece else self._has_partial_line
             self.console.text(piece)
         elif self.form is AnswerFormat.JSONL:
-            self._line({"role": "assistant", "content": piece}, {"finish_reason": None}, logprobs)
+            self._write_chunk({"role": "assistant", "content": piece}, {"finish_reason": None}, logprobs)
 
-    def think(self, piece: str, logprobs: list[object] | None = None) -> None:
+    def write_reasoning(self, piece: str, logprobs: list[object] | None = None) -> None:
         """Write a reasoning delta, with the logprobs (if requested) of the tokens that end in it."""
         self.reasoning += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT:
-            self._is_thinking = True
-            self._mutter(visible(piece, PROSE))
+            self._in_reasoning = True
+            self._write_dimmed(sanitize(piece, PROSE_CONTROLS))
         elif self.form is AnswerFormat.JSONL:
-            self._line({"role": "assistant", "reasoning_content": piece}, {"finish_reason": None}, logprobs)
+            self._write_chunk({"role": "assistant", "reasoning_content": piece}, {"finish_reason": None}, logprobs)
 
-    def call(self, event: Message) -> None:
+    def write_tool_call(self, event: Message) -> None:
         """Write a tool call. The text format prints it as one line of JSON."""
-        self._end_thoughts()
+        self._end_reasoning()
         arguments = event["arguments"]
         if self.form is AnswerFormat.TEXT:
             self._end_line()
@@ -70,12 +70,12 @@ class AnswerWriter:
         elif self.form is AnswerFormat.JSONL:
             function = {"name": event["name"], "arguments": arguments}
             call = {"index": len(self.calls), "id": event["id"], "type": "function", "function": function}
-            self._line({"role": "assistant", "tool_calls": [call]}, {"finish_reason": None})
+            self._write_chunk({"role": "assistant", "tool_calls": [call]}, {"finish_reason": None})
         self.calls.append({name: event[name] for name in ("id", "name", "arguments")})
 
     def end(self) -> None:
         """Terminate any partial output line. Call this on both success and failure."""
-        self._end_thoughts()
+        self._end_reasoning()
         if self.form is AnswerFormat.TEXT:
             self._end_line()
 
@@ -88,28 +88,34 @@ class AnswerWriter:
             self.console.document(views.item_document("Chat", None, {**item, **content}))
         elif self.form is AnswerFormat.JSONL:
             has_tool_calls = self.calls and item.get("finish_reason") == "stop"
-            self._line({}, {**item, "finish_reason": "tool_calls"} if has_tool_calls else item)
+            self._write_chunk({}, {**item, "finish_reason": "tool_calls"} if has_tool_calls else item)
 
     def _end_line(self) -> None:
-        if self._is_in_line:
+        if self._has_partial_line:
             self.console.text("\n")
-            self._is_in_line = False
+            self._has_partial_line = False
 
-    def _end_thoughts(self) -> None:
+    def _end_reasoning(self) -> None:
         """Terminate the reasoning output so that the response starts on a new line."""
-        if self._is_thinking:
-            self._is_thinking = False
-            self._mutter("" if self.reasoning.endswith("\n") else "\n")
+        if self._in_reasoning:
+            self._in_reasoning = False
+            self._write_dimmed("" if self.reasoning.endswith("\n") else "\n")
 
-    def _mutter(self, text: str) -> None:
+    def _write_dimmed(self, text: str) -> None:
         err = self.console.err
-        err.write(f"\x1b[2m{text}\x1b[0m" if text and wants_color(err, self.console.color, os.environ) else text)
+        err.write(f"\x1b[2m{text}\x1b[0m" if text and should_use_color(err, self.console.color, os.environ) else text)
         err.flush()
 
-    def _line(self, delta: Message, item: Message, logprobs: list[object] | None = None) -> None:
+    def _write_chunk(self, delta: Message, item: Message, logprobs: list[object] | None = None) -> None:
         choice: Message = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
         if logprobs:
             choice["logprobs"] = {"content": logprobs}
         identity: Message = {"id": self.about.get("task_id"), "model": self.about.get("model")}
         stats: Message = {key: item[key] for key in ("usage", "seed") if key in item}
         self.console.json_line({"object": "chat.completion.chunk", **identity, "choices": [choice], **stats})
+
+    # Aliases for the names released in 0.1.0.
+    has_begun = has_output
+    chunk = write_text
+    think = write_reasoning
+    call = write_tool_call

@@ -8,7 +8,7 @@ from exo_cli.engine.core.errors import UsageError
 from exo_cli.ui.console import Console
 
 
-def ask(console: Console, question: str, *, about: str, unasked: str) -> None:
+def require_confirmation(console: Console, question: str, *, subject: str, hint: str) -> None:
     """Prompt with `question` and return only if the user confirms.
 
     Without a terminal, `subject` completes "cannot confirm whether ..." and `hint` is the command that skips the
@@ -18,9 +18,9 @@ def ask(console: Console, question: str, *, about: str, unasked: str) -> None:
         UsageError: stdin is not a terminal.
         typer.Exit: the user declined.
     """
-    if not console.is_typed:
-        raise UsageError(f"stdin is not a terminal: cannot confirm whether {about}", unasked)
-    console.say(f"{question} [y/N]")
+    if not console.stdin_is_tty:
+        raise UsageError(f"stdin is not a terminal: cannot confirm whether {subject}", hint)
+    console.info(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
-        console.say("nothing was changed")
+        console.info("nothing was changed")
         raise typer.Exit(1)

@@ -16,17 +16,17 @@ from enum import StrEnum
 from typing import Any, TextIO
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
-from exo_cli.ui.table import Table, aligned
+from exo_cli.ui.table import Table, align_rows
 
 # Characters that a terminal interprets or hides: controls, bidirectional overrides, invisible marks, lone surrogates.
-_UNSAFE = re.compile(
+_UNSAFE_CHARS = re.compile(
     "[\x00-\x1f\x7f-\x9f\u00ad\u061c\u115f\u1160\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\u3164\ufeff\uffa0"
     "\ufff9-\ufffb\ud800-\udfff\U000e0000-\U000e0fff]"
 )
 SLOW_STDIN_SECONDS = 2.0
-CLEARED = "\x03"
+CANCELED_LINE = "\x03"
 """Sentinel for an input line that was canceled with Ctrl-C."""
-PROSE = "\n\t\u200c\u200d"
+PROSE_CONTROLS = "\n\t\u200c\u200d"
 
 
 class Format(StrEnum):
@@ -41,27 +41,27 @@ class Format(StrEnum):
     VALUE = "value"
 
 
-MACHINE = frozenset({Format.JSON, Format.JSONL, Format.VALUE})
+MACHINE_FORMATS = frozenset({Format.JSON, Format.JSONL, Format.VALUE})
 
 
-def visible(text: str, keep: str = "") -> str:
+def sanitize(text: str, keep: str = "") -> str:
     """Escape control and invisible characters (e.g. as `\\x1b`), except those in `keep`."""
-    return _UNSAFE.sub(lambda match: match[0] if match[0] in keep else _escape(match[0]), text)
+    return _UNSAFE_CHARS.sub(lambda match: match[0] if match[0] in keep else _escape_char(match[0]), text)
 
 
-def _escape(character: str) -> str:
+def _escape_char(character: str) -> str:
     return {"\n": "\\n", "\t": "\\t", "\r": "\\r"}.get(character) or character.encode(
         "unicode_escape", "surrogatepass"
     ).decode()
 
 
-def json_text(value: object, *, indent: int | None = None) -> str:
+def format_json(value: object, *, indent: int | None = None) -> str:
     """Serialize a value as JSON, keeping non-ASCII text but escaping the same characters as `sanitize`."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
-    return _UNSAFE.sub(lambda match: "\n" if match[0] == "\n" else json.dumps(match[0])[1:-1], text)
+    return _UNSAFE_CHARS.sub(lambda match: "\n" if match[0] == "\n" else json.dumps(match[0])[1:-1], text)
 
 
-def wants_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> bool:
+def should_use_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> bool:
     """Decide whether to use color. Precedence: `--color`, NO_COLOR, FORCE_COLOR or CLICOLOR_FORCE, TTY detection."""
     if when != "auto":
         return when == "always"
@@ -93,7 +93,7 @@ class Console:
     @property
     def columns(self) -> int | None:
         """The terminal width, or None if stdout is not a terminal."""
-        return self._width() if self.on_terminal else None
+        return self._terminal_width() if self.on_terminal else None
 
     # -- stdout -------------------------------------------------------------------------------------------------------
 
@@ -105,24 +105,24 @@ class Console:
     def text(self, piece: str) -> None:
         """Write streamed text to stdout and flush. The text is sanitized only on a terminal."""
         self._clear_progress()
-        self.out.write(visible(piece, PROSE) if self.on_terminal else piece)
+        self.out.write(sanitize(piece, PROSE_CONTROLS) if self.on_terminal else piece)
         self.out.flush()
 
     def json_line(self, value: object) -> None:
         """Print a value as one line of JSON."""
-        self.data(json_text(value))
+        self.data(format_json(value))
 
     def document(self, value: object) -> None:
         """Print a JSON document, indented on a terminal and on one line otherwise."""
-        self.data(json_text(value, indent=2 if self.on_terminal else None))
+        self.data(format_json(value, indent=2 if self.on_terminal else None))
 
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
         """Print an aligned table. On a terminal, use its display labels and, unless `plain`, truncate it to fit."""
-        rows = [tuple(visible(cell) for cell in row) for row in table.rows]
+        rows = [tuple(sanitize(cell) for cell in row) for row in table.rows]
         if headers:
             rows.insert(0, table.labels if table.labels and self.on_terminal else table.headers)
-        lines = aligned(rows, table.elastic, None if plain else self.columns)
-        bold = headers and not plain and wants_color(self.out, self.color, os.environ)
+        lines = align_rows(rows, table.elastic, None if plain else self.columns)
+        bold = headers and not plain and should_use_color(self.out, self.color, os.environ)
         for index, line in enumerate(lines):
             self.data(f"\x1b[1m{line}\x1b[0m" if bold and index == 0 else line)
 
@@ -134,11 +134,11 @@ class Console:
     # -- stdin --------------------------------------------------------------------------------------------------------
 
     @property
-    def is_typed(self) -> bool:
+    def stdin_is_tty(self) -> bool:
         """Whether stdin is an open terminal."""
         return sys.stdin is not None and not sys.stdin.closed and sys.stdin.isatty()
 
-    def piped(self, most_bytes: int, *, beside_argument: bool) -> bytes | None:
+    def read_stdin(self, most_bytes: int, *, beside_argument: bool) -> bytes | None:
         """Read up to `most_bytes` from stdin, or return None if it is closed or a terminal.
 
         Set `beside_argument` if an argument already supplies input. Then only a pipe or regular file is read, because
@@ -153,13 +153,13 @@ class Console:
         if beside_argument and not (stat.S_ISFIFO(mode) or stat.S_ISREG(mode)):
             return None
         if not stat.S_ISREG(mode) and not select.select([sys.stdin], [], [], SLOW_STDIN_SECONDS)[0]:
-            self.say("waiting for input on stdin (use --no-stdin to skip)")
+            self.info("waiting for input on stdin (use --no-stdin to skip)")
         try:
             return sys.stdin.buffer.read(most_bytes)
         except OSError as error:
             raise BadDataError(f"cannot read stdin: {error.strerror}", "ls -lL /dev/stdin") from None
 
-    def typed(self) -> Iterator[str]:
+    def read_lines(self) -> Iterator[str]:
         """Yield interactive input lines until Ctrl-D.
 
         Ctrl-C yields `CANCELED_LINE`; a second Ctrl-C within one second raises KeyboardInterrupt.
@@ -174,30 +174,30 @@ class Console:
                     self.err.flush()
                 yield input("> " if self.on_terminal else "")
             except EOFError:
-                self.say("")
+                self.info("")
                 return
             except KeyboardInterrupt:
-                self.say("")
+                self.info("")
                 if time.monotonic() - last_interrupt < 1:
                     raise
                 last_interrupt = time.monotonic()
-                yield CLEARED
+                yield CANCELED_LINE
 
     # -- stderr -------------------------------------------------------------------------------------------------------
 
-    def say(self, line: str) -> None:
+    def info(self, line: str) -> None:
         """Print a sanitized message to stderr."""
         self._clear_progress()
-        print(visible(line), file=self.err, flush=True)
+        print(sanitize(line), file=self.err, flush=True)
 
     def progress(self, line: str) -> None:
         """Show progress on stderr: updated in place on a terminal, otherwise one line per change."""
-        line = visible(line)
+        line = sanitize(line)
         if line == self._progress:
             return
-        if self.redraws:
+        if self.can_redraw:
             self._clear_progress()
-            self.err.write(line[: self._width() - 1])
+            self.err.write(line[: self._terminal_width() - 1])
             self.err.flush()
             self._progress = line
         else:
@@ -212,42 +212,49 @@ class Console:
     def error(self, error: ExoError, *, machine: bool = False) -> None:
         """Print an error and its hints to stderr, as one line of JSON if `machine` is set."""
         self._clear_progress()
-        causes = causes_of(error) if self.verbose else []
+        causes = format_causes(error) if self.verbose else []
         if machine:
-            payload = described(error) | ({"causes": causes} if causes else {})
-            print(json_text({"error": payload}), file=self.err, flush=True)
+            payload = error_to_dict(error) | ({"causes": causes} if causes else {})
+            print(format_json({"error": payload}), file=self.err, flush=True)
             return
         summary, *details = error.message.split("\n")
         lines = [
-            f"{self._paint('error:', 31)} {visible(summary)}",
-            *(f"  {visible(line.removeprefix('  '))}" for line in details),
+            f"{self._colorize('error:', 31)} {sanitize(summary)}",
+            *(f"  {sanitize(line.removeprefix('  '))}" for line in details),
         ]
-        lines += [f"{self._paint('caused by:', 31)} {visible(cause)}" for cause in causes]
-        lines += [f"{self._paint('hint:', 36)} {visible(hint)}" for hint in error.hints[:2]]
+        lines += [f"{self._colorize('caused by:', 31)} {sanitize(cause)}" for cause in causes]
+        lines += [f"{self._colorize('hint:', 36)} {sanitize(hint)}" for hint in error.hints[:2]]
         print("\n".join(lines), file=self.err, flush=True)
 
-    def _paint(self, word: str, color: int) -> str:
-        return f"\x1b[{color}m{word}\x1b[0m" if wants_color(self.err, self.color, os.environ) else word
+    def _colorize(self, word: str, color: int) -> str:
+        return f"\x1b[{color}m{word}\x1b[0m" if should_use_color(self.err, self.color, os.environ) else word
 
     @property
-    def redraws(self) -> bool:
+    def can_redraw(self) -> bool:
         """Whether stderr is a terminal that can update a line in place."""
         return self.err.isatty() and os.environ.get("TERM") != "dumb"
 
     def _clear_progress(self) -> None:
-        if self._progress and self.redraws:
+        if self._progress and self.can_redraw:
             self.err.write("\r\x1b[K")
             self.err.flush()
             self._progress = ""
 
-    def _width(self) -> int:
+    def _terminal_width(self) -> int:
         try:
             return os.get_terminal_size(self.out.fileno() if self.out.isatty() else self.err.fileno()).columns or 80
         except (OSError, ValueError):
             return 80
 
+    # Aliases for the names released in 0.1.0.
+    is_typed = stdin_is_tty
+    piped = read_stdin
+    typed = read_lines
+    say = info
+    redraws = can_redraw
 
-def described(error: ExoError) -> dict[str, Any]:
+
+def error_to_dict(error: ExoError) -> dict[str, Any]:
     """Convert an error to its JSON representation."""
     return {
         "code": error.code,
@@ -258,7 +265,7 @@ def described(error: ExoError) -> dict[str, Any]:
     }
 
 
-def causes_of(error: BaseException) -> list[str]:
+def format_causes(error: BaseException) -> list[str]:
     """Format the exception chain, direct cause first, including context suppressed by `from None`."""
     causes: list[str] = []
     cause = error.__cause__ or error.__context__

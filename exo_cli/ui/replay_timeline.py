@@ -11,30 +11,30 @@ from itertools import pairwise
 from string import Template
 from typing import Final, NamedTuple, cast
 
-from exo_cli.engine.core.invariants.findings import over_at
-from exo_cli.ui.console import visible
-from exo_cli.ui.replay import advice_lines, finding_line
-from exo_cli.ui.table import fitted
+from exo_cli.engine.core.invariants.findings import get_exclusive_end
+from exo_cli.ui.console import sanitize
+from exo_cli.ui.replay import format_finding, format_remedy
+from exo_cli.ui.table import fit_to_width
 from exo_cli.ui.views import Item
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class SpanSegment:
     """The records [begin, end) of a status span, with the kinds of finding that apply throughout."""
 
     span: Item
     begin: int
     end: int
-    stale: tuple[str, ...]
+    finding_kinds: tuple[str, ...]
 
 
-def stretches(lanes: Item, lane: Item) -> Iterator[Stretch]:
+def split_lane(lanes: Item, lane: Item) -> Iterator[SpanSegment]:
     """Clip a lane's spans to the timeline's range and split them wherever a finding starts or ends."""
     first, range_end = lanes["first_index"], lanes["last_index"] + 1
     for span in lane["spans"]:
         begin = max(span["from_index"], first)
         end = range_end if span["to_index"] is None else min(span["to_index"], range_end)
-        finding_ranges = [(finding["kind"], *_held(finding)) for finding in span["findings"]]
+        finding_ranges = [(finding["kind"], *_finding_range(finding)) for finding in span["findings"]]
         cuts = {
             begin,
             end,
@@ -45,61 +45,61 @@ def stretches(lanes: Item, lane: Item) -> Iterator[Stretch]:
             kinds = (
                 kind for kind, since, until in finding_ranges if since <= left and (until is None or right <= until)
             )
-            yield Stretch(span, left, right, tuple(dict.fromkeys(kinds)))
+            yield SpanSegment(span, left, right, tuple(dict.fromkeys(kinds)))
 
 
-def drawn_findings(lanes: Item, findings: Sequence[Item]) -> list[Item]:
+def select_visible_findings(lanes: Item, findings: Sequence[Item]) -> list[Item]:
     """Return the findings that overlap the timeline's record range."""
     first, last = lanes["first_index"], lanes["last_index"]
-    finding_ranges = [(finding, *_held(finding)) for finding in findings]
+    finding_ranges = [(finding, *_finding_range(finding)) for finding in findings]
     return [finding for finding, since, until in finding_ranges if since <= last and (until is None or until > first)]
 
 
-def _held(finding: Item) -> tuple[int, int | None]:
+def _finding_range(finding: Item) -> tuple[int, int | None]:
     """Return a finding's half-open record range. The end is None if the finding is unresolved."""
     since = finding["since_index"]
-    return since, over_at(since, finding["until_index"])
+    return since, get_exclusive_end(since, finding["until_index"])
 
 
 # Identifies files that `--html` may overwrite, including those from earlier releases. Do not change it.
-MARK: Final = b"<!doctype html><!-- a page of exo replay -->"
+PAGE_MARKER: Final = b"<!doctype html><!-- a page of exo replay -->"
 
 
-def page(name: str, lanes: Item, findings: Sequence[Item]) -> str:
+def render_html_timeline(name: str, lanes: Item, findings: Sequence[Item]) -> str:
     """Render the timeline as a self-contained ASCII HTML page titled `name`.
 
     Log content is embedded only as JSON data. The Content Security Policy blocks network requests and allows only the
     page's own script and style, by hash, so injected markup could not run.
     """
-    style, script = _part("replay.css"), _part("replay.js")
+    style, script = _read_asset("replay.css"), _read_asset("replay.js")
     policy = (
-        f"default-src 'none'; script-src '{_hash(script)}'; style-src '{_hash(style)}'; base-uri 'none'; "
+        f"default-src 'none'; script-src '{_csp_hash(script)}'; style-src '{_csp_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
     )
-    title = html.escape(visible(name)).encode("ascii", "xmlcharrefreplace").decode()
-    payload = _json(_harmless(_data(lanes, findings)))
-    return Template(_part("replay.html")).substitute(
+    title = html.escape(sanitize(name)).encode("ascii", "xmlcharrefreplace").decode()
+    payload = _format_embedded_json(_sanitize_strings(_build_page_data(lanes, findings)))
+    return Template(_read_asset("replay.html")).substitute(
         policy=policy, title=title, style=style, script=script, data=payload
     )
 
 
-def _part(name: str) -> str:
+def _read_asset(name: str) -> str:
     return (files("exo_cli") / "pages" / name).read_text(encoding="ascii")
 
 
-def _hash(text: str) -> str:
+def _csp_hash(text: str) -> str:
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
 
 
-def _data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]:
-    in_range = drawn_findings(lanes, findings)
+def _build_page_data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]:
+    in_range = select_visible_findings(lanes, findings)
     finding_keys = ("kind", "id", "since_index", "until_index", "why", "remedy", "look")
     return {
         **{key: lanes[key] for key in ("first_index", "last_index", "first_at", "last_at", "left_out")},
         "lanes": [
             {
                 **{key: lane[key] for key in ("sort", "id", "of", "refused")},
-                "stretches": [_stretch(entry) for entry in stretches(lanes, lane)],
+                "stretches": [_segment_to_dict(entry) for entry in split_lane(lanes, lane)],
             }
             for lane in lanes["lanes"]
         ],
@@ -108,34 +108,34 @@ def _data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]:
     }
 
 
-def _stretch(stretch: Stretch) -> dict[str, object]:
-    span = {key: stretch.span[key] for key in ("status", "from_index", "to_index", "from_at", "to_at", "row", "error")}
-    return {"begin": stretch.begin, "end": stretch.end, "stale": stretch.stale, **span}
+def _segment_to_dict(segment: SpanSegment) -> dict[str, object]:
+    span = {key: segment.span[key] for key in ("status", "from_index", "to_index", "from_at", "to_at", "row", "error")}
+    return {"begin": segment.begin, "end": segment.end, "stale": segment.finding_kinds, **span}
 
 
-def _harmless(value: object) -> object:
+def _sanitize_strings(value: object) -> object:
     """Recursively escape control, bidirectional and invisible characters in a JSON value."""
     if isinstance(value, str):
-        return visible(value)
+        return sanitize(value)
     if isinstance(value, dict):
-        return {key: _harmless(child) for key, child in cast("dict[str, object]", value).items()}
+        return {key: _sanitize_strings(child) for key, child in cast("dict[str, object]", value).items()}
     if isinstance(value, list | tuple):
-        return [_harmless(child) for child in cast("Sequence[object]", value)]
+        return [_sanitize_strings(child) for child in cast("Sequence[object]", value)]
     return value
 
 
-def _json(value: object) -> str:
+def _format_embedded_json(value: object) -> str:
     """Serialize as ASCII JSON (escaping U+2028 and U+2029) that cannot open or close an HTML element."""
     text = json.dumps(value, ensure_ascii=True, separators=(",", ":"))
     return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
 
 
 PIPE_COLUMNS = 100
-STALE, REFUSED = "!", "o"
-_LEAST_COLUMNS, _GAP = 10, "  "
+STALE, REJECTED = "!", "o"
+_MIN_COLUMNS, _GAP = 10, "  "
 
 
-class Ink(NamedTuple):
+class Glyph(NamedTuple):
     """The letter and ANSI color code that represent a status."""
 
     letter: str
@@ -143,71 +143,71 @@ class Ink(NamedTuple):
 
 
 # In runner lifecycle order, which is also the legend order.
-INKS: Final[Mapping[str, Ink]] = {
-    "Present": Ink("=", "90"),
-    "Placed": Ink("-", "34"),
-    "Idle": Ink("i", "37"),
-    "Connecting": Ink("c", "36"),
-    "Connected": Ink("C", "36"),
-    "Loading": Ink("l", "33"),
-    "Loaded": Ink("L", "33"),
-    "WarmingUp": Ink("w", "35"),
-    "Ready": Ink("r", "32"),
-    "Running": Ink("R", "1;32"),
-    "ShuttingDown": Ink("s", "90"),
-    "Failed": Ink("F", "1;31"),
+STATUS_GLYPHS: Final[Mapping[str, Glyph]] = {
+    "Present": Glyph("=", "90"),
+    "Placed": Glyph("-", "34"),
+    "Idle": Glyph("i", "37"),
+    "Connecting": Glyph("c", "36"),
+    "Connected": Glyph("C", "36"),
+    "Loading": Glyph("l", "33"),
+    "Loaded": Glyph("L", "33"),
+    "WarmingUp": Glyph("w", "35"),
+    "Ready": Glyph("r", "32"),
+    "Running": Glyph("R", "1;32"),
+    "ShuttingDown": Glyph("s", "90"),
+    "Failed": Glyph("F", "1;31"),
 }
-_OTHER, _STALE_INK, _REFUSED_INK = Ink("?", "0"), Ink(STALE, "7;31"), Ink(REFUSED, "1;33")
+_OTHER_GLYPH, _STALE_GLYPH, _REJECTED_GLYPH = Glyph("?", "0"), Glyph(STALE, "7;31"), Glyph(REJECTED, "1;33")
 
 
-def timeline(lanes: Item, findings: Sequence[Item], *, width: int, color: bool) -> Iterator[str]:
+def render_text_timeline(lanes: Item, findings: Sequence[Item], *, width: int, color: bool) -> Iterator[str]:
     """Yield the terminal timeline: one row per lane, the axis, the legend, findings and omissions."""
-    names = [_name(lane) for lane in lanes["lanes"]]
+    names = [_format_lane_label(lane) for lane in lanes["lanes"]]
     label_width = min(max((len(label) for label in names), default=0), max(8, width // 3))
-    columns = max(_LEAST_COLUMNS, width - label_width - len(_GAP))
-    rows = [_row(lanes, lane, columns) for lane in lanes["lanes"]]
+    columns = max(_MIN_COLUMNS, width - label_width - len(_GAP))
+    rows = [_rasterize_lane(lanes, lane, columns) for lane in lanes["lanes"]]
     for name, row in zip(names, rows, strict=True):
-        yield (fitted(name, label_width) + _GAP + _painted(row, color=color)).rstrip()
-    for line in _axis(lanes, columns):
+        yield (fit_to_width(name, label_width) + _GAP + _render_glyphs(row, color=color)).rstrip()
+    for line in _render_axis(lanes, columns):
         yield f"{' ' * label_width}{_GAP}{line}"
     if rows:
         yield ""
-        yield from _legend(rows, width, color=color)
-    yield from _told(lanes, findings)
+        yield from _render_legend(rows, width, color=color)
+    yield from _render_footer(lanes, findings)
 
 
-def _name(lane: Item) -> str:
+def _format_lane_label(lane: Item) -> str:
     indent = "  " if lane["sort"] == "runner" and lane["of"] else ""
     prefix = "node " if lane["sort"] == "node" else ""
-    return indent + prefix + visible(str(lane["id"]))
+    return indent + prefix + sanitize(str(lane["id"]))
 
 
-def _row(lanes: Item, lane: Item, columns: int) -> list[Ink | None]:
+def _rasterize_lane(lanes: Item, lane: Item, columns: int) -> list[Glyph | None]:
     """Choose each column's glyph: findings and failures first, otherwise the status that covers most of it."""
     first, records = lanes["first_index"], lanes["last_index"] - lanes["first_index"] + 1
     best_priority: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
-    row: list[Ink | None] = [None] * columns
-    for segment in stretches(lanes, lane):
+    row: list[Glyph | None] = [None] * columns
+    for segment in split_lane(lanes, lane):
         left, right = ((edge - first) * columns / records for edge in (segment.begin, segment.end))
         status = segment.span["status"]
         for column in range(int(left), min(columns, int(right) + (right > int(right)))):
             coverage = min(right, column + 1) - max(left, column)
-            priority = (bool(segment.stale), status == "Failed", coverage)
+            priority = (bool(segment.finding_kinds), status == "Failed", coverage)
             if priority > best_priority[column]:
                 best_priority[column] = priority
                 # Alternate with the status letter so that the stale status remains readable.
-                glyph = INKS.get(status, _OTHER)
-                row[column] = _STALE_INK if segment.stale and (column - int(left)) % 2 == 0 else glyph
+                glyph = STATUS_GLYPHS.get(status, _OTHER_GLYPH)
+                row[column] = _STALE_GLYPH if segment.finding_kinds and (column - int(left)) % 2 == 0 else glyph
     for rejection in lane["refused"]:
-        row[min(columns - 1, max(0, int((rejection["index"] - first) * columns / records)))] = _REFUSED_INK
+        row[min(columns - 1, max(0, int((rejection["index"] - first) * columns / records)))] = _REJECTED_GLYPH
     return row
 
 
-def _painted(row: Sequence[Ink | None], *, color: bool) -> str:
+def _render_glyphs(row: Sequence[Glyph | None], *, color: bool) -> str:
     if not color:
         return "".join(glyph.letter if glyph else " " for glyph in row)
     pieces: list[str] = []
-    current: Ink | None = None
+    current: Glyph | None = None
     for glyph in row:
         if glyph != current:
             pieces.append(("\x1b[0m" if current else "") + (f"\x1b[{glyph.color}m" if glyph else ""))
@@ -216,17 +216,22 @@ def _painted(row: Sequence[Ink | None], *, color: bool) -> str:
     return "".join(pieces) + ("\x1b[0m" if current else "")
 
 
-def _axis(lanes: Item, columns: int) -> Iterator[str]:
+def _render_axis(lanes: Item, columns: int) -> Iterator[str]:
     yield "|" + "-" * (columns - 2) + "|"
     for begin, end in (("first_index", "last_index"), ("first_at", "last_at")):
-        left, right = (visible(str(lanes[name])) if lanes[name] is not None else "" for name in (begin, end))
+        left, right = (sanitize(str(lanes[name])) if lanes[name] is not None else "" for name in (begin, end))
         if left or right:
             yield f"{left}{right:>{max(len(right) + 1, columns - len(left))}}"
 
 
-def _legend(rows: Sequence[Sequence[Ink | None]], width: int, *, color: bool) -> Iterator[str]:
+def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color: bool) -> Iterator[str]:
     used = {glyph for row in rows for glyph in row if glyph is not None}
-    entries = [*INKS.items(), ("other", _OTHER), ("stale", _STALE_INK), ("report rejected", _REFUSED_INK)]
+    entries = [
+        *STATUS_GLYPHS.items(),
+        ("other", _OTHER_GLYPH),
+        ("stale", _STALE_GLYPH),
+        ("report rejected", _REJECTED_GLYPH),
+    ]
     line, line_width = "", 0
     for name, glyph in entries:
         if glyph not in used:
@@ -235,19 +240,19 @@ def _legend(rows: Sequence[Sequence[Ink | None]], width: int, *, color: bool) ->
         if line_width and line_width + len(_GAP) + entry_width > width:
             yield line
             line, line_width = "", 0
-        line += (_GAP if line_width else "") + f"{_painted([glyph], color=color)} {name}"
+        line += (_GAP if line_width else "") + f"{_render_glyphs([glyph], color=color)} {name}"
         line_width += entry_width + (len(_GAP) if line_width else 0)
     yield line
 
 
-def _told(lanes: Item, findings: Sequence[Item]) -> Iterator[str]:
-    in_range = drawn_findings(lanes, findings)
+def _render_footer(lanes: Item, findings: Sequence[Item]) -> Iterator[str]:
+    in_range = select_visible_findings(lanes, findings)
     if in_range:
         yield f"\nfindings: {len(in_range)}"
     for finding in in_range:
         until = "" if finding["until_index"] is None else f", until {finding['until_index']}"
-        yield finding_line(finding) + until
-        yield from (visible(f"  {line}") for line in advice_lines(finding))
+        yield format_finding(finding) + until
+        yield from (sanitize(f"  {line}") for line in format_remedy(finding))
     if out_of_range := len(findings) - len(in_range):
         yield f"\nfindings outside this range: {out_of_range}"
     if lanes["left_out"]:

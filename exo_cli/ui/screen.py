@@ -14,12 +14,12 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Final
 
-_HEEDED: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
-_LOOK_SECONDS: Final = 0.2  # SIGWINCH would be faster, but could interrupt any code
-_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
+_HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
+_RESIZE_POLL_SECONDS: Final = 0.2  # SIGWINCH would be faster, but could interrupt any code
+_ENTER_ALT_SCREEN, _LEAVE_ALT_SCREEN = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
 # Special keys arrive as ECMA-48 control sequences or application-mode sequences.
-_SEQUENCE: Final = re.compile(r"\x1b(\[[0-9;]*[@-~]|O[A-Z])")
-_KEYS: Final = {
+_KEY_SEQUENCE: Final = re.compile(r"\x1b(\[[0-9;]*[@-~]|O[A-Z])")
+_KEY_NAMES: Final = {
     "\x1b[A": "up", "\x1b[B": "down", "\x1b[C": "right", "\x1b[D": "left",
     "\x1bOA": "up", "\x1bOB": "down", "\x1bOC": "right", "\x1bOD": "left",
     "\x1b[5~": "page up", "\x1b[6~": "page down",
@@ -36,50 +36,50 @@ class Screen:
 
     def __init__(self) -> None:
         """Initialize without changing the terminal."""
-        self._fd, self._before, self._pressed = sys.stdin.fileno(), list[Any](), ""
-        self._drawn: Sequence[str] = ("",)
+        self._fd, self._saved_termios, self._input_buffer = sys.stdin.fileno(), list[Any](), ""
+        self._last_frame: Sequence[str] = ("",)
         self._size = 0, 0
-        self._handlers: dict[int, Any] = {}
+        self._saved_handlers: dict[int, Any] = {}
 
     @staticmethod
-    def is_there() -> bool:
+    def is_supported() -> bool:
         """Return whether stdin and stdout are terminals that support full-screen mode."""
         return sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
 
     def __enter__(self) -> "Screen":
         """Save the terminal settings, install signal handlers and enter the alternate screen."""
-        self._before = termios.tcgetattr(self._fd)
-        for signum in _HEEDED:
-            self._handlers[signum] = signal.signal(signum, self._heed)
-        self._take()
+        self._saved_termios = termios.tcgetattr(self._fd)
+        for signum in _HANDLED_SIGNALS:
+            self._saved_handlers[signum] = signal.signal(signum, self._on_signal)
+        self._enter_fullscreen()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Restore the signal handlers and the terminal."""
-        for signum, handler in self._handlers.items():
+        for signum, handler in self._saved_handlers.items():
             signal.signal(signum, handler)
-        self._give_back()
+        self._restore_terminal()
 
-    def _take(self) -> None:
+    def _enter_fullscreen(self) -> None:
         tty.setcbreak(self._fd)
-        self._write(_ENTER)
+        self._write(_ENTER_ALT_SCREEN)
 
-    def _give_back(self) -> None:
+    def _restore_terminal(self) -> None:
         # The terminal may have disconnected.
         with suppress(OSError, termios.error):
-            self._write(_LEAVE)
-            termios.tcsetattr(self._fd, termios.TCSADRAIN, self._before)
+            self._write(_LEAVE_ALT_SCREEN)
+            termios.tcsetattr(self._fd, termios.TCSADRAIN, self._saved_termios)
 
-    def _heed(self, number: int, _frame: object) -> None:
+    def _on_signal(self, signum: int, _frame: object) -> None:
         """Restore the terminal and run the signal's default action. Redraw if the process resumes."""
-        self._give_back()
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
-        signal.signal(number, self._heed)
-        self._take()
-        self.draw(self._drawn)
+        self._restore_terminal()
+        signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)
+        signal.signal(signum, self._on_signal)
+        self._enter_fullscreen()
+        self.draw(self._last_frame)
 
     def measure(self) -> tuple[int, int]:
         """Return the current (columns, lines) and record them for resize detection."""
@@ -90,37 +90,40 @@ class Screen:
 
     def draw(self, lines: Sequence[str]) -> None:
         """Replace the screen contents with `lines`, which must fit and be sanitized."""
-        self._drawn = lines
+        self._last_frame = lines
         self._write("\x1b[H" + "".join(f"{line}\x1b[0m\x1b[K\r\n" for line in lines[:-1]) + f"{lines[-1]}\x1b[0m\x1b[J")
 
     @contextmanager
-    def lent(self) -> Iterator[None]:
+    def suspend(self) -> Iterator[None]:
         """Restore the terminal temporarily so that another program can use it."""
-        saved_termios = self._before
+        saved_termios = self._saved_termios
         self.__exit__(None, None, None)
         try:
             yield
         finally:
             self.__enter__()
-            self._before = saved_termios  # ignore settings left behind by a killed program
+            self._saved_termios = saved_termios  # ignore settings left behind by a killed program
 
-    def key(self, seconds: float = math.inf) -> str:
+    def read_key(self, timeout_seconds: float = math.inf) -> str:
         """Wait for a key and return its character or name, or "gone" at EOF.
 
         Return "" on timeout, resize or an unknown key sequence; the caller should then redraw.
         """
-        size, deadline = self._size, time.monotonic() + seconds
-        while not self._pressed and not select.select([self._fd], [], [], min(seconds, _LOOK_SECONDS))[0]:
+        size, deadline = self._size, time.monotonic() + timeout_seconds
+        while (
+            not self._input_buffer
+            and not select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))[0]
+        ):
             if self.measure() != size or time.monotonic() >= deadline:
                 return ""
-        if not self._pressed:
-            self._pressed = os.read(self._fd, 1024).decode(errors="replace")
-        if not self._pressed:
+        if not self._input_buffer:
+            self._input_buffer = os.read(self._fd, 1024).decode(errors="replace")
+        if not self._input_buffer:
             return "gone"
-        match = _SEQUENCE.match(self._pressed)
-        raw = match[0] if match is not None else self._pressed[0]
-        self._pressed = self._pressed[len(raw) :]
-        return _KEYS.get(raw, "" if match is not None else raw)
+        match = _KEY_SEQUENCE.match(self._input_buffer)
+        raw = match[0] if match is not None else self._input_buffer[0]
+        self._input_buffer = self._input_buffer[len(raw) :]
+        return _KEY_NAMES.get(raw, "" if match is not None else raw)
 
     def _write(self, text: str) -> None:
         # Bypass sys.stdout: it is not reentrant, and the signal handler also writes.

@@ -19,7 +19,7 @@ class Table:
     labels: tuple[str, ...] = ()
 
 
-def _cells(text: str) -> int:
+def _display_width(text: str) -> int:
     """Return the width in terminal cells: two for a wide character, zero for a combining mark."""
     if text.isascii():
         return len(text)
@@ -28,11 +28,11 @@ def _cells(text: str) -> int:
     )
 
 
-def cut(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Truncate text to at most `width` cells, ending with an ellipsis if it was shortened."""
     cells, prefix_length = 0, 0
     for index, char in enumerate(text):
-        cells += _cells(char)
+        cells += _display_width(char)
         if cells < width:
             prefix_length = index + 1
         elif cells > width:
@@ -40,17 +40,17 @@ def cut(text: str, width: int) -> str:
     return text
 
 
-def fitted(text: str, width: int) -> str:
+def fit_to_width(text: str, width: int) -> str:
     """Truncate or pad text to exactly `width` cells."""
-    text = cut(text, width)
-    return text + " " * (width - _cells(text))
+    text = truncate(text, width)
+    return text + " " * (width - _display_width(text))
 
 
-def aligned(rows: Sequence[tuple[str, ...]], elastic: frozenset[int], width: int | None) -> list[str]:
+def align_rows(rows: Sequence[tuple[str, ...]], elastic: frozenset[int], width: int | None) -> list[str]:
     """Align rows in columns two spaces apart. To fit `width`, shrink the `elastic` columns, then truncate lines."""
     if not rows:
         return []
-    widths = [max(_cells(row[column]) for row in rows) for column in range(len(rows[0]))]
+    widths = [max(_display_width(row[column]) for row in rows) for column in range(len(rows[0]))]
     if width is not None:
         excess = sum(widths) + 2 * (len(widths) - 1) - width
         for column in sorted(elastic, key=lambda index: -widths[index]):
@@ -59,7 +59,13 @@ def aligned(rows: Sequence[tuple[str, ...]], elastic: frozenset[int], width: int
             excess -= reduction
     lines: list[str] = []
     for row in rows:
-        cells = [fitted(cell, widths[column]) for column, cell in enumerate(row)]
+        cells = [fit_to_width(cell, widths[column]) for column, cell in enumerate(row)]
         line = "  ".join(cells).rstrip()
-        lines.append(line if width is None else cut(line, width))
+        lines.append(line if width is None else truncate(line, width))
     return lines
+
+
+# Aliases for the names released in 0.1.0.
+cut = truncate
+fitted = fit_to_width
+aligned = align_rows

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from exo_cli.engine.core.lib.units import bytes_said
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.ui.table import Table
 
 Item = Mapping[str, Any]
@@ -37,42 +37,42 @@ class Kind:
     columns: tuple[Column, ...]
 
 
-def said(value: object) -> str:
+def format_cell(value: object) -> str:
     """Format a value as a table cell: `-` if empty, yes or no for booleans, comma-separated for collections."""
     if value is None or value == "" or value == []:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list):
-        return ",".join(said(element) for element in value)
+        return ",".join(format_cell(element) for element in value)
     if isinstance(value, dict):
-        return ",".join(f"{key}={said(element)}" for key, element in value.items())
+        return ",".join(f"{key}={format_cell(element)}" for key, element in value.items())
     return str(value)
 
 
-def shown(key: str) -> Callable[[Item], str]:
+def field_formatter(key: str) -> Callable[[Item], str]:
     """Return a function that formats an item's `key` field as a table cell."""
-    return lambda item: said(item.get(key))
+    return lambda item: format_cell(item.get(key))
 
 
-def _free(item: Item) -> str:
-    return f"{bytes_said(item.get('memory_available_bytes'))} of {bytes_said(item.get('memory_bytes'))}"
+def _format_free_memory(item: Item) -> str:
+    return f"{format_bytes(item.get('memory_available_bytes'))} of {format_bytes(item.get('memory_bytes'))}"
 
 
-def size(key: str) -> Callable[[Item], str]:
+def size_formatter(key: str) -> Callable[[Item], str]:
     """Return a function that formats an item's `key` field as a human-readable byte size."""
-    return lambda item: bytes_said(item.get(key))
+    return lambda item: format_bytes(item.get(key))
 
 
-def _node_state(item: Item) -> str:
-    return said([state for state in (item.get("state"), item.get("cordon")) if state])
+def _format_node_state(item: Item) -> str:
+    return format_cell([state for state in (item.get("state"), item.get("cordon")) if state])
 
 
-def _layers(item: Item) -> str:
-    return _range(item.get("layers"))
+def _format_layers(item: Item) -> str:
+    return _format_range(item.get("layers"))
 
 
-def _range(layers: object) -> str:
+def _format_range(layers: object) -> str:
     match layers:
         case [start, end]:
             return f"{start}-{end}"
@@ -80,27 +80,27 @@ def _range(layers: object) -> str:
             return "-"
 
 
-def ranges(item: Item) -> str:
+def format_layer_ranges(item: Item) -> str:
     """Format an item's layers as comma-separated half-open ranges."""
-    return ",".join(map(_range, item.get("layers") or ())) or "-"
+    return ",".join(map(_format_range, item.get("layers") or ())) or "-"
 
 
-def _engine(item: Item) -> str:
+def _format_engine(item: Item) -> str:
     """Return the engine name without its argument, which may be a long path."""
-    return said(item.get("engine")).partition(":")[0]
+    return format_cell(item.get("engine")).partition(":")[0]
 
 
-def _rank(item: Item) -> str:
-    return f"{said(item.get('rank'))}/{said(item.get('world_size'))}"
+def _format_rank(item: Item) -> str:
+    return f"{format_cell(item.get('rank'))}/{format_cell(item.get('world_size'))}"
 
 
-def runner_status(item: Item) -> str:
+def format_runner_status(item: Item) -> str:
     """Format a runner's status, or a placeholder if it has no process that reports one."""
     if item.get("status") is None:
         if item.get("given_up"):
             return "(given up)"
         return "(restarting)" if item.get("failures") else "(starting)"
-    return said(item["status"])
+    return format_cell(item["status"])
 
 
 NODE = Kind(
@@ -108,15 +108,15 @@ NODE = Kind(
     "node",
     "node_id",
     (
-        Column("NODE", shown("node_id")),
-        Column("NAME", shown("name"), elastic=True),
-        Column("STATE", _node_state),
-        Column("MASTER", shown("master")),
-        Column("VOTER", shown("voter"), wide=True),
-        Column("FREE", _free),
-        Column("BACKENDS", shown("backends")),
-        Column("VERSION", shown("version"), wide=True),
-        Column("ADDRESSES", shown("addresses"), wide=True, elastic=True),
+        Column("NODE", field_formatter("node_id")),
+        Column("NAME", field_formatter("name"), elastic=True),
+        Column("STATE", _format_node_state),
+        Column("MASTER", field_formatter("master")),
+        Column("VOTER", field_formatter("voter"), wide=True),
+        Column("FREE", _format_free_memory),
+        Column("BACKENDS", field_formatter("backends")),
+        Column("VERSION", field_formatter("version"), wide=True),
+        Column("ADDRESSES", field_formatter("addresses"), wide=True, elastic=True),
     ),
 )
 RUNNER = Kind(
@@ -124,18 +124,18 @@ RUNNER = Kind(
     "runner",
     "runner_id",
     (
-        Column("RUNNER", shown("runner_id")),
-        Column("STATUS", runner_status),
-        Column("MODEL", shown("model"), elastic=True),
-        Column("NODE", shown("node_id")),
-        Column("RANK", _rank),
-        Column("LAYERS", _layers),
-        Column("ENGINE", _engine),
-        Column("STRATEGY", shown("strategy"), wide=True),
-        Column("INSTANCE", shown("instance_id"), wide=True),
-        Column("SINCE", shown("since"), wide=True),
-        Column("ERROR", shown("error"), elastic=True),
-        Column("LAST ERROR", shown("last_error"), wide=True, elastic=True),
+        Column("RUNNER", field_formatter("runner_id")),
+        Column("STATUS", format_runner_status),
+        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("NODE", field_formatter("node_id")),
+        Column("RANK", _format_rank),
+        Column("LAYERS", _format_layers),
+        Column("ENGINE", _format_engine),
+        Column("STRATEGY", field_formatter("strategy"), wide=True),
+        Column("INSTANCE", field_formatter("instance_id"), wide=True),
+        Column("SINCE", field_formatter("since"), wide=True),
+        Column("ERROR", field_formatter("error"), elastic=True),
+        Column("LAST ERROR", field_formatter("last_error"), wide=True, elastic=True),
     ),
 )
 INSTANCE = Kind(
@@ -143,13 +143,13 @@ INSTANCE = Kind(
     "instance",
     "instance_id",
     (
-        Column("INSTANCE", shown("instance_id")),
-        Column("STATUS", shown("status")),
-        Column("MODEL", shown("model"), elastic=True),
-        Column("STRATEGY", shown("strategy"), wide=True),
-        Column("NODES", shown("nodes"), elastic=True),
-        Column("PROGRESS", shown("progress"), elastic=True),
-        Column("ERROR", shown("error"), elastic=True),
+        Column("INSTANCE", field_formatter("instance_id")),
+        Column("STATUS", field_formatter("status")),
+        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("STRATEGY", field_formatter("strategy"), wide=True),
+        Column("NODES", field_formatter("nodes"), elastic=True),
+        Column("PROGRESS", field_formatter("progress"), elastic=True),
+        Column("ERROR", field_formatter("error"), elastic=True),
     ),
 )
 TASK = Kind(
@@ -157,16 +157,16 @@ TASK = Kind(
     "task",
     "task_id",
     (
-        Column("TASK", shown("task_id")),
-        Column("PHASE", shown("phase")),
-        Column("MODEL", shown("model"), elastic=True),
-        Column("NODE", shown("node"), elastic=True),
-        Column("TOKENS", shown("tokens")),
-        Column("TOKENS/S", shown("tokens_per_second")),
+        Column("TASK", field_formatter("task_id")),
+        Column("PHASE", field_formatter("phase")),
+        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("NODE", field_formatter("node"), elastic=True),
+        Column("TOKENS", field_formatter("tokens")),
+        Column("TOKENS/S", field_formatter("tokens_per_second")),
         Column("AGE", lambda item: f"{item.get('age_seconds') or 0:.0f} s"),
-        Column("CLIENT", shown("client"), elastic=True),
-        Column("KIND", shown("kind"), wide=True),
-        Column("INSTANCE", shown("instance_id"), wide=True),
+        Column("CLIENT", field_formatter("client"), elastic=True),
+        Column("KIND", field_formatter("kind"), wide=True),
+        Column("INSTANCE", field_formatter("instance_id"), wide=True),
     ),
 )
 NODE_FIT = Kind(
@@ -174,33 +174,33 @@ NODE_FIT = Kind(
     "node",
     "node_id",
     (
-        Column("NODE", shown("node_id")),
-        Column("NAME", shown("name"), elastic=True),
-        Column("LAYERS", _layers),
-        Column("NEEDS", size("needed_bytes"), label="REQUIRED"),
-        Column("USABLE", size("usable_bytes")),
-        Column("FREE", size("free_bytes")),
-        Column("KEPT BACK", size("margin_bytes"), label="HEADROOM"),
-        Column("PROMISED", size("reserved_bytes"), label="RESERVED"),
+        Column("NODE", field_formatter("node_id")),
+        Column("NAME", field_formatter("name"), elastic=True),
+        Column("LAYERS", _format_layers),
+        Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
+        Column("USABLE", size_formatter("usable_bytes")),
+        Column("FREE", size_formatter("free_bytes")),
+        Column("KEPT BACK", size_formatter("margin_bytes"), label="HEADROOM"),
+        Column("PROMISED", size_formatter("reserved_bytes"), label="RESERVED"),
     ),
 )
-KIND_OF_PLAN = Kind(
+PLACEMENT_OPTION = Kind(
     "KindOfPlan",
     "strategy",
     "strategy",
     (
-        Column("STRATEGY", shown("strategy")),
-        Column("NODES", shown("n_nodes")),
-        Column("ON", shown("nodes"), elastic=True, label="PLACEMENT"),
-        Column("LAYERS", ranges),
-        Column("CONTEXT", shown("context_tokens")),
-        Column("NEEDS", size("needed_bytes"), label="REQUIRED"),
-        Column("WHY NOT", shown("why_not"), elastic=True, label="BLOCKER"),
+        Column("STRATEGY", field_formatter("strategy")),
+        Column("NODES", field_formatter("n_nodes")),
+        Column("ON", field_formatter("nodes"), elastic=True, label="PLACEMENT"),
+        Column("LAYERS", format_layer_ranges),
+        Column("CONTEXT", field_formatter("context_tokens")),
+        Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
+        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER"),
     ),
 )
 
 
-def table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Table:
+def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
     columns = [column for column in kind.columns if wide or not column.wide]
     return Table(
@@ -211,19 +211,19 @@ def table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Table:
     )
 
 
-def cell(key: str, value: object) -> str:
+def format_field(key: str, value: object) -> str:
     """Format a field value, using human-readable sizes for keys that end in `_bytes`."""
-    return bytes_said(value) if key.endswith("_bytes") else said(value)
+    return format_bytes(value) if key.endswith("_bytes") else format_cell(value)
 
 
-def fields(item: Item) -> Table:
+def build_item_table(item: Item) -> Table:
     """Build a key-value table of one item's fields."""
-    return Table(("FIELD", "VALUE"), tuple((key, cell(key, value)) for key, value in item.items()))
+    return Table(("FIELD", "VALUE"), tuple((key, format_field(key, value)) for key, value in item.items()))
 
 
-def line_name(kind: Kind, item: Item) -> str:
+def format_resource_name(kind: Kind, item: Item) -> str:
     """Return the `kind/ID` name that `-o name` prints and `exo delete` accepts."""
-    return f"{kind.name}/{said(item.get(kind.key))}"
+    return f"{kind.name}/{format_cell(item.get(kind.key))}"
 
 
 def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> dict[str, Any]:
@@ -236,33 +236,38 @@ def item_document(kind: str, revision: object, item: Item) -> dict[str, Any]:
     return {"kind": kind, "schema": 1, "revision": revision, "item": dict(item)}
 
 
-def progress_line(item: Item) -> str:
+def format_instance_progress(item: Item) -> str:
     """Format an instance's progress: `smollm2: loading, 12 of 30 layers`."""
-    status, progress = said(item.get("status")), item.get("progress")
+    status, progress = format_cell(item.get("status")), item.get("progress")
     parts = [status, *([str(progress)] if progress and status != "ready" else [])]
-    return f"{said(item.get('model') or item.get('instance_id') or item.get('target'))}: {', '.join(parts)}"
+    return f"{format_cell(item.get('model') or item.get('instance_id') or item.get('target'))}: {', '.join(parts)}"
 
 
-def place_line(item: Item) -> str:
+def format_placement(item: Item) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
     return (
-        f"{said(item.get('model'))}: on {said(item.get('nodes'))}, {said(item.get('context_tokens'))} tokens of context"
+        f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}, "
+        f"{format_cell(item.get('context_tokens'))} tokens of context"
     )
 
 
-def plan_line(item: Item, revision: object) -> str:
+def format_dry_run(item: Item, revision: object) -> str:
     """Summarize a placement dry run in one line."""
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
-    return f"{place_line(item)}, {bytes_said(item.get('needed_bytes'))} of memory; {status} (revision {revision})"
+    return (
+        f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory; {status} (revision {revision})"
+    )
 
 
-def force_line(item: Item) -> str:
+def format_force_warning(item: Item) -> str:
     """Format the warning for a `--force` placement that overcommits memory."""
-    missing = bytes_said(item.get("missing_bytes"))
-    return f"warning: {said(item.get('model'))} exceeds available memory by {missing}: it may be slow or get killed"
+    missing = format_bytes(item.get("missing_bytes"))
+    return (
+        f"warning: {format_cell(item.get('model'))} exceeds available memory by {missing}: it may be slow or get killed"
+    )
 
 
-def chat_figures(item: Item) -> str:
+def format_chat_stats(item: Item) -> str:
     """Format response statistics: `16 tokens, 41.0 tokens/s, first token after 0.21 s, prompt 35 tokens, seed 7`."""
     usage = item.get("usage") or {}
     tokens, ttft_seconds, seconds = usage.get("tokens", 0), usage.get("first_token_seconds"), usage.get("seconds", 0)
@@ -282,50 +287,50 @@ MODEL = Kind(
     "model",
     "model",
     (
-        Column("MODEL", shown("model"), elastic=True),
-        Column("STATUS", shown("status")),
-        Column("LAYERS", ranges),
-        Column("HERE", size("here_bytes"), label="ON DISK"),
-        Column("TOTAL", size("total_bytes")),
-        Column("KEEPER", shown("keeper"), label="SOURCE"),
-        Column("INSTANCES", shown("instances"), wide=True),
-        Column("COMMIT", shown("commit"), wide=True),
-        Column("FROM", shown("from"), wide=True),
-        Column("CONTEXT", shown("context_tokens"), wide=True),
-        Column("SAMPLING", shown("sampling"), wide=True),
-        Column("PATH", shown("path"), elastic=True),
+        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("STATUS", field_formatter("status")),
+        Column("LAYERS", format_layer_ranges),
+        Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
+        Column("TOTAL", size_formatter("total_bytes")),
+        Column("KEEPER", field_formatter("keeper"), label="SOURCE"),
+        Column("INSTANCES", field_formatter("instances"), wide=True),
+        Column("COMMIT", field_formatter("commit"), wide=True),
+        Column("FROM", field_formatter("from"), wide=True),
+        Column("CONTEXT", field_formatter("context_tokens"), wide=True),
+        Column("SAMPLING", field_formatter("sampling"), wide=True),
+        Column("PATH", field_formatter("path"), elastic=True),
     ),
 )
-ON_NODE = Kind(
+NODE_MODEL = Kind(
     "NodeModel",
     "model",
     "model",
     (
-        Column("NODE", lambda item: said(item.get("node") or item.get("node_id")), elastic=True),
-        Column("MODEL", shown("model"), elastic=True),
-        Column("STATUS", shown("status")),
-        Column("PROGRESS", shown("progress")),
-        Column("HERE", size("here_bytes"), label="ON DISK"),
-        Column("TOTAL", size("total_bytes")),
-        Column("KEEPER", shown("keeper"), wide=True, label="SOURCE"),
-        Column("INSTANCES", shown("instances"), wide=True),
-        Column("ERROR", shown("error"), elastic=True),
-        Column("PATH", shown("path"), wide=True),
+        Column("NODE", lambda item: format_cell(item.get("node") or item.get("node_id")), elastic=True),
+        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("STATUS", field_formatter("status")),
+        Column("PROGRESS", field_formatter("progress")),
+        Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
+        Column("TOTAL", size_formatter("total_bytes")),
+        Column("KEEPER", field_formatter("keeper"), wide=True, label="SOURCE"),
+        Column("INSTANCES", field_formatter("instances"), wide=True),
+        Column("ERROR", field_formatter("error"), elastic=True),
+        Column("PATH", field_formatter("path"), wide=True),
     ),
 )
-FOUND = Kind(
+MODEL_SEARCH_RESULT = Kind(
     "FoundModel",
     "model",
     "model",
     (
-        Column("MODEL", lambda item: said(item.get("name") or item.get("model")), elastic=True),
-        Column("SIZE", size("total_bytes")),
-        Column("BITS", shown("bits")),
-        Column("CONTEXT", shown("context_tokens")),
-        Column("DOWNLOADS", shown("downloads")),
-        Column("HERE", shown("here"), label="LOCAL"),
-        Column("GATED", shown("gated"), wide=True),
-        Column("REPOSITORY", shown("model"), elastic=True),
+        Column("MODEL", lambda item: format_cell(item.get("name") or item.get("model")), elastic=True),
+        Column("SIZE", size_formatter("total_bytes")),
+        Column("BITS", field_formatter("bits")),
+        Column("CONTEXT", field_formatter("context_tokens")),
+        Column("DOWNLOADS", field_formatter("downloads")),
+        Column("HERE", field_formatter("here"), label="LOCAL"),
+        Column("GATED", field_formatter("gated"), wide=True),
+        Column("REPOSITORY", field_formatter("model"), elastic=True),
     ),
 )
 MODEL_FIT = Kind(
@@ -333,14 +338,34 @@ MODEL_FIT = Kind(
     "model",
     "model",
     (
-        Column("MODEL", lambda item: said(item.get("name") or item.get("model")), elastic=True),
-        Column("SIZE", size("total_bytes")),
-        Column("NEEDS", size("needed_bytes"), label="REQUIRED"),
-        Column("USABLE", size("usable_bytes")),
-        Column("NODES", shown("n_nodes")),
-        Column("CONTEXT", shown("context_tokens")),
-        Column("TOKENS/S", shown("tokens_per_second")),
-        Column("WHY NOT", shown("why_not"), elastic=True, label="BLOCKER"),
-        Column("REPOSITORY", shown("model"), wide=True, elastic=True),
+        Column("MODEL", lambda item: format_cell(item.get("name") or item.get("model")), elastic=True),
+        Column("SIZE", size_formatter("total_bytes")),
+        Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
+        Column("USABLE", size_formatter("usable_bytes")),
+        Column("NODES", field_formatter("n_nodes")),
+        Column("CONTEXT", field_formatter("context_tokens")),
+        Column("TOKENS/S", field_formatter("tokens_per_second")),
+        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER"),
+        Column("REPOSITORY", field_formatter("model"), wide=True, elastic=True),
     ),
 )
+
+
+# Aliases for the names released in 0.1.0.
+said = format_cell
+shown = field_formatter
+size = size_formatter
+ranges = format_layer_ranges
+runner_status = format_runner_status
+table = build_table
+cell = format_field
+fields = build_item_table
+line_name = format_resource_name
+progress_line = format_instance_progress
+place_line = format_placement
+plan_line = format_dry_run
+force_line = format_force_warning
+chat_figures = format_chat_stats
+KIND_OF_PLAN = PLACEMENT_OPTION
+ON_NODE = NODE_MODEL
+FOUND = MODEL_SEARCH_RESULT

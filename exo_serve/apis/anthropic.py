@@ -7,14 +7,29 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import Field
 
 from exo_cli.api import ExoError
-from exo_serve.apis.chat_types import call, result, tool, turn
-from exo_serve.generation import Asked, End, Item, Piece
-from exo_serve.streaming import KIND, blocks_in, event, said, status_of
-from exo_serve.validation import Asking, Count, Share, Stop, TextPart, choosing, text_of, without_none
+from exo_serve.apis.chat_types import build_message, build_tool, build_tool_call, build_tool_result
+from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.streaming import (
+    SSE_CONTENT_TYPE,
+    encode_sse,
+    format_error_message,
+    get_http_status,
+    merge_content_blocks,
+)
+from exo_serve.validation import (
+    Count,
+    Probability,
+    RequestModel,
+    Stop,
+    TextPart,
+    build_sampling_params,
+    drop_none,
+    flatten_content,
+)
 
-_Kind = TypeVar("_Kind", bound=Asking)
+_BlockT = TypeVar("_BlockT", bound=RequestModel)
 
-_TYPES = {
+_ERROR_TYPES = {
     401: "authentication_error",
     403: "permission_error",
     404: "not_found_error",
@@ -23,7 +38,7 @@ _TYPES = {
     503: "overloaded_error",
     504: "timeout_error",
 }
-_REASONS = {"stop": "end_turn", "length": "max_tokens"}
+_STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
 
 
 class Block(TextPart):
@@ -38,7 +53,7 @@ class Block(TextPart):
 Text = str | list[Block]
 
 
-class ThinkingBlock(Asking):
+class ThinkingBlock(RequestModel):
     """A content block with the model's reasoning."""
 
     type: Literal["thinking"]
@@ -46,7 +61,7 @@ class ThinkingBlock(Asking):
     signature: str = ""
 
 
-class CallBlock(Asking):
+class CallBlock(RequestModel):
     """A content block with a tool call made by the model."""
 
     type: Literal["tool_use"]
@@ -57,7 +72,7 @@ class CallBlock(Asking):
     caller: dict[str, str] | None = None
 
 
-class ResultBlock(Asking):
+class ResultBlock(RequestModel):
     """A tool result. `is_error` is ignored: the model sees only the content."""
 
     type: Literal["tool_result"]
@@ -70,29 +85,34 @@ class ResultBlock(Asking):
 AnyBlock = Annotated[Block | ThinkingBlock | CallBlock | ResultBlock, Field(discriminator="type")]
 
 
-class Message(Asking):
+class Message(RequestModel):
     """A message in the conversation."""
 
     role: Literal["user", "assistant"]
     content: str | list[AnyBlock]
 
     @property
-    def turns(self) -> list[Item]:
+    def node_messages(self) -> list[JsonObject]:
         """This message in the node's format: one message per tool result, then one for the other blocks."""
         if isinstance(self.content, str):
-            return [turn(self.role, self.content)]
-        results = [result(block.tool_use_id, text_of(block.content)) for block in _of(self.content, ResultBlock)]
-        reasoning = "".join(block.thinking for block in _of(self.content, ThinkingBlock))
-        calls = [call(block.id, block.name, block.input) for block in _of(self.content, CallBlock)]
-        text = text_of(_of(self.content, Block))
-        return [*results, turn(self.role, text, reasoning, calls)] if text or calls or not results else results
+            return [build_message(self.role, self.content)]
+        results = [
+            build_tool_result(block.tool_use_id, flatten_content(block.content))
+            for block in _filter_blocks(self.content, ResultBlock)
+        ]
+        reasoning = "".join(block.thinking for block in _filter_blocks(self.content, ThinkingBlock))
+        calls = [
+            build_tool_call(block.id, block.name, block.input) for block in _filter_blocks(self.content, CallBlock)
+        ]
+        text = flatten_content(_filter_blocks(self.content, Block))
+        return [*results, build_message(self.role, text, reasoning, calls)] if text or calls or not results else results
 
 
-def _of(blocks: Sequence[Any], kind: type[_Kind]) -> list[_Kind]:
-    return [block for block in blocks if isinstance(block, kind)]
+def _filter_blocks(blocks: Sequence[Any], block_type: type[_BlockT]) -> list[_BlockT]:
+    return [block for block in blocks if isinstance(block, block_type)]
 
 
-class Thinking(Asking):
+class Thinking(RequestModel):
     """Enables or disables reasoning. `budget_tokens` is ignored."""
 
     type: Literal["disabled", "enabled", "adaptive"]
@@ -100,7 +120,7 @@ class Thinking(Asking):
     display: Literal["summarized"] | None = None
 
 
-class Tool(Asking):
+class Tool(RequestModel):
     """A tool that the model can call."""
 
     name: str
@@ -111,7 +131,7 @@ class Tool(Asking):
     cache_control: dict[str, str] | None = None
 
 
-class ToolChoice(Asking):
+class ToolChoice(RequestModel):
     """Controls whether the model must call a tool, and which one."""
 
     type: Literal["auto", "any", "none", "tool"]
@@ -119,13 +139,13 @@ class ToolChoice(Asking):
     disable_parallel_tool_use: bool | None = None
 
     @property
-    def wish(self) -> Item:
+    def node_params(self) -> JsonObject:
         """The equivalent parameters of the node's `chat` RPC."""
         tool_choice = {"any": "required", "tool": self.name or ""}.get(self.type, self.type)
         return {"tool_choice": tool_choice, "several_calls": not self.disable_parallel_tool_use}
 
 
-class MessagesRequest(Asking):
+class MessagesRequest(RequestModel):
     """Request body of `POST /v1/messages`."""
 
     model: str
@@ -135,7 +155,7 @@ class MessagesRequest(Asking):
     stream: bool = False
     stop_sequences: Annotated[list[Stop], Field(max_length=16)] | None = None
     temperature: Annotated[float, Field(ge=0, le=1)] | None = None
-    top_p: Share | None = None
+    top_p: Probability | None = None
     top_k: int | None = Field(default=None, ge=0)
     thinking: Thinking | None = None
     tools: list[Tool] | None = None
@@ -144,121 +164,140 @@ class MessagesRequest(Asking):
     metadata: dict[str, str | None] | None = None
     service_tier: Literal["auto", "standard_only"] | None = None
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        system = [] if self.system is None else [{"role": "system", "content": text_of(self.system)}]
-        messages = [entry for message in self.messages for entry in message.turns]
-        sampling = choosing(self.temperature, self.top_p) | without_none(top_k=self.top_k, max_tokens=self.max_tokens)
+        system = [] if self.system is None else [{"role": "system", "content": flatten_content(self.system)}]
+        messages = [entry for message in self.messages for entry in message.node_messages]
+        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
+            top_k=self.top_k, max_tokens=self.max_tokens
+        )
         chat = {"model": model, "messages": system + messages, "sampling": sampling, "stop": self.stop_sequences or []}
-        tools = [tool(entry.name, entry.description, entry.input_schema) for entry in self.tools or ()]
-        tool_params = self.tool_choice.wish if self.tool_choice else {}
-        think = None if self.thinking is None else self.shows_thinking
-        return Asked("chat", [chat | tool_params | without_none(tools=tools or None, think=think)])
+        tools = [build_tool(entry.name, entry.description, entry.input_schema) for entry in self.tools or ()]
+        tool_params = self.tool_choice.node_params if self.tool_choice else {}
+        think = None if self.thinking is None else self.includes_thinking
+        return NodeRequest("chat", [chat | tool_params | drop_none(tools=tools or None, think=think)])
 
     @property
-    def shows_thinking(self) -> bool:
+    def includes_thinking(self) -> bool:
         """Whether the response includes thinking blocks. Clients expect them only if they enabled thinking."""
         return self.thinking is not None and self.thinking.type != "disabled"
 
 
-def errors(status: int, error: ExoError) -> Item:
+def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
     """Build an Anthropic error body."""
-    error_type = _TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    return {"type": "error", "error": {"type": error_type, "message": said(error)}}
+    error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
+    return {"type": "error", "error": {"type": error_type, "message": format_error_message(error)}}
 
 
-class MessageVoice:
+class MessageSerializer:
     """Serializes a generation as an Anthropic message with text, thinking and tool use blocks."""
 
-    kind = KIND
-    silence = event({"type": "ping"}, "ping")
+    content_type = SSE_CONTENT_TYPE
+    keep_alive_frame = encode_sse({"type": "ping"}, "ping")
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
         """Prepare the response to the request `body`."""
-        self._head = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
-        self._shows_thinking = body.shows_thinking
-        self._index = -1
-        self._open: str | None = None
-        self._has_called = False
+        self._common_fields = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
+        self._includes_thinking = body.includes_thinking
+        self._block_index = -1
+        self._open_block_type: str | None = None
+        self._has_tool_calls = False
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Encode the `message_start` event."""
         placeholders = {"stop_reason": None, "stop_sequence": None, "usage": {"input_tokens": 0, "output_tokens": 0}}
-        return _event("message_start", message={**self._head, "content": [], **placeholders})
+        return _encode_event("message_start", message={**self._common_fields, "content": [], **placeholders})
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a content delta, starting a new block for a tool call or when the content type changes."""
         output = piece.event
-        if output["type"] == "reasoning" and not self._shows_thinking:
+        if output["type"] == "reasoning" and not self._includes_thinking:
             return b""
-        start_events = b"" if output["type"] == self._open != "call" else self._close() + self._begin(output)
+        start_events = (
+            b""
+            if output["type"] == self._open_block_type != "call"
+            else self._close_block() + self._start_block(output)
+        )
         match output["type"]:
             case "call":
-                self._has_called = True
-                delta: Item = {"type": "input_json_delta", "partial_json": output["arguments"]}
+                self._has_tool_calls = True
+                delta: JsonObject = {"type": "input_json_delta", "partial_json": output["arguments"]}
             case "reasoning":
                 delta = {"type": "thinking_delta", "thinking": output["text"]}
             case _:
                 delta = {"type": "text_delta", "text": output["text"]}
-        return start_events + _event("content_block_delta", index=self._index, delta=delta)
+        return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
 
-    def end(self, end: End) -> bytes:
+    def serialize_result(self, end: ChoiceResult) -> bytes:
         """Close the last block and encode the stop reason and token usage."""
-        delta = _ended(end, has_called=self._has_called)
+        delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
         # Even an empty message needs one content block.
-        start_events = self._begin({"type": "chunk", "text": ""}) if self._index < 0 else b""
-        return start_events + self._close() + _event("message_delta", delta=delta, usage=_usage(end.item))
+        start_events = self._start_block({"type": "chunk", "text": ""}) if self._block_index < 0 else b""
+        return (
+            start_events
+            + self._close_block()
+            + _encode_event("message_delta", delta=delta, usage=_format_usage(end.item))
+        )
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Encode the `message_stop` event."""
-        return _event("message_stop")
+        return _encode_event("message_stop")
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Encode an `error` event, which ends the stream."""
-        return event(errors(status_of(error), error), "error")
+        return encode_sse(format_anthropic_error(get_http_status(error), error), "error")
 
-    def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         [end] = ends
-        outputs = [block for block in blocks_in(pieces) if block["type"] != "reasoning" or self._shows_thinking]
-        blocks = [_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
-        stop_fields = _ended(end, has_called=any(block["type"] == "call" for block in outputs))
-        return {**self._head, "content": blocks, **stop_fields, "usage": _usage(end.item)}
+        outputs = [
+            block for block in merge_content_blocks(pieces) if block["type"] != "reasoning" or self._includes_thinking
+        ]
+        blocks = [_format_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
+        stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
+        return {**self._common_fields, "content": blocks, **stop_fields, "usage": _format_usage(end.item)}
 
-    def _begin(self, said: Item) -> bytes:
-        self._index += 1
-        self._open = said["type"]
-        empty = {"arguments": "{}"} if said["type"] == "call" else {"text": ""}
-        return _event("content_block_start", index=self._index, content_block=_block(said | empty))
+    def _start_block(self, output: JsonObject) -> bytes:
+        self._block_index += 1
+        self._open_block_type = output["type"]
+        empty = {"arguments": "{}"} if output["type"] == "call" else {"text": ""}
+        return _encode_event(
+            "content_block_start", index=self._block_index, content_block=_format_block(output | empty)
+        )
 
-    def _close(self) -> bytes:
-        was_open, self._open = self._open, None
-        return _event("content_block_stop", index=self._index) if was_open else b""
+    def _close_block(self) -> bytes:
+        was_open, self._open_block_type = self._open_block_type, None
+        return _encode_event("content_block_stop", index=self._block_index) if was_open else b""
 
 
-def _block(said: Item) -> Item:
-    match said["type"]:
+def _format_block(output: JsonObject) -> JsonObject:
+    match output["type"]:
         case "call":
-            return {"type": "tool_use", "id": said["id"], "name": said["name"], "input": json.loads(said["arguments"])}
+            return {
+                "type": "tool_use",
+                "id": output["id"],
+                "name": output["name"],
+                "input": json.loads(output["arguments"]),
+            }
         case "reasoning":
-            return {"type": "thinking", "thinking": said["text"], "signature": ""}
+            return {"type": "thinking", "thinking": output["text"], "signature": ""}
         case _:
-            return {"type": "text", "text": said["text"]}
+            return {"type": "text", "text": output["text"]}
 
 
-def _ended(end: End, *, has_called: bool) -> Item:
+def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:
     """Return the `stop_reason` and `stop_sequence` fields of a finished message."""
-    reason, stop = _REASONS[end.item["finish_reason"]], end.item.get("stopped_by")
-    if reason == "end_turn" and (stop or has_called):
+    reason, stop = _STOP_REASONS[end.item["finish_reason"]], end.item.get("stopped_by")
+    if reason == "end_turn" and (stop or has_tool_calls):
         reason = "stop_sequence" if stop else "tool_use"
     return {"stop_reason": reason, "stop_sequence": stop}
 
 
-def _event(name: str, **fields: object) -> bytes:
-    return event({"type": name, **fields}, name)
+def _encode_event(name: str, **fields: object) -> bytes:
+    return encode_sse({"type": name, **fields}, name)
 
 
-def _usage(item: Item) -> Item:
+def _format_usage(item: JsonObject) -> JsonObject:
     """Convert token usage to Anthropic's format, where `input_tokens` excludes cached tokens."""
     counts = item["usage"]
     cached_tokens = counts["cached_tokens"]

@@ -9,26 +9,26 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from exo_serve.generation import Asked, Item, Piece
+from exo_serve.generation import ChoiceDelta, JsonObject, NodeRequest
 from exo_serve.validation import (
-    CHOICES_AT_MOST,
-    SEEDS,
-    Asking,
+    MAX_CHOICES,
+    SEED_LIMIT,
     Count,
     Penalty,
+    Probability,
+    RequestModel,
     Seed,
-    Share,
     Stops,
     Temperature,
-    choosing,
-    stops_of,
-    without_none,
+    build_sampling_params,
+    drop_none,
+    normalize_stops,
 )
 
-ANY_OBJECT = '{"type": "object"}'
+ANY_OBJECT_SCHEMA = '{"type": "object"}'
 
 
-class NamedSchema(Asking):
+class NamedSchema(RequestModel):
     """A named JSON schema. It is always enforced, regardless of `strict`."""
 
     name: str
@@ -37,61 +37,61 @@ class NamedSchema(Asking):
     strict: bool | None = None
 
 
-class TextFormat(Asking):
+class TextFormat(RequestModel):
     """Response format for unconstrained text."""
 
     type: Literal["text"]
 
 
-class ObjectFormat(Asking):
+class ObjectFormat(RequestModel):
     """Response format for any JSON object."""
 
     type: Literal["json_object"]
 
 
-class SchemaFormat(Asking):
+class SchemaFormat(RequestModel):
     """Response format for JSON that matches a schema."""
 
     type: Literal["json_schema"]
     json_schema: NamedSchema
 
 
-Format = Annotated[TextFormat | ObjectFormat | SchemaFormat, Field(discriminator="type")]
+ResponseFormat = Annotated[TextFormat | ObjectFormat | SchemaFormat, Field(discriminator="type")]
 
 
-def schema_of(wanted: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> str | None:
+def to_json_schema(response_format: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> str | None:
     """Return the serialized JSON schema for a response format, or None if the output is unconstrained."""
-    match wanted:
+    match response_format:
         case ObjectFormat():
-            return ANY_OBJECT
+            return ANY_OBJECT_SCHEMA
         case SchemaFormat():
-            return schema_of(wanted.json_schema)
+            return to_json_schema(response_format.json_schema)
         case NamedSchema():
-            return json.dumps(wanted.schema_ or {}, ensure_ascii=False)
+            return json.dumps(response_format.schema_ or {}, ensure_ascii=False)
         case _:
             return None
 
 
-TokenNumber = Annotated[str, Field(pattern=r"^[0-9]{1,9}$")]
-Bias = Annotated[float, Field(ge=-100, le=100)]
+TokenId = Annotated[str, Field(pattern=r"^[0-9]{1,9}$")]
+LogitBias = Annotated[float, Field(ge=-100, le=100)]
 
 
-class StreamOptions(Asking):
+class StreamOptions(RequestModel):
     """Options for streaming responses."""
 
     include_usage: bool = False
     include_obfuscation: bool = False
 
 
-class Sampled(Asking):
+class SamplingRequest(RequestModel):
     """Fields shared by chat completion and text completion requests. `user` is ignored."""
 
     model: str
     stream: bool = False
     stream_options: StreamOptions | None = None
-    n: int = Field(default=1, ge=1, le=CHOICES_AT_MOST)
+    n: int = Field(default=1, ge=1, le=MAX_CHOICES)
     temperature: Temperature | None = None
-    top_p: Share | None = None
+    top_p: Probability | None = None
     top_k: int | None = Field(default=None, ge=0)
     min_p: float | None = Field(default=None, ge=0, le=1)
     max_tokens: Count | None = None
@@ -100,15 +100,15 @@ class Sampled(Asking):
     frequency_penalty: Penalty | None = None
     presence_penalty: Penalty | None = None
     repetition_penalty: float | None = Field(default=None, gt=0, le=10)
-    logit_bias: dict[TokenNumber, Bias] | None = Field(default=None, max_length=1024)
+    logit_bias: dict[TokenId, LogitBias] | None = Field(default=None, max_length=1024)
     user: str | None = None
 
-    def chats(self, model: str | None, max_tokens: int | None, asked: Item) -> Asked:
+    def build_chat_requests(self, model: str | None, max_tokens: int | None, extra_params: JsonObject) -> NodeRequest:
         """Build one `chat` RPC request per choice, each including `extra_params`.
 
         Choice k uses `seed + k`, so that choices differ but each is reproducible.
         """
-        sampling = choosing(self.temperature, self.top_p) | without_none(
+        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
             top_k=self.top_k,
             min_p=self.min_p,
             frequency_penalty=self.frequency_penalty,
@@ -117,17 +117,17 @@ class Sampled(Asking):
             max_tokens=max_tokens,
         )
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
-        chat = {"model": model, "stop": stops_of(self.stop), **without_none(logit_bias=biases), **asked}
-        seeds = [None if self.seed is None else (self.seed + choice) % SEEDS for choice in range(self.n)]
-        return Asked("chat", [{**chat, "sampling": sampling | without_none(seed=seed)} for seed in seeds])
+        chat = {"model": model, "stop": normalize_stops(self.stop), **drop_none(logit_bias=biases), **extra_params}
+        seeds = [None if self.seed is None else (self.seed + choice) % SEED_LIMIT for choice in range(self.n)]
+        return NodeRequest("chat", [{**chat, "sampling": sampling | drop_none(seed=seed)} for seed in seeds])
 
 
 Schema = dict[str, Any]
-Choice = Literal["none", "auto", "required"]
-Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh"]
+ToolChoiceMode = Literal["none", "auto", "required"]
+ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh"]
 
 
-class Function(Asking):
+class Function(RequestModel):
     """A function that the model can call. Arguments are fitted to its schema where possible."""
 
     name: str
@@ -136,21 +136,21 @@ class Function(Asking):
     strict: bool | None = None
 
 
-class FunctionTool(Asking):
+class FunctionTool(RequestModel):
     """A tool definition in the OpenAI and Ollama format."""
 
     type: Literal["function"] = "function"
     function: Function
 
 
-class CalledFunction(Asking):
+class CalledFunction(RequestModel):
     """The function name and JSON-encoded arguments of a tool call."""
 
     name: str
     arguments: str
 
 
-class Call(Asking):
+class Call(RequestModel):
     """A tool call made by the model."""
 
     id: str
@@ -158,65 +158,67 @@ class Call(Asking):
     function: CalledFunction
 
 
-class ChosenFunction(Asking):
+class ChosenFunction(RequestModel):
     """The function named by `tool_choice`."""
 
     name: str
 
 
-class ChosenTool(Asking):
+class ChosenTool(RequestModel):
     """A `tool_choice` that forces a call to a specific tool."""
 
     type: Literal["function"]
     function: ChosenFunction
 
 
-class TemplateWishes(Asking):
+class TemplateWishes(RequestModel):
     """Chat template arguments (`chat_template_kwargs`), as accepted by other inference servers."""
 
     enable_thinking: bool | None = None
 
 
-def tool(name: str, description: str | None, parameters: Schema | None) -> Item:
+def build_tool(name: str, description: str | None, parameters: Schema | None) -> JsonObject:
     """Build a tool definition in the node's format."""
-    return {"name": name, **without_none(description=description, parameters=parameters)}
+    return {"name": name, **drop_none(description=description, parameters=parameters)}
 
 
-def tools_of(tools: Iterable[FunctionTool] | None) -> list[Item] | None:
+def convert_tools(tools: Iterable[FunctionTool] | None) -> list[JsonObject] | None:
     """Convert tool definitions to the node's format. Return None if there are none."""
     if not tools:
         return None
-    return [tool(entry.function.name, entry.function.description, entry.function.parameters) for entry in tools]
+    return [build_tool(entry.function.name, entry.function.description, entry.function.parameters) for entry in tools]
 
 
-def call(call_id: str, name: str, arguments: str | Mapping[str, Any]) -> Item:
+def build_tool_call(call_id: str, name: str, arguments: str | Mapping[str, Any]) -> JsonObject:
     """Build a tool call in the node's format, with JSON-encoded arguments."""
     arguments_json = arguments if isinstance(arguments, str) else json.dumps(arguments)
     return {"id": call_id, "name": name, "arguments": arguments_json or "{}"}
 
 
-def turn(role: str, content: str, reasoning: str | None = None, calls: Sequence[Item] = ()) -> Item:
+def build_message(
+    role: str, content: str, reasoning: str | None = None, calls: Sequence[JsonObject] = ()
+) -> JsonObject:
     """Build a chat message in the node's format."""
-    return {"role": role, "content": content, **without_none(reasoning=reasoning or None, calls=list(calls) or None)}
+    return {"role": role, "content": content, **drop_none(reasoning=reasoning or None, calls=list(calls) or None)}
 
 
-def result(call_id: str, content: str) -> Item:
+def build_tool_result(call_id: str, content: str) -> JsonObject:
     """Build a tool result message in the node's format."""
     return {"role": "tool", "content": content, "call_id": call_id}
 
 
-def calls_in(pieces: Sequence[Piece], choice: int = 0) -> list[Item]:
+def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[JsonObject]:
     """Return the tool call events of one choice."""
     return [piece.event for piece in pieces if piece.choice == choice and piece.event["type"] == "call"]
 
 
-def chosen(choice: Choice | ChosenTool | None) -> str | None:
+def convert_tool_choice(choice: ToolChoiceMode | ChosenTool | None) -> str | None:
     """Convert `tool_choice` to the node's format: a mode or a tool name."""
     return choice.function.name if isinstance(choice, ChosenTool) else choice
 
 
-def thinks(effort: Effort | None, wishes: TemplateWishes | None = None) -> bool | None:
+def resolve_thinking(effort: ReasoningEffort | None, template_kwargs: TemplateWishes | None = None) -> bool | None:
     """Return whether to enable reasoning, or None for the model's default. `template_kwargs` overrides `effort`."""
-    if wishes is not None:
-        return wishes.enable_thinking
+    if template_kwargs is not None:
+        return template_kwargs.enable_thinking
     return None if effort is None else effort not in {"none", "minimal"}

@@ -8,33 +8,41 @@ from typing import Any, Literal
 from pydantic import Field, ValidationInfo, field_validator
 
 from exo_cli.api import ExoError
-from exo_serve.apis.chat_types import ANY_OBJECT, FunctionTool, call, calls_in, result, tools_of, turn
-from exo_serve.generation import Asked, End, Item, Piece
-from exo_serve.streaming import now_text, said, text_in
+from exo_serve.apis.chat_types import (
+    ANY_OBJECT_SCHEMA,
+    FunctionTool,
+    build_message,
+    build_tool_call,
+    build_tool_result,
+    collect_tool_calls,
+    convert_tools,
+)
+from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.streaming import format_error_message, join_delta_text, now_rfc3339
 from exo_serve.validation import (
-    Asking,
     Count,
     Penalty,
+    Probability,
+    RequestModel,
     Seed,
-    Share,
     Stops,
     Temperature,
     Zero,
-    choosing,
-    stops_of,
-    without_none,
+    build_sampling_params,
+    drop_none,
+    normalize_stops,
 )
 
-_SECOND = 1_000_000_000
-_ALL = 1 << 30
+_NANOSECONDS_PER_SECOND = 1_000_000_000
+_WHOLE_CONTEXT = 1 << 30
 """A token count larger than any context length."""
 
 
-class Options(Asking):
+class Options(RequestModel):
     """Sampling and runtime options."""
 
     temperature: Temperature | None = None
-    top_p: Share | None = None
+    top_p: Probability | None = None
     top_k: int | None = Field(default=None, ge=0)
     min_p: float | None = Field(default=None, ge=0, le=1)
     seed: Seed | None = None
@@ -57,7 +65,7 @@ class Options(Asking):
     use_mmap: bool | None = None
 
 
-class CalledFunction(Asking):
+class CalledFunction(RequestModel):
     """The function name and arguments of a tool call."""
 
     name: str
@@ -65,14 +73,14 @@ class CalledFunction(Asking):
     index: int | None = None
 
 
-class Call(Asking):
+class Call(RequestModel):
     """A tool call made by the model."""
 
     function: CalledFunction
     id: str | None = None
 
 
-class Message(Asking):
+class Message(RequestModel):
     """A message in the conversation."""
 
     role: Literal["system", "user", "assistant", "tool"]
@@ -84,29 +92,31 @@ class Message(Asking):
     tool_call_id: str | None = None
 
 
-def _turns(messages: Sequence[Message]) -> list[Item]:
+def _convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
     """Convert messages to the node's format.
 
     Call IDs are optional in Ollama, so a tool result without one is paired with the first matching unanswered call.
     """
-    converted, pending_calls = list[Item](), list[Item]()
+    converted, pending_calls = list[JsonObject](), list[JsonObject]()
     for message_index, message in enumerate(messages):
         if message.role == "tool":
             matches = [tool_call for tool_call in pending_calls if message.tool_name in {None, tool_call["name"]}]
             call_id = message.tool_call_id or (matches[0]["id"] if matches else "")
             pending_calls = [tool_call for tool_call in pending_calls if tool_call["id"] != call_id]
-            converted.append(result(call_id, message.content or ""))
+            converted.append(build_tool_result(call_id, message.content or ""))
             continue
         calls = [
-            call(tool_call.id or f"{message_index}.{call_index}", tool_call.function.name, tool_call.function.arguments)
+            build_tool_call(
+                tool_call.id or f"{message_index}.{call_index}", tool_call.function.name, tool_call.function.arguments
+            )
             for call_index, tool_call in enumerate(message.tool_calls or ())
         ]
         pending_calls += calls
-        converted.append(turn(message.role, message.content or "", message.thinking, calls))
+        converted.append(build_message(message.role, message.content or "", message.thinking, calls))
     return converted
 
 
-class _Request(Asking):
+class _BaseRequest(RequestModel):
     model: str
     stream: bool = True
     options: Options | None = None
@@ -117,41 +127,43 @@ class _Request(Asking):
 
     @field_validator("model")
     @classmethod
-    def _without_tag(cls, model: str) -> str:
+    def _strip_latest_tag(cls, model: str) -> str:
         return model.removesuffix(":latest")
 
-    def _asked(self, model: str | None, messages: Sequence[Item], **extra_params: object) -> Asked:
+    def _build_chat_request(
+        self, model: str | None, messages: Sequence[JsonObject], **extra_params: object
+    ) -> NodeRequest:
         options = self.options or Options()
         limit, repeat_window = options.num_predict, options.repeat_last_n
-        sampling = choosing(options.temperature, options.top_p) | without_none(
+        sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
             min_p=options.min_p,
             repetition_penalty=None if repeat_window == 0 else options.repeat_penalty,
-            repetition_context=_ALL if repeat_window == -1 else repeat_window or None,
+            repetition_context=_WHOLE_CONTEXT if repeat_window == -1 else repeat_window or None,
             presence_penalty=options.presence_penalty,
             frequency_penalty=options.frequency_penalty,
             seed=options.seed,
             max_tokens=limit if limit is not None and limit > 0 else None,
         )
         schema = json.dumps(self.format, ensure_ascii=False) if isinstance(self.format, dict) else None
-        schema = ANY_OBJECT if self.format == "json" else schema
-        chat = {"model": model, "messages": list(messages), "sampling": sampling, "stop": stops_of(options.stop)}
+        schema = ANY_OBJECT_SCHEMA if self.format == "json" else schema
+        chat = {"model": model, "messages": list(messages), "sampling": sampling, "stop": normalize_stops(options.stop)}
         think = None if self.think is None else bool(self.think)
-        return Asked("chat", [chat | without_none(think=think, json_schema=schema, **extra_params)])
+        return NodeRequest("chat", [chat | drop_none(think=think, json_schema=schema, **extra_params)])
 
 
-class ChatRequest(_Request):
+class ChatRequest(_BaseRequest):
     """Request body of `POST /api/chat`."""
 
     messages: list[Message] = Field(min_length=1)
     tools: list[FunctionTool] | None = None
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        return self._asked(model, _turns(self.messages), tools=tools_of(self.tools))
+        return self._build_chat_request(model, _convert_messages(self.messages), tools=convert_tools(self.tools))
 
 
-class GenerateRequest(_Request):
+class GenerateRequest(_BaseRequest):
     """Request body of `POST /api/generate`: a single-turn chat, or a text completion if `raw` is set."""
 
     prompt: str = ""
@@ -164,94 +176,99 @@ class GenerateRequest(_Request):
 
     @field_validator("raw")
     @classmethod
-    def _alone(cls, value: bool | None, info: ValidationInfo) -> bool | None:
+    def _reject_raw_with_system(cls, value: bool | None, info: ValidationInfo) -> bool | None:
         if value and info.data.get("system"):
             raise ValueError("cannot be combined with system")
         return value
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
         system = [{"role": "system", "content": self.system}] if self.system else []
-        return self._asked(model, [*system, {"role": "user", "content": self.prompt}], raw=self.raw or None)
+        return self._build_chat_request(
+            model, [*system, {"role": "user", "content": self.prompt}], raw=self.raw or None
+        )
 
 
-def errors(_status: int, error: ExoError) -> Item:
+def format_ollama_error(_status: int, error: ExoError) -> JsonObject:
     """Build an Ollama error body."""
-    return {"error": said(error)}
+    return {"error": format_error_message(error)}
 
 
-class LineVoice:
+class OllamaSerializer:
     """Serializes a generation in Ollama's format. Streams are NDJSON, with statistics in the last line."""
 
-    kind = "application/x-ndjson"
+    content_type = "application/x-ndjson"
 
-    def __init__(self, body: _Request, saying: Callable[[Item], Item]) -> None:
+    def __init__(self, body: _BaseRequest, wrap_content: Callable[[JsonObject], JsonObject]) -> None:
         """Prepare the response to `body`. `wrap_content` maps generated content to the endpoint's response fields."""
-        self._model, self._saying = body.model, saying
+        self._model, self._wrap_content = body.model, wrap_content
 
     @property
-    def silence(self) -> bytes:
+    def keep_alive_frame(self) -> bytes:
         """An empty delta, used as a keep-alive because NDJSON has no comments."""
-        return self._line(_said(), done=False)
+        return self._encode_line(_collect_content(), done=False)
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Return no bytes: Ollama streams have no opening event."""
         return b""
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a text, reasoning or tool call delta."""
-        return self._line(_said([piece]), done=False)
+        return self._encode_line(_collect_content([piece]), done=False)
 
-    def end(self, end: End) -> bytes:
+    def serialize_result(self, end: ChoiceResult) -> bytes:
         """Encode the final `done` line with token counts and durations."""
-        return self._line(_said(), done=True, **_counts(end.item))
+        return self._encode_line(_collect_content(), done=True, **_format_stats(end.item))
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Return no bytes: the `done` line already ended the stream."""
         return b""
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Encode an error line, which ends the stream."""
-        return json.dumps(errors(500, error)).encode() + b"\n"
+        return json.dumps(format_ollama_error(500, error)).encode() + b"\n"
 
-    def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         [end] = ends
-        return self._document(_said(pieces), done=True, **_counts(end.item))
+        return self._build_document(_collect_content(pieces), done=True, **_format_stats(end.item))
 
-    def _document(self, said: Item, **fields: object) -> Item:
-        return {"model": self._model, "created_at": now_text(), **self._saying(said), **fields}
+    def _build_document(self, content: JsonObject, **fields: object) -> JsonObject:
+        return {"model": self._model, "created_at": now_rfc3339(), **self._wrap_content(content), **fields}
 
-    def _line(self, said: Item, **fields: object) -> bytes:
-        return json.dumps(self._document(said, **fields)).encode() + b"\n"
+    def _encode_line(self, content: JsonObject, **fields: object) -> bytes:
+        return json.dumps(self._build_document(content, **fields)).encode() + b"\n"
 
 
-def _said(pieces: Sequence[Piece] = ()) -> Item:
+def _collect_content(pieces: Sequence[ChoiceDelta] = ()) -> JsonObject:
     calls = [
         {
             "id": tool_call["id"],
             "function": {"name": tool_call["name"], "arguments": json.loads(tool_call["arguments"])},
         }
-        for tool_call in calls_in(pieces)
+        for tool_call in collect_tool_calls(pieces)
     ]
-    thinking = text_in(pieces, kind="reasoning")
-    return {"content": text_in(pieces), **without_none(thinking=thinking or None, tool_calls=calls or None)}
+    thinking = join_delta_text(pieces, kind="reasoning")
+    return {"content": join_delta_text(pieces), **drop_none(thinking=thinking or None, tool_calls=calls or None)}
 
 
-def chat_voice(_generation_id: str, body: ChatRequest) -> LineVoice:
+def create_chat_serializer(_generation_id: str, body: ChatRequest) -> OllamaSerializer:
     """Create the response serializer for `POST /api/chat`."""
-    return LineVoice(body, lambda content: {"message": {"role": "assistant", **content}})
+    return OllamaSerializer(body, lambda content: {"message": {"role": "assistant", **content}})
 
 
-def generate_voice(_generation_id: str, body: GenerateRequest) -> LineVoice:
+def create_generate_serializer(_generation_id: str, body: GenerateRequest) -> OllamaSerializer:
     """Create the response serializer for `POST /api/generate`."""
-    return LineVoice(body, lambda content: {"response": content.pop("content"), **content})
+    return OllamaSerializer(body, lambda content: {"response": content.pop("content"), **content})
 
 
-def _counts(item: Item) -> Item:
+def _format_stats(item: JsonObject) -> JsonObject:
     """Return the finish reason, token counts and durations (in nanoseconds) in Ollama's format."""
     usage = item["usage"]
-    prefill_ns, total_ns = int((usage["first_token_seconds"] or 0) * _SECOND), int(usage["seconds"] * _SECOND)
+    prefill_ns, total_ns = (
+        int((usage["first_token_seconds"] or 0) * _NANOSECONDS_PER_SECOND),
+        int(usage["seconds"] * _NANOSECONDS_PER_SECOND),
+    )
     return {
         "done_reason": item["finish_reason"],
         "total_duration": total_ns,
@@ -263,16 +280,16 @@ def _counts(item: Item) -> Item:
     }
 
 
-def loaded_item(body: GenerateRequest) -> Item:
+def format_load_response(body: GenerateRequest) -> JsonObject:
     """Build the response to an empty prompt, which only loads the model."""
-    return {"model": body.model, "created_at": now_text(), "response": "", "done": True, "done_reason": "load"}
+    return {"model": body.model, "created_at": now_rfc3339(), "response": "", "done": True, "done_reason": "load"}
 
 
-_NEVER = "2318-01-01T00:00:00Z"
+_NEVER_EXPIRES = "2318-01-01T00:00:00Z"
 """Far enough in the future that clients display it as "forever"."""
 
 
-class ShowRequest(Asking):
+class ShowRequest(RequestModel):
     """Request body of `POST /api/show` and `/api/pull`. Older clients send `name`; newer ones also send `model`."""
 
     model: str = ""
@@ -288,23 +305,28 @@ class ShowRequest(Asking):
     options: dict[str, Any] | None = None
 
     @property
-    def wanted(self) -> str:
+    def requested_model(self) -> str:
         """The model name without its `:latest` tag."""
         return (self.model or self.name).removesuffix(":latest")
 
 
-def tag_item(name: str) -> Item:
+def format_tag(name: str) -> JsonObject:
     """Describe a placed model for `GET /api/tags`."""
     digest = hashlib.sha256(name.encode()).hexdigest()  # clients display a prefix of the digest
-    return {"name": name, "model": name, "modified_at": now_text(), "size": 0, "digest": digest, "details": {}}
+    return {"name": name, "model": name, "modified_at": now_rfc3339(), "size": 0, "digest": digest, "details": {}}
 
 
-def running_item(name: str, instance: Item) -> Item:
+def format_running_model(name: str, instance: JsonObject) -> JsonObject:
     """Describe a ready model for `GET /api/ps`."""
-    return {**tag_item(name), "context_length": instance["context_tokens"], "expires_at": _NEVER}
+    return {**format_tag(name), "context_length": instance["context_tokens"], "expires_at": _NEVER_EXPIRES}
 
 
-def shown_item(instance: Item) -> Item:
+def format_model_details(instance: JsonObject) -> JsonObject:
     """Describe a placed model for `POST /api/show`. Clients read `<architecture>.context_length`."""
     model_info = {"general.architecture": "exo", "exo.context_length": instance["context_tokens"]}
-    return {"modified_at": now_text(), "details": {}, "model_info": model_info, "capabilities": ["completion", "tools"]}
+    return {
+        "modified_at": now_rfc3339(),
+        "details": {},
+        "model_info": model_info,
+        "capabilities": ["completion", "tools"],
+    }

@@ -10,30 +10,38 @@ from pydantic import BeforeValidator, Field, ValidationInfo, WithJsonSchema, fie
 from exo_cli.api import ExoError
 from exo_serve.apis.chat_types import (
     Call,
-    Choice,
     ChosenTool,
-    Effort,
-    Format,
     FunctionTool,
-    Sampled,
+    ReasoningEffort,
+    ResponseFormat,
+    SamplingRequest,
     TemplateWishes,
-    call,
-    calls_in,
-    chosen,
-    result,
-    schema_of,
-    thinks,
-    tools_of,
-    turn,
+    ToolChoiceMode,
+    build_message,
+    build_tool_call,
+    build_tool_result,
+    collect_tool_calls,
+    convert_tool_choice,
+    convert_tools,
+    resolve_thinking,
+    to_json_schema,
 )
-from exo_serve.generation import Asked, End, Item, Piece
-from exo_serve.streaming import KEEP_ALIVE, KIND, event, now_seconds, said, status_of, text_in
-from exo_serve.validation import Asking, Content, Count, Off, Seed, text_of, without_none
+from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.streaming import (
+    SSE_CONTENT_TYPE,
+    SSE_KEEP_ALIVE,
+    encode_sse,
+    format_error_message,
+    get_http_status,
+    join_delta_text,
+    now_seconds,
+)
+from exo_serve.validation import AlwaysFalse, Content, Count, RequestModel, Seed, drop_none, flatten_content
 
 DONE = b"data: [DONE]\n\n"
-_TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
+_ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
 # Maps our error codes to those that OpenAI clients check for.
-_CODES = {
+_ERROR_CODES = {
     "busy": "rate_limit_exceeded",
     "context_overflow": "context_length_exceeded",
     "no_instance": "model_not_found",
@@ -41,7 +49,7 @@ _CODES = {
 }
 
 
-class Message(Asking):
+class Message(RequestModel):
     """A message in the conversation. Response messages can be sent back unchanged."""
 
     role: Literal["system", "developer", "user", "assistant", "tool"]
@@ -57,155 +65,173 @@ class Message(Asking):
     function_call: None = None
 
     @property
-    def turn(self) -> Item:
+    def node_message(self) -> JsonObject:
         """This message in the node's format."""
         if self.role == "tool":
-            return result(self.tool_call_id or "", text_of(self.content))
+            return build_tool_result(self.tool_call_id or "", flatten_content(self.content))
         calls = [
-            call(tool_call.id, tool_call.function.name, tool_call.function.arguments)
+            build_tool_call(tool_call.id, tool_call.function.name, tool_call.function.arguments)
             for tool_call in self.tool_calls or ()
         ]
-        return turn(self.role, text_of(self.content), self.reasoning_content, calls)
+        return build_message(self.role, flatten_content(self.content), self.reasoning_content, calls)
 
 
-class ChatRequest(Sampled):
+class ChatRequest(SamplingRequest):
     """Request body of `POST /v1/chat/completions`. OpenAI's bookkeeping fields are ignored."""
 
     messages: list[Message] = Field(min_length=1)
     max_completion_tokens: Count | None = None
     logprobs: bool | None = None
     top_logprobs: int | None = Field(default=None, ge=0, le=20)
-    response_format: Format | None = None
+    response_format: ResponseFormat | None = None
     tools: list[FunctionTool] | None = None
-    tool_choice: Choice | ChosenTool | None = None
+    tool_choice: ToolChoiceMode | ChosenTool | None = None
     parallel_tool_calls: bool | None = None
-    reasoning_effort: Effort | None = None
+    reasoning_effort: ReasoningEffort | None = None
     chat_template_kwargs: TemplateWishes | None = None
     # Unsupported: only the no-op value is accepted.
     modalities: list[Literal["text"]] | None = None
     # Accepted but ignored.
     metadata: dict[str, str] | None = None
-    store: Off | None = None
+    store: AlwaysFalse | None = None
     service_tier: Literal["auto", "default"] | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
 
     @field_validator("top_logprobs")
     @classmethod
-    def _beside_others(cls, value: int | None, info: ValidationInfo) -> int | None:
+    def _require_logprobs(cls, value: int | None, info: ValidationInfo) -> int | None:
         if value and not info.data.get("logprobs"):
             raise ValueError("requires logprobs")
         return value
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to one `chat` RPC request per choice."""
-        params = without_none(
+        params = drop_none(
             top_logprobs=(self.top_logprobs or 0) if self.logprobs else None,
-            json_schema=schema_of(self.response_format),
-            tools=tools_of(self.tools),
-            tool_choice=chosen(self.tool_choice),
+            json_schema=to_json_schema(self.response_format),
+            tools=convert_tools(self.tools),
+            tool_choice=convert_tool_choice(self.tool_choice),
             several_calls=self.parallel_tool_calls,
-            think=thinks(self.reasoning_effort, self.chat_template_kwargs),
+            think=resolve_thinking(self.reasoning_effort, self.chat_template_kwargs),
         )
-        messages = [message.turn for message in self.messages]
-        return self.chats(model, self.max_completion_tokens or self.max_tokens, {"messages": messages, **params})
+        messages = [message.node_message for message in self.messages]
+        return self.build_chat_requests(
+            model, self.max_completion_tokens or self.max_tokens, {"messages": messages, **params}
+        )
 
 
-def errors(status: int, error: ExoError) -> Item:
+def format_openai_error(status: int, error: ExoError) -> JsonObject:
     """Build an OpenAI error body."""
-    error_type = _TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
-    code = _CODES.get(error.code, error.code)
-    return {"error": {"message": said(error), "type": error_type, "param": error.details.get("param"), "code": code}}
+    error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
+    code = _ERROR_CODES.get(error.code, error.code)
+    return {
+        "error": {
+            "message": format_error_message(error),
+            "type": error_type,
+            "param": error.details.get("param"),
+            "code": code,
+        }
+    }
 
 
-def broken(error: ExoError) -> bytes:
+def encode_stream_error(error: ExoError) -> bytes:
     """Encode an error event followed by `[DONE]`."""
-    return event(errors(status_of(error), error)) + DONE
+    return encode_sse(format_openai_error(get_http_status(error), error)) + DONE
 
 
-class ChatVoice:
+class ChatSerializer:
     """Serializes a generation as an OpenAI chat completion."""
 
-    kind = KIND
-    silence = KEEP_ALIVE
+    content_type = SSE_CONTENT_TYPE
+    keep_alive_frame = SSE_KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: ChatRequest) -> None:
         """Prepare the response to the request `body`."""
-        self._head = {"id": generation_id, "created": now_seconds(), "model": body.model}
-        self._tells_usage = body.stream_options is not None and body.stream_options.include_usage
-        self._n = body.n
-        self._usage = list[Item]()
+        self._common_fields = {"id": generation_id, "created": now_seconds(), "model": body.model}
+        self._includes_usage = body.stream_options is not None and body.stream_options.include_usage
+        self._n_choices = body.n
+        self._usage = list[JsonObject]()
         self._n_calls = Counter[int]()
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Encode each choice's opening chunk, which sets the assistant role."""
-        return b"".join(self._chunk(choice, {"role": "assistant", "content": ""}, None) for choice in range(self._n))
+        return b"".join(
+            self._encode_chunk(choice, {"role": "assistant", "content": ""}, None) for choice in range(self._n_choices)
+        )
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a text, reasoning or tool call delta."""
         match piece.event["type"]:
             case "call":
                 call_index = self._n_calls[piece.choice]
                 self._n_calls[piece.choice] += 1
-                delta: Item = {"tool_calls": [{"index": call_index, **_call(piece.event)}]}
+                delta: JsonObject = {"tool_calls": [{"index": call_index, **_format_tool_call(piece.event)}]}
             case "reasoning":
                 delta = {"reasoning_content": piece.event["text"]}
             case _:
                 delta = {"content": piece.event["text"]}
-        return self._chunk(piece.choice, delta, None, piece.event.get("logprobs"))
+        return self._encode_chunk(piece.choice, delta, None, piece.event.get("logprobs"))
 
-    def end(self, end: End) -> bytes:
+    def serialize_result(self, end: ChoiceResult) -> bytes:
         """Record a choice's token usage and encode its finish reason."""
         self._usage.append(end.item["usage"])
-        return self._chunk(end.choice, {}, _reason(end, self._n_calls[end.choice]))
+        return self._encode_chunk(end.choice, {}, _finish_reason(end, self._n_calls[end.choice]))
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Encode the usage chunk, if requested, followed by `[DONE]`."""
-        if not self._tells_usage:
+        if not self._includes_usage:
             return DONE
-        counts = {"object": "chat.completion.chunk", "choices": [], "usage": usage(self._usage)}
-        return event({**self._head, **counts}) + DONE
+        counts = {"object": "chat.completion.chunk", "choices": [], "usage": aggregate_usage(self._usage)}
+        return encode_sse({**self._common_fields, **counts}) + DONE
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Encode an error event followed by `[DONE]`."""
-        return broken(error)
+        return encode_stream_error(error)
 
-    def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         choices = [
             {
                 "index": end.choice,
-                "message": _message(pieces, end.choice),
-                "logprobs": _logprobs(likely_in(pieces, end.choice)),
-                "finish_reason": _reason(end, len(calls_in(pieces, end.choice))),
+                "message": _format_message(pieces, end.choice),
+                "logprobs": _format_chat_logprobs(collect_logprobs(pieces, end.choice)),
+                "finish_reason": _finish_reason(end, len(collect_tool_calls(pieces, end.choice))),
             }
             for end in sorted(ends, key=lambda end: end.choice)
         ]
-        counts = usage([end.item["usage"] for end in ends])
-        return {**self._head, "object": "chat.completion", "choices": choices, "usage": counts}
+        counts = aggregate_usage([end.item["usage"] for end in ends])
+        return {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": counts}
 
-    def _chunk(self, choice: int, delta: Item, reason: str | None, likely: list[Item] | None = None) -> bytes:
-        choices = [{"index": choice, "delta": delta, "logprobs": _logprobs(likely), "finish_reason": reason}]
-        return event({**self._head, "object": "chat.completion.chunk", "choices": choices})
+    def _encode_chunk(
+        self, choice: int, delta: JsonObject, reason: str | None, logprobs: list[JsonObject] | None = None
+    ) -> bytes:
+        choices = [
+            {"index": choice, "delta": delta, "logprobs": _format_chat_logprobs(logprobs), "finish_reason": reason}
+        ]
+        return encode_sse({**self._common_fields, "object": "chat.completion.chunk", "choices": choices})
 
 
-def _logprobs(likely: list[Item] | None) -> Item | None:
-    return {"content": likely, "refusal": None} if likely else None
+def _format_chat_logprobs(logprobs: list[JsonObject] | None) -> JsonObject | None:
+    return {"content": logprobs, "refusal": None} if logprobs else None
 
 
-def likely_in(pieces: Sequence[Piece], choice: int) -> list[Item]:
+def collect_logprobs(pieces: Sequence[ChoiceDelta], choice: int) -> list[JsonObject]:
     """Return the token logprobs of one choice."""
     return [entry for piece in pieces if piece.choice == choice for entry in piece.event.get("logprobs", ())]
 
 
-def _message(pieces: Sequence[Piece], choice: int) -> Item:
-    text, calls = text_in(pieces, choice), [_call(tool_call) for tool_call in calls_in(pieces, choice)]
-    reasoning = text_in(pieces, choice, "reasoning")
+def _format_message(pieces: Sequence[ChoiceDelta], choice: int) -> JsonObject:
+    text, calls = (
+        join_delta_text(pieces, choice),
+        [_format_tool_call(tool_call) for tool_call in collect_tool_calls(pieces, choice)],
+    )
+    reasoning = join_delta_text(pieces, choice, "reasoning")
     message = {"role": "assistant", "content": text or None if calls else text, "refusal": None}
-    return message | without_none(reasoning_content=reasoning or None, tool_calls=calls or None)
+    return message | drop_none(reasoning_content=reasoning or None, tool_calls=calls or None)
 
 
-def _call(event: Item) -> Item:
+def _format_tool_call(event: JsonObject) -> JsonObject:
     return {
         "id": event["id"],
         "type": "function",
@@ -213,13 +239,13 @@ def _call(event: Item) -> Item:
     }
 
 
-def _reason(end: End, n_calls: int) -> str:
+def _finish_reason(end: ChoiceResult, n_calls: int) -> str:
     """Return the OpenAI finish reason. A truncated response keeps "length" so that clients do not run its calls."""
     reason: str = end.item["finish_reason"]
     return "tool_calls" if n_calls and reason == "stop" else reason
 
 
-def usage(counts: Sequence[Item]) -> Item:
+def aggregate_usage(counts: Sequence[JsonObject]) -> JsonObject:
     """Sum token usage over all choices. The shared prompt counts once, with the lowest cached token count."""
     prompt_tokens = max((entry["prompt_tokens"] for entry in counts), default=0)
     cached_tokens = min((entry["cached_tokens"] for entry in counts), default=0)
@@ -228,115 +254,134 @@ def usage(counts: Sequence[Item]) -> Item:
     return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
 
-def model_item(name: str) -> Item:
+def format_model_entry(name: str) -> JsonObject:
     """Describe a placed model for `GET /v1/models`, with the fields of both the OpenAI and Anthropic APIs."""
-    openai_fields: Item = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
+    openai_fields: JsonObject = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
     return openai_fields | {"type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z"}
 
 
-TOKENS = 16
+DEFAULT_COMPLETION_TOKENS = 16
 """OpenAI's default `max_tokens`. A raw completion may never emit a stop token."""
 Prompt = Annotated[str, Field(min_length=1)]
 
 
-class CompletionRequest(Sampled):
+class CompletionRequest(SamplingRequest):
     """Request body of `POST /v1/completions`. The prompt bypasses the chat template."""
 
     prompt: Prompt | Annotated[list[Prompt], Field(min_length=1, max_length=1)]
     logprobs: int | None = Field(default=None, ge=0, le=20)
     # Unsupported: only the no-op values are accepted.
-    echo: Off | None = None
+    echo: AlwaysFalse | None = None
     best_of: Literal[1] | None = None
     suffix: Literal[""] | None = None
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to one raw `chat` RPC request per choice."""
         text = self.prompt if isinstance(self.prompt, str) else self.prompt[0]
         params = {"messages": [{"role": "user", "content": text}], "raw": True}
-        return self.chats(model, self.max_tokens or TOKENS, params | without_none(top_logprobs=self.logprobs))
+        return self.build_chat_requests(
+            model, self.max_tokens or DEFAULT_COMPLETION_TOKENS, params | drop_none(top_logprobs=self.logprobs)
+        )
 
 
-class CompletionVoice:
+class CompletionSerializer:
     """Serializes a generation as an OpenAI text completion."""
 
-    kind = KIND
-    silence = KEEP_ALIVE
+    content_type = SSE_CONTENT_TYPE
+    keep_alive_frame = SSE_KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: CompletionRequest) -> None:
         """Prepare the response to the request `body`."""
         created = now_seconds()
-        self._head = {"id": generation_id, "object": "text_completion", "created": created, "model": body.model}
-        self._tells_usage = body.stream_options is not None and body.stream_options.include_usage
-        self._usage = list[Item]()
-        self._lengths = Counter[int]()
+        self._common_fields = {
+            "id": generation_id,
+            "object": "text_completion",
+            "created": created,
+            "model": body.model,
+        }
+        self._includes_usage = body.stream_options is not None and body.stream_options.include_usage
+        self._usage = list[JsonObject]()
+        self._text_lengths = Counter[int]()
         """Characters sent so far, by choice."""
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Return no bytes: completion streams have no opening event."""
         return b""
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a text delta with its logprobs."""
-        text, offset = piece.event["text"], self._lengths[piece.choice]
-        self._lengths[piece.choice] += len(text)
-        return self._chunk(piece.choice, text, _completion_logprobs(piece.event.get("logprobs", ()), offset), None)
+        text, offset = piece.event["text"], self._text_lengths[piece.choice]
+        self._text_lengths[piece.choice] += len(text)
+        return self._encode_chunk(
+            piece.choice, text, _format_completion_logprobs(piece.event.get("logprobs", ()), offset), None
+        )
 
-    def end(self, end: End) -> bytes:
+    def serialize_result(self, end: ChoiceResult) -> bytes:
         """Record a choice's token usage and encode its finish reason."""
         self._usage.append(end.item["usage"])
-        return self._chunk(end.choice, "", None, end.item["finish_reason"])
+        return self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Encode the usage chunk, if requested, followed by `[DONE]`."""
-        counts = event({**self._head, "choices": [], "usage": usage(self._usage)}) if self._tells_usage else b""
+        counts = (
+            encode_sse({**self._common_fields, "choices": [], "usage": aggregate_usage(self._usage)})
+            if self._includes_usage
+            else b""
+        )
         return counts + DONE
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Encode an error event followed by `[DONE]`."""
-        return broken(error)
+        return encode_stream_error(error)
 
-    def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         choices = [
-            _choice(
+            _format_completion_choice(
                 end.choice,
-                text_in(pieces, end.choice),
-                _completion_logprobs(likely_in(pieces, end.choice)),
+                join_delta_text(pieces, end.choice),
+                _format_completion_logprobs(collect_logprobs(pieces, end.choice)),
                 end.item["finish_reason"],
             )
             for end in sorted(ends, key=lambda end: end.choice)
         ]
-        return {**self._head, "choices": choices, "usage": usage([end.item["usage"] for end in ends])}
+        return {
+            **self._common_fields,
+            "choices": choices,
+            "usage": aggregate_usage([end.item["usage"] for end in ends]),
+        }
 
-    def _chunk(self, choice: int, text: str, logprobs: Item | None, reason: str | None) -> bytes:
-        return event({**self._head, "choices": [_choice(choice, text, logprobs, reason)]})
+    def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:
+        return encode_sse(
+            {**self._common_fields, "choices": [_format_completion_choice(choice, text, logprobs, reason)]}
+        )
 
 
-def _choice(choice: int, text: str, logprobs: Item | None, reason: str | None) -> Item:
+def _format_completion_choice(choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> JsonObject:
     return {"index": choice, "text": text, "logprobs": logprobs, "finish_reason": reason}
 
 
-def _completion_logprobs(likely: Sequence[Item], at: int = 0) -> Item | None:
+def _format_completion_logprobs(logprobs: Sequence[JsonObject], offset: int = 0) -> JsonObject | None:
     """Convert logprobs to the completions API's parallel lists. `offset` is the first token's character offset."""
-    if not likely:
+    if not logprobs:
         return None
     offsets = list[int]()
-    for entry in likely:
-        offsets.append(at)
-        at += len(entry["token"])
+    for entry in logprobs:
+        offsets.append(offset)
+        offset += len(entry["token"])
     return {
-        "tokens": [entry["token"] for entry in likely],
-        "token_logprobs": [entry["logprob"] for entry in likely],
-        "top_logprobs": [_by_token(entry) for entry in likely],
+        "tokens": [entry["token"] for entry in logprobs],
+        "token_logprobs": [entry["logprob"] for entry in logprobs],
+        "top_logprobs": [_top_logprobs_by_token(entry) for entry in logprobs],
         "text_offset": offsets,
     }
 
 
-def _by_token(chosen: Mapping[str, Sequence[Item]]) -> Item:
-    return {candidate["token"]: candidate["logprob"] for candidate in chosen["top_logprobs"]}
+def _top_logprobs_by_token(sampled: Mapping[str, Sequence[JsonObject]]) -> JsonObject:
+    return {candidate["token"]: candidate["logprob"] for candidate in sampled["top_logprobs"]}
 
 
-class ImageRequest(Asking):
+class ImageRequest(RequestModel):
     """Request body of `POST /v1/images/generations`. The node validates `size` against its engine."""
 
     event_name: ClassVar[str] = "image_generation"
@@ -356,12 +401,12 @@ class ImageRequest(Asking):
     partial_images: int | None = Field(default=None, ge=0, le=3)
     user: str | None = None
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to an `image` RPC request."""
-        return Asked("image", [self._wanted(model)])
+        return NodeRequest("image", [self._build_params(model)])
 
-    def _wanted(self, model: str | None) -> Item:
-        return without_none(model=model, prompt=self.prompt, n=self.n, size=self.size, seed=self.seed)
+    def _build_params(self, model: str | None) -> JsonObject:
+        return drop_none(model=model, prompt=self.prompt, n=self.n, size=self.size, seed=self.seed)
 
 
 def _as_base64(value: object) -> object:
@@ -378,47 +423,49 @@ class ImageEditRequest(ImageRequest):
         str, BeforeValidator(_as_base64), Field(min_length=1), WithJsonSchema({"type": "string", "format": "binary"})
     ]
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to an `image` RPC request that includes the source image."""
-        return Asked("image", [{**self._wanted(model), "image": self.image}])
+        return NodeRequest("image", [{**self._build_params(model), "image": self.image}])
 
 
-class ImageVoice:
+class ImageSerializer:
     """Serializes partial and completed images in the OpenAI format."""
 
-    kind = KIND
-    silence = KEEP_ALIVE
+    content_type = SSE_CONTENT_TYPE
+    keep_alive_frame = SSE_KEEP_ALIVE
 
     def __init__(self, _generation_id: str, body: ImageRequest) -> None:
         """Prepare the response to the request `body`."""
-        self._name = body.event_name
+        self._event_name = body.event_name
         self._n_partial = 0
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Return no bytes: image streams have no opening event."""
         return b""
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a `partial_image` or `completed` event."""
-        fields: Item = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
+        fields: JsonObject = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
         if not piece.event["partial"]:
-            return event({"type": f"{self._name}.completed", **fields})
+            return encode_sse({"type": f"{self._event_name}.completed", **fields})
         self._n_partial += 1
-        return event({"type": f"{self._name}.partial_image", "partial_image_index": self._n_partial - 1, **fields})
+        return encode_sse(
+            {"type": f"{self._event_name}.partial_image", "partial_image_index": self._n_partial - 1, **fields}
+        )
 
-    def end(self, _end: End) -> bytes:
+    def serialize_result(self, _end: ChoiceResult) -> bytes:
         """Return no bytes: each image has its own `completed` event."""
         return b""
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Return the `[DONE]` terminator."""
         return DONE
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Encode an error event followed by `[DONE]`."""
-        return broken(error)
+        return encode_stream_error(error)
 
-    def whole(self, pieces: Sequence[Piece], _ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], _ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response from the completed images, in order."""
         images = {piece.event["number"]: piece.event["data"] for piece in pieces if not piece.event["partial"]}
         return {"created": now_seconds(), "data": [{"b64_json": images[index]} for index in sorted(images)]}

@@ -10,23 +10,39 @@ from pydantic import Field
 
 from exo_cli.api import ExoError
 from exo_serve.apis.chat_types import (
-    Choice,
-    Effort,
     Function,
     NamedSchema,
     ObjectFormat,
+    ReasoningEffort,
     TextFormat,
-    call,
-    result,
-    schema_of,
-    thinks,
-    tool,
-    turn,
+    ToolChoiceMode,
+    build_message,
+    build_tool,
+    build_tool_call,
+    build_tool_result,
+    resolve_thinking,
+    to_json_schema,
 )
-from exo_serve.apis.openai import errors
-from exo_serve.generation import Asked, End, Item, Piece
-from exo_serve.streaming import KEEP_ALIVE, KIND, blocks_in, event, now_seconds, status_of
-from exo_serve.validation import Asking, Count, Share, Temperature, TextPart, choosing, text_of, without_none
+from exo_serve.apis.openai import format_openai_error
+from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.streaming import (
+    SSE_CONTENT_TYPE,
+    SSE_KEEP_ALIVE,
+    encode_sse,
+    get_http_status,
+    merge_content_blocks,
+    now_seconds,
+)
+from exo_serve.validation import (
+    Count,
+    Probability,
+    RequestModel,
+    Temperature,
+    TextPart,
+    build_sampling_params,
+    drop_none,
+    flatten_content,
+)
 
 
 class Part(TextPart):
@@ -36,7 +52,7 @@ class Part(TextPart):
     logprobs: list[Any] | None = None
 
 
-class Turn(Asking):
+class Turn(RequestModel):
     """A message input item. Output messages can be sent back unchanged."""
 
     type: Literal["message"] = "message"
@@ -46,7 +62,7 @@ class Turn(Asking):
     status: str | None = None
 
 
-class CallTurn(Asking):
+class CallTurn(RequestModel):
     """An input item with a tool call made by the model."""
 
     type: Literal["function_call"]
@@ -57,7 +73,7 @@ class CallTurn(Asking):
     status: str | None = None
 
 
-class ResultTurn(Asking):
+class ResultTurn(RequestModel):
     """An input item with a tool result."""
 
     type: Literal["function_call_output"]
@@ -67,14 +83,14 @@ class ResultTurn(Asking):
     status: str | None = None
 
 
-class ReasoningPart(Asking):
+class ReasoningPart(RequestModel):
     """Reasoning text or a summary of it."""
 
     type: Literal["reasoning_text", "summary_text"]
     text: str
 
 
-class ReasoningTurn(Asking):
+class ReasoningTurn(RequestModel):
     """An input item with the model's reasoning for the items that follow it."""
 
     type: Literal["reasoning"]
@@ -85,23 +101,25 @@ class ReasoningTurn(Asking):
     status: str | None = None
 
 
-AnyTurn = Turn | CallTurn | ResultTurn | ReasoningTurn
+InputItem = Turn | CallTurn | ResultTurn | ReasoningTurn
 
 
-def _turns(items: Sequence[AnyTurn]) -> list[Item]:
+def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
     """Convert input items to node messages, merging consecutive assistant reasoning, text and tool calls."""
-    messages = list[Item]()
+    messages = list[JsonObject]()
     for item in items:
         match item:
             case ResultTurn():
-                messages.append(result(item.call_id, text_of(item.output)))
+                messages.append(build_tool_result(item.call_id, flatten_content(item.output)))
                 continue
             case CallTurn():
-                message = turn("assistant", "", None, [call(item.call_id, item.name, item.arguments)])
+                message = build_message(
+                    "assistant", "", None, [build_tool_call(item.call_id, item.name, item.arguments)]
+                )
             case ReasoningTurn():
-                message = turn("assistant", "", "".join(part.text for part in item.content or ()))
+                message = build_message("assistant", "", "".join(part.text for part in item.content or ()))
             case _:
-                message = turn(item.role, text_of(item.content))
+                message = build_message(item.role, flatten_content(item.content))
         previous = messages[-1] if messages else message
         if (
             message["role"] == previous["role"] == "assistant"
@@ -110,7 +128,7 @@ def _turns(items: Sequence[AnyTurn]) -> list[Item]:
         ):
             calls = [*previous.get("calls", ()), *message.get("calls", ())]
             reasoning = previous.get("reasoning", "") + message.get("reasoning", "")
-            messages[-1] = turn("assistant", previous["content"] + message["content"], reasoning, calls)
+            messages[-1] = build_message("assistant", previous["content"] + message["content"], reasoning, calls)
         else:
             messages.append(message)
     return messages
@@ -122,7 +140,7 @@ class SchemaText(NamedSchema):
     type: Literal["json_schema"]
 
 
-class TextOptions(Asking):
+class TextOptions(RequestModel):
     """Options for the text output."""
 
     format: Annotated[TextFormat | ObjectFormat | SchemaText, Field(discriminator="type")] | None = None
@@ -135,32 +153,32 @@ class Tool(Function):
     type: Literal["function"]
 
 
-class ChosenTool(Asking):
+class ChosenTool(RequestModel):
     """A `tool_choice` that forces a call to a specific tool."""
 
     type: Literal["function"]
     name: str
 
 
-class Reasoning(Asking):
+class Reasoning(RequestModel):
     """Reasoning options. `effort` only enables or disables reasoning."""
 
-    effort: Effort | None = None
+    effort: ReasoningEffort | None = None
     summary: Literal["auto"] | None = None
 
 
-class ResponseRequest(Asking):
+class ResponseRequest(RequestModel):
     """Request body of `POST /v1/responses`."""
 
     model: str
-    input: str | list[AnyTurn] = Field(min_length=1)
+    input: str | list[InputItem] = Field(min_length=1)
     instructions: str | None = None
     max_output_tokens: Count | None = None
     temperature: Temperature | None = None
-    top_p: Share | None = None
+    top_p: Probability | None = None
     stream: bool = False
     tools: list[Tool] | None = None
-    tool_choice: Choice | ChosenTool | None = None
+    tool_choice: ToolChoiceMode | ChosenTool | None = None
     parallel_tool_calls: bool | None = None
     reasoning: Reasoning | None = None
     text: TextOptions | None = None
@@ -174,41 +192,42 @@ class ResponseRequest(Asking):
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
 
-    def asked(self, model: str | None) -> Asked:
+    def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        items: Sequence[AnyTurn] = (
+        items: Sequence[InputItem] = (
             [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
         )
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
-        messages = system + _turns(items)
-        sampling = choosing(self.temperature, self.top_p) | without_none(max_tokens=self.max_output_tokens)
-        params = without_none(
+        messages = system + _convert_input(items)
+        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(max_tokens=self.max_output_tokens)
+        params = drop_none(
             tools=[
-                tool(definition.name, definition.description, definition.parameters) for definition in self.tools or ()
+                build_tool(definition.name, definition.description, definition.parameters)
+                for definition in self.tools or ()
             ]
             or None,
             tool_choice=self.tool_choice.name if isinstance(self.tool_choice, ChosenTool) else self.tool_choice,
             several_calls=self.parallel_tool_calls,
-            think=thinks(self.reasoning.effort) if self.reasoning else None,
-            json_schema=schema_of(self.text.format if self.text else None),
+            think=resolve_thinking(self.reasoning.effort) if self.reasoning else None,
+            json_schema=to_json_schema(self.text.format if self.text else None),
         )
-        return Asked("chat", [{"model": model, "messages": messages, "sampling": sampling, "stop": [], **params}])
+        return NodeRequest("chat", [{"model": model, "messages": messages, "sampling": sampling, "stop": [], **params}])
 
 
-_NOTHING: Item = {"type": "chunk", "text": ""}
+_EMPTY_TEXT: JsonObject = {"type": "chunk", "text": ""}
 # Maps the node's event types to content part types.
-_PARTS = {"chunk": "output_text", "reasoning": "reasoning_text"}
+_PART_TYPES = {"chunk": "output_text", "reasoning": "reasoning_text"}
 
 
-class ResponseVoice:
+class ResponsesApiSerializer:
     """Serializes a generation as a sequence of message, reasoning and function call output items."""
 
-    kind = KIND
-    silence = KEEP_ALIVE
+    content_type = SSE_CONTENT_TYPE
+    keep_alive_frame = SSE_KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: ResponseRequest) -> None:
         """Prepare the response to the request `body`."""
-        self._response: Item = {
+        self._response: JsonObject = {
             "id": generation_id,
             "object": "response",
             "created_at": now_seconds(),
@@ -224,122 +243,127 @@ class ResponseVoice:
             "error": None,
             "incomplete_details": None,
         }
-        self._output = list[Item]()
-        self._open: Item | None = None
-        self._texts = list[str]()
+        self._output = list[JsonObject]()
+        self._open_block: JsonObject | None = None
+        self._text_deltas = list[str]()
         self._n_events = 0
 
-    def begin(self) -> bytes:
+    def serialize_start(self) -> bytes:
         """Encode the `response.created` and `response.in_progress` events."""
         response = {**self._response, "status": "in_progress", "output": [], "usage": None}
-        return self._event("response.created", response=response) + self._event(
+        return self._encode_event("response.created", response=response) + self._encode_event(
             "response.in_progress", response=response
         )
 
-    def piece(self, piece: Piece) -> bytes:
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a delta, starting a new output item for a tool call or when the content type changes."""
         block = piece.event
         if block["type"] == "call":
-            return self._close("completed") + self._add_call(block)
+            return self._close_text_item("completed") + self._encode_tool_call(block)
         start_events = b""
-        if self._open is None or self._open["type"] != block["type"]:
-            start_events = self._close("completed") + self._begin(block)
-        self._texts.append(block["text"])
-        return start_events + self._text_event("delta", delta=block["text"])
+        if self._open_block is None or self._open_block["type"] != block["type"]:
+            start_events = self._close_text_item("completed") + self._start_text_item(block)
+        self._text_deltas.append(block["text"])
+        return start_events + self._encode_text_event("delta", delta=block["text"])
 
-    def end(self, end: End) -> bytes:
+    def serialize_result(self, end: ChoiceResult) -> bytes:
         """Close the last output item and encode the final event, which repeats the whole response."""
         # Even an empty response needs one output item.
-        start_events = b"" if self._open or self._output else self._begin(_NOTHING)
-        close_events = self._close(_status(end.item))
-        response = self._whole(end.item, self._output)
-        return start_events + close_events + self._event(f"response.{response['status']}", response=response)
+        start_events = b"" if self._open_block or self._output else self._start_text_item(_EMPTY_TEXT)
+        close_events = self._close_text_item(_response_status(end.item))
+        response = self._format_response(end.item, self._output)
+        return start_events + close_events + self._encode_event(f"response.{response['status']}", response=response)
 
-    def over(self) -> bytes:
+    def serialize_done(self) -> bytes:
         """Return no bytes: the final response event already ended the stream."""
         return b""
 
-    def broken(self, error: ExoError) -> bytes:
+    def serialize_error(self, error: ExoError) -> bytes:
         """Encode an `error` event, which ends the stream."""
-        details = errors(status_of(error), error)["error"]
-        return self._event("error", **{name: details[name] for name in ("code", "message", "param")})
+        details = format_openai_error(get_http_status(error), error)["error"]
+        return self._encode_event("error", **{name: details[name] for name in ("code", "message", "param")})
 
-    def whole(self, pieces: Sequence[Piece], ends: Sequence[End]) -> Item:
+    def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         [end] = ends
-        blocks = blocks_in(pieces) or [_NOTHING]
+        blocks = merge_content_blocks(pieces) or [_EMPTY_TEXT]
         last = len(blocks) - 1
-        status = _status(end.item)
+        status = _response_status(end.item)
         output = [
-            self._item(index, block, status if index == last else "completed") for index, block in enumerate(blocks)
+            self._format_item(index, block, status if index == last else "completed")
+            for index, block in enumerate(blocks)
         ]
-        return self._whole(end.item, output)
+        return self._format_response(end.item, output)
 
     # -- items --------------------------------------------------------------------------------------------------------
 
-    def _begin(self, said: Item) -> bytes:
+    def _start_text_item(self, block: JsonObject) -> bytes:
         """Open a message or reasoning item and encode its `added` events."""
-        self._open, self._texts = said, []
-        item = {**self._item(len(self._output), said, "in_progress"), "content": []}
-        added = self._event("response.output_item.added", output_index=len(self._output), item=item)
-        return added + self._event("response.content_part.added", **self._place, part=_part(said["type"], ""))
-
-    def _close(self, status: str) -> bytes:
-        """Close the open message or reasoning item, if any, and encode its `done` events."""
-        if self._open is None:
-            return b""
-        text = "".join(self._texts)
-        done = self._text_event("done", text=text) + self._event(
-            "response.content_part.done", **self._place, part=_part(self._open["type"], text)
+        self._open_block, self._text_deltas = block, []
+        item = {**self._format_item(len(self._output), block, "in_progress"), "content": []}
+        added = self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
+        return added + self._encode_event(
+            "response.content_part.added", **self._open_item_location, part=_format_content_part(block["type"], "")
         )
-        item = self._item(len(self._output), {**self._open, "text": text}, status)
-        self._open = None
-        return done + self._done(item)
 
-    def _add_call(self, said: Item) -> bytes:
+    def _close_text_item(self, status: str) -> bytes:
+        """Close the open message or reasoning item, if any, and encode its `done` events."""
+        if self._open_block is None:
+            return b""
+        text = "".join(self._text_deltas)
+        done = self._encode_text_event("done", text=text) + self._encode_event(
+            "response.content_part.done",
+            **self._open_item_location,
+            part=_format_content_part(self._open_block["type"], text),
+        )
+        item = self._format_item(len(self._output), {**self._open_block, "text": text}, status)
+        self._open_block = None
+        return done + self._finish_item(item)
+
+    def _encode_tool_call(self, block: JsonObject) -> bytes:
         """Encode all events of a function call item at once, because the node sends only complete calls."""
-        item = self._item(len(self._output), said, "completed")
+        item = self._format_item(len(self._output), block, "completed")
         location = {"item_id": item["id"], "output_index": len(self._output)}
         empty_item = {**item, "arguments": "", "status": "in_progress"}
         return (
-            self._event("response.output_item.added", output_index=len(self._output), item=empty_item)
-            + self._event("response.function_call_arguments.delta", **location, delta=said["arguments"])
-            + self._event(
-                "response.function_call_arguments.done", **location, name=said["name"], arguments=said["arguments"]
+            self._encode_event("response.output_item.added", output_index=len(self._output), item=empty_item)
+            + self._encode_event("response.function_call_arguments.delta", **location, delta=block["arguments"])
+            + self._encode_event(
+                "response.function_call_arguments.done", **location, name=block["name"], arguments=block["arguments"]
             )
-            + self._done(item)
+            + self._finish_item(item)
         )
 
-    def _done(self, item: Item) -> bytes:
+    def _finish_item(self, item: JsonObject) -> bytes:
         self._output.append(item)
-        return self._event("response.output_item.done", output_index=len(self._output) - 1, item=item)
+        return self._encode_event("response.output_item.done", output_index=len(self._output) - 1, item=item)
 
     @property
-    def _place(self) -> Item:
+    def _open_item_location(self) -> JsonObject:
         """The ID and indices that identify the open item's content part in stream events."""
         index = len(self._output)
         return {
-            "item_id": self._item(index, self._open or _NOTHING, "")["id"],
+            "item_id": self._format_item(index, self._open_block or _EMPTY_TEXT, "")["id"],
             "output_index": index,
             "content_index": 0,
         }
 
-    def _item(self, at: int, said: Item, status: str) -> Item:
+    def _format_item(self, index: int, block: JsonObject, status: str) -> JsonObject:
         """Convert a text, reasoning or tool call block to the output item at `index`."""
-        id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{at}" if at else "")
-        match said["type"]:
+        id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{index}" if index else "")
+        match block["type"]:
             case "call":
-                call = {"call_id": said["id"], "name": said["name"], "arguments": said["arguments"]}
+                call = {"call_id": block["id"], "name": block["name"], "arguments": block["arguments"]}
                 return {"id": f"fc_{id_suffix}", "type": "function_call", "status": status, **call}
             case "reasoning":
-                parts = [_part("reasoning", said["text"])]
+                parts = [_format_content_part("reasoning", block["text"])]
                 return {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": [], "content": parts}
             case _:
                 message = {"id": f"msg_{id_suffix}", "type": "message", "role": "assistant", "status": status}
-                return message | {"content": [_part("chunk", said["text"])]}
+                return message | {"content": [_format_content_part("chunk", block["text"])]}
 
-    def _whole(self, item: Item, output: Sequence[Item]) -> Item:
-        status = _status(item)
+    def _format_response(self, item: JsonObject, output: Sequence[JsonObject]) -> JsonObject:
+        status = _response_status(item)
         counts = item["usage"]
         return {
             **self._response,
@@ -357,21 +381,21 @@ class ResponseVoice:
 
     # -- events -------------------------------------------------------------------------------------------------------
 
-    def _text_event(self, what: str, **fields: object) -> bytes:
+    def _encode_text_event(self, suffix: str, **fields: object) -> bytes:
         """Encode a `delta` or `done` event for the open item's text."""
-        part = _PARTS[(self._open or _NOTHING)["type"]]
-        extra_fields: Item = {"logprobs": []} if part == "output_text" else {}
-        return self._event(f"response.{part}.{what}", **self._place, **fields, **extra_fields)
+        part = _PART_TYPES[(self._open_block or _EMPTY_TEXT)["type"]]
+        extra_fields: JsonObject = {"logprobs": []} if part == "output_text" else {}
+        return self._encode_event(f"response.{part}.{suffix}", **self._open_item_location, **fields, **extra_fields)
 
-    def _event(self, name: str, /, **fields: object) -> bytes:
+    def _encode_event(self, name: str, /, **fields: object) -> bytes:
         self._n_events += 1
-        return event({"type": name, "sequence_number": self._n_events - 1, **fields}, name)
+        return encode_sse({"type": name, "sequence_number": self._n_events - 1, **fields}, name)
 
 
-def _status(item: Item) -> str:
+def _response_status(item: JsonObject) -> str:
     return "incomplete" if item["finish_reason"] == "length" else "completed"
 
 
-def _part(kind: str, text: str) -> Item:
-    extra_fields: Item = {"annotations": [], "logprobs": []} if kind == "chunk" else {}
-    return {"type": _PARTS[kind], "text": text, **extra_fields}
+def _format_content_part(kind: str, text: str) -> JsonObject:
+    extra_fields: JsonObject = {"annotations": [], "logprobs": []} if kind == "chunk" else {}
+    return {"type": _PART_TYPES[kind], "text": text, **extra_fields}

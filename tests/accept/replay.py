@@ -9,13 +9,13 @@ import time
 import zstandard
 
 import bench.replay
-from bench.synthetic_logs import events_of, write
+from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.events import InstanceDeleted, RunnerStatusUpdated
 from exo_cli.engine.core.runners import RunnerShutdown
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.experiments import rerun, shrink
+from exo_cli.engine.replay.experiments import rerun_recording, shrink_log
 from tests.e2e.cluster import wait_until
 from tests.engine.replay.test_upstream_recordings import RECORDINGS, events_in, frames
 from tests.sim.scenario import run
@@ -32,7 +32,7 @@ def test_the_bars(hold):
 def test_a_long_log_is_cut_down_to_a_few_events(tmp_path, figure):
     """The log of a busy cluster, in which one runner in the middle never said that it was gone."""
     events, deleted, silent = [], set(), None
-    for event in events_of(SHRUNK_EVENTS):
+    for event in generate_events(SHRUNK_EVENTS):
         if isinstance(event, InstanceDeleted):
             deleted.add(event.instance_id)
         is_shutdown = isinstance(event, RunnerStatusUpdated) and isinstance(event.runner_status, RunnerShutdown)
@@ -42,11 +42,11 @@ def test_a_long_log_is_cut_down_to_a_few_events(tmp_path, figure):
                 silent = event.runner_id
                 continue
         events.append(event)
-    log = write(tmp_path / "log", events)
+    log = write_segments(tmp_path / "log", events)
     [wanted] = replay(str(log), check=True)["item"]["findings"]
     assert wanted["id"] == silent
     began = time.monotonic()
-    finding, placed, _test = shrink(str(log), f"{wanted['kind']}:{silent}")
+    finding, placed, _test = shrink_log(str(log), f"{wanted['kind']}:{silent}")
     seconds = time.monotonic() - began
     figure(f"{SHRUNK_EVENTS:,} events cut down", f"{len(placed)} events in {seconds:.1f} s", "12 events, 60 s")
     assert (finding.id, len(placed) <= 12, seconds < SHRUNK_SECONDS) == (silent, True, True)
@@ -54,7 +54,10 @@ def test_a_long_log_is_cut_down_to_a_few_events(tmp_path, figure):
 
 def test_nothing_that_is_fed_to_it_brings_it_down(tmp_path, figure):
     """Bytes changed, cut, put in and torn, of logs of both kinds; all of it in one process, whose memory is bounded."""
-    own = b"".join(path.read_bytes() for path in write(tmp_path / "own", events_of(300), Limits(1 << 20)).iterdir())
+    own = b"".join(
+        path.read_bytes()
+        for path in write_segments(tmp_path / "own", generate_events(300), LogLimits(1 << 20)).iterdir()
+    )
     wholes = [
         own,
         zstandard.compress(own),
@@ -93,7 +96,7 @@ def test_recordings_are_stepped_again(tmp_path, figure):
         (folder := tmp_path / str(seed)).mkdir()
         run(seed, folder)
         for file in folder.iterdir():
-            told = rerun(str(file))
+            told = rerun_recording(str(file))
             assert told["exit_code"] == 0, (seed, told["item"])
             inputs += told["item"]["inputs"]
     figure("simulated nodes stepped again", f"{inputs:,} inputs of {len(SEEDS)} seeds, no difference", "none")
@@ -111,7 +114,7 @@ def test_a_busy_node_is_recorded_and_stepped_again(new_home, script, figure):
     grown = (file.stat().st_size - size) / CHATS
     home.stop()
     began = time.monotonic()
-    told = rerun(str(file))
+    told = rerun_recording(str(file))
     rate = told["item"]["inputs"] / (time.monotonic() - began)
     assert told["exit_code"] == 0, told["item"]
     figure("recording of a chat (ticks included)", f"{grown / 1024:.1f} KiB")

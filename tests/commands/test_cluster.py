@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.commands.cluster import parse_invitation
-from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret
+from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.paths import HomeLock, find_paths
 from tests.support.fake_rpc_server import FakeNode, result
 
@@ -43,8 +43,8 @@ def test_nobody_there(exo):
     ("words", "is_strict", "code"), [((), False, 0), (("--strict",), True, 0), (("--strict",), False, 11)]
 )
 def test_a_cluster_that_is_not_strict_is_not_taken_for_one(exo, words, is_strict, code):
-    secret = fresh_secret()
-    keep_secret(find_paths().secret, secret)
+    secret = generate_secret()
+    write_secret(find_paths().secret, secret)
     invited = {"code": "k7mr-3xwt", "address": "127.0.0.1:7100", "seconds_left": 600, "tries_left": 3}
     answers = {
         "cluster": {"fingerprint": secret.fingerprint}, "status": {"strict": is_strict}, "invite": invited,
@@ -90,7 +90,7 @@ def test_a_cluster_whose_node_does_not_start_leaves_no_secret(exo):
 @pytest.mark.long
 def test_a_node_that_came_first_can_be_replaced_by_one_of_the_cluster(exo, tmp_path):
     file = tmp_path / "secret"
-    keep_secret(file, fresh_secret())
+    write_secret(file, generate_secret())
     with HomeLock(find_paths()):
         ended = exo("cluster", "join", "--secret-file", str(file), "--peer", "127.0.0.1:1")
     assert ended.code == 11
@@ -105,7 +105,7 @@ def test_without_a_secret_there_is_none_to_change(exo):
 
 @pytest.mark.parametrize(("names", "said"), [(["a"], "on 1 node;"), (["a", "b"], "on 2 nodes;")])
 def test_a_new_secret_is_told_of_by_its_fingerprint_alone(exo, node, names, said):
-    keep_secret(find_paths().secret, fresh_secret())
+    write_secret(find_paths().secret, generate_secret())
     node(rotate=result({"item": {"fingerprint": "0badcafe", "nodes": names, "late": ["c"], "outside": ["d"]}}))
     ended = exo("cluster", "rotate")
     assert (ended.code, ended.out) == (0, "0badcafe\n")

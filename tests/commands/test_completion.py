@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from exo_cli.commands.completion import PLACES, Shell
+from exo_cli.commands.completion import SHELL_SCRIPTS, Shell
 from tests.support.shells import COMPLETIONS
 from tests.support.system_requirements import needs
 
@@ -21,7 +21,7 @@ def shares(tmp_path, monkeypatch):
 @pytest.mark.parametrize("shell", Shell)
 def test_it_writes_one_file(exo, shares, shell):
     ended = exo("completion", "install", "--shell", shell)
-    name, place, line = PLACES[shell]
+    name, place, line = SHELL_SCRIPTS[shell]
     assert ended.code == 0
     assert [path for path in shares.rglob("*") if path.is_file()] == [shares / place]
     assert (shares / place).read_text() == (COMPLETIONS / name).read_text()

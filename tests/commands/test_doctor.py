@@ -29,13 +29,13 @@ def a_program(tmp_path):
 
 def test_another_program_of_this_name_is_found_wherever_it_stands_on_the_path(a_program):
     other, ours = a_program("a", "#!/bin/sh\n"), a_program("b", "from exo_cli.__main__ import main\n")
-    first = list(doctor.programs({"PATH": f"{other.parent}:{ours.parent}"}))
+    first = list(doctor.check_executables({"PATH": f"{other.parent}:{ours.parent}"}))
     assert [each.state for each in first] == ["wrong", "note"]
     assert "another program" in first[0].detail
     assert first[0].remedy.startswith("alias exo=")
-    then = list(doctor.programs({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
+    then = list(doctor.check_executables({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
     assert [(each.state, str(other) in each.detail) for each in then] == [("well", False), ("note", True)]
-    assert [each.state for each in doctor.programs({"PATH": ""})] == ["note"]
+    assert [each.state for each in doctor.check_executables({"PATH": ""})] == ["note"]
 
 
 def test_who_holds_a_home_and_does_not_answer_is_named(exo):

@@ -23,7 +23,7 @@ from exo_cli.engine.core.errors import (
     WaitTimeoutError,
 )
 from exo_cli.engine.system.paths import find_paths
-from exo_cli.schemas import PRINTED, fields_of
+from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
 from tests.support.fake_rpc_server import FakeNode, error, result, script
 from tests.support.output_schemas import judged
 
@@ -152,7 +152,7 @@ def test_with_a_node(exo, answers, words):
 
 
 @pytest.mark.parametrize(
-    "words", [words for words in ASKING if command_of(words) in PRINTED and words != "node logs a"]
+    "words", [words for words in ASKING if command_of(words) in KINDS_BY_COMMAND and words != "node logs a"]
 )
 def test_a_format_is_the_same_everywhere(exo, answers, words):
     answers(result(REPLY))
@@ -160,7 +160,7 @@ def test_a_format_is_the_same_everywhere(exo, answers, words):
     assert lines
     assert [line for line in lines if not re.match("[a-z]+/[^ ]", line)] == []
     assert all(isinstance(json.loads(line), dict) for line in exo(*words.split(), "-o", "jsonl").out.splitlines())
-    if fields_of(command_of(words)):
+    if get_command_fields(command_of(words)):
         check_error(exo("-o", "value=.bogus", *words.split()), 2)
 
 

@@ -9,7 +9,7 @@ import trio
 from safetensors.numpy import save_file
 
 from exo_cli.engine.store import ModelStore
-from exo_cli.engine.store.files import taken_over
+from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.system.paths import find_paths
 from tests.engine.inference.smollm import gguf_file
@@ -46,7 +46,7 @@ def test_all_parts_of_a_split_gguf_are_kept_and_counted(exo, home, tmp_path):
     parts = [tmp_path / f"x-0000{i}-of-00003.gguf" for i in (1, 2, 3)]
     for file in (*parts, tmp_path / "unrelated.gguf"):
         file.write_bytes(bytes(10))
-    taken_over(parts[0], home / "models/split", lambda *_: None)
+    import_model_files(parts[0], home / "models/split", lambda *_: None)
     assert show(exo, "split")["total_bytes"] == 30
     (home / "models/split" / parts[1].name).unlink()
     assert show(exo, "split")["missing"] == [parts[1].name]

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from exo_cli.engine.core.errors import FailedError
-from exo_cli.ui.roff import plain
+from exo_cli.ui.roff import roff_to_text
 from tests.support.fake_rpc_server import error
 from tests.support.output_schemas import judged
 
@@ -56,7 +56,7 @@ See
 .BR exo (1),
 .BR "b c" .
 """
-    assert plain(page).splitlines() == [
+    assert roff_to_text(page).splitlines() == [
         "NAME",
         '       exo-x - says "x"',
         "",

@@ -187,4 +187,4 @@ def test_node_logs_of_another_node_are_asked_for(exo, node):
     [(None, "-"), (512, "512 B"), (4 << 30, "4.0 GiB"), (1536 << 10, "1.5 MiB"), (5 << 40, "5.0 TiB"), ("x", "-")],
 )
 def test_bytes_are_said_for_people(value, said):
-    assert views.bytes_said(value) == said
+    assert views.format_bytes(value) == said

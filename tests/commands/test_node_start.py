@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from exo_cli.commands.node import NAME_CHARACTERS
+from exo_cli.commands.node import MAX_NAME_LENGTH
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
 from tests.support.fake_rpc_server import result
@@ -56,9 +56,9 @@ def test_a_name_may_be_as_long_as_the_facts_of_a_node_allow():
     def facts(characters):
         return NodeFacts(name="x" * characters, version="1", memory_bytes=1, memory_available_bytes=1, cores=1)
 
-    assert len(facts(NAME_CHARACTERS).name) == NAME_CHARACTERS
+    assert len(facts(MAX_NAME_LENGTH).name) == MAX_NAME_LENGTH
     with pytest.raises(ValidationError):
-        facts(NAME_CHARACTERS + 1)
+        facts(MAX_NAME_LENGTH + 1)
 
 
 def test_a_node_that_does_not_end_is_ended_by_what_does_end_it(exo, node):
@@ -73,14 +73,14 @@ def test_a_node_in_the_background_is_started_with_all_that_was_said():
     other = {"peers": ("a:7101", "b:7101"), "keep_alive_seconds": 600, "record": Path("/r"), "name": "a b"}
     switches = {each.name: not each.default for each in fields(NodeOptions) if isinstance(each.default, bool)}
     for name in {each.name for each in fields(NodeOptions)} - {"solo"}:
-        told = NodeOptions(**{name: other.get(name, switches.get(name, "x:1"))}).words
+        told = NodeOptions(**{name: other.get(name, switches.get(name, "x:1"))}).argv
         assert told, name
-    assert NodeOptions().words == []
-    assert NodeOptions(**other).words == [
+    assert NodeOptions().argv == []
+    assert NodeOptions(**other).argv == [
         "--name=a b",
         "--record=/r",
         "--keep-alive=600s",
         "--peer=a:7101",
         "--peer=b:7101",
     ]
-    assert NodeOptions(keep_alive_seconds=0).words == ["--keep-alive=forever"]
+    assert NodeOptions(keep_alive_seconds=0).argv == ["--keep-alive=forever"]

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from exo_cli.engine.core.errors import NotFoundError
-from exo_cli.ui.top import Picture, page_lines, top_lines
+from exo_cli.ui.top import TopSnapshot, render_detail_page, render_top
 from tests.e2e.cluster import wait_until
 from tests.support.fake_rpc_server import error, result, script
 from tests.support.terminal import Terminal
@@ -121,15 +121,15 @@ def test_a_node_that_is_lost_is_said_and_keys_go_on(cluster, program_path):
 
 @pytest.mark.parametrize("lines", [6, 9, 30])
 def test_what_is_chosen_is_on_the_screen_whatever_its_size(lines):
-    picture = Picture(nodes=NODES, runners=RUNNERS * 20, tasks=TASKS, fault="lost")
-    for chosen in picture.subjects:
-        drawn = top_lines(picture, chosen, 60, lines, "foot")
+    picture = TopSnapshot(nodes=NODES, runners=RUNNERS * 20, tasks=TASKS, error="lost")
+    for chosen in picture.entries:
+        drawn = render_top(picture, chosen, 60, lines, "foot")
         assert len(drawn) == lines
         assert any(line.startswith("\x1b[7m") for line in drawn)
 
 
 def test_a_page_says_too_that_the_node_is_lost():
-    drawn = page_lines(Picture(page=["line"] * 50, fault="lost"), "logs", 60, 9)
+    drawn = render_detail_page(TopSnapshot(page=["line"] * 50, error="lost"), "logs", 60, 9)
     assert (len(drawn), drawn[1].endswith("lost"), drawn.count("line")) == (9, True, 6)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError, WaitTimeoutError
 from exo_cli.engine.core.events import NodeJoined
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import a_node, a_record
@@ -46,15 +46,17 @@ def test_times_to_wait(exo, node, given, seconds):
 
 
 def test_every_time_out_is_written_alike():
-    from exo_cli.app import load
-    from exo_cli.commands import TABLE
+    from exo_cli.app import load_builtin_command
+    from exo_cli.commands import COMMANDS
 
     def options(command):
         yield from command.params
         for child in getattr(command, "commands", {}).values():
             yield from options(child)
 
-    found = [each for row in TABLE for each in options(load(row.name)) if each.name.endswith("timeout")]
+    found = [
+        each for row in COMMANDS for each in options(load_builtin_command(row.name)) if each.name.endswith("timeout")
+    ]
     assert {each.metavar for each in found} == {"TIME"}
 
 
@@ -178,7 +180,9 @@ def test_a_part_of_the_state(exo, node):
 
 def test_the_state_as_it_was(exo):
     assert exo("state", "--at", "0").code == 3
-    header = Header(version="1", cluster_id="c", node_id="a", base_index=-1, base_term=0, state_hash="0", state={})
+    header = SegmentHeader(
+        version="1", cluster_id="c", node_id="a", base_index=-1, base_term=0, state_hash="0", state={}
+    )
     log = DiskLog.open_or_create(find_paths().log, lambda: header)
     log.append(
         [a_record(NodeJoined(node_id=each, facts=a_node(each), incarnation=1), at) for at, each in enumerate("ab")]

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import typer
 
-from exo_cli.app import BUILTIN, app, load
-from exo_cli.plugins.loader import own_plugins
-from exo_cli.settings import long_name, variable_of
+from exo_cli.app import BUILTIN_COMMANDS, app, load_builtin_command
+from exo_cli.plugins.loader import load_bundled_plugins
+from exo_cli.settings import env_var_name, setting_name
 
 FLAGS_FILE = Path(__file__).resolve().parents[1] / "data" / "compat" / "579156e" / "surface" / "flags.json"
 
@@ -27,9 +27,9 @@ def describe_command(command, path):
             spellings = [f"ARG{arguments.index(param) + 1}"]
         else:
             spellings = [flag if param.is_flag else f"{flag} VALUE" for flag in (*param.opts, *param.secondary_opts)]
-            if name := long_name(param):
+            if name := setting_name(param):
                 key = ".".join([*path, name])
-                yield f"config key {key}, variable {variable_of(key)}"
+                yield f"config key {key}, variable {env_var_name(key)}"
         for spelling in spellings:
             yield f"{prefix} {spelling}"
             if param.multiple or param.nargs == -1:
@@ -44,7 +44,9 @@ def describe_command(command, path):
 
 def installed_flags():
     flags = set(describe_command(typer.main.get_command(app), []))
-    for name, command in ({name: load(name) for name in BUILTIN} | own_plugins()).items():
+    for name, command in (
+        {name: load_builtin_command(name) for name in BUILTIN_COMMANDS} | load_bundled_plugins()
+    ).items():
         flags.update(describe_command(command, [name]))
     return flags
 

@@ -6,23 +6,35 @@ import pytest
 from pydantic import TypeAdapter
 
 from exo_cli.engine.core.events import Event
-from exo_cli.engine.core.ids import derived
-from exo_cli.engine.core.protocol.beacon import beacon_key, seal
+from exo_cli.engine.core.ids import derive_id
+from exo_cli.engine.core.protocol.beacon import derive_beacon_key, encode_beacon
 from exo_cli.engine.core.protocol.commands import Command
-from exo_cli.engine.core.protocol.invitation import Closed, Half, Handover, Knock, Proof, Sealed
-from exo_cli.engine.core.protocol.messages import Vote, pack, unpack
+from exo_cli.engine.core.protocol.invitation import (
+    ClusterCredentials,
+    EncryptedCredentials,
+    KeyConfirmation,
+    KeyExchangeResponse,
+    PairingRejection,
+    PairingRequest,
+)
+from exo_cli.engine.core.protocol.messages import Vote, decode_envelope, encode_envelope
 from exo_cli.engine.core.protocol.secret import parse_secret
-from exo_cli.engine.net.pake import Key
-from exo_cli.engine.runner.protocol import ORDERS, REPORTS, encode
-from exo_cli.engine.system.known_peers import Peers
+from exo_cli.engine.net.pake import SessionKey
+from exo_cli.engine.runner.protocol import COMMAND_ADAPTER, REPORT_ADAPTER, encode
+from exo_cli.engine.system.known_peers import KnownPeers
 from tests.compat.fixtures import RELEASE, assert_superset, json_leaves
 
 MESSAGE_TYPES = {
     "commands": Command,
     "events": Event,
-    "pairing": Knock | Half | Proof | Sealed | Closed | Handover,
+    "pairing": PairingRequest
+    | KeyExchangeResponse
+    | KeyConfirmation
+    | EncryptedCredentials
+    | PairingRejection
+    | ClusterCredentials,
     "vote-file": Vote,
-    "peers-file": Peers,
+    "peers-file": KnownPeers,
 }
 
 
@@ -40,29 +52,29 @@ def test_round_trip(name):
 def test_peer_messages():
     for sample in read_samples("peer"):
         expected, *expected_payload = sample.split(b"\0")
-        actual, *payload = pack(unpack(sample)).split(b"\0")
+        actual, *payload = encode_envelope(decode_envelope(sample)).split(b"\0")
         assert (json.loads(actual), payload) == (json.loads(expected), expected_payload)
 
 
 def test_frames_to_a_runner():
     """These may gain fields, because a runner is never older than the node that spawned it."""
     for sample in read_samples("runner-input"):
-        actual = json.loads(encode(ORDERS.validate_json(sample)))
+        actual = json.loads(encode(COMMAND_ADAPTER.validate_json(sample)))
         assert set(json_leaves(actual)) >= set(json_leaves(json.loads(sample)))
 
 
 def test_frames_from_a_runner():
     for sample in read_samples("runner-output"):
-        assert json.loads(encode(REPORTS.validate_json(sample))) == json.loads(sample)
+        assert json.loads(encode(REPORT_ADAPTER.validate_json(sample))) == json.loads(sample)
 
 
 def test_derived_keys_and_names():
-    secret, pairing_key = parse_secret("exo-secret-1-" + "A" * 43), Key(bytes(32))
+    secret, pairing_key = parse_secret("exo-secret-1-" + "A" * 43), SessionKey(bytes(32))
     entries = [
         f"fingerprint {secret.fingerprint}",
-        f"beacon {seal(beacon_key(secret), '192.0.2.1:7101', 1.0).hex()}",
+        f"beacon {encode_beacon(derive_beacon_key(secret), '192.0.2.1:7101', 1.0).hex()}",
         f"pairing proof {pairing_key.proof}",
-        f"pairing ciphertext {pairing_key.seal(b'text')}",
-        f"service unit {derived('exo', '/srv/exo')}",
+        f"pairing ciphertext {pairing_key.encrypt(b'text')}",
+        f"service unit {derive_id('exo', '/srv/exo')}",
     ]
     assert_superset("derived", entries)

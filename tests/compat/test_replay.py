@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 import zstandard
 
-from exo_cli.engine.replay.experiments import rerun
+from exo_cli.engine.replay.experiments import rerun_recording
 from tests.compat.fixtures import (
     PROGRAMS,
     RELEASE,
@@ -60,7 +60,7 @@ def test_explain_includes_the_journal():
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
 def test_recording_reruns_without_a_difference(recording):
-    item = rerun(str(recording))["item"]
+    item = rerun_recording(str(recording))["item"]
     assert item["difference"] is None
     assert item["inputs"] == zstandard.decompress(recording.read_bytes()).count(b"\n") - 1
 

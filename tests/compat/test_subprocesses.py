@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from exo_cli.engine.probe import backends, installed
+from exo_cli.engine.probe import install_fingerprint, probe_backends
 from tests.compat.fixtures import RELEASE, assert_superset, json_entries, read_fixture
 from tests.support.fake_hub import Hub, running
 
@@ -48,9 +48,9 @@ def test_runner_probe():
 
 
 def test_probe_cache(tmp_path):
-    cached = read_fixture("caches/backends.json") | {"installed": installed()}
+    cached = read_fixture("caches/backends.json") | {"installed": install_fingerprint()}
     (tmp_path / "backends.json").write_text(json.dumps(cached))
-    assert backends(tmp_path).bytes_per_second == cached["found"]["bytes_per_second"]
+    assert probe_backends(tmp_path).bytes_per_second == cached["found"]["bytes_per_second"]
 
 
 @pytest.mark.long

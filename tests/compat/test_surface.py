@@ -11,7 +11,7 @@ import pytest
 import exo_cli
 import exo_serve
 from exo_cli import api
-from exo_cli.schemas import kinds, text_of
+from exo_cli.schemas import list_kinds, read_schema
 from tests.compat.fixtures import assert_superset, read_fixture, schema_entries
 
 
@@ -31,8 +31,8 @@ def test_exit_codes():
 
 def test_json_schemas():
     entries = []
-    for kind in kinds():
-        schema = json.loads(text_of(kind))
+    for kind in list_kinds():
+        schema = json.loads(read_schema(kind))
         definitions = schema.get("$defs", {})
         entries += [f"{kind} $defs {name}" for name in definitions]
         entries += schema_entries(schema, definitions, kind)

@@ -6,16 +6,16 @@ import pytest
 
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.events import By, Record, RunnerStatusUpdated, TaskDeleted
-from exo_cli.engine.core.protocol.log_format import Closing, Header
+from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.ports import EventLog
 
 
-def a_header(base_index: int = -1, base_term: int = 0) -> Header:
-    return Header(
+def a_header(base_index: int = -1, base_term: int = 0) -> SegmentHeader:
+    return SegmentHeader(
         version="1.0",
         cluster_id="c-1",
         node_id="n-1",
@@ -35,7 +35,7 @@ def a_record(index: int, term: int = 1) -> Record:
 def make_log(request, tmp_path):
     made = []
 
-    def make(header: Header, **options) -> EventLog:
+    def make(header: SegmentHeader, **options) -> EventLog:
         if request.param == "disk":
             log: EventLog = DiskLog.open_or_create(tmp_path / f"log{len(made)}", lambda: header, **options)
         else:
@@ -128,7 +128,7 @@ def test_a_restart_forgets_what_was_here(make_log):
 def test_a_closed_log_takes_no_more_and_closes_twice(make_log):
     log = make_log(a_header())
     log.append([a_record(0)])
-    log.close(Closing(index=0, term=1, state_hash="0" * 64))
+    log.close(SegmentFooter(index=0, term=1, state_hash="0" * 64))
     log.close()
     with pytest.raises(AssertionError):
         log.append([a_record(1)])
@@ -137,7 +137,7 @@ def test_a_closed_log_takes_no_more_and_closes_twice(make_log):
 
 
 def test_a_full_segment_is_followed_by_another(make_log):
-    log = make_log(a_header(), limits=Limits(segment_bytes=1000))
+    log = make_log(a_header(), limits=LogLimits(segment_bytes=1000))
     assert not log.is_full
     for start in range(0, 40, 10):
         log.append([a_record(index) for index in range(start, start + 10)])

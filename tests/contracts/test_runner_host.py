@@ -12,7 +12,7 @@ from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, StatusReport, Step, Stop, Warmup
-from exo_cli.engine.runner.supervisor import Ladder, ProcessHost
+from exo_cli.engine.runner.supervisor import ProcessHost, ShutdownTimeouts
 from tests.engine.runner.child_harness import tokens_of
 from tests.support.fakes import FakeRunnerHost
 
@@ -30,7 +30,9 @@ class Stage:
         self.engine = "scripted"
         self.host = self.fake
         if self.is_real:
-            self.host = ProcessHost(folder / "logs", ladder=Ladder(stop_seconds=0.5, terminate_seconds=0.5))
+            self.host = ProcessHost(
+                folder / "logs", shutdown_timeouts=ShutdownTimeouts(stop_seconds=0.5, terminate_seconds=0.5)
+            )
         self.play("token Paris")
 
     def play(self, script, **fake):

@@ -17,9 +17,9 @@ import trio
 from trio.testing import MockClock
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.net.addresses import first_free_block
+from exo_cli.engine.net.addresses import find_free_base_port
 from exo_cli.engine.net.chaos import FaultyTransport
-from exo_cli.engine.net.faults import Faults
+from exo_cli.engine.net.faults import NetworkFaults
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.ports import Transport
@@ -87,7 +87,7 @@ class NngRig(Rig):
     secret: Secret | None = None
 
     def address(self) -> str:
-        return f"127.0.0.1:{first_free_block(starts=tuple(itertools.islice(_starts, 40)))}"
+        return f"127.0.0.1:{find_free_base_port(candidates=tuple(itertools.islice(_starts, 40)))}"
 
     async def make(self, address: str) -> Transport:
         host, _, port = address.rpartition(":")
@@ -102,7 +102,7 @@ class FaultyRig(NngRig):
     """With `--chaos`, and no faults yet."""
 
     async def make(self, address: str) -> Transport:
-        return FaultyTransport(await super().make(address), Faults())
+        return FaultyTransport(await super().make(address), NetworkFaults())
 
 
 def jump(function: Callable[..., Awaitable[None]], *args: object, clock: object = None, **kwargs: object) -> None:
@@ -133,7 +133,7 @@ class Listener:
 
     async def run(self) -> None:
         while True:
-            for topic, payload in await self.transport.hear():
+            for topic, payload in await self.transport.receive():
                 self.heard[topic].append(payload)
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -144,7 +144,7 @@ class Listener:
     async def follow(self, publisher: Transport, topic: str = "events") -> None:
         """Follow, and publish until it arrives: nng does not say when a follower is there."""
         hello = f"hello {random.random()}".encode()
-        self.transport.follow(publisher.address, topic)
+        self.transport.subscribe(publisher.address, topic)
         with trio.fail_after(5):
             while hello not in self.heard[topic]:
                 publisher.publish(topic, hello)
@@ -286,7 +286,7 @@ async def test_closing_ends_all_pending_calls(rig: Rig) -> None:
                 for address in (node.address, nobody):
                     asking = functools.partial(asker.request, address, b"x", timeout_seconds=60)
                     nursery.start_soon(expect, trio.ClosedResourceError, asking)
-                nursery.start_soon(expect, trio.ClosedResourceError, asker.hear)
+                nursery.start_soon(expect, trio.ClosedResourceError, asker.receive)
                 serving = functools.partial(asker.serve, echo, echo, task_status=trio.TASK_STATUS_IGNORED)
                 nursery.start_soon(expect, trio.ClosedResourceError, serving)
                 await trio.sleep(0.2)
@@ -312,14 +312,14 @@ async def test_after_closing_all_calls_say_so(rig: Rig) -> None:
     for call in (
         functools.partial(node.request, rig.address(), b"x", timeout_seconds=5),
         functools.partial(node.serve, echo, echo, task_status=trio.TASK_STATUS_IGNORED),
-        node.hear,
+        node.receive,
     ):
         with pytest.raises(trio.ClosedResourceError):
             await call()
     with pytest.raises(trio.ClosedResourceError):
         node.publish("events", b"x")
     with pytest.raises(trio.ClosedResourceError):
-        node.follow(rig.address(), "events")
+        node.subscribe(rig.address(), "events")
 
 
 async def test_another_secret_shuts_out_whoever_does_not_have_it(rig: Rig) -> None:
@@ -359,8 +359,8 @@ async def test_a_follower_hears_in_order_until_it_unfollows(rig: Rig) -> None:
         await listener.until(lambda: len(listener.numbers()) == 500)
         assert listener.numbers() == list(range(500))
 
-        follower.unfollow(publisher.address, "events")
-        follower.unfollow(publisher.address, "events")
+        follower.unsubscribe(publisher.address, "events")
+        follower.unsubscribe(publisher.address, "events")
         await trio.sleep(0.1)
         publisher.publish("events", b"1000")
         await trio.sleep(0.1)
@@ -400,7 +400,7 @@ async def test_several_publishers_are_heard_once_each(rig: Rig) -> None:
     async with listening(follower) as listener:
         for publisher in publishers:
             await listener.follow(publisher, "gossip")
-            follower.follow(publisher.address, "gossip")  # twice is once
+            follower.subscribe(publisher.address, "gossip")  # twice is once
         for number, publisher in enumerate(publishers * 10):
             publisher.publish("gossip", str(number).encode())
         await listener.until(lambda: len(listener.numbers("gossip")) >= 30)
@@ -426,7 +426,7 @@ async def test_cancelling_hear_loses_nothing(rig: Rig) -> None:
             nursery.start_soon(publish)
             while len(heard) < 1500:
                 with trio.move_on_after(dice.random() * 3e-4) as scope:
-                    heard += [int(payload) for _, payload in await follower.hear() if payload.isdigit()]
+                    heard += [int(payload) for _, payload in await follower.receive() if payload.isdigit()]
                 cancelled += scope.cancelled_caught
     assert sorted(heard) == list(range(1500))
     assert [number for number in heard if number % 2] == list(range(1, 1500, 2))
@@ -440,10 +440,10 @@ async def test_hear_takes_what_is_there_even_when_cancelled_before(rig: Rig) -> 
     publisher.publish("events", b"1")
     with trio.CancelScope() as scope:
         scope.cancel()
-        await follower.hear()
+        await follower.receive()
     assert scope.cancelled_caught
     with trio.fail_after(5):
-        while ("events", b"1") not in await follower.hear():
+        while ("events", b"1") not in await follower.receive():
             pass
 
 
@@ -495,8 +495,8 @@ async def test_garbage_from_outside_disturbs_nobody_and_is_counted(make: type[Nn
         assert await asker.request(node.address, b"a", timeout_seconds=5, data=True) == b"A"
         node.publish("events", b"1")
         await listener.until(lambda: listener.numbers() == [1])
-        assert set(node.refused) & {"no_node", "wrong_secret"}
-        assert asker.refused == {}
+        assert set(node.rejection_counts) & {"no_node", "wrong_secret"}
+        assert asker.rejection_counts == {}
         for stranger in strangers:
             stranger.close()
     for transport in rig.open:
@@ -506,7 +506,7 @@ async def test_garbage_from_outside_disturbs_nobody_and_is_counted(make: type[Nn
 @pytest.mark.parametrize("address", ["", "nowhere", "127.0.0.1:0", "127.0.0.1:99999", "[::1", "a b:7101", "x:71 01"])
 async def test_at_an_impossible_address_nobody_is_there(rig: Rig, address: str) -> None:
     asker = await rig.listen()
-    asker.follow(address, "events")
-    asker.unfollow(address, "events")
+    asker.subscribe(address, "events")
+    asker.unsubscribe(address, "events")
     with pytest.raises(trio.BrokenResourceError):
         await asker.request(address, b"x", timeout_seconds=0.2)

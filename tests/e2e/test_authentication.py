@@ -8,8 +8,8 @@ import pytest
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import split_address
 from exo_cli.engine.net.blocking import BlockingRequester
-from exo_cli.engine.net.nng import Limits
-from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret
+from exo_cli.engine.net.nng import TransportLimits
+from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.long
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def secret() -> Secret:
-    return fresh_secret()
+    return generate_secret()
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def pair(new_home, script, secret):
     homes = new_home(), new_home()
     engine = script("rate 200", 'repeat forever token "w{n} "')
     for home in homes:
-        keep_secret(home.paths.secret, secret)
+        write_secret(home.paths.secret, secret)
     first, second = homes
     everywhere = [("--listen", f"0.0.0.0:{home.port}") for home in homes]
     first.start(*everywhere[0], engine=engine, name="first")
@@ -58,7 +58,7 @@ def test_nodes_with_one_secret_chat_across_and_split_a_model(pair):
 def test_a_rank_is_reached_where_others_were_told(new_home, pair, secret):
     """By a name, which is not what it can listen on."""
     third = new_home()
-    keep_secret(third.paths.secret, secret)
+    write_secret(third.paths.secret, secret)
     told = third.start("--listen", f"0.0.0.0:{third.port}", "--advertise", "localhost", peer=pair[0])
     assert told["listen"] == f"localhost:{third.port}"
     wait_until(lambda: len(pair[0].nodes()) == 3, "three nodes")
@@ -74,7 +74,7 @@ def test_a_rank_is_reached_where_others_were_told(new_home, pair, secret):
 def test_whoever_has_another_secret_or_none_stays_apart(new_home, pair, dropped, theirs):
     first, stranger = pair[0], new_home()
     if theirs is not None:
-        keep_secret(stranger.paths.secret, theirs)
+        write_secret(stranger.paths.secret, theirs)
     before = dropped("wrong_secret")
     asked = stranger.exo("status", "--endpoint", first.address).failed(
         4, "the secret does not match", first.address, "--endpoint"
@@ -93,7 +93,7 @@ def test_whoever_has_another_secret_or_none_stays_apart(new_home, pair, dropped,
 
 
 def test_messages_that_are_too_much_are_refused_and_counted(pair, dropped, secret):
-    asker = BlockingRequester(pair[0].address, secret, Limits())
+    asker = BlockingRequester(pair[0].address, secret, TransportLimits())
     nested = b'{"v":1,"body":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}"
     counted = dropped("malformed")
     assert b"malformed" in asker.request(nested, 10)
@@ -116,7 +116,7 @@ def test_a_plain_client_is_turned_away(pair, dropped):
 def test_silent_connections_take_no_files_away(new_home, secret):
     """More of them than a process may have files at first, as on macOS."""
     home = new_home()
-    keep_secret(home.paths.secret, secret)
+    write_secret(home.paths.secret, secret)
     home.shell(f"ulimit -Sn 256; exec exo node start --detach --listen {home.address}").ok()
     with ExitStack() as silent:
         silent.callback(home.exo, "node", "stop")

@@ -6,16 +6,16 @@ from time import time_ns
 import pytest
 import trio
 
-from exo_cli.engine.core.protocol.beacon import FRESH_SECONDS, beacon_key, seal
-from exo_cli.engine.net.interfaces import interfaces
+from exo_cli.engine.core.protocol.beacon import MAX_CLOCK_SKEW_SECONDS, derive_beacon_key, encode_beacon
+from exo_cli.engine.net.interfaces import list_interfaces
 from exo_cli.engine.net.multicast import Beacon
-from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret
+from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.known_peers import peers_file
 from tests.e2e.cluster import free_port, wait_until
 
 
 def with_secret(home, secret):
-    keep_secret(home.paths.secret, secret)
+    write_secret(home.paths.secret, secret)
     return home
 
 
@@ -32,7 +32,7 @@ def call(*datagrams):
     async def main():
         beacon = await Beacon.open()
         for each in datagrams:
-            await beacon.send(each, [each for each in interfaces() if each.is_loopback])
+            await beacon.send(each, [each for each in list_interfaces() if each.is_loopback])
         beacon.close()
 
     trio.run(main)
@@ -40,19 +40,19 @@ def call(*datagrams):
 
 @pytest.mark.long
 def test_two_with_one_secret_find_each_other_and_what_is_forged_changes_nothing(new_home):
-    secret, homes = fresh_secret(), [new_home(), new_home()]
+    secret, homes = generate_secret(), [new_home(), new_home()]
     first, second = (with_secret(home, secret) for home in homes)
-    stranger = with_secret(new_home(), fresh_secret())
+    stranger = with_secret(new_home(), generate_secret())
     for home in (first, stranger, second):
         home.start()
     wait_until(lambda: is_one_cluster(first, second), "one cluster", 20)
     assert is_one_cluster(stranger)
     before = first.show()
     now = time_ns() / 1e9
-    key, address = beacon_key(secret), f"127.0.0.1:{free_port()}"
-    old = seal(key, f"b-old {address}", now - 2 * FRESH_SECONDS)
-    forged = seal(beacon_key(fresh_secret()), f"b-x {address}", now)
-    call(old, forged, b"garbage", seal(key, "no address", now))
+    key, address = derive_beacon_key(secret), f"127.0.0.1:{free_port()}"
+    old = encode_beacon(key, f"b-old {address}", now - 2 * MAX_CLOCK_SKEW_SECONDS)
+    forged = encode_beacon(derive_beacon_key(generate_secret()), f"b-x {address}", now)
+    call(old, forged, b"garbage", encode_beacon(key, "no address", now))
     dropped = wait_until(
         lambda: (seen := first.call("status")["item"]["dropped"]).get("beacon_malformed", 0) >= 2 and seen, "drops"
     )
@@ -63,7 +63,7 @@ def test_two_with_one_secret_find_each_other_and_what_is_forged_changes_nothing(
 
 @pytest.mark.long
 def test_without_a_secret_or_with_no_beacon_they_stay_apart(new_home):
-    secret = fresh_secret()
+    secret = generate_secret()
     homes = [new_home(), with_secret(new_home(), secret), with_secret(new_home(), secret)]
     homes[0].start()
     homes[1].start("--no-beacon")

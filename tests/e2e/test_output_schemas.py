@@ -60,7 +60,7 @@ def test_what_is_found_and_said(home):
 def test_every_field_of_a_runner_can_be_had_alone(home):
     home.exo("place", "smollm2").ok()
     [runner] = home.exo("runners", "-o", "json").ok().items
-    assert runner.keys() <= set(schemas.fields_of("runners"))
+    assert runner.keys() <= set(schemas.get_command_fields("runners"))
     assert home.exo("runners", "-o", "value=.runner_id").ok().out == f"{runner['runner_id']}\n"
     assert json.loads(home.exo("runners", "--fields", "rank,status", "-o", "jsonl").ok().out) == {
         "rank": 0,

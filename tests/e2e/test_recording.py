@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.scheduler import planner
-from exo_cli.engine.replay.experiments import rerun
+from exo_cli.engine.replay.experiments import rerun_recording
 from tests.e2e.cluster import wait_until
 
 CANARY = "xylophone-canary-4711"
@@ -41,7 +41,7 @@ def test_what_was_placed_talked_to_and_deleted_is_the_same_again(recorded, monke
     # Without one rule, the input at which it had acted is named.
     acts = [[act["type"] for act in each["effects"].get("act", ())] for each in steps]
     monkeypatch.setitem(planner.RULES, "warm up", lambda view: iter(()))
-    told = rerun(str(file))
+    told = rerun_recording(str(file))
     assert told["exit_code"] == ExitCode.DIFFERS
     assert told["item"]["difference"]["input"] == next(n for n, each in enumerate(acts, 1) if "StartWarmup" in each)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.models.weight_files import TRUST
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.tiny_models import give_own_code, write_model
 
@@ -17,12 +17,14 @@ def folder(homes):
 def test_it_runs_where_a_node_was_told_to_trust_it_and_nowhere_else(new_home, folder):
     careful, trusting = new_home(), new_home()
     careful.start(name="careful")
-    careful.exo("place", folder).failed(2, "brings program code of its own", f"exo node start {TRUST}")
-    trusting.start(TRUST, name="trusting", peer=careful)
+    careful.exo("place", folder).failed(2, "brings program code of its own", f"exo node start {TRUST_REMOTE_CODE_FLAG}")
+    trusting.start(TRUST_REMOTE_CODE_FLAG, name="trusting", peer=careful)
     wait_until(lambda: len(careful.nodes()) == len(trusting.nodes()) == 2, "two nodes that see each other")
 
     # Nobody's wish reaches a node that does not trust it.
-    trusting.exo("place", folder, "--nodes", "careful").failed(9, f"only on a node started with {TRUST}")
+    trusting.exo("place", folder, "--nodes", "careful").failed(
+        9, f"only on a node started with {TRUST_REMOTE_CODE_FLAG}"
+    )
     placed = trusting.exo("place", folder, "-o", "json", seconds=100).ok().item
     assert [each["node_id"] for each in trusting.runners()] == [trusting.show()["node_id"]]
     said = careful.exo("chat", "hello", "--max-tokens", 5, "--temperature", 0).ok()

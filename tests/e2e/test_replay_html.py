@@ -150,7 +150,7 @@ def test_a_hostile_name_is_only_a_name(browse, tmp_path):
     lane = {"sort": "node", "id": name, "of": name, "spans": [span], "refused": [{"index": 0, "why": name}]}
     page = tmp_path / "page.html"
     lanes = {"first_index": 0, "last_index": 9, "left_out": 1, **times, "lanes": [lane]}
-    page.write_text(replay_timeline.page(name, lanes, [finding]))
+    page.write_text(replay_timeline.render_html_timeline(name, lanes, [finding]))
     told = browse(page)
     assert (told.images, told.marks) == (0, 1)
     assert told.named("node") == told.findings == [name]

@@ -16,7 +16,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.protocol.log_format import decode_line, encode_record
 from exo_cli.engine.core.tasks import TaskStatus
-from exo_cli.engine.log.reader import scan
+from exo_cli.engine.log.reader import scan_log
 from exo_cli.engine.replay import replay
 from tests.e2e.cluster import wait_until
 from tests.support.builders import a_node, a_status, a_task, an_instance
@@ -53,7 +53,7 @@ def is_ready(home):
 @pytest.fixture(scope="module")
 def lines(home):
     """The header and the records of its log."""
-    seen = [each.line for each in scan(home.paths.log)]
+    seen = [each.line for each in scan_log(home.paths.log)]
     return seen[0], [each for each in seen if isinstance(each, Record)]
 
 

@@ -158,17 +158,19 @@ def test_limits_are_the_same_on_every_route(client):
 def test_the_node_does_not_rely_on_checks_by_the_sender(cluster):
     owner, _ = cluster
     deep = CHAT | {"tools": [{"name": "f", "parameters": nested(150)}]}
-    forwarded = messages.OpenChat(
+    forwarded = messages.StartGeneration(
         task_id="t-1", instance_id=owner.runners()[0]["instance_id"], params=ChatParams(**deep)
     )
     with closing(BlockingRequester(owner.address, None)) as requester:
         for body, message in [
             (forwarded, limits.TOO_DEEP),
-            (messages.Control(method="status", params=deep), limits.TOO_DEEP),
-            (messages.Control(method="status", params={"x": "x" * limits.MAX_REQUEST_BYTES}), limits.TOO_LARGE),
+            (messages.ControlRequest(method="status", params=deep), limits.TOO_DEEP),
+            (messages.ControlRequest(method="status", params={"x": "x" * limits.MAX_REQUEST_BYTES}), limits.TOO_LARGE),
         ]:
-            reply = requester.request(messages.pack(messages.Envelope(source="test", body=body)), 30, body is forwarded)
-            assert message in messages.unpack(reply).body.reason
+            reply = requester.request(
+                messages.encode_envelope(messages.Envelope(source="test", body=body)), 30, body is forwarded
+            )
+            assert message in messages.decode_envelope(reply).body.reason
 
 
 def test_random_chats(client):

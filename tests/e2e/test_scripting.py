@@ -53,17 +53,17 @@ def test_deploy_replace_and_drain(desk, run):
     run(guarded)
     assert run(later).out.strip().endswith("Why is the sky blue?")
     assert models(desk) == ["smollm2"]
-    run(*examples("Replace a model while people talk to it"))
+    run(*examples("Replace a model without dropping requests"))
     assert models(desk) == ["qwen3-0.6b"]
-    run(*examples("Keep what is to be there in a file"))
+    run(*examples("Declare placements in a file"))
     assert models(desk) == ["qwen3-0.6b"] * 2
-    run(*examples("Take a machine out of use"))
+    run(*examples("Drain a node for maintenance"))
     assert {item["cordon"] for item in desk.nodes()} == {None}
 
 
 @pytest.mark.system
 def test_a_list_of_questions(run, tmp_path):
-    run(*examples("Ask a list of questions"))
+    run(*examples("Run a batch of prompts"))
     asked, answered = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.txt"))
     assert sorted(asked) == sorted(answered)
 
@@ -71,7 +71,7 @@ def test_a_list_of_questions(run, tmp_path):
 @pytest.mark.system
 def test_a_log_without_a_fault_and_a_failure_that_is_told_at_once(desk, run, script):
     run(*examples("Check the log in CI"))
-    watch, events = (desk.begin_shell(each) for each in examples("Watch, and react"))
+    watch, events = (desk.begin_shell(each) for each in examples("React to changes"))
     engine = f"scripted:{script('on load raise no')}"
     deleted = []
 

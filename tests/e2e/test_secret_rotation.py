@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret, read_secret
+from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
 from tests.e2e.cluster import FOR_EVER, alive, wait_until
 
 pytestmark = pytest.mark.long
@@ -13,10 +13,10 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def three(new_home, script):
     """Nodes with a secret, which know each other."""
-    engine, secret = script("rate 50", 'repeat forever token "w{n} "'), fresh_secret()
+    engine, secret = script("rate 50", 'repeat forever token "w{n} "'), generate_secret()
     homes = [new_home() for _ in range(3)]
     for number, home in enumerate(homes):
-        keep_secret(home.paths.secret, secret)
+        write_secret(home.paths.secret, secret)
         home.start(engine=engine, name=f"n{number}", **({"peer": homes[0]} if number else {}))
     wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three nodes that see each other", 20)
     return homes
@@ -34,7 +34,7 @@ def are_one(homes):
 
 def test_chats_and_runners_go_on_and_the_old_secret_is_refused(new_home, three):
     old, stranger = read_secret(three[0].paths.secret), new_home()
-    keep_secret(stranger.paths.secret, old)
+    write_secret(stranger.paths.secret, old)
     assert stranger.exo("status", "--endpoint", three[1].address).ok().out
     for model in ("near", "far"):
         three[0].exo("place", model, "--nodes", three[2].show()["node_id"]).ok()
@@ -74,7 +74,7 @@ def test_chats_and_runners_go_on_and_the_old_secret_is_refused(new_home, three):
 
 def test_cut_short_it_comes_to_its_end_by_itself(three):
     """One node takes the new secret; who should have told the others is gone, and one of them is killed."""
-    secret = fresh_secret()
+    secret = generate_secret()
     for home in three:
         home.call("keep_secret", secret=secret.text, by="n-gone")
     three[2].kill()

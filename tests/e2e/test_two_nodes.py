@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_cli.engine.core.images import IMAGE_CHARACTERS
+from exo_cli.engine.core.images import MAX_IMAGE_CHARS
 from tests.e2e.cluster import FOR_EVER, alive, wait_until
 
 LOST_SECONDS = 15.0
@@ -90,7 +90,7 @@ def test_an_instance_of_either_is_used_and_deleted_from_the_other(pair):
 @pytest.mark.long
 def test_images_come_from_both_nodes_to_a_client_of_either(pair, script):
     """Over sockets between machines alone, and as large as they may be."""
-    picture = "A" * IMAGE_CHARACTERS
+    picture = "A" * MAX_IMAGE_CHARS
     pair[0].place("painter", script("echo", "image TEFTVA==", "block"), min_nodes=2)
     for home in pair:
         with Client(Endpoint(home.address, "--endpoint")) as client:

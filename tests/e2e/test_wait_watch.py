@@ -5,11 +5,11 @@ import json
 import pytest
 
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.views import runner_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import load
-from exo_cli.engine.log.reader import scan
+from exo_cli.engine.log.reader import scan_log
 from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import judged
 
@@ -41,8 +41,8 @@ def test_what_never_becomes_ready_is_told_at_once_with_the_reason(home, script):
 def changes_in(path):
     """After each record that changed it: the status of the only runner, or that there is none."""
     seen, state, last = {}, None, []
-    for line in (each.line for each in scan(path)):
-        if isinstance(line, Header):
+    for line in (each.line for each in scan_log(path)):
+        if isinstance(line, SegmentHeader):
             state = load(line.state)
         elif isinstance(line, Record):
             apply(state, line)

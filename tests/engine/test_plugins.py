@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.plugins import GROUP, engine_fault
+from exo_cli.engine.plugins import ENGINE_ENTRY_POINT_GROUP, validate_engine
 from exo_cli.engine.runner.protocol import Assign
 from tests.engine.runner.child_harness import Child, an_instance
 
@@ -21,7 +21,7 @@ def package(tmp_path):
     (told / "METADATA").write_text("Metadata-Version: 2.1\nName: theirs\nVersion: 1.0\n")
     targets = {"broken": "theirs_broken:Engine"}
     rows = [f"{name} = {targets.get(name, 'theirs:engine')}" for name in NAMES]
-    (told / "entry_points.txt").write_text("\n".join([f"[{GROUP}]", *rows]) + "\n")
+    (told / "entry_points.txt").write_text("\n".join([f"[{ENGINE_ENTRY_POINT_GROUP}]", *rows]) + "\n")
     (tmp_path / "theirs.py").write_text("from exo_cli.engine.inference.scripted import ScriptedEngine as engine\n")
     (tmp_path / "theirs_broken.py").write_text("raise OSError('no such card')\n")
     (tmp_path / "script").write_text("token theirs")
@@ -47,5 +47,5 @@ def test_a_node_hears_of_them_and_ours_keep_their_names(package, monkeypatch):
     command = [sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe"]
     told = json.loads(subprocess.run(command, capture_output=True, timeout=60, check=True).stdout)
     assert [name for name in told["engines"] if name != "llamacpp"] == ["mlx", "scripted", "theirs", "broken"]
-    assert engine_fault("theirs") is None
-    assert "known: auto, llamacpp, mlx" in engine_fault("nobodys")
+    assert validate_engine("theirs") is None
+    assert "known: auto, llamacpp, mlx" in validate_engine("nobodys")

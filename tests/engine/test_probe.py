@@ -12,16 +12,23 @@ import pytest
 
 from exo_cli.engine import probe
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.probe import Backends, backends, gpu_memory_bytes, interface_addresses, node_facts, threads_for
-from exo_cli.engine.rpc.handlers.instances import refuse_unknown
+from exo_cli.engine.probe import (
+    Backends,
+    gpu_memory_bytes,
+    interface_addresses,
+    probe_backends,
+    probe_node,
+    threads_per_runner,
+)
+from exo_cli.engine.rpc.handlers.instances import check_architecture
 from tests.support.builders import a_card, a_wish
 
 
 @pytest.fixture(autouse=True)
 def fresh():
-    probe._backends.cache_clear()
+    probe._probe_backends_cached.cache_clear()
     yield
-    probe._backends.cache_clear()
+    probe._probe_backends_cached.cache_clear()
 
 
 def interfaces(monkeypatch, **addresses):
@@ -55,7 +62,7 @@ def test_loopback_when_there_is_nothing_else(monkeypatch):
     [(8, 1, 7), (8, 3, 2), (2, 1, 1), (2, 5, 1), (1, 1, 1), (8, 0, 7)],
 )
 def test_threads(n_cores, runners, threads):
-    assert threads_for(n_cores, runners) == threads
+    assert threads_per_runner(n_cores, runners) == threads
 
 
 ANSWER = {
@@ -69,8 +76,8 @@ def a_child(monkeypatch, tmp_path, code, deadline_seconds=20.0):
     """A child that counts how often it is asked."""
     count = tmp_path / "asked"
     script = f"open({str(count)!r}, 'a').write('x')\n{code}"
-    monkeypatch.setattr(probe, "CHILD", (sys.executable, "-c", script))
-    monkeypatch.setattr(probe, "PROBE_SECONDS", deadline_seconds)
+    monkeypatch.setattr(probe, "PROBE_COMMAND", (sys.executable, "-c", script))
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT_SECONDS", deadline_seconds)
     return lambda: len(count.read_text())
 
 
@@ -78,12 +85,12 @@ def test_mlx_is_asked_for_once(monkeypatch, tmp_path):
     asked = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
     expected = Backends(("mlx_metal", "mlx_cpu"), ("mlx",), 5, 4e9)
     for _ in range(3):
-        assert backends(tmp_path / "cache") == expected
-    probe._backends.cache_clear()
-    assert backends(tmp_path / "cache") == expected
+        assert probe_backends(tmp_path / "cache") == expected
+    probe._probe_backends_cached.cache_clear()
+    assert probe_backends(tmp_path / "cache") == expected
     assert asked() == 1
     monkeypatch.setattr(probe, "version", lambda name: "99")
-    assert backends(tmp_path / "cache") == expected
+    assert probe_backends(tmp_path / "cache") == expected
     assert asked() == 2
 
 
@@ -91,7 +98,7 @@ def test_mlx_is_asked_for_once(monkeypatch, tmp_path):
 def test_a_damaged_memory_is_no_answer(monkeypatch, tmp_path, text):
     asked = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
     (tmp_path / "backends.json").write_text(text)
-    assert backends(tmp_path).names == ("mlx_metal", "mlx_cpu")
+    assert probe_backends(tmp_path).names == ("mlx_metal", "mlx_cpu")
     assert asked() == 1
 
 
@@ -107,7 +114,7 @@ def test_a_damaged_memory_is_no_answer(monkeypatch, tmp_path, text):
 )
 def test_without_mlx_there_is_a_reason_and_it_is_not_remembered(monkeypatch, tmp_path, code, fault):
     a_child(monkeypatch, tmp_path, code, deadline_seconds=1.0)
-    found = backends(tmp_path / "cache")
+    found = probe_backends(tmp_path / "cache")
     assert found.names == ()
     assert found.fault.startswith(fault)
     assert not (tmp_path / "cache").exists()
@@ -115,7 +122,7 @@ def test_without_mlx_there_is_a_reason_and_it_is_not_remembered(monkeypatch, tmp
 
 def test_facts_of_a_node(monkeypatch, tmp_path):
     a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
-    facts = node_facts("laptop", ("10.0.0.5:7101",), log_dir="/x/log", cache=tmp_path)
+    facts = probe_node("laptop", ("10.0.0.5:7101",), log_dir="/x/log", cache=tmp_path)
     assert (facts.name, facts.addresses, facts.backends, facts.engines) == (
         "laptop", ("10.0.0.5:7101",), ("mlx_metal", "mlx_cpu"), ("mlx",),
     )  # fmt: skip
@@ -123,15 +130,15 @@ def test_facts_of_a_node(monkeypatch, tmp_path):
     assert facts.bytes_per_second == 4e9
     assert facts.log_dir == "/x/log"
     assert facts.platform.startswith(sys.platform)
-    assert node_facts("laptop", cache=tmp_path).addresses == interface_addresses()
+    assert probe_node("laptop", cache=tmp_path).addresses == interface_addresses()
 
 
 def test_what_runners_hold_is_there_for_models(monkeypatch, tmp_path):
     a_child(monkeypatch, tmp_path, "raise SystemExit(1)")
     gone = subprocess.run([sys.executable, "-c", "import os; print(os.getpid())"], capture_output=True, check=True)
-    alone = node_facts("laptop", cache=tmp_path, runner_pids=[int(gone.stdout)])
+    alone = probe_node("laptop", cache=tmp_path, runner_pids=[int(gone.stdout)])
     assert alone.model_memory_bytes == alone.memory_available_bytes
-    beside = node_facts("laptop", cache=tmp_path, runner_pids=[os.getpid()])
+    beside = probe_node("laptop", cache=tmp_path, runner_pids=[os.getpid()])
     assert beside.model_memory_bytes - beside.memory_available_bytes > 10 << 20
 
 
@@ -171,7 +178,7 @@ def test_cuda_has_a_memory_of_its_own(monkeypatch, tmp_path, free, expected):
 
 
 def test_the_real_child_is_asked(tmp_path):
-    found = backends(tmp_path)
+    found = probe_backends(tmp_path)
     assert "mlx_cpu" in found.names, found.fault
     assert "mlx" in found.engines
     assert found.bytes_per_second > 1e8
@@ -179,12 +186,12 @@ def test_the_real_child_is_asked(tmp_path):
 
 @pytest.mark.parametrize("family", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])
 def test_what_mlx_lm_has_is_let_through(family):
-    refuse_unknown(a_wish(a_card(family=family), engine="mlx"))
+    check_architecture(a_wish(a_card(family=family), engine="mlx"))
 
 
 def test_a_family_that_mlx_lm_lacks_is_refused_before_anything_is_fetched():
     card = a_card(family="t5")
     with pytest.raises(InfeasibleError, match="of the family 't5', and mlx-lm has no models of it"):
-        refuse_unknown(a_wish(card, engine="mlx"))
-    refuse_unknown(a_wish(card, engine="of-others"))
-    refuse_unknown(a_wish(card.model_copy(update={"own_code": True}), engine="mlx"))
+        check_architecture(a_wish(card, engine="mlx"))
+    check_architecture(a_wish(card, engine="of-others"))
+    check_architecture(a_wish(card.model_copy(update={"own_code": True}), engine="mlx"))

@@ -43,7 +43,7 @@ def site(tmp_path, monkeypatch):
         (info / "METADATA").write_text(METADATA.format(f"exo-{name}"))
         attribute = "app" if "app =" in source else "main"
         (info / "entry_points.txt").write_text(
-            f"[console_scripts]\nother = x:y\n[{plugins.GROUP}]\n{name} = exo_{name}:{attribute}\n"
+            f"[console_scripts]\nother = x:y\n[{plugins.ENTRY_POINT_GROUP}]\n{name} = exo_{name}:{attribute}\n"
         )
     monkeypatch.setenv("PYTHONPATH", str(folder))
     monkeypatch.syspath_prepend(str(folder))
@@ -52,7 +52,7 @@ def site(tmp_path, monkeypatch):
 
 
 def _standing():
-    return {plugin.name: plugin.standing for plugin in plugins.offered()}
+    return {plugin.name: plugin.standing for plugin in plugins.discover_plugins()}
 
 
 def test_they_are_found_and_listed_without_being_imported(exo, site):
@@ -139,7 +139,7 @@ def test_the_cache_follows_what_is_installed(site, home):
     assert list((home / "cache").glob("plugins-*.tsv"))
     info = site / "exo_late-1.0.dist-info"
     info.mkdir()
-    (info / "entry_points.txt").write_text(f"[{plugins.GROUP}]\nlate = exo_late:main\n")
+    (info / "entry_points.txt").write_text(f"[{plugins.ENTRY_POINT_GROUP}]\nlate = exo_late:main\n")
     assert "late" in _standing()
 
 
@@ -166,7 +166,7 @@ def test_the_doctor_imports_each_alone(exo, site):
 
 
 def test_the_doctor_does_not_wait_for_one_that_hangs(exo, site, monkeypatch):
-    monkeypatch.setattr(plugin, "LOAD_SECONDS", 1.0)
+    monkeypatch.setattr(plugin, "IMPORT_TIMEOUT_SECONDS", 1.0)
     ended = exo("plugin", "doctor", "hangs")
     assert ended.code == 70
     assert "its import did not end within 1 s" in ended.out
@@ -251,7 +251,7 @@ def test_folders_that_everybody_writes_to_are_passed_over(programs, monkeypatch)
 
 def test_an_entry_point_wins_over_a_program(site, programs):
     _program(programs, "exo-well")
-    both = [(plugin.source, plugin.standing) for plugin in plugins.offered() if plugin.name == "well"]
+    both = [(plugin.source, plugin.standing) for plugin in plugins.discover_plugins() if plugin.name == "well"]
     assert both == [("entry point", "runs"), ("program", "shadowed by exo-well")]
     assert os.environ["PATH"].startswith(str(programs))
 
@@ -268,7 +268,7 @@ def test_the_doctor_tells_two_of_one_name_apart(exo, site):
     other = site / "another_where-1.2.dist-info"
     other.mkdir()
     (other / "METADATA").write_text(METADATA.format("another"))
-    (other / "entry_points.txt").write_text(f"[{plugins.GROUP}]\nwell = no_such_module:app\n")
+    (other / "entry_points.txt").write_text(f"[{plugins.ENTRY_POINT_GROUP}]\nwell = no_such_module:app\n")
     found = {
         each["dist"]: each["health"] for each in json.loads(exo("plugin", "doctor", "well", "-o", "json").out)["items"]
     }

@@ -12,7 +12,7 @@ from typing import Any
 import h11
 import trio
 
-from exo_serve.context import Desk
+from exo_serve.context import ServerContext
 from exo_serve.server import serve
 
 CHAT = "/v1/chat/completions"
@@ -121,7 +121,7 @@ class Served:
         self.port, self.stop, self.wait_ended = port, stop, wait_ended
 
     @classmethod
-    async def begin(cls, desk: Desk, nursery: trio.Nursery) -> "Served":
+    async def begin(cls, desk: ServerContext, nursery: trio.Nursery) -> "Served":
         """Start one on a free port."""
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         stopping, ended = trio.Event(), trio.Event()
@@ -157,7 +157,7 @@ class Served:
 
 
 @contextmanager
-def in_thread(desk: Desk) -> Iterator[str]:
+def in_thread(desk: ServerContext) -> Iterator[str]:
     """A server in a thread of its own, for clients that block; its URL."""
     begun: Queue[tuple[str, Callable[[], None]]] = Queue()
 

@@ -8,7 +8,7 @@ import trio
 
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_serve.context import Desk
+from exo_serve.context import ServerContext
 from tests.serve.client import Served
 from tests.support.fake_rpc_server import FakeNode, Method
 
@@ -34,12 +34,12 @@ def node(socket_path: Path) -> Iterator[Callable[..., FakeNode]]:
 
 
 @pytest.fixture
-def desk(socket_path: Path) -> Desk:
+def desk(socket_path: Path) -> ServerContext:
     """What the server of a test has at hand; a test may change it."""
-    return Desk(AsyncClient(Endpoint(f"unix:{socket_path}")))
+    return ServerContext(AsyncClient(Endpoint(f"unix:{socket_path}")))
 
 
 @pytest.fixture
-async def served(desk: Desk, nursery: trio.Nursery) -> Served:
+async def served(desk: ServerContext, nursery: trio.Nursery) -> Served:
     """A server."""
     return await Served.begin(desk, nursery)

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from exo_cli.api import UsageError
-from exo_serve.auth import Gate, is_loopback, read_keys
+from exo_serve.auth import AccessPolicy, is_loopback, read_keys
 from tests.serve.client import CHAT
 from tests.support.fake_rpc_server import result
 
@@ -28,7 +28,7 @@ async def test_only_names_of_this_machine_without_a_key(served):
 
 
 async def test_keys(desk, served):
-    desk.gate = Gate(keys=("one", "two"))
+    desk.access_policy = AccessPolicy(keys=("one", "two"))
     for headers in ({"authorization": "Bearer two"}, {"authorization": "bearer one"}, {"x_api_key": "one"}):
         assert (await served.ask("GET", "/v1/models", host="anywhere", **headers)).status == 200
     for headers, code in (
@@ -45,7 +45,7 @@ async def test_keys(desk, served):
 
 async def test_a_key_may_have_any_letters(desk, served):
     """A header has the bytes of the file; the client of these tests writes each as a letter."""
-    desk.gate = Gate(keys=("voil\xe0",))
+    desk.access_policy = AccessPolicy(keys=("voil\xe0",))
     sent = "voil\xe0".encode().decode("latin-1")
     assert (await served.ask("GET", "/v1/models", x_api_key=sent)).status == 200
 
@@ -59,22 +59,22 @@ async def test_a_key_may_have_any_letters(desk, served):
     ],
 )
 async def test_who_has_no_key_is_told_in_the_words_of_the_api(desk, served, path, shape):
-    desk.gate = Gate(keys=("one",))
+    desk.access_policy = AccessPolicy(keys=("one",))
     answer = await served.ask("POST", path, {})
     assert (answer.status, answer.body) == (401, shape)
 
 
 @pytest.mark.parametrize("keys", [(), ("k",)])
 async def test_pages_ask_only_where_they_are_allowed(desk, served, keys):
-    desk.gate = Gate(keys=keys)
+    desk.access_policy = AccessPolicy(keys=keys)
     assert (await served.ask("GET", "/v1/models", origin=PAGE, authorization="Bearer k")).error[
         "code"
     ] == "foreign_page"
     assert (await served.ask("OPTIONS", "/v1/models", origin=PAGE)).status == 403
-    desk.gate = Gate(keys=keys, origins=frozenset("*"))
+    desk.access_policy = AccessPolicy(keys=keys, origins=frozenset("*"))
     assert (await served.ask("OPTIONS", "/v1/models", origin="http://b\xfccher.example")).status == 204
     for origins in (PAGE, "*"):
-        desk.gate = Gate(keys=keys, origins=frozenset({origins}))
+        desk.access_policy = AccessPolicy(keys=keys, origins=frozenset({origins}))
         # A browser asks first, and never with a key.
         before = await served.ask("OPTIONS", "/v1/models", origin=PAGE, access_control_request_headers="x-one,x-two")
         assert (before.status, before.data) == (204, b"")

@@ -26,21 +26,21 @@ async def test_only_where_it_was_told_to(node, desk, served, path):
     refused = await served.ask("POST", path, {"model": "m", **ASKED[path]})
     assert refused.status == 404
     assert "no instance of 'm'\\ntry: exo place m" in refused.data.decode()
-    desk.places = True
+    desk.auto_place = True
     await served.ask("POST", path, {"model": "m", **ASKED[path]})
     assert [each["params"].get("place") for each in fake.asked] == [None, True]
 
 
 async def test_a_path_of_this_machine_only_by_an_alias(node, desk, served):
     fake = node(chat=answers("x"))
-    desk.places, desk.aliases = True, {"mine": "/models/mine"}
+    desk.auto_place, desk.aliases = True, {"mine": "/models/mine"}
     for model in ("/models/other", "./other", "../other", "mine"):
         await served.chat(model=model)
     assert [each["params"].get("place") for each in fake.asked] == [None, None, None, True]
 
 
 async def test_one_that_cannot_be_placed_is_an_error(node, desk, served):
-    desk.places = True
+    desk.auto_place = True
     node(chat=error(InfeasibleError("m needs 900 GB, and there are 8", "exo models fit")))
     answer = await served.chat(stream=True)
     assert answer.status == 400, "no client tries that again by itself"
@@ -62,7 +62,7 @@ def home(homes):
 async def test_whoever_asks_first_has_it_placed_and_all_are_answered(home, desk, served, monkeypatch):
     """Also who comes while it loads. One who goes away waits no longer, and takes nothing off."""
     monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.05)
-    desk.node, desk.places = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
+    desk.node, desk.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
     said = []
 
     async def ask(stream):

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis.strategies import one_of
 
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
-from exo_serve.auth import Gate
+from exo_serve.auth import AccessPolicy
 from exo_serve.routes import ROUTES
 from tests.serve.client import CHAT, HI, in_thread, text_in
 from tests.support.fake_rpc_server import ANSWER, STARTED, answers, chunks, error, result, script
@@ -29,7 +29,7 @@ def openai():
 @pytest.fixture
 def client(desk, openai):
     """The official client, which tries nothing twice."""
-    desk.gate = Gate(keys=("secret",))
+    desk.access_policy = AccessPolicy(keys=("secret",))
     with in_thread(desk) as url, openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=10) as client:
         yield client
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from exo_cli.api import BadStateError
-from exo_serve.generation import HELD_PIECES, Asked, End, Generation, Piece
+from exo_serve.generation import MAX_BUFFERED_EVENTS, ChoiceDelta, ChoiceResult, Generation, NodeRequest
 from tests.support.fake_rpc_server import ANSWER, chunks, script
 
 
@@ -15,8 +15,8 @@ def generation(desk, nursery):
     """Begun, with as many answers as asked for."""
 
     def begin(choices=1):
-        generation = Generation("g", desk.node, Asked("chat", [{}] * choices))
-        generation.begin(nursery)
+        generation = Generation("g", desk.node, NodeRequest("chat", [{}] * choices))
+        generation.start(nursery)
         return generation
 
     return begin
@@ -34,21 +34,21 @@ async def test_what_waits_is_taken_at_once(node, generation):
     begun = generation()
     await trio.to_thread.run_sync(said.wait, 5)
     await trio.testing.wait_all_tasks_blocked()
-    events = await begun.take()
+    events = await begun.receive_events()
     assert [event.event["text"] for event in events] == [*"abcdefgh"]
-    assert await begun.take(0.01) == []
+    assert await begun.receive_events(0.01) == []
 
 
 async def test_an_end_comes_after_all_that_was_said(node, generation):
-    pieces = [str(number) for number in range(3 * HELD_PIECES)]
+    pieces = [str(number) for number in range(3 * MAX_BUFFERED_EVENTS)]
     node(chat=script(*chunks(*pieces), ends={"item": ANSWER}))
     begun, said = generation(choices=2), []
-    while (events := await begun.take()) is not None:
+    while (events := await begun.receive_events()) is not None:
         said += events
     for choice in range(2):
         *mine, end = [event for event in said if event.choice == choice]
-        assert [piece.event["text"] for piece in mine if isinstance(piece, Piece)] == pieces
-        assert isinstance(end, End)
+        assert [piece.event["text"] for piece in mine if isinstance(piece, ChoiceDelta)] == pieces
+        assert isinstance(end, ChoiceResult)
 
 
 async def test_the_first_error_ends_all(node, generation):
@@ -56,10 +56,10 @@ async def test_the_first_error_ends_all(node, generation):
     begun = generation(choices=3)
     seen = 0
     while seen < 3:
-        seen += len(await begun.take())
+        seen += len(await begun.receive_events())
     for code in ("first", "second"):
         begun.abort(BadStateError("it ends", code=code))
     with pytest.raises(BadStateError) as caught:
-        await begun.take()
+        await begun.receive_events()
     assert caught.value.code == "first"
     await trio.to_thread.run_sync(fake.wait_left)

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from exo_cli.api import NotFoundError
-from exo_serve.auth import Gate
+from exo_serve.auth import AccessPolicy
 from tests.support.fake_rpc_server import error, result, script
 
 BEGUN = {"type": "begun", "after": 6}
@@ -65,6 +65,6 @@ async def test_what_is_gone_has_a_status(node, served):
 @pytest.mark.parametrize("path", ["/events", "/state"])
 async def test_not_without_a_key(node, desk, served, path):
     fake = node()
-    desk.gate = Gate(keys=("one",))
+    desk.access_policy = AccessPolicy(keys=("one",))
     assert (await served.ask("GET", path)).status == 401
     assert json.dumps(fake.asked) == "[]"

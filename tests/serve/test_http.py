@@ -4,7 +4,15 @@ import pytest
 import trio
 
 from exo_cli.api import ExoError
-from exo_serve.http import BODY_BYTES, BODY_SECONDS, HEAD_BYTES, IDLE_SECONDS, WRITE_SECONDS, Exchange, Server
+from exo_serve.http import (
+    BODY_TIMEOUT_SECONDS,
+    IDLE_TIMEOUT_SECONDS,
+    MAX_BODY_BYTES,
+    MAX_HEADER_BYTES,
+    WRITE_TIMEOUT_SECONDS,
+    Exchange,
+    Server,
+)
 from tests.serve.client import Connection
 
 GET = b"GET /a%20b?c HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -17,11 +25,11 @@ async def echo(exchange: Exchange) -> None:
     if request.path == "/bug":
         raise RuntimeError("a handler's own fault")
     if request.path == "/flood":
-        exchange.begin(200)
+        exchange.start_response(200)
         while True:
             await exchange.write(b"x" * 100_000)
     try:
-        data = b"" if request.path == "/unread" else await exchange.body()
+        data = b"" if request.path == "/unread" else await exchange.read_body()
     except ExoError as error:
         await exchange.reply(400, error.code)
     else:
@@ -95,7 +103,7 @@ async def said(stream, data: bytes) -> tuple[int, str]:
             "both Content-Length and Transfer-Encoding",
         ),
         (POST + b"Transfer-Encoding: chunked\r\n\r\nnonsense\r\n", 400, '"bad_body"'),
-        (POST + b"Content-Length: %d\r\n\r\n" % (BODY_BYTES + 1) + b"x" * (BODY_BYTES + 1), 400, '"too_large"'),
+        (POST + b"Content-Length: %d\r\n\r\n" % (MAX_BODY_BYTES + 1) + b"x" * (MAX_BODY_BYTES + 1), 400, '"too_large"'),
         (
             POST + b"Transfer-Encoding: chunked\r\n\r\n" + (b"100000\r\n" + b"x" * (1 << 20) + b"\r\n") * 6,
             400,
@@ -128,7 +136,7 @@ async def test_who_asks_whether_to_go_on_is_told(stream):
 
 
 async def test_who_is_refused_does_not_send_its_body(stream):
-    head = b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % (BODY_BYTES + 1)
+    head = b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % (MAX_BODY_BYTES + 1)
     await stream.send_all(POST + head)
     assert b'"too_large"' in await rest(stream)
 
@@ -168,14 +176,14 @@ async def test_who_asks_nothing_is_let_go(stream, autojump_clock, begun):
     await stream.send_all(begun)
     began = trio.current_time()
     assert await stream.receive_some() == b""
-    assert trio.current_time() - began == pytest.approx(IDLE_SECONDS)
+    assert trio.current_time() - began == pytest.approx(IDLE_TIMEOUT_SECONDS)
 
 
 async def test_a_body_that_does_not_come(stream, autojump_clock):
     began = trio.current_time()
     await stream.send_all(POST + b"Content-Length: 3\r\n\r\nab")
     assert b'"too_slow"' in await stream.receive_some()
-    assert trio.current_time() - began == pytest.approx(BODY_SECONDS)
+    assert trio.current_time() - began == pytest.approx(BODY_TIMEOUT_SECONDS)
 
 
 async def test_who_takes_nothing_is_let_go(server, stream, autojump_clock):
@@ -183,7 +191,7 @@ async def test_who_takes_nothing_is_let_go(server, stream, autojump_clock):
     began = trio.current_time()
     server.stop()
     await server.ended.wait()
-    assert trio.current_time() - began == pytest.approx(WRITE_SECONDS)
+    assert trio.current_time() - began == pytest.approx(WRITE_TIMEOUT_SECONDS)
 
 
 async def test_it_ends_when_all_is_answered(server, stream):
@@ -204,4 +212,4 @@ def test_the_limits_fit_together():
     """A request that is taken fits into what a node reads, also when each letter takes three bytes on the way."""
     from exo_cli.engine.rpc.server import LINE_LIMIT_BYTES
 
-    assert 3 * BODY_BYTES + HEAD_BYTES < LINE_LIMIT_BYTES
+    assert 3 * MAX_BODY_BYTES + MAX_HEADER_BYTES < LINE_LIMIT_BYTES

@@ -15,7 +15,7 @@ import trio
 
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_cli.engine.runner.worker import WAITING_TASKS
+from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
 from exo_serve import streaming
 from tests.e2e.cluster import Home, wait_until
 from tests.serve.client import CHAT, HI, text_in
@@ -178,10 +178,10 @@ async def test_too_many_wait(home, served):
         answers.append(await served.chat(model="silent"))
 
     async with steady(served), trio.open_nursery() as nursery:
-        for _ in range(1 + WAITING_TASKS + 3):
+        for _ in range(1 + MAX_WAITING_TASKS + 3):
             nursery.start_soon(ask)
         await trio.to_thread.run_sync(wait_until, lambda: len(answers) == 3, "three that are refused")
-        await wait_open(home, 1 + 1 + WAITING_TASKS)
+        await wait_open(home, 1 + 1 + MAX_WAITING_TASKS)
         nursery.cancel_scope.cancel()
     assert [(answer.status, answer.headers["retry-after"]) for answer in answers] == [(429, "1")] * 3
     await trio.to_thread.run_sync(wait_until, partial(is_idle, home), "no runner at work")

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import Appended, AppendFailed, Input
 from exo_cli.engine.core.events import Record, TermStarted
-from exo_cli.engine.core.protocol.log_format import Header, decode_line, encode_header, encode_record
-from exo_cli.engine.core.protocol.messages import GetTail, Tail, Vote
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, decode_line, encode_header, encode_record
+from exo_cli.engine.core.protocol.messages import GetLogTail, LogTail, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 
@@ -28,13 +28,13 @@ class Disk:
         self.terms: list[int] = []
         self.is_failing = False
         self.slow = 0.0
-        self._busy: tuple[Header | None, list[Record]] | None = None
+        self._busy: tuple[SegmentHeader | None, list[Record]] | None = None
 
     @property
     def last_index(self) -> int:
         return self.base_index + len(self.lines)
 
-    def write(self, header: Header | None, records: list[Record], then: Callable[[Input | None], None]) -> None:
+    def write(self, header: SegmentHeader | None, records: list[Record], then: Callable[[Input | None], None]) -> None:
         """Begin anew, append, or both; `then` gets Appended or AppendFailed when it is through."""
         world, life = self.world, self.shell.life
         self._busy = (header, records)
@@ -54,7 +54,7 @@ class Disk:
             self._write(record)
         then(Appended(self.last_index) if records else None)
 
-    def _begin(self, header: Header) -> None:
+    def _begin(self, header: SegmentHeader) -> None:
         self.header = encode_header(header)
         self.base_index, self.base_term = header.base_index, header.base_term
         self.lines, self.terms = [], []
@@ -97,7 +97,7 @@ class Disk:
         state = State()
         if self.header is not None:
             header = decode_line(self.header)
-            assert isinstance(header, Header)
+            assert isinstance(header, SegmentHeader)
             state = load(header.state)
         for line in self.lines:
             record = decode_line(line)
@@ -105,7 +105,7 @@ class Disk:
             apply(state, record)
         return state
 
-    def tail(self, asked: GetTail, tail: Tail) -> Tail:
+    def tail(self, asked: GetLogTail, tail: LogTail) -> LogTail:
         """What the node fills into the replica's answer."""
         before = asked.first_index - 1
         if before < self.base_index or before > self.last_index:

@@ -109,7 +109,7 @@ class Hands:
     def _create(self, runner_id: str) -> None:
         if runner_id in self.processes:
             self.world.fail(f"{self.shell.name} creates {runner_id} twice")
-        local = self.shell.replica.tending.local.runners[runner_id]
+        local = self.shell.replica.reconciler.local.runners[runner_id]
         endpoint = f"{self.shell.name}:{self.world.rng.randint(20000, 60000)}"
         process = Process(runner_id, local.attempt, local.instance, local.shard.rank, endpoint)
         self.processes[runner_id] = process

@@ -17,7 +17,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State, load
-from exo_cli.engine.core.tasks import OPEN
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from tests.sim.node import Shell
 from tests.sim.workload import Clients
 from tests.sim.world import World
@@ -116,7 +116,9 @@ def tasks_end_once(world: World, events: list[Event]) -> None:
     """Each task of the log is created once and has exactly one terminal status."""
     began = Counter(each.task_id for each in events if isinstance(each, TaskCreated))
     ended = Counter(
-        each.task_id for each in events if isinstance(each, TaskStatusUpdated) and each.task_status not in OPEN
+        each.task_id
+        for each in events
+        if isinstance(each, TaskStatusUpdated) and each.task_status not in ACTIVE_TASK_STATUSES
     )
     if set(began.values()) - {1} or set(ended.values()) - {1} or began.keys() != ended.keys():
         wrong = {each for each in began.keys() | ended.keys() if (began[each], ended[each]) != (1, 1)}
@@ -176,17 +178,17 @@ def nobody_waits(world: World) -> None:
     """No question, report or chat is left over anywhere."""
     for shell in world.shells.values():
         replica = shell.replica
-        if replica.follower.outbox or replica.context.consensus.tail or replica.tending.admitted:
-            world.fail(f"{shell.name} still has {replica.follower.outbox} {replica.tending.admitted}")
+        if replica.follower.outbox or replica.context.log.unstable or replica.reconciler.admitted_tasks:
+            world.fail(f"{shell.name} still has {replica.follower.outbox} {replica.reconciler.admitted_tasks}")
         if leftover := waiting(shell):
             world.fail(f"{shell.name} still waits: {leftover}")
-        if len(replica.follower._asked) > 1:
-            world.fail(f"{shell.name} forgot questions: {replica.follower._asked}")
+        if len(replica.follower._inflight) > 1:
+            world.fail(f"{shell.name} forgot questions: {replica.follower._inflight}")
 
 
 def waiting(shell: Shell) -> list[object]:
     """Who waits for an answer of a node."""
-    return list(shell.replica.askers._waiting)
+    return list(shell.replica.proposals._pending)
 
 
 def _state(world: World) -> State:

@@ -7,17 +7,17 @@ import pytest
 from exo_cli.engine.core.consensus import election
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.follower import Follower
-from exo_cli.engine.core.consensus.progress import Replication
+from exo_cli.engine.core.consensus.progress import ProgressTracker
 
 Break = Callable[[pytest.MonkeyPatch], None]
 
 
 def logs_behind_are_elected(patch: pytest.MonkeyPatch) -> None:
     """Whoever asks gets the vote."""
-    asked = Election.asked
+    asked = Election.handle_vote_request
     patch.setattr(
         Election,
-        "asked",
+        "handle_vote_request",
         lambda self, given, body, now, effects: asked(
             self, given, body.model_copy(update={"last_index": 1 << 40, "last_term": 1 << 50}), now, effects
         ),
@@ -26,33 +26,33 @@ def logs_behind_are_elected(patch: pytest.MonkeyPatch) -> None:
 
 def a_few_votes_are_enough(patch: pytest.MonkeyPatch) -> None:
     """Nobody else has to agree."""
-    count = Election._count
+    count = Election._tally_votes
 
     def alone(self: Election, now: object, effects: object) -> None:
-        if self._round is not None:
-            self._round.granted |= set(self._context.state.voters)
+        if self._current_campaign is not None:
+            self._current_campaign.votes |= set(self._context.state.voters)
         count(self, now, effects)  # type: ignore[arg-type]
 
-    patch.setattr(Election, "_count", alone)
+    patch.setattr(Election, "_tally_votes", alone)
 
 
 def epochs_are_all_one(patch: pytest.MonkeyPatch) -> None:
     """Who begins without votes takes the next term."""
-    patch.setattr(election, "epoch_above", lambda term, node_id: term + 1)
+    patch.setattr(election, "next_epoch_term", lambda term, node_id: term + 1)
 
 
 def another_masters_records_are_kept(patch: pytest.MonkeyPatch) -> None:
     """What came early is put behind another master's log."""
 
     def begin(self: Follower, term: int) -> None:
-        self.link.term, self.link.agreed = term, False
+        self.link.term, self.link.log_matches = term, False
 
-    patch.setattr(Follower, "_begin_reign", begin)
+    patch.setattr(Follower, "_reset_for_term", begin)
 
 
 def answers_do_not_wait(patch: pytest.MonkeyPatch) -> None:
     """What this disk holds is called replicated."""
-    patch.setattr(Replication, "safe", lambda self, now: self._context.state.index)
+    patch.setattr(ProgressTracker, "replicated_index", lambda self, now: self._context.state.index)
 
 
 # With a seed that shows what each rule is for. That votes outlive a restart, and reports a master, is tested by itself.

@@ -28,7 +28,7 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import InstanceDeleted
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import Answer, GetTail, Message, Tail, unpack
+from exo_cli.engine.core.protocol.messages import CommandResult, GetLogTail, LogTail, Message, decode_envelope
 from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
 from tests.sim.disk import Disk
 from tests.sim.executor import Hands
@@ -53,7 +53,7 @@ class Question:
 class Client:
     """Where the answer to a client goes."""
 
-    told: Callable[[Answer], None]
+    told: Callable[[CommandResult], None]
 
 
 class Shell:
@@ -206,26 +206,28 @@ class Shell:
             case SendResponse():
                 question, message = send.reply_to, send.message
                 assert isinstance(question, Question)
-                if isinstance(message, Tail):
-                    assert isinstance(question.body, GetTail)
+                if isinstance(message, LogTail):
+                    assert isinstance(question.body, GetLogTail)
                     message = self.disk.tail(question.body, message)
                 question.answer(message)
 
     # What comes in -----------------------------------------------------------------------------------------------
 
     def hear(self, payload: bytes) -> None:
-        self.deliver(MessageReceived(unpack(payload)))
+        self.deliver(MessageReceived(decode_envelope(payload)))
 
     def asked(self, payload: bytes, answer: Callable[[Message], None]) -> None:
-        envelope = unpack(payload)
+        envelope = decode_envelope(payload)
         self.deliver(RequestReceived(envelope, Question(answer, envelope.body)))
 
     def replied(self, life: int, request_id: int, payload: bytes | None, why: str) -> None:
         if self.is_alive and life == self.life and request_id in self._pending:
             self._pending.discard(request_id)
-            self.deliver(ResponseReceived(request_id, unpack(payload) if payload else None, why))
+            self.deliver(ResponseReceived(request_id, decode_envelope(payload) if payload else None, why))
 
-    def submit(self, submission: Submission, told: Callable[[Answer], None], timeout_seconds: float = 10.0) -> None:
+    def submit(
+        self, submission: Submission, told: Callable[[CommandResult], None], timeout_seconds: float = 10.0
+    ) -> None:
         self.deliver(CommandSubmitted(submission, Client(told), timeout_seconds))
 
     # Chats -------------------------------------------------------------------------------------------------------
@@ -242,7 +244,7 @@ class Shell:
 
     def cancel_chat(self) -> None:
         """A client goes away: its chat, if this node has one, is wanted no longer."""
-        for task_id, each in self.replica.tending.admitted.items():
+        for task_id, each in self.replica.reconciler.admitted_tasks.items():
             if each.is_owner:
                 self.world.note(self.name, "chat", task_id, "is cancelled")
                 self.deliver(TaskCancelled(task_id))
@@ -250,7 +252,7 @@ class Shell:
 
     def end_chat(self, task_id: str, status: TaskStatus) -> None:
         """The stream gets its last frame; rank 0's node writes history and lets the others stop."""
-        each = self.replica.tending.admitted.get(task_id)
+        each = self.replica.reconciler.admitted_tasks.get(task_id)
         self.hands.drop(task_id)
         if each is None:
             return

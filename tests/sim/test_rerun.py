@@ -10,7 +10,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.scheduler import planner
-from exo_cli.engine.replay.experiments import rerun
+from exo_cli.engine.replay.experiments import rerun_recording
 from tests.sim.scenario import run
 
 pytestmark = pytest.mark.long
@@ -53,7 +53,7 @@ def test_they_hold_what_can_happen(recordings):
 
 def test_stepped_again_they_have_no_difference(recordings):
     for file in recordings:
-        told = rerun(str(file))
+        told = rerun_recording(str(file))
         assert told["exit_code"] == ExitCode.OK, told["item"]["difference"]
         assert told["item"]["inputs"] == len(inputs_of(file))
 
@@ -83,7 +83,7 @@ def test_a_changed_rule_of_the_planner_is_named_by_its_first_input(recordings, m
     for file in recordings:
         acts = [[act["type"] for act in each["effects"].get("act", ())] for each in inputs_of(file)]
         expected = next((number for number, each in enumerate(acts, 1) if ANSWERS[rule] in each), None)
-        told = rerun(str(file))
+        told = rerun_recording(str(file))
         difference = told["item"]["difference"]
         assert (difference and difference["input"]) == expected, (file, difference)
         assert told["exit_code"] == (ExitCode.OK if expected is None else ExitCode.DIFFERS)

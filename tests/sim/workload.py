@@ -13,7 +13,7 @@ from exo_cli.engine.core.protocol.commands import (
     Submission,
     UncordonNode,
 )
-from exo_cli.engine.core.protocol.messages import Answer
+from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
 from tests.sim.node import Shell
 from tests.sim.world import World
@@ -29,7 +29,7 @@ class Clients:
     """Every command that was ever sent, what it was answered, and the chats."""
 
     world: World
-    answers: dict[str, Answer] = field(default_factory=dict)
+    answers: dict[str, CommandResult] = field(default_factory=dict)
     commands: dict[str, Command] = field(default_factory=dict)
     chats: int = 0
 
@@ -92,7 +92,7 @@ class Clients:
             return
         life, told = shell.life, []
 
-        def hear(answer: Answer) -> None:
+        def hear(answer: CommandResult) -> None:
             if told:
                 self.world.fail(f"{command_id} is answered twice")
             told.append(answer)
@@ -117,7 +117,7 @@ class Clients:
         shell.submit(Submission(command_id=command_id, by=by, command=self.commands[command_id]), hear)
         self.world.later(0.5, watch)
 
-    def _keep(self, command_id: str, answer: Answer) -> None:
+    def _keep(self, command_id: str, answer: CommandResult) -> None:
         earlier = self.answers.setdefault(command_id, answer)
         did = [each for each in (earlier, answer) if each.status == "committed" and each.changed != "unchanged"]
         stays = earlier.replicated and not self.world.epochs

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from pydantic import BaseModel
 
 from exo_cli.engine.core.consensus.effects import Publish, SendRequest
-from exo_cli.engine.core.protocol.messages import Message, pack
+from exo_cli.engine.core.protocol.messages import Message, encode_envelope
 from exo_cli.engine.node.recorder import Recorder
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class World:
 
     def publish(self, source: "Shell", publish: Publish) -> None:
         """To every follower, each by its own luck."""
-        payload = pack(source.replica.envelope(publish.message))
+        payload = encode_envelope(source.replica.build_envelope(publish.message))
         for name in sorted(self.follows.get((source.address, publish.topic), ())):
             target = self.shells[name]
             copies = 2 if self.chance(self.repeat) else 1
@@ -119,7 +119,7 @@ class World:
 
     def ask(self, source: "Shell", ask: SendRequest) -> None:
         """Carry a question there; its answer, or none, comes back exactly once."""
-        life, payload = source.life, pack(source.replica.envelope(ask.message))
+        life, payload = source.life, encode_envelope(source.replica.build_envelope(ask.message))
         target = self.at(ask.address)
         self.later(ask.timeout_seconds, lambda: source.replied(life, ask.request_id, None, "timeout"))
         if target is None or not target.is_alive or self.chance(self.drop / 2):
@@ -127,7 +127,7 @@ class World:
             return
 
         def answer(message: Message) -> None:
-            answered = pack(target.replica.envelope(message))
+            answered = encode_envelope(target.replica.build_envelope(message))
             if not self.chance(self.drop):
                 self.later(self._delay(), lambda: back(answered))
 

@@ -8,7 +8,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.runners import RunnerStatus
-from exo_cli.engine.core.scheduler.planner import Local, LocalRunner
+from exo_cli.engine.core.scheduler.planner import LocalRunner, LocalState
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import Node, Runner, State
 from exo_cli.engine.core.tasks import TaskStatus, TextGeneration
@@ -149,9 +149,9 @@ def a_state(
     return state
 
 
-def a_local(node_id: str, state: State, runners: Mapping[str, str | RunnerStatus] | None = None) -> Local:
+def a_local(node_id: str, state: State, runners: Mapping[str, str | RunnerStatus] | None = None) -> LocalState:
     """What a node really runs: processes of instances in the state (or of one that it no longer knows, `i`)."""
-    local = Local(node_id)
+    local = LocalState(node_id)
     for runner_id, status in (runners or {}).items():
         instance = state.instance_of_runner(runner_id) or an_instance(runner_id.rpartition("-")[0], (node_id,))
         known = a_status(status) if isinstance(status, str) and status else status
@@ -160,9 +160,9 @@ def a_local(node_id: str, state: State, runners: Mapping[str, str | RunnerStatus
         )
         # Of a runner that is past connecting, siblings that are idle are not those that it connected to.
         known_ones = [each for each in instance.runner_ids if each in state.runners]
-        runner.group = {
+        runner.group_attempts = {
             each: state.runners[each].attempt
             for each in known_ones
-            if runner.kind == "RunnerConnecting" or state.runners[each].status.type != "RunnerIdle"
+            if runner.status_name == "RunnerConnecting" or state.runners[each].status.type != "RunnerIdle"
         }
     return local

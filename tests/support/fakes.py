@@ -11,7 +11,7 @@ from exo_cli.engine.core import runners
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
 from exo_cli.engine.runner import protocol
-from exo_cli.engine.runner.protocol import Assign, Done, Generate, Order, Report, StatusReport, Step, StepText
+from exo_cli.engine.runner.protocol import Assign, Done, Generate, Report, RunnerCommand, StatusReport, Step, StepText
 
 _ANSWERS = {
     "Assign": (runners.RunnerIdle(),),
@@ -72,10 +72,10 @@ class FakeRunner:
     def __init__(self, host: FakeRunnerHost, assign: Assign, pid: int) -> None:
         self.pid = pid
         self.assign = assign
-        self.orders: list[Order] = []
+        self.orders: list[RunnerCommand] = []
         self.gone = False
         self._host = host
-        self._todo: deque[Order] = deque([assign])
+        self._todo: deque[RunnerCommand] = deque([assign])
         self._said: deque[Report] = deque()
         self._news = trio.Event()
         self._cancelled: set[str] = set()
@@ -84,15 +84,15 @@ class FakeRunner:
         self._killed = trio.Event()
         self._reaped = trio.Event()
 
-    async def send(self, order: Order) -> None:
+    async def send(self, command: RunnerCommand) -> None:
         """As the port says."""
         await trio.lowlevel.checkpoint()
         if self.gone:
             raise trio.BrokenResourceError
-        self.orders.append(order)
-        if isinstance(order, protocol.Stop):
+        self.orders.append(command)
+        if isinstance(command, protocol.Stop):
             self._verdict = self._verdict or RunnerShutdown()
-        self._todo.append(order)
+        self._todo.append(command)
         self._wake()
 
     async def stop(self) -> None:
@@ -172,7 +172,7 @@ class FakeRunner:
                     self._obey(order, work)
             await self._news.wait()
 
-    def _obey(self, order: Order, work: trio.Nursery) -> None:
+    def _obey(self, order: RunnerCommand, work: trio.Nursery) -> None:
         match order:
             case Generate():
                 work.start_soon(self._generate, order)

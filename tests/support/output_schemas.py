@@ -14,8 +14,8 @@ def judged(written: str, kind: str | None = None) -> dict[str, Any]:
     `kind` is of one that does not say it.
     """
     document = json.loads(written)
-    kind = kind or document.get("kind", schemas.ERROR)
-    schema = closed(json.loads(schemas.text_of(kind)))
+    kind = kind or document.get("kind", schemas.ERROR_KIND)
+    schema = closed(json.loads(schemas.read_schema(kind)))
     faults = [f"{each.instance_path}: {each.message}" for each in jsonschema_rs.iter_errors(schema, document)]
     assert not faults, (kind, faults)
     return document

@@ -17,13 +17,13 @@ from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.protocol.commands import Command, Submission
 from exo_cli.engine.core.protocol.messages import (
+    GetLogTail,
     GetSnapshot,
-    GetTail,
     Heartbeat,
     Hello,
+    LogTail,
     Message,
     Snapshot,
-    Tail,
     Welcome,
 )
 from exo_cli.engine.core.state import State
@@ -81,11 +81,11 @@ class Node:
         (ask,) = [
             each for each in self.all.messages if isinstance(each, SendRequest) and isinstance(each.message, kind)
         ][-1:]
-        return self.step(ResponseReceived(ask.request_id, master.replica.envelope(message) if message else None))
+        return self.step(ResponseReceived(ask.request_id, master.replica.build_envelope(message) if message else None))
 
     def beat(self, head: int, master: "Node") -> Effects:
-        beat = Heartbeat(term=master.replica.context.consensus.term, master="a", head=head)
-        return self.step(MessageReceived(master.replica.envelope(beat)))
+        beat = Heartbeat(term=master.replica.context.log.term, master="a", head=head)
+        return self.step(MessageReceived(master.replica.build_envelope(beat)))
 
 
 def a_snapshot(master: Node) -> Snapshot:
@@ -100,7 +100,7 @@ def a_pair() -> tuple[Node, Node]:
     welcome = Welcome(cluster_id=master.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
     follower.answer(Hello, welcome, master)
     follower.answer(GetSnapshot, a_snapshot(master), master)
-    follower.answer(GetTail, Tail(head=2, term=1), master)
+    follower.answer(GetLogTail, LogTail(head=2, term=1), master)
     return master, follower
 
 

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from exo_cli.ui.console import PROSE, Console, json_text, visible, wants_color
+from exo_cli.ui.console import PROSE_CONTROLS, Console, format_json, sanitize, should_use_color
 from exo_cli.ui.table import Table
 
 HOSTILE = {
@@ -25,26 +25,26 @@ HOSTILE = {
 
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE.keys())
 def test_hostile_text_is_written_out(text: str) -> None:
-    shown = visible(text)
+    shown = sanitize(text)
     assert shown.isprintable()
     assert "\\" in shown
-    assert visible(shown) == shown
+    assert sanitize(shown) == shown
 
 
 @pytest.mark.parametrize("text", ["plain", "日本語", "é", "Zürich-1", "🙂", "[red]markup[/red]", "$(touch x) `y`"])
 def test_honest_text_stays(text: str) -> None:
-    assert visible(text) == text
+    assert sanitize(text) == text
 
 
 def test_prose_keeps_lines_and_joined_letters_but_no_sequences() -> None:
-    assert visible("a\n\tb 👩\u200d💻", PROSE) == "a\n\tb 👩\u200d💻"
-    assert visible("a\x1b[2J\u202e", PROSE) == "a\\x1b[2J\\u202e"
+    assert sanitize("a\n\tb 👩\u200d💻", PROSE_CONTROLS) == "a\n\tb 👩\u200d💻"
+    assert sanitize("a\x1b[2J\u202e", PROSE_CONTROLS) == "a\\x1b[2J\\u202e"
 
 
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE.keys())
 @pytest.mark.parametrize("indent", [None, 2])
 def test_json_carries_hostile_text_without_sending_it(text: str, indent: int | None) -> None:
-    written = json_text({"name": text, text: [1]}, indent=indent)
+    written = format_json({"name": text, text: [1]}, indent=indent)
     assert written.replace("\n", "").isprintable()
     assert json.loads(written) == {"name": text, text: [1]}
 
@@ -72,7 +72,7 @@ class _Terminal(io.StringIO):
 )
 def test_color_follows_its_rules(when: str, environ: dict[str, str], on_terminal: bool, expected: bool) -> None:
     stream = _Terminal() if on_terminal else io.StringIO()
-    assert wants_color(stream, when, environ) is expected
+    assert should_use_color(stream, when, environ) is expected
 
 
 def _drawn(table: Table, monkeypatch: pytest.MonkeyPatch, *, on_terminal: bool, width: int = 30) -> list[str]:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from exo_cli import schemas
-from exo_cli.app import READING
+from exo_cli.app import READ_ONLY_COMMANDS
 from tests.commands.test_node_runners import NODE, RUNNER
 from tests.support.fake_rpc_server import result
 
@@ -96,13 +96,13 @@ def test_every_command_that_prints_documents_says_which():
         for name, child in node["commands"].items():
             yield from printing(child, (*path, name))
 
-    assert {*printing(TABLE, ())} - {""} == set(schemas.PRINTED)
-    assert {kind for kinds in schemas.PRINTED.values() for kind in kinds} <= set(schemas.kinds())
-    assert set(schemas.PRINTED) >= READING
+    assert {*printing(TABLE, ())} - {""} == set(schemas.KINDS_BY_COMMAND)
+    assert {kind for kinds in schemas.KINDS_BY_COMMAND.values() for kind in kinds} <= set(schemas.list_kinds())
+    assert set(schemas.KINDS_BY_COMMAND) >= READ_ONLY_COMMANDS
 
 
 def test_schemas_are_listed_and_printed(exo):
-    assert exo("schema").out.splitlines() == schemas.kinds()
+    assert exo("schema").out.splitlines() == schemas.list_kinds()
     assert json.loads(exo("schema", "runnerlist").out)["properties"]["kind"] == {"const": "RunnerList"}
     ended = exo("schema", "Runer")
     assert (ended.code, ended.out) == (3, "")

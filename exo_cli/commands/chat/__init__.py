@@ -9,13 +9,20 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import AnswerFormat, EndpointOption, Host, model_name
-from exo_cli.commands.chat.request import MOST_BYTES, TOO_LONG, piped, sampling_in, texts_of, wishes_in
-from exo_cli.commands.chat.session import Talk, answer, converse, prepare
+from exo_cli.api import AnswerFormat, EndpointOption, Host, normalize_model_name
+from exo_cli.commands.chat.request import (
+    MAX_PROMPT_BYTES,
+    PROMPT_TOO_LONG,
+    build_request_options,
+    build_sampling_params,
+    read_attachments,
+    read_stdin_text,
+)
+from exo_cli.commands.chat.session import Conversation, preload_model, run_session, stream_response
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import start_solo
 from exo_cli.engine.core.errors import UnavailableError, UsageError
-from exo_cli.settings import is_given
+from exo_cli.settings import is_option_set
 
 DEFAULT_MAX_TOKENS = 512
 """Small models may never emit a stop token. smollm2 generates 512 tokens in a minute on two CPU cores."""
@@ -172,7 +179,7 @@ Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Output for
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-START_SECONDS = 30.0
+NODE_START_TIMEOUT_SECONDS = 30.0
 
 
 @app.command()
@@ -217,69 +224,71 @@ def chat(
     started for the duration of the chat.
     """
     host = Host.of(ctx)
-    requested_model = model and model_name(model)
-    conversation = Talk(
+    requested_model = model and normalize_model_name(model)
+    conversation = Conversation(
         model=requested_model,
-        named=requested_model,
-        may_place=place,
-        sampling=sampling_in(ctx.params),
+        requested_model=requested_model,
+        auto_place=place,
+        sampling=build_sampling_params(ctx.params),
         stop=stop or [],
         timeout_seconds=timeout,
-        format=_format(host, ctx, output),
+        format=_resolve_output_format(host, ctx, output),
         stats=stats,
-        messages=[{"role": "system", "content": _clean(system)}] if system else [],
-        wishes=wishes_in(ctx.params),
+        messages=[{"role": "system", "content": _replace_invalid_utf8(system)}] if system else [],
+        request_options=build_request_options(ctx.params),
     )
-    full_prompt = _prompt(host, prompt, file or [], read_stdin and _is_free([tools, json_schema, *(file or [])]))
+    full_prompt = _build_prompt(
+        host, prompt, file or [], read_stdin and _is_stdin_unclaimed([tools, json_schema, *(file or [])])
+    )
     if full_prompt is None:
-        _session(host, conversation, start)
+        _run_interactive(host, conversation, start)
         return
     conversation.messages.append({"role": "user", "content": full_prompt})
-    _once(host, conversation, start)
+    _run_single_prompt(host, conversation, start)
 
 
-def _format(host: Host, ctx: typer.Context, own: AnswerFormat) -> AnswerFormat:
+def _resolve_output_format(host: Host, ctx: typer.Context, option_value: AnswerFormat) -> AnswerFormat:
     """Resolve the output format and store it in `ctx.params`, where other options are validated against it."""
-    output_format = ctx.params["output"] = host.format_among(own, is_given=is_given(ctx, "output"))
+    output_format = ctx.params["output"] = host.resolve_format(option_value, is_given=is_option_set(ctx, "output"))
     return output_format
 
 
-def _clean(text: str) -> str:
+def _replace_invalid_utf8(text: str) -> str:
     """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
     return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
-def _is_free(files: Sequence[str | None]) -> bool:
+def _is_stdin_unclaimed(files: Sequence[str | None]) -> bool:
     """Return whether no file option reads stdin (`-`). Raise UsageError if more than one does."""
     if (count := files.count("-")) > 1:
         raise UsageError("only one file option can read stdin (-)", "exo chat --help")
     return not count
 
 
-def _prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
+def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
     """Join the argument, files and stdin with blank lines. Return None to request an interactive session."""
-    attachments = texts_of(host, files)
-    stdin_text = piped(host, beside_argument=argument is not None or bool(files)) if read_stdin else None
+    attachments = read_attachments(host, files)
+    stdin_text = read_stdin_text(host, beside_argument=argument is not None or bool(files)) if read_stdin else None
     if parts := [
         part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part is not None and part.strip()
     ]:
-        prompt = _clean("\n\n".join(parts))
-        if len(prompt.encode()) > MOST_BYTES:
-            raise UsageError(TOO_LONG, "head -c 10000 FILE | exo chat")
+        prompt = _replace_invalid_utf8("\n\n".join(parts))
+        if len(prompt.encode()) > MAX_PROMPT_BYTES:
+            raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
         return prompt
-    if argument is None and host.console.is_typed:
+    if argument is None and host.console.stdin_is_tty:
         return None
     raise UsageError("no prompt: pass an argument or pipe text to stdin", 'exo chat "Say hello"')
 
 
-def _once(host: Host, talk: Talk, start: bool) -> None:
-    talk.begin()
+def _run_single_prompt(host: Host, conversation: Conversation, start: bool) -> None:
+    conversation.start_turn()
     for attempts_left in (2, 1, 0):
-        with _connect(host, start) as client:
+        with _connect_or_start_node(host, start) as client:
             try:
-                prepare(host, client, talk)
-                answer(host, client, talk)
-                _part(host, client)
+                preload_model(host, client, conversation)
+                stream_response(host, client, conversation)
+                _print_solo_node_hint(host, client)
                 return
             except UnavailableError as error:
                 # Retry, because we may have connected to another chat's solo node just as it was exiting.
@@ -288,29 +297,29 @@ def _once(host: Host, talk: Talk, start: bool) -> None:
                     raise
 
 
-def _connect(host: Host, start: bool) -> Client:
+def _connect_or_start_node(host: Host, start: bool) -> Client:
     """Connect to the node. Start a solo node if none is running, `start` is set and no endpoint was specified."""
     try:
         return host.connect()
     except UnavailableError as error:
         if host.endpoint.source is not None or error.details.get("reason") != "absent" or not start:
             raise
-    host.console.say("no node is running: starting one for this chat")
-    return start_solo(host.config.output(solo=True), host.endpoint, START_SECONDS)
+    host.console.info("no node is running: starting one for this chat")
+    return start_solo(host.config.output(solo=True), host.endpoint, NODE_START_TIMEOUT_SECONDS)
 
 
-def _part(host: Host, client: Client) -> None:
+def _print_solo_node_hint(host: Host, client: Client) -> None:
     """Explain how to keep a node running, if this chat used a temporary one."""
     if client.hello.get("solo"):
-        host.console.say("to keep a node running between chats: exo node start --detach && exo place smollm2")
+        host.console.info("to keep a node running between chats: exo node start --detach && exo place smollm2")
 
 
-def _session(host: Host, talk: Talk, start: bool) -> None:
-    if "tools" in talk.wishes:
+def _run_interactive(host: Host, conversation: Conversation, start: bool) -> None:
+    if "tools" in conversation.request_options:
         raise UsageError(
             "--tools requires a prompt: interactive sessions cannot return tool results", "exo chat --help"
         )
-    with _connect(host, start) as client:
-        prepare(host, client, talk)
-        converse(host, client, talk, map(_clean, host.console.typed()))
-        _part(host, client)
+    with _connect_or_start_node(host, start) as client:
+        preload_model(host, client, conversation)
+        run_session(host, client, conversation, map(_replace_invalid_utf8, host.console.read_lines()))
+        _print_solo_node_hint(host, client)

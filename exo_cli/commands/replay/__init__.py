@@ -10,39 +10,39 @@ import typer
 
 from exo_cli.api import Host
 from exo_cli.commands.replay import options
-from exo_cli.commands.replay.options import Asked, ReplayFormat, way_of
-from exo_cli.settings import is_given, untyped
+from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat, select_mode
+from exo_cli.settings import implicit_options, is_option_set
 from exo_cli.ui.console import Console
 
-PATIENCE_SECONDS = 1.0
-_BAR = 30
+PROGRESS_DELAY_SECONDS = 1.0
+_BAR_WIDTH = 30
 
 
 @contextmanager
-def progress_shown(console: Console) -> Iterator[None]:
+def show_progress(console: Console) -> Iterator[None]:
     """Show read progress on a terminal once the block has run for PROGRESS_DELAY_SECONDS."""
-    if not console.redraws:
+    if not console.can_redraw:
         yield
         return
-    from exo_cli.engine.replay.source import Source
+    from exo_cli.engine.replay.source import LogSource
 
     start_time = time.monotonic()
 
-    def tell(lines: int, part: float | None) -> None:
-        if time.monotonic() - start_time >= PATIENCE_SECONDS:
-            console.progress(progress_line(lines, part))
+    def on_progress(lines: int, fraction: float | None) -> None:
+        if time.monotonic() - start_time >= PROGRESS_DELAY_SECONDS:
+            console.progress(format_progress(lines, fraction))
 
-    Source.on_progress = tell
+    LogSource.on_progress = on_progress
     try:
         yield
     finally:
-        Source.on_progress = None
+        LogSource.on_progress = None
         console.end_progress()
 
 
-def progress_line(lines: int, part: float | None) -> str:
+def format_progress(lines: int, fraction: float | None) -> str:
     """Format the number of records read, with a progress bar if the total size is known."""
-    bar = "" if part is None else f"{'#' * int(_BAR * part):<{_BAR}} {part:4.0%}  "
+    bar = "" if fraction is None else f"{'#' * int(_BAR_WIDTH * fraction):<{_BAR_WIDTH}} {fraction:4.0%}  "
     return f"{bar}{lines:,} records read"
 
 
@@ -92,16 +92,16 @@ def replay(
     host = Host.of(values.pop("ctx"))
     values |= {name: tuple(values[name] or ()) for name in ("filters", "without", "added")}
     values["logs"] = tuple(logs or (str(host.config.log),))
-    values["output"] = host.format_among(output, is_given=is_given(ctx, "output"))
-    args = Asked(host=host, untyped=frozenset(untyped(ctx)), **values)
-    module, _, function = way_of(args).function.partition(":")
+    values["output"] = host.resolve_format(output, is_given=is_option_set(ctx, "output"))
+    args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)
+    module, _, function = select_mode(args).handler.partition(":")
     try:
-        with progress_shown(host.console):
+        with show_progress(host.console):
             code = getattr(import_module(f"{__name__}.{module}"), function)(args)
     except OSError as error:
         if error.filename is None or error.errno in {errno.ENOSPC, errno.EDQUOT}:
             raise  # of standard output, or of a full disk
-        from exo_cli.engine.log.sources import unreadable
+        from exo_cli.engine.log.sources import log_read_error
 
-        raise unreadable(str(error.filename), error) from None
+        raise log_read_error(str(error.filename), error) from None
     raise typer.Exit(code)

@@ -2,77 +2,78 @@
 
 from contextlib import suppress
 
-from exo_cli.commands.replay.options import Asked, ReplayFormat
+from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.commands.replay.report import warn_of_torn_tail
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.replay import experiments
-from exo_cli.engine.replay.experiments import part
-from exo_cli.engine.replay.experiments import rerun as rerun_recording
-from exo_cli.engine.replay.source import Lenient
+from exo_cli.engine.replay.experiments import compare_reducer, rerun_recording
+from exo_cli.engine.replay.source import SkipPolicy
 from exo_cli.ui import replay, views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 
 
-def run_reducer_diff(asked: Asked) -> int:
+def run_reducer_diff(args: ReplayArgs) -> int:
     """Print the first record at which a custom reducer diverges, and the resulting state differences."""
-    console = asked.host.console
-    result: Message = part(asked.path, asked.reducer or "", Lenient(asked.skip_bad, asked.skip_unknown))
-    warn_of_torn_tail(asked.host, result["item"])
-    if asked.output is ReplayFormat.TEXT:
-        for line in replay.parting_lines(result["item"]):
+    console = args.host.console
+    result: Message = compare_reducer(args.path, args.reducer or "", SkipPolicy(args.skip_bad, args.skip_unknown))
+    warn_of_torn_tail(args.host, result["item"])
+    if args.output is ReplayFormat.TEXT:
+        for line in replay.format_reducer_divergence(result["item"]):
             console.data(line)
     else:
-        asked.say(views.item_document("Parting", result["revision"], result["item"]))
+        args.print_json(views.item_document("Parting", result["revision"], result["item"]))
     return int(result["exit_code"])
 
 
-def run_rerun(asked: Asked) -> int:
+def run_rerun(args: ReplayArgs) -> int:
     """Rerun a node recording and print the first difference in its effects, if any."""
-    console = asked.host.console
-    if asked.path == str(asked.host.config.log):
+    console = args.host.console
+    if args.path == str(args.host.config.log):
         raise UsageError("--rerun requires a recording from exo node start --record", "exo replay FILE --rerun")
-    result: Message = rerun_recording(asked.path)
+    result: Message = rerun_recording(args.path)
     item: Message = result["item"]
     if item["torn_tail"]:
-        console.say(f"warning: the recording ends in the middle of a line ({item['torn_tail']})")
-    if asked.output is ReplayFormat.TEXT:
-        for line in replay.rerun_lines(item):
-            console.data(visible(line))
+        console.info(f"warning: the recording ends in the middle of a line ({item['torn_tail']})")
+    if args.output is ReplayFormat.TEXT:
+        for line in replay.format_rerun(item):
+            console.data(sanitize(line))
     else:
-        asked.say(views.item_document("Rerun", None, item))
+        args.print_json(views.item_document("Rerun", None, item))
     return int(result["exit_code"])
 
 
-def run_shrink(asked: Asked) -> int:
+def run_shrink(args: ReplayArgs) -> int:
     """Print a test that reproduces a finding with a minimal set of events."""
-    finding, events, test = experiments.shrink(asked.path, asked.shrink or "")
-    asked.host.console.say(f"{finding.kind} of {finding.id}: reduced to {len(events)} events")
-    asked.host.console.text(test)
+    finding, events, test = experiments.shrink_log(args.path, args.shrink or "")
+    args.host.console.info(f"{finding.kind} of {finding.id}: reduced to {len(events)} events")
+    args.host.console.text(test)
     return 0
 
 
-def run_bisect(asked: Asked) -> int:
+def run_bisect(args: ReplayArgs) -> int:
     """Print the index of the first record at which the --bisect condition holds."""
-    asked.host.console.data(str(experiments.bisect(asked.path, asked.bisect or "")))
+    args.host.console.data(str(experiments.bisect_log(args.path, args.bisect or "")))
     return 0
 
 
-def run_edit(asked: Asked) -> int:
+def run_edit(args: ReplayArgs) -> int:
     """Apply --with and --without, then print the removed, new and remaining findings."""
-    console = asked.host.console
-    result: Message = experiments.trial(asked.path, asked.without, [_addition(spec) for spec in asked.added])
-    if asked.output is ReplayFormat.TEXT:
+    console = args.host.console
+    result: Message = experiments.check_edited_log(
+        args.path, args.without, [_parse_insertion(spec) for spec in args.added]
+    )
+    if args.output is ReplayFormat.TEXT:
         for name in ("vanished", "new", "findings"):
             console.data(f"{name}: {len(result[name])}")
             for finding in result[name]:
-                console.data(replay.finding_line(finding))
+                console.data(replay.format_finding(finding))
     else:
-        asked.say(views.item_document("Trial", None, result))
+        args.print_json(views.item_document("Trial", None, result))
     return 1 if result["grave"] else 0
 
 
-def _addition(text: str) -> tuple[int, str]:
+def _parse_insertion(text: str) -> tuple[int, str]:
     index, _, file = text.partition("=")
     with suppress(ValueError):
         if file and (number := int(index)) >= 0:

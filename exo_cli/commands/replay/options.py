@@ -99,7 +99,7 @@ Output = Annotated[ReplayFormat, typer.Option("--output", "-o", help="Output for
 
 
 @dataclass(frozen=True)
-class Asked:
+class ReplayArgs:
     """Parsed `exo replay` arguments. Option fields are named after the command's parameters."""
 
     host: Host
@@ -131,7 +131,7 @@ class Asked:
     skip_bad: bool = False
     skip_unknown: bool = False
     output: ReplayFormat = ReplayFormat.TEXT
-    untyped: frozenset[str] = frozenset()
+    implicit_options: frozenset[str] = frozenset()
     """Options not given on the command line. They are ignored if the selected mode does not accept them."""
 
     @property
@@ -142,27 +142,27 @@ class Asked:
         return self.logs[0]
 
     @property
-    def lenient(self) -> dict[str, bool]:
+    def strictness_kwargs(self) -> dict[str, bool]:
         """The strict and skip options, as keyword arguments for `replay`."""
         return {"strict": self.strict, "skip_bad": self.skip_bad, "skip_unknown": self.skip_unknown}
 
     @property
-    def is_telling(self) -> bool:
+    def prints_events(self) -> bool:
         """Whether individual events are printed."""
         return self.events or bool(self.filters)
 
-    def say(self, value: object) -> None:
+    def print_json(self, value: object) -> None:
         """Print a JSON value, on one line for JSON Lines output."""
         console = self.host.console
         (console.json_line if self.output is ReplayFormat.JSONL else console.document)(value)
 
-    def is_given(self, name: str) -> bool:
+    def is_set(self, name: str) -> bool:
         """Return whether an option differs from its default."""
         default = next(field.default for field in fields(self) if field.name == name)
         return bool(getattr(self, name) != default)
 
     @property
-    def point(self) -> int | str | None:
+    def stop_point(self) -> int | str | None:
         """The --at value: an integer index, or a string to parse as a timestamp."""
         try:
             return None if self.at is None else int(self.at)
@@ -170,85 +170,88 @@ class Asked:
             return self.at
 
 
-_LENIENT: Final = ("skip_bad", "skip_unknown")
-_NAMES: Final = {"first": "--from", "last": "--to", "filters": "--filter", "added": "--with", "output": "--output"}
+_SKIP_OPTIONS: Final = ("skip_bad", "skip_unknown")
+_FLAG_NAMES: Final = {"first": "--from", "last": "--to", "filters": "--filter", "added": "--with", "output": "--output"}
 
 
-class Way(NamedTuple):
+class ReplayMode(NamedTuple):
     """A replay mode and its options. `handler` is a lazily imported "module:function" in this package."""
 
-    function: str
-    chosen_by: tuple[str, ...]
-    takes: tuple[str, ...]
+    handler: str
+    selected_by: tuple[str, ...]
+    accepts: tuple[str, ...]
 
 
-TELLING: Final = Way(
+REPORT_MODE: Final = ReplayMode(
     "report:run_report",
     (),
     ("at", "first", "last", "explain", "why", "node", "events", "filters", "stats", "check", "strict", "output",
-     *_LENIENT),
+     *_SKIP_OPTIONS),
 )  # fmt: skip
 # Option -> (options of which report mode requires at least one, usage example).
-BELONGING: Final = {
+DEPENDENT_OPTIONS: Final = {
     "node": (("why",), "--why ID --node NODE"),
     "first": (("events", "filters", "explain", "stats"), "--events --from INDEX"),
 }
-COMPARING: Final = Way("report:run_compare", (), ("explain", "check", "strict", "output", *_LENIENT))
-WAYS: Final = (
-    Way("report:run_show", ("show",), ("at", "last", "strict", "output", *_LENIENT)),
-    Way("report:run_follow", ("follow",), ("first", "events", "filters", "output")),
-    Way("debug:run_edit", ("without", "added"), ("output",)),
-    Way("debug:run_shrink", ("shrink",), ()),
-    Way("debug:run_bisect", ("bisect",), ()),
-    Way("debug:run_reducer_diff", ("reducer",), ("output", *_LENIENT)),
-    Way("timeline:run_stepper", ("step",), ("at", *_LENIENT)),
-    Way("report:run_export", ("export",), ("redact", "first", "last", *_LENIENT)),
-    Way("debug:run_rerun", ("rerun",), ("output",)),
-    Way(
+COMPARE_MODE: Final = ReplayMode("report:run_compare", (), ("explain", "check", "strict", "output", *_SKIP_OPTIONS))
+MODES: Final = (
+    ReplayMode("report:run_show", ("show",), ("at", "last", "strict", "output", *_SKIP_OPTIONS)),
+    ReplayMode("report:run_follow", ("follow",), ("first", "events", "filters", "output")),
+    ReplayMode("debug:run_edit", ("without", "added"), ("output",)),
+    ReplayMode("debug:run_shrink", ("shrink",), ()),
+    ReplayMode("debug:run_bisect", ("bisect",), ()),
+    ReplayMode("debug:run_reducer_diff", ("reducer",), ("output", *_SKIP_OPTIONS)),
+    ReplayMode("timeline:run_stepper", ("step",), ("at", *_SKIP_OPTIONS)),
+    ReplayMode("report:run_export", ("export",), ("redact", "first", "last", *_SKIP_OPTIONS)),
+    ReplayMode("debug:run_rerun", ("rerun",), ("output",)),
+    ReplayMode(
         "timeline:run_timeline", ("timeline", "html"),
-        ("at", "first", "last", "check", "strict", "output", *_LENIENT),
+        ("at", "first", "last", "check", "strict", "output", *_SKIP_OPTIONS),
     ),
 )  # fmt: skip
 
 
-def way_of(asked: Asked) -> Way:
+def select_mode(args: ReplayArgs) -> ReplayMode:
     """Return the mode that the options select.
 
     Raises:
         UsageError: the options select two modes, or the mode does not accept one of them.
     """
-    names = [field.name for field in fields(Asked) if field.name not in {"host", "logs", "untyped"}]
-    non_default = [name for name in names if asked.is_given(name)]
-    active_options = [name for name in non_default if name not in asked.untyped] or non_default
-    matching_modes = [mode for mode in WAYS if any(name in active_options for name in mode.chosen_by)]
-    mode = matching_modes[0] if matching_modes else COMPARING if len(asked.logs) > 1 else TELLING
-    unsupported = [name for name in active_options if name not in (*mode.chosen_by, *mode.takes)]
+    names = [field.name for field in fields(ReplayArgs) if field.name not in {"host", "logs", "implicit_options"}]
+    non_default = [name for name in names if args.is_set(name)]
+    active_options = [name for name in non_default if name not in args.implicit_options] or non_default
+    matching_modes = [mode for mode in MODES if any(name in active_options for name in mode.selected_by)]
+    mode = matching_modes[0] if matching_modes else COMPARE_MODE if len(args.logs) > 1 else REPORT_MODE
+    unsupported = [name for name in active_options if name not in (*mode.selected_by, *mode.accepts)]
     if not unsupported:
-        if mode is TELLING:
-            _refuse_what_is_alone(active_options)
+        if mode is REPORT_MODE:
+            _validate_dependent_options(active_options)
         return mode
-    if mode is COMPARING:
+    if mode is COMPARE_MODE:
         raise UsageError(
             "only --check and --explain are supported with multiple logs", "exo replay LOG LOG --explain ID"
         )
-    if mode is TELLING:
-        owner = next(candidate for candidate in WAYS if unsupported[0] in candidate.takes)
-        raise UsageError(f"{_option(unsupported[0])} requires {_option(owner.chosen_by[0])}", "exo replay --help")
-    selector = next(name for name in active_options if name in mode.chosen_by)
-    accepted_flags = ", ".join(map(_option, mode.takes)) or "none"
+    if mode is REPORT_MODE:
+        owner = next(candidate for candidate in MODES if unsupported[0] in candidate.accepts)
+        raise UsageError(
+            f"{_format_flag(unsupported[0])} requires {_format_flag(owner.selected_by[0])}", "exo replay --help"
+        )
+    selector = next(name for name in active_options if name in mode.selected_by)
+    accepted_flags = ", ".join(map(_format_flag, mode.accepts)) or "none"
     raise UsageError(
-        f"{_option(selector)} cannot be combined with {_option(unsupported[0])} (compatible options: {accepted_flags})",
+        f"{_format_flag(selector)} cannot be combined with "
+        f"{_format_flag(unsupported[0])} (compatible options: {accepted_flags})",
         "exo replay --help",
     )
 
 
-def _refuse_what_is_alone(given: Sequence[str]) -> None:
-    for name, (required, example) in BELONGING.items():
-        if name in given and not set(required) & set(given):
-            *leading, last = map(_option, required)
+def _validate_dependent_options(active_options: Sequence[str]) -> None:
+    for name, (required, example) in DEPENDENT_OPTIONS.items():
+        if name in active_options and not set(required) & set(active_options):
+            *leading, last = map(_format_flag, required)
             alternatives = f"{', '.join(leading)} or {last}" if leading else last
-            raise UsageError(f"{_option(name)} requires {alternatives}", f"exo replay LOG {example}")
+            raise UsageError(f"{_format_flag(name)} requires {alternatives}", f"exo replay LOG {example}")
 
 
-def _option(name: str) -> str:
-    return _NAMES.get(name, f"--{name.replace('_', '-')}")
+def _format_flag(name: str) -> str:
+    return _FLAG_NAMES.get(name, f"--{name.replace('_', '-')}")

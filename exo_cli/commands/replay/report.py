@@ -3,182 +3,182 @@
 from collections.abc import Callable
 
 from exo_cli.api import Host
-from exo_cli.commands.replay.options import Asked, ReplayFormat
+from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import NotFoundError
-from exo_cli.engine.core.lib.json_values import at
+from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.replay import follow as replay_follow
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.compare import compare, explain
-from exo_cli.engine.replay.export import export
-from exo_cli.engine.replay.query import Questions
-from exo_cli.engine.replay.source import Lenient
+from exo_cli.engine.replay.compare import compare_logs, explain_across_logs
+from exo_cli.engine.replay.export import export_log
+from exo_cli.engine.replay.query import ReplayQuery
+from exo_cli.engine.replay.source import SkipPolicy
 from exo_cli.ui import replay as ui_replay
 from exo_cli.ui import views
-from exo_cli.ui.console import visible
+from exo_cli.ui.console import sanitize
 
 
-def run_compare(asked: Asked) -> int:
+def run_compare(args: ReplayArgs) -> int:
     """Print each log's lag, divergence and unreported failures, or with --explain an entity's history."""
-    skip_policy = Lenient(asked.skip_bad, asked.skip_unknown or not asked.strict)
-    if asked.explain is not None:
-        return _explain(asked, asked.explain, skip_policy)
-    result: Message = compare(asked.logs, check=asked.check, lenient=skip_policy)
+    skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown or not args.strict)
+    if args.explain is not None:
+        return _print_history_across_logs(args, args.explain, skip_policy)
+    result: Message = compare_logs(args.logs, check=args.check, skip_policy=skip_policy)
     item: Message = result["item"]
-    if asked.output is ReplayFormat.TEXT:
-        _summarize_comparison(asked, item)
+    if args.output is ReplayFormat.TEXT:
+        _print_comparison(args, item)
     else:
-        asked.say(views.item_document("Alignment", result["revision"], item))
+        args.print_json(views.item_document("Alignment", result["revision"], item))
     return int(result["exit_code"])
 
 
-def _explain(asked: Asked, name: str, lenient: Lenient) -> int:
-    result: Message = explain(asked.logs, name, check=asked.check, lenient=lenient)
-    if asked.output is not ReplayFormat.TEXT:
-        asked.say(views.item_document("Replay", result["revision"], result["item"]))
+def _print_history_across_logs(args: ReplayArgs, name: str, skip_policy: SkipPolicy) -> int:
+    result: Message = explain_across_logs(args.logs, name, check=args.check, skip_policy=skip_policy)
+    if args.output is not ReplayFormat.TEXT:
+        args.print_json(views.item_document("Replay", result["revision"], result["item"]))
         return int(result["exit_code"])
-    for line in ui_replay.story_lines(result["item"]["story"]):
-        asked.host.console.data(line)
+    for line in ui_replay.format_event_trace(result["item"]["story"]):
+        args.host.console.data(line)
     return int(result["exit_code"])
 
 
-def _summarize_comparison(asked: Asked, item: Message) -> None:
-    console = asked.host.console
+def _print_comparison(args: ReplayArgs, item: Message) -> None:
+    console = args.host.console
     # Hide the empty log that a node abandons when it first joins a cluster.
     visible_logs = [log for log in item["logs"] if log["kept"] or log["last_index"] >= 0]
-    console.table(views.table(ui_replay.ALIGNED, visible_logs))
+    console.table(views.build_table(ui_replay.LOG_ALIGNMENT, visible_logs))
     console.data("")
-    for line in ui_replay.alignment_lines(item):
+    for line in ui_replay.format_alignment(item):
         console.data(line)
-    for line in ui_replay.finding_lines(item["findings"], asked.logs, item["history"]):
+    for line in ui_replay.format_findings(item["findings"], args.logs, item["history"]):
         console.data(line)
 
 
-def run_report(asked: Asked) -> int:
+def run_report(args: ReplayArgs) -> int:
     """Replay the log, print the summary or query results, and return the exit code."""
     event_rows: list[Message] = []
-    query = Questions(
-        explain=asked.explain,
-        why=asked.why,
-        node=asked.node,
-        stats=asked.stats,
-        filters=asked.filters,
-        first=asked.first,
-        last=asked.last,
-        on_event=_hearer(asked, event_rows) if asked.is_telling else None,
+    query = ReplayQuery(
+        explain=args.explain,
+        why=args.why,
+        node=args.node,
+        stats=args.stats,
+        filters=args.filters,
+        first=args.first,
+        last=args.last,
+        on_event=_make_event_handler(args, event_rows) if args.prints_events else None,
     )
-    result = _fold(asked, query)
+    result = _replay_log(args, query)
     item: Message = result["item"]
-    if asked.output is ReplayFormat.TEXT:
-        _summarise(asked, item)
-    elif asked.is_telling and asked.output is ReplayFormat.JSONL:
-        _say_lines(asked, item)
+    if args.output is ReplayFormat.TEXT:
+        _print_text_report(args, item)
+    elif args.prints_events and args.output is ReplayFormat.JSONL:
+        _print_jsonl_results(args, item)
     else:
-        item |= {"moments": event_rows} if asked.is_telling else {}
-        asked.say(views.item_document("Replay", result.get("revision"), item))
+        item |= {"moments": event_rows} if args.prints_events else {}
+        args.print_json(views.item_document("Replay", result.get("revision"), item))
     return int(result["exit_code"])
 
 
-def _hearer(asked: Asked, moments: list[Message]) -> Callable[[Message], None]:
+def _make_event_handler(args: ReplayArgs, event_rows: list[Message]) -> Callable[[Message], None]:
     """Return a callback that prints each event, or collects it in `event_rows` for JSON output."""
-    if asked.output is ReplayFormat.JSON:
-        return moments.append
-    return lambda row: say_event(asked.host, row, asked.output)
+    if args.output is ReplayFormat.JSON:
+        return event_rows.append
+    return lambda row: print_event(args.host, row, args.output)
 
 
-def run_show(asked: Asked) -> int:
+def run_show(args: ReplayArgs) -> int:
     """Print the part of the state selected by --show as JSON."""
-    result = _fold(asked, Questions(last=asked.last))
-    if (part := at(result["item"]["state"], asked.show or "")) is None:
-        raise NotFoundError(f"path {asked.show!a} not found in the state", "exo replay LOG -o json")
-    asked.say(part)
+    result = _replay_log(args, ReplayQuery(last=args.last))
+    if (part := get_json_path(result["item"]["state"], args.show or "")) is None:
+        raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")
+    args.print_json(part)
     return int(result["exit_code"])
 
 
-def _fold(asked: Asked, questions: Questions) -> Message:
-    cache = asked.host.config.sidecars
+def _replay_log(args: ReplayArgs, query: ReplayQuery) -> Message:
+    cache = args.host.config.sidecars
     result: Message = replay(
-        asked.path, at=asked.point, check=asked.check, questions=questions, cache=cache, **asked.lenient
+        args.path, at=args.stop_point, check=args.check, query=query, cache=cache, **args.strictness_kwargs
     )
-    warn_of_torn_tail(asked.host, result["item"])
+    warn_of_torn_tail(args.host, result["item"])
     return result
 
 
 def warn_of_torn_tail(host: Host, item: Message) -> None:
     """Print a warning if the log's last record is truncated."""
     if item.get("torn_tail"):
-        host.console.say(f"warning: the log ends in the middle of a record: {views.said(item['torn_tail'])}")
+        host.console.info(f"warning: the log ends in the middle of a record: {views.format_cell(item['torn_tail'])}")
 
 
-def say_event(host: Host, row: Message, output: ReplayFormat) -> None:
+def print_event(host: Host, row: Message, output: ReplayFormat) -> None:
     """Print an event as one line of text or JSON."""
     if output is ReplayFormat.TEXT:
-        host.console.data(ui_replay.event_line(row))
+        host.console.data(ui_replay.format_event_row(row))
     else:
         host.console.json_line(row)
 
 
-def _say_lines(asked: Asked, item: Message) -> None:
+def _print_jsonl_results(args: ReplayArgs, item: Message) -> None:
     """Print each query result and finding as a single-key JSON object on its own line."""
     for name in ("story", "why", "statistics"):
         if name in item:
-            asked.host.console.json_line({name: item[name]})
-    for finding in item["findings"] if asked.check else ():
-        asked.host.console.json_line({"finding": finding})
+            args.host.console.json_line({name: item[name]})
+    for finding in item["findings"] if args.check else ():
+        args.host.console.json_line({"finding": finding})
 
 
-def _summarise(asked: Asked, item: Message) -> None:
-    console = asked.host.console
+def _print_text_report(args: ReplayArgs, item: Message) -> None:
+    console = args.host.console
     if (history := item.get("story")) is not None:
-        for line in ui_replay.story_lines(history):
+        for line in ui_replay.format_event_trace(history):
             console.data(line)
     if (reasons := item.get("why")) is not None:
-        for line in ui_replay.reason_lines(reasons):
+        for line in ui_replay.format_planner_reasons(reasons):
             console.data(line)
     if (statistics := item.get("statistics")) is not None:
-        for table in ui_replay.statistics_tables(statistics):
+        for table in ui_replay.build_statistics_tables(statistics):
             console.table(table)
             console.data("")
-        for line in ui_replay.flood_lines(statistics, asked.logs):
+        for line in ui_replay.format_floods(statistics, args.logs):
             console.data(line)
-    has_query_output = asked.is_telling or bool(item.keys() & {"story", "why", "statistics"})
-    if has_query_output and not asked.check:
+    has_query_output = args.prints_events or bool(item.keys() & {"story", "why", "statistics"})
+    if has_query_output and not args.check:
         return
     if has_query_output and statistics is None:
         console.data("")
-    console.table(ui_replay.replay_summary(item, checked=asked.check), headers=False)
+    console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
     for line in (
-        *ui_replay.finding_lines(item["findings"], asked.logs),
-        *ui_replay.question_lines(item, asked.logs),
+        *ui_replay.format_findings(item["findings"], args.logs),
+        *ui_replay.format_suggestions(item, args.logs),
     ):
         console.data(line)
 
 
-def run_export(asked: Asked) -> int:
+def run_export(args: ReplayArgs) -> int:
     """Export the log and report the number of events written."""
-    file = asked.export or ""
-    skip_policy = Lenient(asked.skip_bad, asked.skip_unknown)
-    item = export(asked.path, file, redact=asked.redact, first=asked.first, last=asked.last, lenient=skip_policy)
-    warn_of_torn_tail(asked.host, item)
-    asked.host.console.say(f"{item['events']} events written to {'stdout' if file == '-' else file}")
+    file = args.export or ""
+    skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown)
+    item = export_log(args.path, file, redact=args.redact, first=args.first, last=args.last, skip_policy=skip_policy)
+    warn_of_torn_tail(args.host, item)
+    args.host.console.info(f"{item['events']} events written to {'stdout' if file == '-' else file}")
     return 0
 
 
-def run_follow(asked: Asked) -> int:
+def run_follow(args: ReplayArgs) -> int:
     """Print new events, and findings as they start and resolve, until interrupted."""
-    host, output = asked.host, ReplayFormat.TEXT if asked.output is ReplayFormat.TEXT else ReplayFormat.JSONL
+    host, output = args.host, ReplayFormat.TEXT if args.output is ReplayFormat.TEXT else ReplayFormat.JSONL
 
-    def say_finding(finding: Message) -> None:
+    def print_finding(finding: Message) -> None:
         if output is ReplayFormat.JSONL:
             host.console.json_line({"finding": finding})
             return
         # A single-record finding is never resolved, so it is printed once, with its remedy.
         state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
-        host.console.data(f"{state:>8}{ui_replay.finding_line(finding)}")
+        host.console.data(f"{state:>8}{ui_replay.format_finding(finding)}")
         if state == "finding":
-            for line in ui_replay.advice_lines(finding):
-                host.console.data(visible(line))
+            for line in ui_replay.format_remedy(finding):
+                host.console.data(sanitize(line))
 
-    query = Questions(filters=asked.filters, first=asked.first, on_event=lambda row: say_event(host, row, output))
-    replay_follow.follow(asked.path, query, say_finding)
+    query = ReplayQuery(filters=args.filters, first=args.first, on_event=lambda row: print_event(host, row, output))
+    replay_follow.follow_log(args.path, query, print_finding)
     return 0

@@ -12,23 +12,23 @@ from contextlib import suppress
 from typing import Any, Protocol, cast
 
 from exo_cli.engine.client.endpoint import (
-    ANSWER_SECONDS,
-    CONNECT_SECONDS,
-    SILENCE_SECONDS,
-    Answering,
+    CONNECT_TIMEOUT_SECONDS,
+    IDLE_PROBE_SECONDS,
+    RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
     FrameDecoder,
     Message,
+    ResponseStream,
+    connect_error,
+    decode_error,
     encode_frame,
-    error_of,
-    read_hello,
-    unavailable,
-    unreachable,
+    parse_hello,
+    unavailable_error,
 )
 from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
 
 
-class LocalLink:
+class LocalConnection:
     """A control connection that exchanges newline-delimited JSON over a Unix socket."""
 
     def __init__(self, endpoint: Endpoint, path: str) -> None:
@@ -39,12 +39,12 @@ class LocalLink:
         self.hello: Message = {}
         self._socket = self._connect()
         try:
-            self.hello = self._greeting()
+            self.hello = self._receive_hello()
         except BaseException:
             self._socket.close()
             raise
 
-    def ask(self, method: str, params: Message, deadline_seconds: float | None) -> Answering:
+    def request(self, method: str, params: Message, deadline_seconds: float | None) -> ResponseStream:
         """Send a request, yield its events and return its result. Late responses to canceled requests are skipped."""
         self._last_id += 1
         request_id, finished = self._last_id, False
@@ -58,11 +58,11 @@ class LocalLink:
                 if "event" in message:
                     yield message["event"]
                     if deadline is not None and time.monotonic() > deadline:
-                        raise unavailable(self._endpoint, "the request timed out", "hung")
+                        raise unavailable_error(self._endpoint, "the request timed out", "hung")
                     continue
                 finished = True
                 if "error" in message:
-                    raise error_of(message["error"])
+                    raise decode_error(message["error"])
                 return cast("Message", message.get("result") or {})
         finally:
             if not finished:
@@ -76,52 +76,52 @@ class LocalLink:
     def _connect(self) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connection.settimeout(CONNECT_SECONDS)
+            connection.settimeout(CONNECT_TIMEOUT_SECONDS)
             connection.connect(self._path)
         except OSError as error:
             connection.close()
-            raise unreachable(self._endpoint, self._path, error) from None
+            raise connect_error(self._endpoint, self._path, error) from None
         return connection
 
-    def _greeting(self) -> Message:
-        return read_hello(self._endpoint, self._receive(time.monotonic() + CONNECT_SECONDS))
+    def _receive_hello(self) -> Message:
+        return parse_hello(self._endpoint, self._receive(time.monotonic() + CONNECT_TIMEOUT_SECONDS))
 
     def _send(self, message: Message) -> None:
         try:
-            self._socket.settimeout(ANSWER_SECONDS)
+            self._socket.settimeout(RESPONSE_TIMEOUT_SECONDS)
             self._socket.sendall(encode_frame(message))
         except TimeoutError:
-            raise unavailable(self._endpoint, "the node is not reading requests", "hung") from None
+            raise unavailable_error(self._endpoint, "the node is not reading requests", "hung") from None
         except OSError:
-            raise unavailable(self._endpoint, "the node closed the connection", "lost") from None
+            raise unavailable_error(self._endpoint, "the node closed the connection", "lost") from None
 
-    def _receive(self, end: float | None) -> Message:
+    def _receive(self, deadline: float | None) -> Message:
         """Return the next message before the monotonic `deadline`, probing the node's liveness while it is idle."""
         while (message := self._decoder.next_frame()) is None:
-            self._decoder.feed(self._read(end))
+            self._decoder.feed(self._read_chunk(deadline))
         return message
 
-    def _read(self, end: float | None) -> bytes:
+    def _read_chunk(self, deadline: float | None) -> bytes:
         while True:
-            remaining = math.inf if end is None else end - time.monotonic()
+            remaining = math.inf if deadline is None else deadline - time.monotonic()
             if remaining <= 0:
-                raise unavailable(self._endpoint, "the node is not responding", "hung")
+                raise unavailable_error(self._endpoint, "the node is not responding", "hung")
             try:
-                self._socket.settimeout(min(remaining, SILENCE_SECONDS))
+                self._socket.settimeout(min(remaining, IDLE_PROBE_SECONDS))
                 return self._socket.recv(1 << 16)
             except TimeoutError:
-                if self.hello and remaining > SILENCE_SECONDS:
-                    LocalLink(self._endpoint, self._path).close()
+                if self.hello and remaining > IDLE_PROBE_SECONDS:
+                    LocalConnection(self._endpoint, self._path).close()
             except OSError:
                 return b""
 
 
-class Link(Protocol):
+class ControlConnection(Protocol):
     """A local or remote connection on which each request produces events and then a result."""
 
     hello: Message
 
-    def ask(self, method: str, params: Message, deadline_seconds: float | None) -> Answering:
+    def request(self, method: str, params: Message, deadline_seconds: float | None) -> ResponseStream:
         """Send a request, yield its events and return its result. Closing the generator cancels the request."""
         ...
 
@@ -140,44 +140,44 @@ class Client:
             UnavailableError: the node is absent or unresponsive; see `details["reason"]`.
         """
         self.endpoint = endpoint
-        self._link = _link(endpoint)
+        self._connection = _open_connection(endpoint)
 
     @property
     def hello(self) -> Message:
         """The node's handshake message: its ID, name, version, PID and whether it is a solo node."""
-        return self._link.hello
+        return self._connection.hello
 
-    def call(self, method: str, /, *, deadline_seconds: float = ANSWER_SECONDS, **params: Any) -> Message:
+    def call(self, method: str, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Message:
         """Call a short-running method and return its result, discarding any events."""
-        events = self._link.ask(method, params, deadline_seconds)
+        events = self._connection.request(method, params, deadline_seconds)
         while True:
             try:
                 next(events)
             except StopIteration as stop:
                 return cast("Message", stop.value)
 
-    def stream(self, method: str, /, *, deadline_seconds: float | None = None, **params: Any) -> Answering:
+    def stream(self, method: str, /, *, deadline_seconds: float | None = None, **params: Any) -> ResponseStream:
         """Call a streaming method, yield its events and return its result. Closing the generator cancels it.
 
         Raises:
             WaitTimeoutError: the call did not finish within `deadline_seconds`.
         """
         try:
-            return (yield from self._link.ask(method, params, deadline_seconds))
+            return (yield from self._connection.request(method, params, deadline_seconds))
         except UnavailableError as error:
             if deadline_seconds is None or error.details.get("reason") != "hung":
                 raise
             raise WaitTimeoutError(f"timed out after {deadline_seconds:g} s", "exo runners") from None
 
-    def renew(self) -> None:
+    def reconnect(self) -> None:
         """Open a new connection, then close the old one, canceling its requests."""
-        new, old = _link(self.endpoint), self._link
-        self._link = new
+        new, old = _open_connection(self.endpoint), self._connection
+        self._connection = new
         old.close()
 
     def close(self) -> None:
         """Close the connection."""
-        self._link.close()
+        self._connection.close()
 
     def __enter__(self) -> "Client":
         """Return the connected client."""
@@ -187,10 +187,13 @@ class Client:
         """Close the connection."""
         self.close()
 
+    # Aliases for the names released in 0.1.0.
+    renew = reconnect
 
-def _link(endpoint: Endpoint) -> Link:
+
+def _open_connection(endpoint: Endpoint) -> ControlConnection:
     if (path := endpoint.socket_path) is not None:
-        return LocalLink(endpoint, path)
-    from exo_cli.engine.client.remote import RemoteLink
+        return LocalConnection(endpoint, path)
+    from exo_cli.engine.client.remote import RemoteConnection
 
-    return RemoteLink(endpoint)
+    return RemoteConnection(endpoint)

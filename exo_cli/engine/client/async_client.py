@@ -13,24 +13,24 @@ import trio
 
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import (
-    ANSWER_SECONDS,
-    CONNECT_SECONDS,
+    CONNECT_TIMEOUT_SECONDS,
+    RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
     FrameDecoder,
     Message,
+    connect_error,
+    decode_error,
     encode_frame,
-    error_of,
-    read_hello,
-    unavailable,
-    unreachable,
+    parse_hello,
+    unavailable_error,
 )
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
-_CONNECTING = 64
-_GONE = (trio.BrokenResourceError, trio.Cancelled, trio.RunFinishedError)
+_MAX_CONCURRENT_CONNECTS = 64
+_CONSUMER_GONE_ERRORS = (trio.BrokenResourceError, trio.Cancelled, trio.RunFinishedError)
 
 
-class Asking:
+class AsyncResponseStream:
     """An async iterator over the events of one request. `result` is set once it is exhausted."""
 
     def __init__(self, receive: Callable[[], Awaitable[Message]]) -> None:
@@ -48,7 +48,7 @@ class Asking:
         if "event" in frame:
             return cast("Message", frame["event"])
         if "error" in frame:
-            raise error_of(frame["error"])
+            raise decode_error(frame["error"])
         self.result = frame.get("result") or {}
         raise StopAsyncIteration
 
@@ -59,74 +59,76 @@ class AsyncClient:
     def __init__(self, endpoint: Endpoint) -> None:
         """Store the endpoint without connecting."""
         self.endpoint = endpoint
-        self._connecting = trio.CapacityLimiter(_CONNECTING)
+        self._connect_limiter = trio.CapacityLimiter(_MAX_CONCURRENT_CONNECTS)
 
-    async def call(self, method: str, /, *, deadline_seconds: float = ANSWER_SECONDS, **params: Any) -> Message:
+    async def call(
+        self, method: str, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any
+    ) -> Message:
         """Call a short-running method and return its result, discarding any events.
 
         Raises:
             UnavailableError: the node is absent or did not respond in time.
         """
         with trio.move_on_after(deadline_seconds):
-            async with self.asking(method, **params) as events:
+            async with self.stream(method, **params) as events:
                 async for _ in events:
                     pass
                 return events.result
-        raise unavailable(self.endpoint, "the node is not responding", "hung")
+        raise unavailable_error(self.endpoint, "the node is not responding", "hung")
 
     @asynccontextmanager
-    async def asking(self, method: str, /, **params: Any) -> AsyncIterator[Asking]:
+    async def stream(self, method: str, /, **params: Any) -> AsyncIterator[AsyncResponseStream]:
         """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
         path = self.endpoint.socket_path
         if path is None:
-            with self._thread(method, params) as receive:
-                yield Asking(receive)
+            with self._stream_in_thread(method, params) as receive:
+                yield AsyncResponseStream(receive)
             return
         async with AsyncExitStack() as stack:
             try:
-                async with self._connecting:
-                    connection = await stack.enter_async_context(await self._connected(path))
-                    reader = _Lines(self.endpoint, connection)
-                    with trio.fail_after(ANSWER_SECONDS):  # the node may be busy with other clients
-                        read_hello(self.endpoint, await reader.receive())
+                async with self._connect_limiter:
+                    connection = await stack.enter_async_context(await self._connect(path))
+                    reader = _FrameReader(self.endpoint, connection)
+                    with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):  # the node may be busy with other clients
+                        parse_hello(self.endpoint, await reader.receive())
                         request = {"id": 1, "method": method, "params": params}
                         await connection.send_all(encode_frame(request))
             except trio.TooSlowError:
-                raise unavailable(self.endpoint, "the node is not responding", "hung") from None
+                raise unavailable_error(self.endpoint, "the node is not responding", "hung") from None
             except trio.BrokenResourceError:
-                raise unavailable(self.endpoint, "the node closed the connection", "lost") from None
-            yield Asking(reader.receive)
+                raise unavailable_error(self.endpoint, "the node closed the connection", "lost") from None
+            yield AsyncResponseStream(reader.receive)
 
-    async def _connected(self, path: str) -> trio.SocketStream:
+    async def _connect(self, path: str) -> trio.SocketStream:
         try:
-            with trio.fail_after(CONNECT_SECONDS):
+            with trio.fail_after(CONNECT_TIMEOUT_SECONDS):
                 return await trio.open_unix_socket(path)
         except OSError as error:
-            raise unreachable(self.endpoint, path, error) from None
+            raise connect_error(self.endpoint, path, error) from None
         except trio.TooSlowError:
-            raise unavailable(self.endpoint, "the node is not responding", "hung") from None
+            raise unavailable_error(self.endpoint, "the node is not responding", "hung") from None
 
     @contextmanager
-    def _thread(self, method: str, params: Message) -> Iterator[Callable[[], Awaitable[Message]]]:
+    def _stream_in_thread(self, method: str, params: Message) -> Iterator[Callable[[], Awaitable[Message]]]:
         send, frames = trio.open_memory_channel[Message | Exception](16)
         token = trio.lowlevel.current_trio_token()
 
-        def tell(frame: Message | Exception) -> None:
+        def forward(frame: Message | Exception) -> None:
             trio.from_thread.run(send.send, frame, trio_token=token)
 
-        def ask() -> None:
+        def run_request() -> None:
             try:
                 with Client(self.endpoint) as client, closing(client.stream(method, **params)) as events:
                     try:
                         while True:
-                            tell({"event": next(events)})
+                            forward({"event": next(events)})
                     except StopIteration as stop:
-                        tell({"result": stop.value})
-            except _GONE:
+                        forward({"result": stop.value})
+            except _CONSUMER_GONE_ERRORS:
                 return
             except Exception as error:
-                with suppress(*_GONE):
-                    tell(error)
+                with suppress(*_CONSUMER_GONE_ERRORS):
+                    forward(error)
 
         async def receive() -> Message:
             if isinstance(frame := await frames.receive(), Exception):
@@ -134,11 +136,14 @@ class AsyncClient:
             return frame
 
         with frames:
-            threading.Thread(target=ask, daemon=True).start()
+            threading.Thread(target=run_request, daemon=True).start()
             yield receive
 
+    # Aliases for the names released in 0.1.0.
+    asking = stream
 
-class _Lines:
+
+class _FrameReader:
     """Reads control messages from a trio socket stream."""
 
     def __init__(self, endpoint: Endpoint, stream: trio.SocketStream) -> None:

@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import BinaryIO
 
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Endpoint, Message, how_to_end, is_suspended, local_endpoint, process_state
+from exo_cli.engine.client.endpoint import Endpoint, Message, is_suspended, kill_hint, local_endpoint, process_state
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
-from exo_cli.engine.system.paths import made_folder, unusable
+from exo_cli.engine.system.paths import ensure_dir, path_error
 
-START_SECONDS = 20.0
-GREETINGS_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
-STOP_SECONDS = 15.0
-RIVAL_SECONDS = 3.0
-LINES_SHOWN = 10
-_ROOM_BYTES = 1 << 16
+START_TIMEOUT_SECONDS = 20.0
+PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
+STOP_TIMEOUT_SECONDS = 15.0
+CONFLICT_GRACE_SECONDS = 3.0
+LOG_TAIL_LINES = 10
+_LOW_DISK_BYTES = 1 << 16
 
 
 class NodeProcess:
@@ -35,7 +35,7 @@ class NodeProcess:
             UsageError, AuthError, FailedError: the log file cannot be written.
         """
         self.log = log
-        with _begun(log) as output:
+        with _open_new_log(log) as output:
             # -P stops an exo_cli directory in the working directory from shadowing the package.
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "exo_cli", "node", "start", *arguments],
@@ -47,7 +47,7 @@ class NodeProcess:
             )
         self.pid = self._process.pid
 
-    def wait_answers(self, endpoint: Endpoint, timeout_seconds: float, *, own: bool) -> Client:
+    def wait_until_ready(self, endpoint: Endpoint, timeout_seconds: float, *, match_pid: bool) -> Client:
         """Wait until a node responds and return a client. With `match_pid`, accept only this process.
 
         Raises:
@@ -57,61 +57,63 @@ class NodeProcess:
         exit_noticed = False
         while True:
             exit_code = self._process.poll()
-            if (client := _connected(endpoint)) is not None:
-                if not own or client.hello.get("pid") == self.pid:
+            if (client := _try_connect(endpoint)) is not None:
+                if not match_pid or client.hello.get("pid") == self.pid:
                     return client
                 client.close()
             if exit_code is not None and not exit_noticed:
                 exit_noticed = True
                 # On a conflict, the node that holds the home lock is about to respond or to exit.
-                deadline = time.monotonic() + (RIVAL_SECONDS if exit_code == ExitCode.CONFLICT and not own else 0.0)
+                deadline = time.monotonic() + (
+                    CONFLICT_GRACE_SECONDS if exit_code == ExitCode.CONFLICT and not match_pid else 0.0
+                )
             if time.monotonic() >= deadline:
                 break
             time.sleep(0.02)
         if exit_code is not None:
-            raise self._failed(f"the node exited with code {exit_code}", exit_code)
+            raise self._error_with_log_tail(f"the node exited with code {exit_code}", exit_code)
         self._process.terminate()
-        raise self._failed(f"the node did not respond within {timeout_seconds:.0f} s", ExitCode.FAILED)
+        raise self._error_with_log_tail(f"the node did not respond within {timeout_seconds:.0f} s", ExitCode.FAILED)
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM without waiting for the process to exit."""
         self._process.terminate()
 
-    def wait_ended(self, timeout_seconds: float) -> FailedError:
+    def wait_for_failure(self, timeout_seconds: float) -> FailedError:
         """Wait for a node that stopped responding to exit, and return the error to raise."""
         try:
             code = self._process.wait(timeout_seconds)
         except subprocess.TimeoutExpired:
-            return self._failed("the node stopped responding", ExitCode.FAILED)
-        return self._failed(f"the node exited with code {code}", code)
+            return self._error_with_log_tail("the node stopped responding", ExitCode.FAILED)
+        return self._error_with_log_tail(f"the node exited with code {code}", code)
 
-    def _failed(self, what: str, code: int) -> FailedError:
+    def _error_with_log_tail(self, message: str, code: int) -> FailedError:
         """Build an error from `message` and the node's last lines of output."""
         try:
-            log_tail = self.log.read_text(errors="replace").splitlines()[-LINES_SHOWN:]
+            log_tail = self.log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         except OSError:
             log_tail = []
-        if not log_tail and (free := shutil.disk_usage(self.log.parent).free) < _ROOM_BYTES:
+        if not log_tail and (free := shutil.disk_usage(self.log.parent).free) < _LOW_DISK_BYTES:
             log_tail = [f"{self.log.parent} has {free} bytes free"]
         exit_code = ExitCode(code) if code in set(ExitCode) and code else ExitCode.FAILED
-        return FailedError("\n".join((what, *log_tail)), f"cat {self.log}", exit_code=exit_code)
+        return FailedError("\n".join((message, *log_tail)), f"cat {self.log}", exit_code=exit_code)
 
 
 @contextmanager
-def started(log: Path, *arguments: str, **environment: str) -> Iterator[NodeProcess]:
+def spawn_node(log: Path, *arguments: str, **environment: str) -> Iterator[NodeProcess]:
     """Spawn a `NodeProcess` that keeps running, unless the block is interrupted by Ctrl-C."""
     # Defer Ctrl-C until the handler below is active, or it could orphan the process.
-    with _held_back() as restore_interrupts:
+    with _defer_interrupts() as restore_interrupts:
         process = NodeProcess(log, *arguments, **environment)
         try:
             restore_interrupts()
             yield process
         except KeyboardInterrupt:
-            process.end()
+            process.terminate()
             raise
 
 
-def running() -> Client | None:
+def connect_if_running() -> Client | None:
     """Connect to the local node, or return None if none is running. Raises UnavailableError if it is unresponsive."""
     try:
         return Client(local_endpoint())
@@ -121,9 +123,9 @@ def running() -> Client | None:
         raise
 
 
-def check_none_runs() -> None:
+def check_no_node_running() -> None:
     """Raise ConflictError if the local node is running, or UnavailableError if it is unresponsive."""
-    if (client := running()) is not None:
+    if (client := connect_if_running()) is not None:
         with client:
             subject = (
                 "an open chat is running its own node" if client.hello.get("solo") else "a node is already running"
@@ -131,26 +133,26 @@ def check_none_runs() -> None:
             raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
 
 
-def node_started(log: Path, *arguments: str, **environment: str) -> Message:
+def start_detached_node(log: Path, *arguments: str, **environment: str) -> Message:
     """Start the local node in the background and return its status, with the log path under `output`.
 
     Raises:
         FailedError: the node exited or never responded. See `NodeProcess` for other errors.
     """
-    with started(log, *arguments, **environment) as process:
-        with process.wait_answers(local_endpoint(), START_SECONDS, own=True) as client:
+    with spawn_node(log, *arguments, **environment) as process:
+        with process.wait_until_ready(local_endpoint(), START_TIMEOUT_SECONDS, match_pid=True) as client:
             try:
-                status = _after_greetings(client)
+                status = _wait_for_peers(client)
             except UnavailableError:
-                raise process.wait_ended(STOP_SECONDS) from None
+                raise process.wait_for_failure(STOP_TIMEOUT_SECONDS) from None
         if status["phase"] == "leaving":  # the node detected that its home is a copy of another node's
-            raise process.wait_ended(STOP_SECONDS)
+            raise process.wait_for_failure(STOP_TIMEOUT_SECONDS)
     return {**status, "output": str(log)}
 
 
-def _after_greetings(client: Client) -> Message:
+def _wait_for_peers(client: Client) -> Message:
     """Wait briefly for the node to contact its peers, then return its status."""
-    deadline = time.monotonic() + GREETINGS_SECONDS
+    deadline = time.monotonic() + PEER_WAIT_SECONDS
     while True:
         status: Message = client.call("node")["item"]
         is_settled = status["phase"] in {"following", "leaving"} or not status["unmet"]
@@ -160,7 +162,7 @@ def _after_greetings(client: Client) -> Message:
 
 
 @contextmanager
-def _held_back() -> Iterator[Callable[[], None]]:
+def _defer_interrupts() -> Iterator[Callable[[], None]]:
     """Defer SIGINT until the yielded function is called, which raises any pending interrupt. Main thread only."""
     is_main = threading.current_thread() is threading.main_thread()
     if not is_main or signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -169,26 +171,26 @@ def _held_back() -> Iterator[Callable[[], None]]:
     pending: list[int] = []
     previous_handler = signal.signal(signal.SIGINT, lambda signum, _: pending.append(signum))
 
-    def let_go() -> None:
+    def restore_interrupts() -> None:
         signal.signal(signal.SIGINT, previous_handler)
         if pending:
             raise KeyboardInterrupt
 
     try:
-        yield let_go
+        yield restore_interrupts
     finally:
         signal.signal(signal.SIGINT, previous_handler)
 
 
-def _begun(log: Path) -> BinaryIO:
-    made_folder(log.parent)
+def _open_new_log(log: Path) -> BinaryIO:
+    ensure_dir(log.parent)
     try:
         if log.exists():
             log.replace(log.with_name(log.name + ".1"))
         log.touch(mode=0o600)
         return log.open("wb")
     except OSError as error:
-        raise unusable(log, error, "cannot write") from None
+        raise path_error(log, error, "cannot write") from None
 
 
 def start_solo(log: Path, endpoint: Endpoint, timeout_seconds: float) -> Client:
@@ -197,13 +199,13 @@ def start_solo(log: Path, endpoint: Endpoint, timeout_seconds: float) -> Client:
     while True:
         process = NodeProcess(log, "--solo")
         try:
-            return process.wait_answers(endpoint, deadline - time.monotonic(), own=False)
+            return process.wait_until_ready(endpoint, deadline - time.monotonic(), match_pid=False)
         except FailedError as error:
             if error.exit_code is not ExitCode.CONFLICT or time.monotonic() > deadline:
                 raise
 
 
-def _connected(endpoint: Endpoint) -> Client | None:
+def _try_connect(endpoint: Endpoint) -> Client | None:
     try:
         return Client(endpoint)
     except UnavailableError as error:
@@ -212,28 +214,28 @@ def _connected(endpoint: Endpoint) -> Client | None:
         raise
 
 
-def stop_node(client: Client, timeout_seconds: float, tell: Callable[[str], None]) -> None:
+def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], None]) -> None:
     """Stop the node and wait for it to exit. `report` receives a progress line. Raises WaitTimeoutError."""
     pid = client.call("stop").get("pid")
-    tell(f"stopping node {client.hello.get('node_id')}, pid {pid}")
+    report(f"stopping node {client.hello.get('node_id')}, pid {pid}")
     deadline = time.monotonic() + timeout_seconds
-    while not _is_gone(client, pid):
+    while not _has_node_stopped(client, pid):
         if time.monotonic() > deadline:
-            raise _still_runs(client, pid, timeout_seconds)
+            raise _stop_timeout_error(client, pid, timeout_seconds)
         time.sleep(0.02)
 
 
-def _still_runs(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
+def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
     message, hint = (
         f"the node is still running after {timeout:g} s (pid {pid})",
         f"exo node show --endpoint {client.endpoint.address}",
     )
     if client.endpoint.socket_path is not None and isinstance(pid, int):
-        message, hint = message + (", and is suspended" if is_suspended(pid) else ""), how_to_end(pid)
+        message, hint = message + (", and is suspended" if is_suspended(pid) else ""), kill_hint(pid)
     return WaitTimeoutError(message, hint)
 
 
-def _is_gone(client: Client, pid: object) -> bool:
+def _has_node_stopped(client: Client, pid: object) -> bool:
     """Return whether the endpoint is closed and, for a local node, its process has exited."""
     try:
         Client(client.endpoint).close()
@@ -242,10 +244,10 @@ def _is_gone(client: Client, pid: object) -> bool:
             return False
     else:
         return False
-    return client.endpoint.socket_path is None or not isinstance(pid, int) or not _runs(pid)
+    return client.endpoint.socket_path is None or not isinstance(pid, int) or not _is_process_alive(pid)
 
 
-def _runs(pid: int) -> bool:
+def _is_process_alive(pid: int) -> bool:
     if state := process_state(pid):
         # A zombie counts as exited.
         return state not in {"Z", "X"}

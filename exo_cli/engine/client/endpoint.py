@@ -6,18 +6,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
-from exo_cli.engine.core.errors import AuthError, ConflictError, ExitCode, ExoError, UnavailableError, kind_of
+from exo_cli.engine.core.errors import (
+    AuthError,
+    ConflictError,
+    ExitCode,
+    ExoError,
+    UnavailableError,
+    error_class_for_exit_code,
+)
 from exo_cli.engine.system.installation import resolve_install_hint
 
 CONTROL_VERSION = 1
-CONNECT_SECONDS = 2.0
-ANSWER_SECONDS = 15.0
+CONNECT_TIMEOUT_SECONDS = 2.0
+RESPONSE_TIMEOUT_SECONDS = 15.0
 # A stream can be idle during a long prefill. After this interval, a new handshake checks that the node is alive.
-SILENCE_SECONDS = 5.0
-LINE_BYTES = 64 << 20
+IDLE_PROBE_SECONDS = 5.0
+MAX_FRAME_BYTES = 64 << 20
 
 Message = dict[str, Any]
-Answering = Generator[Message, None, Message]
+ResponseStream = Generator[Message, None, Message]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,54 +51,54 @@ def local_endpoint() -> Endpoint:
     return Endpoint(f"unix:{find_paths().control_socket}")
 
 
-def error_of(written: Message) -> ExoError:
+def decode_error(payload: Message) -> ExoError:
     """Convert an error response to the matching ExoError subclass."""
-    raw_exit_code = written.get("exit", 1)
+    raw_exit_code = payload.get("exit", 1)
     code = ExitCode(raw_exit_code) if raw_exit_code in set(ExitCode) else ExitCode.FAILED
-    error_class = kind_of(code)
-    hints = [resolve_install_hint(str(hint)) for hint in written.get("hints") or ()]
+    error_class = error_class_for_exit_code(code)
+    hints = [resolve_install_hint(str(hint)) for hint in payload.get("hints") or ()]
     return error_class(
-        str(written.get("message", "the node gave no reason")),
+        str(payload.get("message", "the node gave no reason")),
         *hints,
-        code=str(written.get("code", error_class.code)),
+        code=str(payload.get("code", error_class.code)),
         exit_code=code,
-        details=cast("dict[str, object]", written.get("details") or {}),
+        details=cast("dict[str, object]", payload.get("details") or {}),
     )
 
 
-def unavailable(endpoint: Endpoint, what: str, reason: str) -> UnavailableError:
+def unavailable_error(endpoint: Endpoint, message: str, reason: str) -> UnavailableError:
     """Build an UnavailableError with hints. `reason` is "absent", "hung", "lost" or "foreign" (not an exo node)."""
     hints: tuple[str, ...] = ("exo node logs",)
     if endpoint.source is not None:
-        hints = (how_to_unset(endpoint.source),)
+        hints = (endpoint_hint(endpoint.source),)
     elif reason == "absent":
         hints = ("exo node start --detach",)
-    elif reason == "hung" and (pid := _holder()) is not None:
-        what = f"the node is suspended (pid {pid}) and cannot respond" if is_suspended(pid) else what
-        hints = (how_to_end(pid), *hints)
+    elif reason == "hung" and (pid := _home_lock_pid()) is not None:
+        message = f"the node is suspended (pid {pid}) and cannot respond" if is_suspended(pid) else message
+        hints = (kill_hint(pid), *hints)
     return UnavailableError(
-        f"{what} at {endpoint}",
+        f"{message} at {endpoint}",
         *hints,
         details={"endpoint": endpoint.address, "source": endpoint.source, "reason": reason},
     )
 
 
-def how_to_unset(source: str) -> str:
+def endpoint_hint(source: str) -> str:
     """Return the command to suggest when the flag, variable or file `source` holds a bad endpoint."""
     if source.startswith("--"):
         return "exo node list"
     return f"unset {source}" if source.isupper() else "exo config set endpoint"
 
 
-def unreachable(endpoint: Endpoint, path: str, error: OSError) -> ExoError:
+def connect_error(endpoint: Endpoint, path: str, error: OSError) -> ExoError:
     """Convert a failure to connect to the Unix socket at `path` to an ExoError."""
     if isinstance(error, FileNotFoundError | ConnectionRefusedError | NotADirectoryError):
-        return unavailable(endpoint, "no node is running", "absent")
+        return unavailable_error(endpoint, "no node is running", "absent")
     if isinstance(error, PermissionError):
         return AuthError(f"permission denied for {endpoint}", f"ls -l {path}")
     if isinstance(error, TimeoutError | BlockingIOError):
-        return unavailable(endpoint, "the node is not responding", "hung")
-    return unavailable(endpoint, f"cannot reach a node ({error})", "absent")
+        return unavailable_error(endpoint, "the node is not responding", "hung")
+    return unavailable_error(endpoint, f"cannot reach a node ({error})", "absent")
 
 
 def encode_frame(message: Message) -> bytes:
@@ -111,43 +118,43 @@ class FrameDecoder:
     def feed(self, data: bytes) -> None:
         """Buffer received bytes. Raises UnavailableError if `data` is empty (end of stream)."""
         if not data:
-            raise unavailable(self._endpoint, "the node closed the connection", "lost")
+            raise unavailable_error(self._endpoint, "the node closed the connection", "lost")
         self._buffer += data
 
     def next_frame(self) -> Message | None:
         """Return the next message, or None if it is incomplete. Raises UnavailableError if it is malformed."""
         if (end := self._buffer.find(b"\n", self._scanned)) < 0:
             self._scanned = len(self._buffer)
-            if self._scanned > LINE_BYTES:
-                raise unavailable(self._endpoint, "a service that is not an exo node responded", "foreign")
+            if self._scanned > MAX_FRAME_BYTES:
+                raise unavailable_error(self._endpoint, "a service that is not an exo node responded", "foreign")
             return None
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 1]
         self._scanned = 0
-        return read_line(self._endpoint, line)
+        return decode_frame(self._endpoint, line)
 
 
-def read_line(endpoint: Endpoint, line: bytes) -> Message:
+def decode_frame(endpoint: Endpoint, line: bytes) -> Message:
     """Decode one line of JSON. Raises UnavailableError if it is not an object."""
     try:
         message = json.loads(line)
     except (ValueError, RecursionError):
         message = None
     if not isinstance(message, dict):
-        raise unavailable(endpoint, "a service that is not an exo node responded", "foreign")
+        raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
     return cast("Message", message)
 
 
-def read_hello(endpoint: Endpoint, line: Message) -> Message:
+def parse_hello(endpoint: Endpoint, frame: Message) -> Message:
     """Validate a node's first frame and return its hello message.
 
     Raises:
         UnavailableError: the frame is not a hello.
         ConflictError: the node uses another control protocol version.
     """
-    hello = line.get("hello")
+    hello = frame.get("hello")
     if not isinstance(hello, dict) or "control" not in hello:
-        raise unavailable(endpoint, "a service that is not an exo node responded", "foreign")
+        raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
     if hello["control"] != CONTROL_VERSION:
         older = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
         raise ConflictError(
@@ -157,7 +164,7 @@ def read_hello(endpoint: Endpoint, line: Message) -> Message:
     return cast("Message", hello)
 
 
-def how_to_end(pid: int) -> str:
+def kill_hint(pid: int) -> str:
     """Return the command that resumes or kills an unresponsive local process, which would not handle SIGTERM."""
     return f"kill -CONT {pid}" if is_suspended(pid) else f"kill -9 {pid}"
 
@@ -175,7 +182,7 @@ def process_state(pid: int) -> str | None:
         return None
 
 
-def _holder() -> int | None:
+def _home_lock_pid() -> int | None:
     """Return the PID recorded in the home lock file, if any."""
     from exo_cli.engine.system.paths import find_paths
 

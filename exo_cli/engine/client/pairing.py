@@ -6,24 +6,32 @@ import time
 from typing import TypeVar
 
 from exo_cli.engine.core.errors import AuthError, UnavailableError
-from exo_cli.engine.core.protocol.invitation import Closed, Code, Half, Handover, Knock, Proof, Sealed
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.protocol.invitation import (
+    ClusterCredentials,
+    EncryptedCredentials,
+    JoinCode,
+    KeyConfirmation,
+    KeyExchangeResponse,
+    PairingRejection,
+    PairingRequest,
+)
+from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.net.addresses import join_address
-from exo_cli.engine.net.pake import Exchange
+from exo_cli.engine.net.pake import KeyExchange
 
-CONNECT_SECONDS = 5.0
-ANSWER_SECONDS = 15.0
-_LINE_BYTES = 1 << 16
-_ANEW = "exo cluster invite  # on the machine that issued the code"
-_WHY = {
+CONNECT_TIMEOUT_SECONDS = 5.0
+PAIRING_TIMEOUT_SECONDS = 15.0
+_MAX_LINE_BYTES = 1 << 16
+_INVITE_HINT = "exo cluster invite  # on the machine that issued the code"
+_REJECTION_MESSAGES = {
     "used": "the join code was already used; each code admits one machine",
     "old": "the join code has expired",
     "closed": "the join code was revoked after too many failed attempts",
 }
-_V = TypeVar("_V", bound=Value)
+_MessageT = TypeVar("_MessageT", bound=FrozenModel)
 
 
-def let_in(host: str, port: int, code: Code) -> Handover:
+def redeem_join_code(host: str, port: int, code: JoinCode) -> ClusterCredentials:
     """Exchange a join code for the cluster's secret and connection details.
 
     Raises:
@@ -31,62 +39,62 @@ def let_in(host: str, port: int, code: Code) -> Handover:
         UnavailableError: the address is unreachable or is not a pairing server.
     """
     address = join_address(host, port)
-    exchange = Exchange(code, at_door=False)
+    exchange = KeyExchange(code, is_server=False)
     try:
-        with socket.create_connection((host, port), CONNECT_SECONDS) as connection:
-            channel = _Conversation(connection, address)
-            channel.say(Knock(invitation=code.name, half=exchange.half))
-            response = channel.hear(Half)
+        with socket.create_connection((host, port), CONNECT_TIMEOUT_SECONDS) as connection:
+            channel = _PairingChannel(connection, address)
+            channel.send(PairingRequest(invitation=code.invitation_id, half=exchange.message))
+            response = channel.receive(KeyExchangeResponse)
             try:
-                key = exchange.key_with(response.half)
+                key = exchange.finish(response.half)
             except ValueError:
-                raise channel.foreign() from None
-            channel.say(Proof(proof=key.proof))
-            encrypted = channel.hear(Sealed)
+                raise channel.protocol_error() from None
+            channel.send(KeyConfirmation(proof=key.proof))
+            encrypted = channel.receive(EncryptedCredentials)
     except OSError as error:
         reason = "timed out" if isinstance(error, TimeoutError) else error.strerror or str(error)
-        raise UnavailableError(f"cannot reach a pairing server at {address}: {reason}", _ANEW) from None
+        raise UnavailableError(f"cannot reach a pairing server at {address}: {reason}", _INVITE_HINT) from None
     try:
-        return Handover.model_validate_json(key.unseal(encrypted.sealed))
+        return ClusterCredentials.model_validate_json(key.decrypt(encrypted.sealed))
     except ValueError:
         # A real node encrypts with the shared key. This server accepted the proof without knowing the code.
         raise AuthError(
-            f"the server at {address} does not know the join code and is not part of the cluster", _ANEW
+            f"the server at {address} does not know the join code and is not part of the cluster", _INVITE_HINT
         ) from None
 
 
-class _Conversation:
+class _PairingChannel:
     """Exchanges newline-delimited pairing messages under one overall deadline."""
 
-    def __init__(self, connection: socket.socket, where: str) -> None:
-        self._connection, self._where = connection, where
-        self._end = time.monotonic() + ANSWER_SECONDS
+    def __init__(self, connection: socket.socket, address: str) -> None:
+        self._connection, self._address = connection, address
+        self._deadline = time.monotonic() + PAIRING_TIMEOUT_SECONDS
 
-    def say(self, value: Value) -> None:
+    def send(self, message: FrozenModel) -> None:
         """Send a message as one line of JSON."""
-        self._connection.sendall(value.model_dump_json().encode() + b"\n")
+        self._connection.sendall(message.model_dump_json().encode() + b"\n")
 
-    def hear(self, kind: type[_V]) -> _V:
+    def receive(self, message_type: type[_MessageT]) -> _MessageT:
         """Receive a message of the expected type. Raises AuthError if the server rejects the code."""
         line = bytearray()
         while not line.endswith(b"\n"):
-            self._connection.settimeout(max(0.01, self._end - time.monotonic()))
-            chunk = self._connection.recv(_LINE_BYTES)
+            self._connection.settimeout(max(0.01, self._deadline - time.monotonic()))
+            chunk = self._connection.recv(_MAX_LINE_BYTES)
             line += chunk
-            if not chunk or len(line) > _LINE_BYTES:
-                raise self.foreign()
+            if not chunk or len(line) > _MAX_LINE_BYTES:
+                raise self.protocol_error()
         try:
             if "closed" in json.loads(line):
-                raise _refusal(Closed.model_validate_json(bytes(line)))
-            return kind.model_validate_json(bytes(line))
+                raise _rejection_error(PairingRejection.model_validate_json(bytes(line)))
+            return message_type.model_validate_json(bytes(line))
         except (ValueError, TypeError, RecursionError):
-            raise self.foreign() from None
+            raise self.protocol_error() from None
 
-    def foreign(self) -> UnavailableError:
+    def protocol_error(self) -> UnavailableError:
         """Build the error for a server that does not speak the pairing protocol."""
-        return UnavailableError(f"the service at {self._where} is not an exo pairing server", _ANEW)
+        return UnavailableError(f"the service at {self._address} is not an exo pairing server", _INVITE_HINT)
 
 
-def _refusal(closed: Closed) -> AuthError:
-    attempts_left = f" (attempts left: {closed.tries})" if closed.tries else ""
-    return AuthError(_WHY.get(closed.closed, f"incorrect join code{attempts_left}"), _ANEW)
+def _rejection_error(rejection: PairingRejection) -> AuthError:
+    attempts_left = f" (attempts left: {rejection.tries})" if rejection.tries else ""
+    return AuthError(_REJECTION_MESSAGES.get(rejection.closed, f"incorrect join code{attempts_left}"), _INVITE_HINT)

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 
 from pydantic import Field
 
-from exo_cli.engine.core.ids import AModelName, AnId
-from exo_cli.engine.core.models.weight_files import text_facts
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.core.runners import FrozenModel
 
 
-class ModelCard(Value):
+class ModelCard(FrozenModel):
     """A model's dimensions, sizes and origin. `source` is `hub`, or `folder` or `gguf` with a `path`.
 
     `family` is the architecture. `commit` pins the hub revision for all nodes, if known. `bits` is the bits per weight
@@ -24,7 +24,7 @@ class ModelCard(Value):
     cards come from untrusted files and peers.
     """
 
-    model_id: AModelName
+    model_id: ModelName
     n_layers: int = Field(ge=1, le=10_000)
     hidden_size: int = Field(ge=1, le=1_000_000)
     n_heads: int = Field(ge=1, le=1_000_000)
@@ -40,7 +40,7 @@ class ModelCard(Value):
     inner_size: int | None = Field(default=None, ge=1, le=1_000_000)
     source: str = "hub"
     path: str | None = None
-    commit: AnId | None = None
+    commit: Identifier | None = None
     own_code: bool | None = None
 
     @property
@@ -68,31 +68,34 @@ def card_from_config(
     Raises:
         ValueError: a required key is missing or is not a positive integer.
     """
-    fields = text_facts(config)
-    fields = {**{canonical: fields[alias] for alias, canonical in _ELSEWHERE.items() if alias in fields}, **fields}
+    fields = get_text_config(config)
+    fields = {**{canonical: fields[alias] for alias, canonical in _CONFIG_ALIASES.items() if alias in fields}, **fields}
     # Recurrent models have no attention heads. Counting one reserves memory for their state.
-    hidden, heads = _whole(fields, "hidden_size"), _whole(fields, "num_attention_heads", 1)
+    hidden, heads = (
+        _require_positive_int(fields, "hidden_size"),
+        _require_positive_int(fields, "num_attention_heads", 1),
+    )
     quantization = fields.get("quantization") or fields.get("quantization_config")
     float_bits = 32 if fields.get("dtype", fields.get("torch_dtype")) == "float32" else None
     bits = quantization.get("bits") if isinstance(quantization, dict) else float_bits
-    vocab = _whole(fields, "vocab_size")
+    vocab = _require_positive_int(fields, "vocab_size")
     bits = bits if isinstance(bits, int) else None
     n_embeddings = 1 if fields.get("tie_word_embeddings", True) else 2
     return ModelCard(
         model_id=model_id,
-        n_layers=_whole(fields, "num_hidden_layers"),
+        n_layers=_require_positive_int(fields, "num_hidden_layers"),
         hidden_size=hidden,
         n_heads=heads,
-        n_kv_heads=_whole(fields, "num_key_value_heads", heads),
-        head_dim=_whole(fields, "head_dim", max(1, hidden // heads)),
+        n_kv_heads=_require_positive_int(fields, "num_key_value_heads", heads),
+        head_dim=_require_positive_int(fields, "head_dim", max(1, hidden // heads)),
         vocab_size=vocab,
         storage_bytes=storage_bytes,
         embedding_bytes=min(storage_bytes, n_embeddings * vocab * hidden * (bits or 16) // 8),
-        context_length=_whole(fields, "max_position_embeddings", 2048),
+        context_length=_require_positive_int(fields, "max_position_embeddings", 2048),
         family=str(config.get("model_type") or fields.get("model_type", "unknown"))[:64],
         bits=bits,
         group_size=_group_size(quantization),
-        inner_size=math.gcd(*(size_of(fields.get(key)) or 0 for key in _INNER)) or None,
+        inner_size=math.gcd(*(parse_optional_size(fields.get(key)) or 0 for key in _INTERMEDIATE_SIZE_KEYS)) or None,
         source=source,
         path=path,
         commit=commit,
@@ -100,30 +103,34 @@ def card_from_config(
     )
 
 
-_ELSEWHERE = {
+_CONFIG_ALIASES = {
     **dict.fromkeys(("n_embd", "d_model", "hidden_dim"), "hidden_size"),
     **dict.fromkeys(("n_layer", "n_layers", "num_layers"), "num_hidden_layers"),
     **dict.fromkeys(("n_head", "n_heads", "num_heads"), "num_attention_heads"),
     **dict.fromkeys(("n_ctx", "n_positions", "max_seq_len"), "max_position_embeddings"),
 }
 """Alternative config keys used by architectures such as GPT-2, DBRX and EXAONE."""
-_INNER = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
+_INTERMEDIATE_SIZE_KEYS = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
 
 
 def _group_size(quantization: object) -> int | None:
     """Return the quantization group size (default 64, as in MLX), or None for an unquantized model."""
-    return (size_of(quantization.get("group_size")) or 64) if isinstance(quantization, dict) else None
+    return (parse_optional_size(quantization.get("group_size")) or 64) if isinstance(quantization, dict) else None
 
 
-def size_of(value: object) -> int | None:
+def parse_optional_size(value: object) -> int | None:
     """Return `value` if it is a plausible dimension, else None."""
     return value if type(value) is int and 0 < value <= 1_000_000 else None
 
 
-def _whole(facts: Mapping[str, object], key: str, default: int | None = None) -> int:
-    value = facts.get(key)
+def _require_positive_int(fields: Mapping[str, object], key: str, default: int | None = None) -> int:
+    value = fields.get(key)
     if value is None and default is not None:
         return default
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ValueError(f"config.json: {key} must be a positive integer, got {value!a}")
     return value
+
+
+# Aliases for the names released in 0.1.0.
+size_of = parse_optional_size

@@ -33,7 +33,7 @@ class ExitCode(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Rejection:
     """The result of a rejected command or report: a stable code, a one-line reason and a suggested command."""
 
     code: str
@@ -132,7 +132,7 @@ class InternalError(ExoError):
     code, exit_code = "internal", ExitCode.INTERNAL
 
 
-class Refusing(Protocol):
+class RejectionLike(Protocol):
     """The fields shared by `Rejection` and its wire form, `ErrorResponse`."""
 
     @property
@@ -156,23 +156,25 @@ class Refusing(Protocol):
         """Machine-readable context for the error."""
 
 
-_KINDS: dict[int, type[ExoError]] = {int(kind.exit_code): kind for kind in ExoError.__subclasses__()}
+_ERROR_CLASSES: dict[int, type[ExoError]] = {int(kind.exit_code): kind for kind in ExoError.__subclasses__()}
 
 
-def kind_of(exit_code: int) -> type[ExoError]:
+def error_class_for_exit_code(exit_code: int) -> type[ExoError]:
     """Return the `ExoError` subclass for an exit code, defaulting to `FailedError`."""
-    return _KINDS.get(exit_code, FailedError)
+    return _ERROR_CLASSES.get(exit_code, FailedError)
 
 
-def error_for(refusing: Refusing) -> ExoError:
+def rejection_to_error(rejection: RejectionLike) -> ExoError:
     """Convert a rejection to an exception. Unknown exit codes from newer versions become `FAILED`."""
-    exit_code = ExitCode(refusing.exit_code) if refusing.exit_code in set(ExitCode) else ExitCode.FAILED
-    hints = (refusing.hint,) if refusing.hint else ()
-    error_class = kind_of(exit_code)
-    return error_class(refusing.reason, *hints, code=refusing.code, exit_code=exit_code, details=dict(refusing.details))
+    exit_code = ExitCode(rejection.exit_code) if rejection.exit_code in set(ExitCode) else ExitCode.FAILED
+    hints = (rejection.hint,) if rejection.hint else ()
+    error_class = error_class_for_exit_code(exit_code)
+    return error_class(
+        rejection.reason, *hints, code=rejection.code, exit_code=exit_code, details=dict(rejection.details)
+    )
 
 
-def first_problem(error: "ValidationError") -> str:
+def format_validation_error(error: "ValidationError") -> str:
     """Format the first pydantic validation error as `FIELD: problem`."""
     problem = error.errors()[0]
     return f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}"[:300].removeprefix(": ")

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.ids import AModelName, AnId
-from exo_cli.engine.core.models.weight_files import Runs, is_among
-from exo_cli.engine.core.runners import RunnerStatus, Value
+from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
+from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import Task, TaskStatus
 from exo_cli.engine.core.topology import Edge, NodeFacts
@@ -25,54 +25,54 @@ class DeleteReason(StrEnum):
     UNKNOWN = "unknown"  # upstream exo logs record no reason
 
 
-class InstanceCreated(Value):
+class InstanceCreated(FrozenModel):
     """A model was placed."""
 
     type: Literal["InstanceCreated"] = "InstanceCreated"
     instance: Instance
 
 
-class InstanceDeleted(Value):
+class InstanceDeleted(FrozenModel):
     """An instance was deleted. Its runners shut down and its streams end."""
 
     type: Literal["InstanceDeleted"] = "InstanceDeleted"
-    instance_id: AnId
+    instance_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
 
 
-class KeepAliveChanged(Value):
+class KeepAliveChanged(FrozenModel):
     """An instance's idle timeout changed. A null `keep_alive_seconds` disables it."""
 
     type: Literal["KeepAliveChanged"] = "KeepAliveChanged"
-    instance_id: AnId
+    instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
 
 
-class RunnerStatusUpdated(Value):
+class RunnerStatusUpdated(FrozenModel):
     """A runner's status changed. `RunnerShutdown` removes the runner from the state.
 
     `attempt` identifies the process incarnation; it is null in upstream exo logs.
     """
 
     type: Literal["RunnerStatusUpdated"] = "RunnerStatusUpdated"
-    runner_id: AnId
+    runner_id: Identifier
     runner_status: RunnerStatus
     attempt: int | None = None
 
 
-class TaskCreated(Value):
+class TaskCreated(FrozenModel):
     """A task was admitted."""
 
     type: Literal["TaskCreated"] = "TaskCreated"
-    task_id: AnId
+    task_id: Identifier
     task: Task
 
 
-class TaskStatusUpdated(Value):
+class TaskStatusUpdated(FrozenModel):
     """A task's status changed. The optional fields are set when the task finishes."""
 
     type: Literal["TaskStatusUpdated"] = "TaskStatusUpdated"
-    task_id: AnId
+    task_id: Identifier
     task_status: TaskStatus
     tokens: int | None = None
     seconds: float | None = None
@@ -80,11 +80,11 @@ class TaskStatusUpdated(Value):
     error_message: str | None = None
 
 
-class TaskDeleted(Value):
+class TaskDeleted(FrozenModel):
     """A task was removed from the state. Its events remain in the log."""
 
     type: Literal["TaskDeleted"] = "TaskDeleted"
-    task_id: AnId
+    task_id: Identifier
 
 
 class DownloadKind(StrEnum):
@@ -96,124 +96,127 @@ class DownloadKind(StrEnum):
     FAILED = "DownloadFailed"
 
 
-class DownloadProgress(Value):
+class DownloadProgress(FrozenModel):
     """The progress of a model download on one node.
 
     `permanent` marks a failure as not retryable. `layers` lists the available layer ranges of a partial model; it is
     null for a complete model and in older logs.
     """
 
-    node_id: AnId
-    model_id: AModelName
+    node_id: Identifier
+    model_id: ModelName
     kind: DownloadKind
     downloaded_bytes: int = Field(default=0, ge=0)
     total_bytes: int = Field(default=0, ge=0)
     error_message: str | None = None
     permanent: bool = False
-    layers: Runs | None = None
+    layers: LayerRanges | None = None
 
-    def serves(self, layers: range | None) -> bool:
+    def has_layers(self, layers: range | None) -> bool:
         """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""
         if self.layers is None or layers is None:
             return self.layers is None and self.kind == DownloadKind.COMPLETED
-        return is_among(layers, self.layers)
+        return is_covered_by(layers, self.layers)
 
     @property
     def name(self) -> str:
         """The download's identifier in event traces and findings: `node/org/model`."""
         return f"{self.node_id}/{self.model_id}"
 
+    # Aliases for the names released in 0.1.0.
+    serves = has_layers  # type: ignore[pydantic-field]
 
-class NodeDownloadProgress(Value):
+
+class NodeDownloadProgress(FrozenModel):
     """A download started, progressed, completed or failed. Emitted on change, at most once per second."""
 
     type: Literal["NodeDownloadProgress"] = "NodeDownloadProgress"
     download_progress: DownloadProgress
 
 
-class NodeJoined(Value):
+class NodeJoined(FrozenModel):
     """A node joined the cluster, or rejoined with a new incarnation."""
 
     type: Literal["NodeJoined"] = "NodeJoined"
-    node_id: AnId
+    node_id: Identifier
     facts: NodeFacts
     incarnation: int = Field(ge=0)
 
 
-class NodeGatheredInfo(Value):
+class NodeGatheredInfo(FrozenModel):
     """A node's resources or capabilities changed."""
 
     type: Literal["NodeGatheredInfo"] = "NodeGatheredInfo"
-    node_id: AnId
+    node_id: Identifier
     facts: NodeFacts
 
 
-class NodeTimedOut(Value):
+class NodeTimedOut(FrozenModel):
     """A node missed its heartbeat deadline or left. Its node entry, downloads and edges are removed."""
 
     type: Literal["NodeTimedOut"] = "NodeTimedOut"
-    node_id: AnId
+    node_id: Identifier
     reason: str = Field(default="silent", max_length=64)
 
 
-class NodeCordoned(Value):
+class NodeCordoned(FrozenModel):
     """A node was cordoned: it receives no new instances, and existing ones migrate to other nodes.
 
     `ends_after_seconds` is the drain deadline, after which remaining instances are evicted; null means no deadline.
     """
 
     type: Literal["NodeCordoned"] = "NodeCordoned"
-    node_id: AnId
+    node_id: Identifier
     ends_after_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False)
 
 
-class NodeUncordoned(Value):
+class NodeUncordoned(FrozenModel):
     """A node became schedulable again."""
 
     type: Literal["NodeUncordoned"] = "NodeUncordoned"
-    node_id: AnId
+    node_id: Identifier
 
 
-class TopologyEdgeCreated(Value):
+class TopologyEdgeCreated(FrozenModel):
     """One node became reachable from another."""
 
     type: Literal["TopologyEdgeCreated"] = "TopologyEdgeCreated"
     edge: Edge
 
 
-class TopologyEdgeDeleted(Value):
+class TopologyEdgeDeleted(FrozenModel):
     """One node is no longer reachable from another."""
 
     type: Literal["TopologyEdgeDeleted"] = "TopologyEdgeDeleted"
     edge: Edge
 
 
-class TermStarted(Value):
+class TermStarted(FrozenModel):
     """A master started its term. This is the first record of every term."""
 
     type: Literal["TermStarted"] = "TermStarted"
-    master: AnId
-    cluster_id: AnId
+    master: Identifier
+    cluster_id: Identifier
 
 
-class VotersChanged(Value):
+class VotersChanged(FrozenModel):
     """The set of voting nodes changed."""
 
     type: Literal["VotersChanged"] = "VotersChanged"
-    voters: tuple[AnId, ...]
+    voters: tuple[Identifier, ...]
 
 
-class MajorityRequired(Value):
+class MajorityRequired(FrozenModel):
     """The cluster entered strict mode: it makes progress only with a quorum of voters."""
 
     type: Literal["MajorityRequired"] = "MajorityRequired"
 
 
-class SuccessorNamed(Value):
+class SuccessorNamed(FrozenModel):
     """A leadership transfer to a node was requested. The next term clears the request."""
 
     type: Literal["SuccessorNamed"] = "SuccessorNamed"
-    node_id: AnId
+    node_id: Identifier
 
 
 Event = Annotated[
@@ -240,16 +243,16 @@ Event = Annotated[
 ]
 
 
-class By(Value):
+class By(FrozenModel):
     """The origin of an event: the submitting node and, for a command, its client, user and ID."""
 
-    node: AnId
+    node: Identifier
     client: str | None = Field(default=None, max_length=64)
     user: str | None = Field(default=None, max_length=64)
-    command_id: AnId | None = None
+    command_id: Identifier | None = None
 
 
-class Record(Value):
+class Record(FrozenModel):
     """A log entry: an event with its `index` (contiguous from 0) and the `term` of the master that appended it.
 
     `cause` is the index of the record that led to this one. `at` is the master's wall-clock time; it can go backward

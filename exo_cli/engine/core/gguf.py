@@ -10,10 +10,10 @@ import struct
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from exo_cli.engine.core.cards import ModelCard, size_of
+from exo_cli.engine.core.cards import ModelCard, parse_optional_size
 
 MAGIC = b"GGUF"
-_MAX_FACTS, _MAX_TENSORS, _MAX_STRINGS, _MAX_DIMENSIONS = 4096, 1 << 16, 1 << 21, 8
+_MAX_METADATA_ENTRIES, _MAX_TENSORS, _MAX_STRINGS, _MAX_DIMENSIONS = 4096, 1 << 16, 1 << 21, 8
 _MAX_TEXT_BYTES = 1 << 16
 _STRING, _ARRAY = 8, 9
 _MAX_LAYERS = 10_000
@@ -22,7 +22,7 @@ EMBEDDING_PREFIXES = ("token_embd.", "output.")
 CONTROL, USER_DEFINED = 3, 4
 """GGUF token types of special tokens."""
 _LENGTH = struct.Struct("<Q")
-_NUMBERS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
+_SCALAR_FORMATS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,77 +108,79 @@ class _Reader:
     """A bounds-checked cursor over `head`, the first bytes of a file of size `file_bytes`."""
 
     def __init__(self, head: bytes, file_bytes: int) -> None:
-        self.head, self.file_bytes, self.at = head, file_bytes, 0
+        self.head, self.file_bytes, self.offset = head, file_bytes, 0
         self.strings_left = _MAX_STRINGS
 
     def skip(self, count: int) -> int:
         """Advance by `count` bytes and return the previous offset."""
-        start, self.at = self.at, self.at + count
-        if self.at > self.file_bytes:
+        start, self.offset = self.offset, self.offset + count
+        if self.offset > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
-        if self.at > len(self.head):
+        if self.offset > len(self.head):
             raise ShortHeaderError("the GGUF header extends past the bytes read")
         return start
 
-    def numbers(self, form: str) -> tuple[int, ...]:
+    def unpack(self, fmt: str) -> tuple[int, ...]:
         """Read little-endian values in the `struct` format `fmt`."""
-        values: tuple[int, ...] = struct.unpack_from("<" + form, self.head, self.skip(struct.calcsize("<" + form)))
+        values: tuple[int, ...] = struct.unpack_from("<" + fmt, self.head, self.skip(struct.calcsize("<" + fmt)))
         return values
 
-    def number(self, form: str) -> int:
+    def read_scalar(self, fmt: str) -> int:
         """Read one value in the `struct` format `fmt`."""
-        return self.numbers(form)[0]
+        return self.unpack(fmt)[0]
 
-    def text(self, limit_bytes: int = _MAX_TEXT_BYTES) -> str:
+    def read_string(self, limit_bytes: int = _MAX_TEXT_BYTES) -> str:
         """Read a length-prefixed string. A string over `limit_bytes` is skipped and returned as empty."""
-        size = self.number("Q")
+        size = self.read_scalar("Q")
         start = self.skip(size)
-        return self.head[start : self.at].decode("utf-8", "replace") if size <= limit_bytes else ""
+        return self.head[start : self.offset].decode("utf-8", "replace") if size <= limit_bytes else ""
 
-    def value(self, kind: int, *, whole: bool = False) -> object:
+    def read_value(self, type_id: int, *, full_array: bool = False) -> object:
         """Read a metadata value. An array becomes (length, per-layer maximum) unless `full_array` is set."""
-        if kind in _NUMBERS:
-            return self.number(_NUMBERS[kind])
-        if kind == _STRING:
-            return self.text()
-        if kind != _ARRAY:
-            raise ValueError(f"the GGUF header has a value of unknown type {kind}")
-        element_type, count = self.number("I"), self.number("Q")
-        if element_type in _NUMBERS:
-            width = struct.calcsize("<" + _NUMBERS[element_type])
+        if type_id in _SCALAR_FORMATS:
+            return self.read_scalar(_SCALAR_FORMATS[type_id])
+        if type_id == _STRING:
+            return self.read_string()
+        if type_id != _ARRAY:
+            raise ValueError(f"the GGUF header has a value of unknown type {type_id}")
+        element_type, count = self.read_scalar("I"), self.read_scalar("Q")
+        if element_type in _SCALAR_FORMATS:
+            width = struct.calcsize("<" + _SCALAR_FORMATS[element_type])
             start = self.skip(count * width)
-            if whole:
-                return list(struct.unpack_from(f"<{count}{_NUMBERS[element_type]}", self.head, start))
-            per_layer = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{_NUMBERS[element_type]}", self.head, start)
+            if full_array:
+                return list(struct.unpack_from(f"<{count}{_SCALAR_FORMATS[element_type]}", self.head, start))
+            per_layer = struct.unpack_from(
+                f"<{min(count, _MAX_LAYERS)}{_SCALAR_FORMATS[element_type]}", self.head, start
+            )
             return (count, max(per_layer, default=None))
         if element_type != _STRING or count > self.strings_left:
             raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
-        strings: list[str] | None = [] if whole else None
-        self._pass_strings(count, strings)
+        strings: list[str] | None = [] if full_array else None
+        self._scan_strings(count, strings)
         return (count, None) if strings is None else strings
 
-    def _pass_strings(self, count: int, kept: list[str] | None) -> None:
+    def _scan_strings(self, count: int, strings: list[str] | None) -> None:
         self.strings_left -= count
-        if self.at + 8 * count > self.file_bytes:
+        if self.offset + 8 * count > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
         last, length = len(self.head) - 8, _LENGTH.unpack_from
         for _ in range(count):
-            if self.at > last:
+            if self.offset > last:
                 self.skip(8)
-            start = self.at + 8
-            self.at = start + length(self.head, self.at)[0]
-            if kept is not None:
-                text = self.head[start : self.at] if self.at - start <= _MAX_TEXT_BYTES else b""
-                kept.append(text.decode("utf-8", "replace"))
+            start = self.offset + 8
+            self.offset = start + length(self.head, self.offset)[0]
+            if strings is not None:
+                text = self.head[start : self.offset] if self.offset - start <= _MAX_TEXT_BYTES else b""
+                strings.append(text.decode("utf-8", "replace"))
         self.skip(0)
 
-    def tensor(self) -> Tensor:
+    def read_tensor(self) -> Tensor:
         """Read one entry of the tensor table."""
-        name, dimensions = self.text(), self.number("I")
+        name, dimensions = self.read_string(), self.read_scalar("I")
         if dimensions > _MAX_DIMENSIONS:
             raise ValueError(f"the GGUF header has a tensor of {dimensions} dimensions")
-        shape = self.numbers(f"{dimensions}Q")[::-1] or (1,)
-        type_id, offset = self.numbers("IQ")
+        shape = self.unpack(f"{dimensions}Q")[::-1] or (1,)
+        type_id, offset = self.unpack("IQ")
         if type_id not in TENSOR_TYPES:
             raise ValueError(f"the GGUF header has a tensor of unknown type {type_id}")
         if shape[-1] % TENSOR_TYPES[type_id].block_size:
@@ -194,37 +196,37 @@ def parse_header(head: bytes, file_bytes: int, arrays: Collection[str] = ()) -> 
         ValueError: the file is not GGUF, or is corrupt or truncated.
     """
     reader = _Reader(head, file_bytes)
-    metadata, n_tensors = _facts(reader, arrays)
-    tensors = tuple(reader.tensor() for _ in range(n_tensors))
-    alignment = _whole(metadata, "general.alignment", 32)
+    metadata, n_tensors = _read_metadata(reader, arrays)
+    tensors = tuple(reader.read_tensor() for _ in range(n_tensors))
+    alignment = _require_positive_int(metadata, "general.alignment", 32)
     if alignment > 1 << 16:
         raise ValueError(f"the GGUF header has an invalid alignment of {alignment}")
-    data_offset = -(-reader.at // alignment) * alignment
+    data_offset = -(-reader.offset // alignment) * alignment
     storage_bytes = max(0, file_bytes - data_offset)
     if (end := max((tensor.offset + tensor.size_bytes for tensor in tensors), default=0)) > storage_bytes:
         raise ValueError(f"the GGUF file is truncated: {end - storage_bytes} bytes are missing")
     return Header(metadata, tensors, data_offset, storage_bytes)
 
 
-def facts_from_gguf(head: bytes, file_bytes: int, arrays: Collection[str]) -> dict[str, object]:
+def parse_gguf_metadata(head: bytes, file_bytes: int, arrays: Collection[str]) -> dict[str, object]:
     """Parse only the metadata, keeping the named `arrays` in full. Raises as `parse_header`."""
-    return _facts(_Reader(head, file_bytes), arrays)[0]
+    return _read_metadata(_Reader(head, file_bytes), arrays)[0]
 
 
-def _facts(reader: _Reader, arrays: Collection[str] = ()) -> tuple[dict[str, object], int]:
+def _read_metadata(reader: _Reader, arrays: Collection[str] = ()) -> tuple[dict[str, object], int]:
     """Read the preamble and metadata, and return the metadata and tensor count."""
     if reader.head[:4] != MAGIC:
         raise ValueError("not a GGUF file (its first four bytes are not GGUF)")
     reader.skip(4)
-    version, n_tensors, n_entries = reader.numbers("IQQ")
+    version, n_tensors, n_entries = reader.unpack("IQQ")
     if version not in (2, 3):
         raise ValueError(f"unsupported GGUF version {version} (supported: 2, 3)")
-    if n_entries > _MAX_FACTS or n_tensors > _MAX_TENSORS:
+    if n_entries > _MAX_METADATA_ENTRIES or n_tensors > _MAX_TENSORS:
         raise ValueError(f"the GGUF header is too large: {n_entries} metadata entries and {n_tensors} tensors")
     metadata: dict[str, object] = {}
     for _ in range(n_entries):
-        name, type_id = reader.text(), reader.number("I")
-        metadata[name] = reader.value(type_id, whole=name in arrays)
+        name, type_id = reader.read_string(), reader.read_scalar("I")
+        metadata[name] = reader.read_value(type_id, full_array=name in arrays)
     return metadata, n_tensors
 
 
@@ -234,11 +236,11 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     architecture = metadata.get("general.architecture")
     if not isinstance(architecture, str) or not re.fullmatch(r"[a-z0-9_.-]{1,64}", architecture):
         raise ValueError(f"the GGUF header has no valid architecture name ({ascii(architecture)[:80]})")
-    hidden = _whole(metadata, f"{architecture}.embedding_length")
+    hidden = _require_positive_int(metadata, f"{architecture}.embedding_length")
     # Recurrent models state zero heads. Counting one leaves room for their state.
     metadata = {key: value for key, value in metadata.items() if not (".attention." in key and value == 0)}
-    heads = _whole(metadata, f"{architecture}.attention.head_count", 1)
-    n_layers = _whole(metadata, f"{architecture}.block_count")
+    heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", 1)
+    n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
     if n_layers > len(tensors):
         raise ValueError(f"the GGUF header declares {n_layers} layers but only {len(tensors)} tensors")
     bits = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1).type.bits
@@ -247,23 +249,25 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
         n_layers=n_layers,
         hidden_size=hidden,
         n_heads=heads,
-        n_kv_heads=_whole(metadata, f"{architecture}.attention.head_count_kv", heads),
-        head_dim=_whole(metadata, f"{architecture}.attention.key_length", max(1, hidden // heads)),
-        vocab_size=_whole(metadata, f"{architecture}.vocab_size", _length(metadata.get("tokenizer.ggml.tokens"))),
+        n_kv_heads=_require_positive_int(metadata, f"{architecture}.attention.head_count_kv", heads),
+        head_dim=_require_positive_int(metadata, f"{architecture}.attention.key_length", max(1, hidden // heads)),
+        vocab_size=_require_positive_int(
+            metadata, f"{architecture}.vocab_size", _array_length(metadata.get("tokenizer.ggml.tokens"))
+        ),
         storage_bytes=sum(header.data_bytes for header in headers),
         embedding_bytes=sum(tensor.size_bytes for tensor in tensors if tensor.name.startswith(EMBEDDING_PREFIXES)),
-        context_length=_whole(metadata, f"{architecture}.context_length", 2048),
+        context_length=_require_positive_int(metadata, f"{architecture}.context_length", 2048),
         family=architecture,
         bits=bits if bits != 16 else None,
         group_size=GROUP_SIZE if bits < 16 else None,
-        inner_size=size_of(metadata.get(f"{architecture}.feed_forward_length")),
+        inner_size=parse_optional_size(metadata.get(f"{architecture}.feed_forward_length")),
         source="gguf",
         path=path,
     )
 
 
-def _whole(facts: Mapping[str, object], name: str, default: int | None = None) -> int:
-    value = facts.get(name, default)
+def _require_positive_int(metadata: Mapping[str, object], name: str, default: int | None = None) -> int:
+    value = metadata.get(name, default)
     # Some models have a value for each layer; the largest is an upper bound for memory.
     value = value[1] if isinstance(value, tuple) else value
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
@@ -271,5 +275,5 @@ def _whole(facts: Mapping[str, object], name: str, default: int | None = None) -
     return value
 
 
-def _length(array: object) -> int | None:
+def _array_length(array: object) -> int | None:
     return array[0] if isinstance(array, tuple) else None

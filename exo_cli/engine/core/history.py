@@ -33,22 +33,22 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
     VotersChanged,
 )
-from exo_cli.engine.core.protocol.views import moment
+from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import runner_of
+from exo_cli.engine.core.tasks import get_task_runner_id
 
-MOMENTS_KEPT = 1000
+MAX_HISTORY_ROWS = 1000
 
-Thing = tuple[str, str]
-_Rule = NodeCordoned | NodeUncordoned | TermStarted | VotersChanged | SuccessorNamed | MajorityRequired
-NOBODY = By(node="unknown")
-NO_TIME = datetime(1970, 1, 1, tzinfo=UTC)
+EntityKey = tuple[str, str]
+_ClusterEvent = NodeCordoned | NodeUncordoned | TermStarted | VotersChanged | SuccessorNamed | MajorityRequired
+UNKNOWN_AUTHOR = By(node="unknown")
+UNKNOWN_TIME = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class IndexedEvent:
     """An event with its log index. Time, term and author are None in upstream exo logs.
 
     `is_back` marks a status from a runner that had been removed, which the state alone cannot show.
@@ -62,13 +62,16 @@ class Placed:
     cause: int | None = None
     is_back: bool = False
 
-    def record(self) -> Record:
+    def to_record(self) -> Record:
         """Convert to a log record, filling in UNKNOWN_TIME and UNKNOWN_AUTHOR where needed."""
-        at, by = self.at or NO_TIME, self.by or NOBODY
+        at, by = self.at or UNKNOWN_TIME, self.by or UNKNOWN_AUTHOR
         return Record(index=self.index, term=self.term or 0, at=at, by=by, cause=self.cause, event=self.event)
 
+    # Aliases for the names released in 0.1.0.
+    record = to_record
 
-def about(state: State, event: Event) -> Iterator[Thing]:
+
+def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
     """Yield the type and ID of each entity related to an event, starting with its subject.
 
     Indirect relations count: deleting an instance or losing a node also concerns its runners.
@@ -76,20 +79,20 @@ def about(state: State, event: Event) -> Iterator[Thing]:
     match event:
         case RunnerStatusUpdated():
             yield "runner", event.runner_id
-            yield from _around(state.instance_of_runner(event.runner_id), event.runner_id)
+            yield from _iter_runner_owners(state.instance_of_runner(event.runner_id), event.runner_id)
         case InstanceCreated():
-            yield from _of_instance(event.instance)
+            yield from _iter_instance_entities(event.instance)
         case InstanceDeleted():
             yield "instance", event.instance_id
             if (instance := state.instances.get(event.instance_id)) is not None:
-                yield from _of_instance(instance)
-            yield from _tasks_of(state, event.instance_id)
+                yield from _iter_instance_entities(instance)
+            yield from _iter_instance_tasks(state, event.instance_id)
         case KeepAliveChanged():
             yield "instance", event.instance_id
         case TaskCreated():
             yield "task", event.task_id
             yield "instance", event.task.instance_id
-            if runner_id := runner_of(event.task):
+            if runner_id := get_task_runner_id(event.task):
                 yield "runner", runner_id
         case TaskStatusUpdated() | TaskDeleted():
             yield "task", event.task_id
@@ -103,7 +106,7 @@ def about(state: State, event: Event) -> Iterator[Thing]:
             yield "node", event.node_id
         case NodeTimedOut():
             yield "node", event.node_id
-            yield from _on_node(state, event.node_id)
+            yield from _iter_node_entities(state, event.node_id)
         case TopologyEdgeCreated() | TopologyEdgeDeleted():
             yield "node", event.edge.source
             yield "node", event.edge.sink
@@ -115,37 +118,37 @@ def about(state: State, event: Event) -> Iterator[Thing]:
             pass
 
 
-def _of_instance(instance: Instance) -> Iterator[Thing]:
+def _iter_instance_entities(instance: Instance) -> Iterator[EntityKey]:
     yield "instance", instance.instance_id
     yield "model", instance.model_card.model_id
     yield from (("runner", runner_id) for runner_id in instance.runner_ids)
     yield from (("node", node_id) for node_id in instance.node_ids)
 
 
-def _around(instance: Instance | None, runner_id: str) -> Iterator[Thing]:
+def _iter_runner_owners(instance: Instance | None, runner_id: str) -> Iterator[EntityKey]:
     if instance is not None:
         yield "instance", instance.instance_id
-        if (shard := instance.shard_of(runner_id)) is not None:
+        if (shard := instance.shard_for_runner(runner_id)) is not None:
             yield "node", shard.node_id
 
 
-def _tasks_of(state: State, instance_id: str) -> Iterator[Thing]:
+def _iter_instance_tasks(state: State, instance_id: str) -> Iterator[EntityKey]:
     yield from (("task", task_id) for task_id, task in state.tasks.items() if task.instance_id == instance_id)
 
 
-def _on_node(state: State, node_id: str) -> Iterator[Thing]:
+def _iter_node_entities(state: State, node_id: str) -> Iterator[EntityKey]:
     for instance in state.instances.values():
-        if (shard := instance.shard_on(node_id)) is not None:
+        if (shard := instance.shard_on_node(node_id)) is not None:
             yield "runner", shard.runner_id
             yield "instance", instance.instance_id
     yield from (("download", f"{node_id}/{model_id}") for model_id in state.downloads.get(node_id, ()))
 
 
-def told(state: State, event: Event, *, is_back: bool = False) -> str:
+def describe_event(state: State, event: Event, *, is_revived: bool = False) -> str:
     """Describe an event's effect on the state in one line. `is_revived` marks a previously removed runner."""
     match event:
         case RunnerStatusUpdated():
-            return _status_told(state, event, is_back)
+            return _describe_runner_update(state, event, is_revived)
         case InstanceCreated(instance=instance):
             placements = ", ".join(
                 f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
@@ -162,11 +165,11 @@ def told(state: State, event: Event, *, is_back: bool = False) -> str:
         case TaskCreated(task=task):
             return f"{task.type} {event.task_id} for instance {task.instance_id}: {task.task_status}"
         case TaskStatusUpdated():
-            return _task_told(state, event)
+            return _describe_task_update(state, event)
         case TaskDeleted():
             return f"task {event.task_id} deleted" + ("" if event.task_id in state.tasks else " (unknown task)")
         case NodeDownloadProgress():
-            return _download_told(event)
+            return _describe_download_progress(event)
         case NodeJoined():
             return f"node {event.facts.name} joined (incarnation {event.incarnation})"
         case NodeGatheredInfo():
@@ -174,7 +177,9 @@ def told(state: State, event: Event, *, is_back: bool = False) -> str:
             return f"node {event.facts.name} reported facts{unknown_note}"
         case NodeTimedOut():
             runners = [
-                runner_id for entity_type, runner_id in _on_node(state, event.node_id) if entity_type == "runner"
+                runner_id
+                for entity_type, runner_id in _iter_node_entities(state, event.node_id)
+                if entity_type == "runner"
             ]
             runners_note = f"; affected runners: {', '.join(runners)}" if runners else ""
             return f"node {event.node_id} lost: {event.reason}{runners_note}"
@@ -183,10 +188,10 @@ def told(state: State, event: Event, *, is_back: bool = False) -> str:
         case TopologyEdgeDeleted(edge=edge):
             return f"{edge.source} no longer reaches {edge.sink} at {edge.address}"
         case _:
-            return _rule_told(event)
+            return _describe_cluster_event(event)
 
 
-def _rule_told(event: _Rule) -> str:
+def _describe_cluster_event(event: _ClusterEvent) -> str:
     match event:
         case NodeCordoned(ends_after_seconds=seconds):
             deadline_note = "" if seconds is None else f", with a deadline of {seconds:g} s"
@@ -203,16 +208,19 @@ def _rule_told(event: _Rule) -> str:
             return "the cluster now requires a quorum of voters"
 
 
-def _status_told(state: State, event: RunnerStatusUpdated, is_back: bool) -> str:
+def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived: bool) -> str:
     runner = state.runners.get(event.runner_id)
-    old_status = runner.status.type if runner is not None else "RunnerShutdown" if is_back else "none"
+    old_status = runner.status.type if runner is not None else "RunnerShutdown" if is_revived else "none"
     attempt = f" (attempt {event.attempt})" if event.attempt is not None else ""
-    revived_note = "; revived after shutdown" if is_back else ""
+    revived_note = "; revived after shutdown" if is_revived else ""
     orphan_note = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance does not exist"
-    return f"{event.runner_id}: {old_status} -> {_said(event.runner_status)}{attempt}{revived_note}{orphan_note}"
+    return (
+        f"{event.runner_id}: {old_status} -> "
+        f"{_format_runner_status(event.runner_status)}{attempt}{revived_note}{orphan_note}"
+    )
 
 
-def _said(status: RunnerStatus) -> str:
+def _format_runner_status(status: RunnerStatus) -> str:
     match status:
         case RunnerFailed(error_message=error, phase=phase):
             return status.type + (f" in {phase}" if phase else "") + (f": {error}" if error else "")
@@ -222,7 +230,7 @@ def _said(status: RunnerStatus) -> str:
             return status.type
 
 
-def _task_told(state: State, event: TaskStatusUpdated) -> str:
+def _describe_task_update(state: State, event: TaskStatusUpdated) -> str:
     task = state.tasks.get(event.task_id)
     before = task.task_status if task is not None else "none"
     reason = f": {event.error_message}" if event.error_message else ""
@@ -230,7 +238,7 @@ def _task_told(state: State, event: TaskStatusUpdated) -> str:
     return f"task {event.task_id}: {before} -> {event.task_status}{counts}{reason}"
 
 
-def _download_told(event: NodeDownloadProgress) -> str:
+def _describe_download_progress(event: NodeDownloadProgress) -> str:
     progress = event.download_progress
     byte_counts = f"{progress.downloaded_bytes} of {progress.total_bytes} bytes"
     reason = f": {progress.error_message}" if progress.error_message else ""
@@ -238,72 +246,74 @@ def _download_told(event: NodeDownloadProgress) -> str:
 
 
 @dataclass(slots=True)
-class History:
+class EntityHistory:
     """The event rows of entities whose ID starts with `id_prefix`, truncated in the middle at MAX_HISTORY_ROWS."""
 
-    wanted: str
-    things: dict[Thing, None] = field(default_factory=dict[Thing, None])
-    left_out: int = 0
-    _moments: list[tuple[frozenset[str], dict[str, object]]] = field(
+    id_prefix: str
+    entities: dict[EntityKey, None] = field(default_factory=dict[EntityKey, None])
+    n_omitted: int = 0
+    _rows: list[tuple[frozenset[str], dict[str, object]]] = field(
         default_factory=list[tuple[frozenset[str], dict[str, object]]]
     )
 
-    def see(self, state: State, placed: Placed) -> None:
+    def observe(self, state: State, entry: IndexedEvent) -> None:
         """Record an event if it relates to a matching entity. `state` is the state before the event."""
-        matches = [entity for entity in about(state, placed.event) if entity[1].startswith(self.wanted)]
+        matches = [
+            entity for entity in iter_related_entities(state, entry.event) if entity[1].startswith(self.id_prefix)
+        ]
         if matches:
-            self.take(matches, row(state, placed))
+            self.add_row(matches, build_event_row(state, entry))
 
-    def take(self, found: Sequence[Thing], moment: dict[str, object]) -> None:
+    def add_row(self, entities: Sequence[EntityKey], event_row: dict[str, object]) -> None:
         """Append an event row with the matching entities it relates to."""
-        self.things.update(dict.fromkeys(found))
-        self._moments.append((frozenset(entity_id for _, entity_id in found), moment))
-        if len(self._moments) > MOMENTS_KEPT:
-            self.left_out += MOMENTS_KEPT // 4
-            del self._moments[MOMENTS_KEPT // 4 : MOMENTS_KEPT // 2]
+        self.entities.update(dict.fromkeys(entities))
+        self._rows.append((frozenset(entity_id for _, entity_id in entities), event_row))
+        if len(self._rows) > MAX_HISTORY_ROWS:
+            self.n_omitted += MAX_HISTORY_ROWS // 4
+            del self._rows[MAX_HISTORY_ROWS // 4 : MAX_HISTORY_ROWS // 2]
 
-    def fill(self, rows: Callable[[Iterable[int]], Iterable[dict[str, object]]]) -> None:
+    def fill_rows(self, load_rows: Callable[[Iterable[int]], Iterable[dict[str, object]]]) -> None:
         """Replace index-only placeholder rows with the full rows from `load_rows`."""
-        indexes = [cast("int", event_row["index"]) for _, event_row in self._moments]
-        id_sets = [entity_ids for entity_ids, _ in self._moments]
-        self._moments = list(zip(id_sets, rows(indexes), strict=True))
+        indexes = [cast("int", event_row["index"]) for _, event_row in self._rows]
+        id_sets = [entity_ids for entity_ids, _ in self._rows]
+        self._rows = list(zip(id_sets, load_rows(indexes), strict=True))
 
     @property
-    def resumes_at(self) -> int | None:
+    def resume_index(self) -> int | None:
         """The index of the first record after the omitted rows, or None if none were omitted."""
-        return cast("int", self._moments[MOMENTS_KEPT // 4][1]["index"]) if self.left_out else None
+        return cast("int", self._rows[MAX_HISTORY_ROWS // 4][1]["index"]) if self.n_omitted else None
 
     @property
-    def exact(self) -> list[Thing]:
+    def best_matches(self) -> list[EntityKey]:
         """The entities whose ID equals the prefix, or all prefix matches if there are none."""
-        return [entity for entity in self.things if entity[1] == self.wanted] or list(self.things)
+        return [entity for entity in self.entities if entity[1] == self.id_prefix] or list(self.entities)
 
-    def of(self, name: str) -> list[dict[str, object]]:
+    def get_rows(self, entity_id: str) -> list[dict[str, object]]:
         """Return the event rows for one entity ID."""
-        return [event_row for entity_ids, event_row in self._moments if name in entity_ids]
+        return [event_row for entity_ids, event_row in self._rows if entity_id in entity_ids]
 
 
-def row(state: State, placed: Placed) -> dict[str, object]:
+def build_event_row(state: State, entry: IndexedEvent) -> dict[str, object]:
     """Build the output row for an event. The "what" key holds its description."""
-    by = placed.by
+    by = entry.by
     return {
-        "index": placed.index,
-        "at": moment(placed.at),
-        "term": placed.term,
+        "index": entry.index,
+        "at": format_rfc3339(entry.at),
+        "term": entry.term,
         "by": by.node if by else None,
         "client": by.client if by else None,
-        "cause": placed.cause,
-        "type": placed.event.type,
-        "what": told(state, placed.event, is_back=placed.is_back),
+        "cause": entry.cause,
+        "type": entry.event.type,
+        "what": describe_event(state, entry.event, is_revived=entry.is_back),
     }
 
 
-def concluded(state: State, thing: Thing, *, ended_before: bool = False) -> str:
+def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool = False) -> str:
     """Describe an entity's state at the end of the log. `had_shutdown` means the log has the runner's shutdown."""
-    entity_type, entity_id = thing
+    entity_type, entity_id = entity
     match entity_type:
         case "runner":
-            return _runner_concluded(state, entity_id, "followed" if ended_before else "was logged")
+            return _describe_final_runner_state(state, entity_id, "followed" if had_shutdown else "was logged")
         case "instance" if entity_id in state.instances:
             return "it is placed"
         case "task" if entity_id in state.tasks:
@@ -321,16 +331,23 @@ def concluded(state: State, thing: Thing, *, ended_before: bool = False) -> str:
             return "it is not in the state"
 
 
-def _runner_concluded(state: State, runner_id: str, came: str) -> str:
+def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: str) -> str:
     runner, instance = state.runners.get(runner_id), state.instance_of_runner(runner_id)
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
     since = f"since record {runner.since_index}"
     if instance is None:
-        return f"it has been {runner.status.type} {since}, its instance is gone, and no RunnerShutdown {came}"
-    shard = instance.shard_of(runner_id)
+        return (
+            f"it has been {runner.status.type} {since}, its instance is gone, and no RunnerShutdown {shutdown_suffix}"
+        )
+    shard = instance.shard_for_runner(runner_id)
     if shard is not None and shard.node_id not in state.nodes:
         return (
-            f"it has been {runner.status.type} {since}, its node {shard.node_id} is gone, and no RunnerShutdown {came}"
+            f"it has been {runner.status.type} {since}, "
+            f"its node {shard.node_id} is gone, and no RunnerShutdown {shutdown_suffix}"
         )
     return f"it has been {runner.status.type} {since}"
+
+
+# Aliases for the names released in 0.1.0.
+Placed = IndexedEvent

@@ -8,7 +8,7 @@ import math
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.lib.units import bytes_said
+from exo_cli.engine.core.lib.units import format_bytes
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.tasks import GenerationParams
@@ -38,7 +38,7 @@ MAX_TOML_KEY_PARTS = 16
 MAX_TOML_ITEMS = 100_000
 
 TOO_DEEP = f"is nested more than {MAX_DEPTH} levels deep"
-TOO_LARGE = f"is larger than {bytes_said(MAX_REQUEST_BYTES)}"
+TOO_LARGE = f"is larger than {format_bytes(MAX_REQUEST_BYTES)}"
 TOO_MANY_DIGITS = f"contains an integer of more than {MAX_INTEGER_DIGITS} digits"
 _INTEGER_BOUND = 10**MAX_INTEGER_DIGITS
 

@@ -45,12 +45,12 @@ from exo_cli.engine.core.runners import (
     RunnerShuttingDown,
     RunnerStatus,
     RunnerWarmingUp,
-    changed,
+    copy_with,
 )
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import (
-    ENDINGS_KEPT,
-    OUTCOMES_KEPT,
+    MAX_OUTCOMES,
+    MAX_TOMBSTONES,
     Cordon,
     Ending,
     Failures,
@@ -59,13 +59,13 @@ from exo_cli.engine.core.state import (
     Runner,
     State,
 )
-from exo_cli.engine.core.tasks import GENERATIONS
+from exo_cli.engine.core.tasks import GENERATION_TYPES
 
 STABLE_SECONDS = 60.0
 FAILURES_MAX = 5
 
 
-def give_another_go(state: State, runner_id: str) -> None:
+def clear_terminal_failure(state: State, runner_id: str) -> None:
     """Allow an instance to restart if `runner_id`, which just shut down, caused its terminal failure."""
     instance = state.instance_of_runner(runner_id)
     failures = state.failures.get(instance.instance_id) if instance is not None else None
@@ -73,7 +73,7 @@ def give_another_go(state: State, runner_id: str) -> None:
         del state.failures[instance.instance_id]
 
 
-def raise_failures(
+def record_runner_failure(
     state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
 ) -> None:
     """Increment an instance's consecutive failure count. The failure is terminal at `FAILURES_MAX`."""
@@ -82,7 +82,7 @@ def raise_failures(
     if any(sibling is not None and isinstance(sibling.status, RunnerFailed) for sibling in siblings):
         return  # a failure reported by several ranks counts once
     previous = state.failures.get(instance_id)
-    count = previous.count + 1 if previous is not None and not _has_held(previous, at) else 1
+    count = previous.count + 1 if previous is not None and not _has_recovered(previous, at) else 1
     state.failures[instance_id] = Failures(
         count=count,
         last_index=index,
@@ -94,27 +94,27 @@ def raise_failures(
     )
 
 
-def note_service(state: State, instance: Instance, status: RunnerStatus, at: datetime | None) -> None:
+def track_recovery(state: State, instance: Instance, status: RunnerStatus, at: datetime | None) -> None:
     """Track how long an instance has been ready or running, and clear its failures after `STABLE_SECONDS`."""
     failures = state.failures.get(instance.instance_id)
     if failures is None or failures.terminal:
         return
-    if _has_held(failures, at):
+    if _has_recovered(failures, at):
         del state.failures[instance.instance_id]
         return
     since = (failures.serving_since or at) if status.type in SERVING else None
     if since != failures.serving_since:
-        state.failures[instance.instance_id] = changed(failures, {"serving_since": since})
+        state.failures[instance.instance_id] = copy_with(failures, {"serving_since": since})
 
 
-def _has_held(failures: Failures, at: datetime | None) -> bool:
+def _has_recovered(failures: Failures, at: datetime | None) -> bool:
     since = failures.serving_since
     return since is not None and at is not None and (at - since).total_seconds() >= STABLE_SECONDS
 
 
-_AT_THE_END = ("tokens", "seconds", "finish_reason", "error_message")
+_TASK_RESULT_FIELDS = ("tokens", "seconds", "finish_reason", "error_message")
 # Statuses without fields are interned, so that decoded copies can be freed immediately.
-_PLAIN: dict[type[RunnerStatus], RunnerStatus] = {
+_INTERNED_STATUSES: dict[type[RunnerStatus], RunnerStatus] = {
     kind: kind()
     for kind in (
         RunnerConnecting,
@@ -132,12 +132,12 @@ def apply(state: State, record: Record) -> None:
     """Apply a record to the state in place."""
     state.index, state.term = record.index, record.term
     event = record.event
-    _FOLDS[type(event)](state, event, record.index, record.at)
+    _EVENT_HANDLERS[type(event)](state, event, record.index, record.at)
     if record.by.command_id is not None:
-        _remember_outcome(state, record.by.command_id, record)
+        _record_outcome(state, record.by.command_id, record)
 
 
-def applied(state: State, record: Record) -> State:
+def apply_to_copy(state: State, record: Record) -> State:
     """Return the state after applying a record, without modifying `state`."""
     new_state = state.copy()
     apply(new_state, record)
@@ -146,24 +146,24 @@ def applied(state: State, record: Record) -> State:
 
 def fold_event(state: State, event: Event, index: int, at: datetime | None) -> None:
     """Apply a bare event to the state in place. Upstream exo logs have no terms, origins or timestamps."""
-    _FOLDS[type(event)](state, event, index, at)
+    _EVENT_HANDLERS[type(event)](state, event, index, at)
 
 
-def _runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
+def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
     """Update or remove a runner. This is the hot path, so failures are looked up only when needed."""
-    runner_id, status = event.runner_id, _PLAIN.get(type(event.runner_status), event.runner_status)
+    runner_id, status = event.runner_id, _INTERNED_STATUSES.get(type(event.runner_status), event.runner_status)
     if type(status) is RunnerShutdown:
         # This is the only place that removes a runner from the state.
         state.runners.pop(runner_id, None)
         if state.failures:
-            give_another_go(state, runner_id)
+            clear_terminal_failure(state, runner_id)
         return
     previous = state.runners.get(runner_id)
     if type(status) is RunnerFailed:
         if (instance := state.instance_of_runner(runner_id)) is not None:
-            raise_failures(state, instance, runner_id, status, index, at)
+            record_runner_failure(state, instance, runner_id, status, index, at)
     elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
-        note_service(state, instance, status, at)
+        track_recovery(state, instance, status, at)
     endpoint = previous.ring_endpoint if previous is not None and previous.attempt == event.attempt else None
     if type(status) is RunnerIdle:
         endpoint = status.ring_endpoint
@@ -173,78 +173,78 @@ def _runner_status_updated(state: State, event: RunnerStatusUpdated, index: int,
         state.runners[runner_id] = Runner(status, event.attempt, index, at, endpoint)
 
 
-def _instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
+def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
     state.instances[event.instance.instance_id] = event.instance
-    _note_use(state, event.instance.instance_id, at)
+    _touch_instance(state, event.instance.instance_id, at)
 
 
-def _note_use(state: State, instance_id: str, at: datetime | None) -> None:
+def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None:
     if at is not None and instance_id in state.instances:
         state.used_at[instance_id] = at
 
 
-def _keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
+def _on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
     if (instance := state.instances.get(event.instance_id)) is not None:
         updates = {"keep_alive_seconds": event.keep_alive_seconds}
-        state.instances[event.instance_id] = changed(instance, updates)
+        state.instances[event.instance_id] = copy_with(instance, updates)
 
 
-def _instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
+def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
-        _remember_ending(state, instance, event.reason)
+        _record_tombstone(state, instance, event.reason)
     state.failures.pop(event.instance_id, None)
     state.used_at.pop(event.instance_id, None)
     state.past_instances[event.instance_id] = index
-    if len(state.past_instances) > OUTCOMES_KEPT:
+    if len(state.past_instances) > MAX_OUTCOMES:
         del state.past_instances[next(iter(state.past_instances))]
 
 
-def _remember_ending(state: State, instance: Instance, reason: DeleteReason) -> None:
+def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) -> None:
     state.endings[instance.instance_id] = Ending(
         reason=reason,
         model_id=instance.model_card.model_id,
         keep_alive_seconds=instance.keep_alive_seconds,
         node_ids=instance.node_ids,
     )
-    if len(state.endings) > ENDINGS_KEPT:
+    if len(state.endings) > MAX_TOMBSTONES:
         del state.endings[next(iter(state.endings))]
 
 
-def _task_created(state: State, event: TaskCreated, index: int, at: datetime | None) -> None:
+def _on_task_created(state: State, event: TaskCreated, index: int, at: datetime | None) -> None:
     state.tasks[event.task_id] = event.task
-    _note_use(state, event.task.instance_id, at)
+    _touch_instance(state, event.task.instance_id, at)
 
 
-def _task_status_updated(state: State, event: TaskStatusUpdated, index: int, at: datetime | None) -> None:
+def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, at: datetime | None) -> None:
     task = state.tasks.get(event.task_id)
     if task is None:
         return
     updates: dict[str, object] = {"task_status": event.task_status}
-    if type(task) in GENERATIONS:
-        updates |= {name: value for name in _AT_THE_END if (value := getattr(event, name)) is not None}
-    state.tasks[event.task_id] = changed(task, updates)
+    if type(task) in GENERATION_TYPES:
+        updates |= {name: value for name in _TASK_RESULT_FIELDS if (value := getattr(event, name)) is not None}
+    state.tasks[event.task_id] = copy_with(task, updates)
 
 
-def _task_deleted(state: State, event: TaskDeleted, index: int, at: datetime | None) -> None:
+def _on_task_deleted(state: State, event: TaskDeleted, index: int, at: datetime | None) -> None:
     if (task := state.tasks.pop(event.task_id, None)) is not None:
-        _note_use(state, task.instance_id, at)
+        _touch_instance(state, task.instance_id, at)
 
 
-def _node_download_progress(state: State, event: NodeDownloadProgress, index: int, at: datetime | None) -> None:
+def _on_node_download_progress(state: State, event: NodeDownloadProgress, index: int, at: datetime | None) -> None:
     progress = event.download_progress
     state.downloads.setdefault(progress.node_id, {})[progress.model_id] = progress
 
 
-def _node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
+def _on_node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
     state.nodes[event.node_id] = Node(facts=event.facts, incarnation=event.incarnation, since_index=index)
 
 
-def _node_gathered_info(state: State, event: NodeGatheredInfo, index: int, at: datetime | None) -> None:
+def _on_node_gathered_info(state: State, event: NodeGatheredInfo, index: int, at: datetime | None) -> None:
     node = state.nodes.get(event.node_id) or Node(facts=event.facts, since_index=index)
     state.nodes[event.node_id] = node.model_copy(update={"facts": event.facts})
 
 
-def _node_timed_out(state: State, event: NodeTimedOut, index: int, at: datetime | None) -> None:
+def _on_node_timed_out(state: State, event: NodeTimedOut, index: int, at: datetime | None) -> None:
     """Remove a lost node with its downloads and edges. Separate events remove its runners and instances.
 
     Its cordon persists, so that a machine returning from maintenance stays unschedulable until it is uncordoned.
@@ -257,19 +257,19 @@ def _node_timed_out(state: State, event: NodeTimedOut, index: int, at: datetime 
         del state.edges[key]
 
 
-def _node_cordoned(state: State, event: NodeCordoned, index: int, at: datetime | None) -> None:
+def _on_node_cordoned(state: State, event: NodeCordoned, index: int, at: datetime | None) -> None:
     state.cordons[event.node_id] = Cordon(since=at, ends_after_seconds=event.ends_after_seconds)
 
 
-def _node_uncordoned(state: State, event: NodeUncordoned, index: int, at: datetime | None) -> None:
+def _on_node_uncordoned(state: State, event: NodeUncordoned, index: int, at: datetime | None) -> None:
     state.cordons.pop(event.node_id, None)
 
 
-def _edge_created(state: State, event: TopologyEdgeCreated, index: int, at: datetime | None) -> None:
+def _on_edge_created(state: State, event: TopologyEdgeCreated, index: int, at: datetime | None) -> None:
     state.edges[_edge_key(event)] = event.edge
 
 
-def _edge_deleted(state: State, event: TopologyEdgeDeleted, index: int, at: datetime | None) -> None:
+def _on_edge_deleted(state: State, event: TopologyEdgeDeleted, index: int, at: datetime | None) -> None:
     state.edges.pop(_edge_key(event), None)
 
 
@@ -277,47 +277,47 @@ def _edge_key(event: TopologyEdgeCreated | TopologyEdgeDeleted) -> str:
     return f"{event.edge.source} {event.edge.sink} {event.edge.address}"
 
 
-def _term_started(state: State, event: TermStarted, index: int, at: datetime | None) -> None:
+def _on_term_started(state: State, event: TermStarted, index: int, at: datetime | None) -> None:
     state.master, state.cluster_id, state.successor = event.master, event.cluster_id, ""
 
 
-def _voters_changed(state: State, event: VotersChanged, index: int, at: datetime | None) -> None:
+def _on_voters_changed(state: State, event: VotersChanged, index: int, at: datetime | None) -> None:
     state.voters = event.voters
 
 
-def _majority_required(state: State, event: MajorityRequired, index: int, at: datetime | None) -> None:
+def _on_majority_required(state: State, event: MajorityRequired, index: int, at: datetime | None) -> None:
     state.is_strict = True
 
 
-def _successor_named(state: State, event: SuccessorNamed, index: int, at: datetime | None) -> None:
+def _on_successor_named(state: State, event: SuccessorNamed, index: int, at: datetime | None) -> None:
     state.successor = event.node_id if event.node_id != state.master else ""
 
 
 # Table dispatch keeps the replay of millions of events fast. A test checks that every event type has a handler.
-_FOLDS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
-    InstanceCreated: _instance_created,
-    InstanceDeleted: _instance_deleted,
-    KeepAliveChanged: _keep_alive_changed,
-    RunnerStatusUpdated: _runner_status_updated,
-    TaskCreated: _task_created,
-    TaskStatusUpdated: _task_status_updated,
-    TaskDeleted: _task_deleted,
-    NodeDownloadProgress: _node_download_progress,
-    NodeJoined: _node_joined,
-    NodeGatheredInfo: _node_gathered_info,
-    NodeTimedOut: _node_timed_out,
-    NodeCordoned: _node_cordoned,
-    NodeUncordoned: _node_uncordoned,
-    TopologyEdgeCreated: _edge_created,
-    TopologyEdgeDeleted: _edge_deleted,
-    TermStarted: _term_started,
-    VotersChanged: _voters_changed,
-    SuccessorNamed: _successor_named,
-    MajorityRequired: _majority_required,
+_EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
+    InstanceCreated: _on_instance_created,
+    InstanceDeleted: _on_instance_deleted,
+    KeepAliveChanged: _on_keep_alive_changed,
+    RunnerStatusUpdated: _on_runner_status_updated,
+    TaskCreated: _on_task_created,
+    TaskStatusUpdated: _on_task_status_updated,
+    TaskDeleted: _on_task_deleted,
+    NodeDownloadProgress: _on_node_download_progress,
+    NodeJoined: _on_node_joined,
+    NodeGatheredInfo: _on_node_gathered_info,
+    NodeTimedOut: _on_node_timed_out,
+    NodeCordoned: _on_node_cordoned,
+    NodeUncordoned: _on_node_uncordoned,
+    TopologyEdgeCreated: _on_edge_created,
+    TopologyEdgeDeleted: _on_edge_deleted,
+    TermStarted: _on_term_started,
+    VotersChanged: _on_voters_changed,
+    SuccessorNamed: _on_successor_named,
+    MajorityRequired: _on_majority_required,
 }
 
 
-def _remember_outcome(state: State, command_id: str, record: Record) -> None:
+def _record_outcome(state: State, command_id: str, record: Record) -> None:
     event = record.event
     subject = event.instance.instance_id if isinstance(event, InstanceCreated) else None
     subject = event.instance_id if isinstance(event, InstanceDeleted) else subject
@@ -326,5 +326,12 @@ def _remember_outcome(state: State, command_id: str, record: Record) -> None:
     if previous is not None and previous.subject is not None:
         subject, changed = previous.subject, previous.changed
     state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
-    if len(state.outcomes) > OUTCOMES_KEPT:
+    if len(state.outcomes) > MAX_OUTCOMES:
         del state.outcomes[next(iter(state.outcomes))]
+
+
+# Aliases for the names released in 0.1.0.
+give_another_go = clear_terminal_failure
+note_service = track_recovery
+raise_failures = record_runner_failure
+applied = apply_to_copy

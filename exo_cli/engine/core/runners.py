@@ -11,49 +11,49 @@ from typing import Annotated, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, Field
 
 
-class Value(BaseModel):
+class FrozenModel(BaseModel):
     """Base of serialized types: immutable, with unknown fields rejected. Union members are tagged by `type`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-_V = TypeVar("_V", bound=Value)
-_set = object.__setattr__
+_V = TypeVar("_V", bound=FrozenModel)
+_setattr = object.__setattr__
 
 
-def changed(value: _V, told: Mapping[str, object]) -> _V:
+def copy_with(value: _V, told: Mapping[str, object]) -> _V:
     """Return a copy of `value` with the field updates in `told`.
 
     This is twice as fast as `model_copy(update=...)`, which matters because replay calls it for every task.
     """
     clone = object.__new__(type(value))
-    _set(clone, "__dict__", {**value.__dict__, **told})
-    _set(clone, "__pydantic_fields_set__", value.__pydantic_fields_set__ | told.keys())
-    _set(clone, "__pydantic_extra__", None)
-    _set(clone, "__pydantic_private__", None)
+    _setattr(clone, "__dict__", {**value.__dict__, **told})
+    _setattr(clone, "__pydantic_fields_set__", value.__pydantic_fields_set__ | told.keys())
+    _setattr(clone, "__pydantic_extra__", None)
+    _setattr(clone, "__pydantic_private__", None)
     return clone
 
 
-class RunnerIdle(Value):
+class RunnerIdle(FrozenModel):
     """The process has started and has no model loaded. It listens for other ranks at `ring_endpoint` (`host:port`)."""
 
     type: Literal["RunnerIdle"] = "RunnerIdle"
     ring_endpoint: str | None = None
 
 
-class RunnerConnecting(Value):
+class RunnerConnecting(FrozenModel):
     """The runner is connecting to the other ranks."""
 
     type: Literal["RunnerConnecting"] = "RunnerConnecting"
 
 
-class RunnerConnected(Value):
+class RunnerConnected(FrozenModel):
     """The runner has joined the process group of all ranks."""
 
     type: Literal["RunnerConnected"] = "RunnerConnected"
 
 
-class RunnerLoading(Value):
+class RunnerLoading(FrozenModel):
     """The runner is loading weights. The layer counts refer to its shard."""
 
     type: Literal["RunnerLoading"] = "RunnerLoading"
@@ -61,43 +61,43 @@ class RunnerLoading(Value):
     total_layers: int = 0
 
 
-class RunnerLoaded(Value):
+class RunnerLoaded(FrozenModel):
     """All weights of the shard are in memory."""
 
     type: Literal["RunnerLoaded"] = "RunnerLoaded"
 
 
-class RunnerWarmingUp(Value):
+class RunnerWarmingUp(FrozenModel):
     """The runner is executing a warmup request."""
 
     type: Literal["RunnerWarmingUp"] = "RunnerWarmingUp"
 
 
-class RunnerReady(Value):
+class RunnerReady(FrozenModel):
     """The runner is ready to serve requests."""
 
     type: Literal["RunnerReady"] = "RunnerReady"
 
 
-class RunnerRunning(Value):
+class RunnerRunning(FrozenModel):
     """The runner is serving at least one request. Reported after one second of activity."""
 
     type: Literal["RunnerRunning"] = "RunnerRunning"
 
 
-class RunnerShuttingDown(Value):
+class RunnerShuttingDown(FrozenModel):
     """The runner was told to shut down."""
 
     type: Literal["RunnerShuttingDown"] = "RunnerShuttingDown"
 
 
-class RunnerShutdown(Value):
+class RunnerShutdown(FrozenModel):
     """The process has exited and was reaped."""
 
     type: Literal["RunnerShutdown"] = "RunnerShutdown"
 
 
-class RunnerFailed(Value):
+class RunnerFailed(FrozenModel):
     """The process died or reported a fatal error. `phase` is its status at the time."""
 
     type: Literal["RunnerFailed"] = "RunnerFailed"
@@ -122,24 +122,24 @@ RunnerStatus = Annotated[
     Field(discriminator="type"),
 ]
 
-_ENDS = ("RunnerShuttingDown", "RunnerShutdown", "RunnerFailed")
+_EXIT_STATUSES = ("RunnerShuttingDown", "RunnerShutdown", "RunnerFailed")
 
 TRANSITIONS: dict[str, tuple[str, ...]] = {
-    "RunnerIdle": ("RunnerConnecting", "RunnerLoading", *_ENDS),
-    "RunnerConnecting": ("RunnerConnected", *_ENDS),
-    "RunnerConnected": ("RunnerLoading", *_ENDS),
-    "RunnerLoading": ("RunnerLoaded", *_ENDS),
-    "RunnerLoaded": ("RunnerWarmingUp", *_ENDS),
-    "RunnerWarmingUp": ("RunnerReady", *_ENDS),
-    "RunnerReady": ("RunnerRunning", *_ENDS),
-    "RunnerRunning": ("RunnerReady", *_ENDS),
+    "RunnerIdle": ("RunnerConnecting", "RunnerLoading", *_EXIT_STATUSES),
+    "RunnerConnecting": ("RunnerConnected", *_EXIT_STATUSES),
+    "RunnerConnected": ("RunnerLoading", *_EXIT_STATUSES),
+    "RunnerLoading": ("RunnerLoaded", *_EXIT_STATUSES),
+    "RunnerLoaded": ("RunnerWarmingUp", *_EXIT_STATUSES),
+    "RunnerWarmingUp": ("RunnerReady", *_EXIT_STATUSES),
+    "RunnerReady": ("RunnerRunning", *_EXIT_STATUSES),
+    "RunnerRunning": ("RunnerReady", *_EXIT_STATUSES),
     "RunnerShuttingDown": ("RunnerShutdown", "RunnerFailed"),
     "RunnerFailed": ("RunnerShuttingDown", "RunnerShutdown"),
     "RunnerShutdown": (),
 }
 
 
-def _reachable() -> dict[str, frozenset[str]]:
+def _transitive_closure() -> dict[str, frozenset[str]]:
     closure: dict[str, frozenset[str]] = {}
     for start in TRANSITIONS:
         visited: set[str] = set()
@@ -153,12 +153,18 @@ def _reachable() -> dict[str, frozenset[str]]:
     return closure
 
 
-REACHABLE = _reachable()
+REACHABLE = _transitive_closure()
 
 
-def may_follow(earlier: str, later: str) -> bool:
+def is_valid_transition(earlier: str, later: str) -> bool:
     """Return whether status `later` is reachable from `earlier` within one attempt, allowing skipped steps."""
     return later in REACHABLE[earlier] or (earlier == later == "RunnerLoading")
 
 
 SERVING = frozenset({"RunnerReady", "RunnerRunning"})
+
+
+# Aliases for the names released in 0.1.0.
+Value = FrozenModel
+may_follow = is_valid_transition
+changed = copy_with

@@ -9,31 +9,31 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.ids import AnId, NodeId, RunnerId
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
+from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.strategies import STRATEGIES
 
 
-def known_strategy(strategy: str) -> str:
+def validate_strategy(strategy: str) -> str:
     """Return `strategy` if it is registered, otherwise raise ValueError."""
     if strategy not in STRATEGIES:
         raise ValueError(f"unknown strategy (available: {', '.join(STRATEGIES)})")
     return strategy
 
 
-StrategyName = Annotated[str, AfterValidator(known_strategy)]
+StrategyName = Annotated[str, AfterValidator(validate_strategy)]
 Precision = Literal["stored", "float32"]
 
 
-class Shard(Value):
+class Shard(FrozenModel):
     """The part of a model assigned to one runner: layers [start_layer, end_layer) of `n_layers`.
 
     `memory_bytes` is the memory reserved at placement. `precision` is the in-memory weight format on nodes that can
     upcast (see `NodeFacts.widens`). Both are null in older logs.
     """
 
-    runner_id: AnId
-    node_id: AnId
+    runner_id: Identifier
+    node_id: Identifier
     rank: int = Field(ge=0)
     world_size: int = Field(ge=1)
     start_layer: int = Field(ge=0)
@@ -48,32 +48,35 @@ class Shard(Value):
         return range(self.start_layer, self.end_layer)
 
     @property
-    def part(self) -> range | None:
+    def partial_layers(self) -> range | None:
         """The layers whose weights this shard needs, or None if it needs the whole model."""
         return None if len(self.layers) == self.n_layers else self.layers
 
+    # Aliases for the names released in 0.1.0.
+    part = partial_layers  # type: ignore[pydantic-field]
 
-class Instance(Value):
+
+class Instance(FrozenModel):
     """A placed model: its card, its sharding strategy and its shards in rank order.
 
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
     delete once this one is ready.
     """
 
-    instance_id: AnId
+    instance_id: Identifier
     model_card: ModelCard
     strategy: StrategyName = "pipeline"
     engine: str = "mlx"
     context_tokens: int = Field(ge=1)
     shards: tuple[Shard, ...] = Field(min_length=1)
     keep_alive_seconds: int | None = Field(default=None, ge=1)
-    replaces: AnId | None = None
+    replaces: Identifier | None = None
 
-    def shard_on(self, node_id: str) -> Shard | None:
+    def shard_on_node(self, node_id: str) -> Shard | None:
         """Return this instance's shard on a node, if any. A node holds at most one."""
         return next((shard for shard in self.shards if shard.node_id == node_id), None)
 
-    def shard_of(self, runner_id: str) -> Shard | None:
+    def shard_for_runner(self, runner_id: str) -> Shard | None:
         """Return the shard assigned to a runner, if any."""
         return next((shard for shard in self.shards if shard.runner_id == runner_id), None)
 
@@ -86,3 +89,11 @@ class Instance(Value):
     def node_ids(self) -> tuple[NodeId, ...]:
         """The node IDs in rank order."""
         return tuple(NodeId(shard.node_id) for shard in self.shards)
+
+    # Aliases for the names released in 0.1.0.
+    shard_on = shard_on_node  # type: ignore[pydantic-field]
+    shard_of = shard_for_runner  # type: ignore[pydantic-field]
+
+
+# Aliases for the names released in 0.1.0.
+known_strategy = validate_strategy

@@ -13,27 +13,27 @@ from typing import TypeVar, cast, dataclass_transform
 from pydantic import ConfigDict, Field, TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress
-from exo_cli.engine.core.ids import AModelName, AnId, instance_id_in, runner_id_for
-from exo_cli.engine.core.runners import RunnerStatus, Value
+from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
+from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
 SCHEMA = 1
-OUTCOMES_KEPT = 1000
-ENDINGS_KEPT = 100
+MAX_OUTCOMES = 1000
+MAX_TOMBSTONES = 100
 
 
 _T = TypeVar("_T")
 
 
 @dataclass_transform(frozen_default=True)
-def _quick(cls: type[_T]) -> type[_T]:
+def _statically_frozen_dataclass(cls: type[_T]) -> type[_T]:
     """Create a dataclass that is frozen only for type checkers; `frozen=True` would triple construction time."""
     return dataclass(slots=True)(cls)
 
 
-@_quick
+@_statically_frozen_dataclass
 class Runner:
     """A runner's status, the attempt that reported it, and the log index and time at which the status began.
 
@@ -50,7 +50,7 @@ class Runner:
     ring_endpoint: str | None = None
 
 
-class Node(Value):
+class Node(FrozenModel):
     """A cluster member: its resources and the process incarnation that it joined with."""
 
     facts: NodeFacts
@@ -58,14 +58,14 @@ class Node(Value):
     since_index: int = -1
 
 
-class Cordon(Value):
+class Cordon(FrozenModel):
     """A node's cordon: its start time (the master's clock) and the delay before remaining instances are evicted."""
 
     since: datetime | None = None
     ends_after_seconds: float | None = None
 
 
-class Failures(Value):
+class Failures(FrozenModel):
     """The consecutive runner failures of an instance, cleared after it has served for a minute.
 
     `runner_id` and `phase` describe the latest failure. `serving_since` is when the instance resumed serving.
@@ -75,13 +75,13 @@ class Failures(Value):
     last_index: int
     last_at: datetime | None = None
     last_error: str | None = None
-    runner_id: AnId
+    runner_id: Identifier
     phase: str | None = None
     serving_since: datetime | None = None
     terminal: bool = False
 
 
-class Outcome(Value):
+class Outcome(FrozenModel):
     """A command's result, retained to deduplicate retries. `index` is its last record, or -1 if it produced none."""
 
     index: int
@@ -89,11 +89,11 @@ class Outcome(Value):
     changed: str = "unchanged"
 
 
-class Ending(Value):
+class Ending(FrozenModel):
     """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order."""
 
     reason: DeleteReason
-    model_id: AModelName
+    model_id: ModelName
     keep_alive_seconds: int | None = None
     node_ids: tuple[str, ...] = ()
 
@@ -133,45 +133,45 @@ class State:
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
         clone.successor, clone.is_strict = self.successor, self.is_strict
-        for name in _MAPS:
+        for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
         return clone
 
-    def is_all(self, node_id: str) -> bool:
+    def is_sole_member(self, node_id: str) -> bool:
         """Return whether the cluster has no member or voter other than `node_id`. Lost nodes may still be voters."""
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
         """Return the instance that a runner belongs to, or None if there is none."""
-        instance_id = instance_id_in(runner_id)
+        instance_id = instance_id_from_runner_id(runner_id)
         instance = self.instances.get(instance_id)
-        if instance is not None and instance.shard_of(runner_id):
+        if instance is not None and instance.shard_for_runner(runner_id):
             return instance
         if instance is None and instance_id in self.past_instances:
             return None
-        return next((candidate for candidate in self.instances.values() if candidate.shard_of(runner_id)), None)
+        return next((candidate for candidate in self.instances.values() if candidate.shard_for_runner(runner_id)), None)
 
     def shard_of_runner(self, runner_id: str) -> Shard | None:
         """Return a runner's shard, or None if its instance was deleted."""
         instance = self.instance_of_runner(runner_id)
-        return instance.shard_of(runner_id) if instance is not None else None
+        return instance.shard_for_runner(runner_id) if instance is not None else None
 
     def node_of_runner(self, runner_id: str) -> str | None:
         """Return the ID of a runner's node. For a deleted instance, return None once its tombstone is evicted."""
         if (shard := self.shard_of_runner(runner_id)) is not None:
             return shard.node_id
-        instance_id = instance_id_in(runner_id)
+        instance_id = instance_id_from_runner_id(runner_id)
         tombstone = self.endings.get(instance_id)
         nodes = enumerate(tombstone.node_ids if tombstone else ())
-        return next((node_id for rank, node_id in nodes if runner_id == runner_id_for(instance_id, rank)), None)
+        return next((node_id for rank, node_id in nodes if runner_id == make_runner_id(instance_id, rank)), None)
 
-    def ended_unasked(self, instance_id: str) -> bool:
+    def was_deleted_automatically(self, instance_id: str) -> bool:
         """Return whether an instance was deleted without a user request, so that it may be placed again on demand."""
         tombstone = self.endings.get(instance_id)
         return tombstone is not None and tombstone.reason is not DeleteReason.REQUESTED
 
-    def last_ending(self, model_id: str) -> Ending | None:
+    def latest_tombstone(self, model_id: str) -> Ending | None:
         """Return the tombstone of a model's most recently deleted instance, if any."""
         return next(
             (tombstone for tombstone in reversed(self.endings.values()) if tombstone.model_id == model_id), None
@@ -183,12 +183,17 @@ class State:
 
     def hash(self) -> str:
         """Return the SHA-256 of the state's canonical JSON (sorted keys, no whitespace, no timestamps)."""
-        text = json.dumps(without_times(self.dump()), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+        text = json.dumps(strip_unhashed_fields(self.dump()), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         return hashlib.sha256(text.encode()).hexdigest()
+
+    # Aliases for the names released in 0.1.0.
+    is_all = is_sole_member
+    ended_unasked = was_deleted_automatically
+    last_ending = latest_tombstone
 
 
 ADAPTER: TypeAdapter[State] = TypeAdapter(State)
-_MAPS = tuple(entry.name for entry in fields(State) if entry.default_factory is not MISSING)
+_DICT_FIELDS = tuple(entry.name for entry in fields(State) if entry.default_factory is not MISSING)
 _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "endings"})
 # Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
@@ -199,15 +204,21 @@ def load(dumped: object) -> State:
     return ADAPTER.validate_python(dumped)
 
 
-def without_times(value: object) -> object:
+def strip_unhashed_fields(value: object) -> object:
     """Return a dumped state without the fields that the hash ignores: timestamps and those older versions lack."""
     if isinstance(value, dict):
         mapping = cast("dict[str, object]", value)
         return {
-            key: without_times(child)
+            key: strip_unhashed_fields(child)
             for key, child in mapping.items()
             if key not in _NOT_HASHED and (child or key not in _HASHED_IF_SET)
         }
     if isinstance(value, list):
-        return [without_times(child) for child in cast("list[object]", value)]
+        return [strip_unhashed_fields(child) for child in cast("list[object]", value)]
     return value
+
+
+# Aliases for the names released in 0.1.0.
+OUTCOMES_KEPT = MAX_OUTCOMES
+ENDINGS_KEPT = MAX_TOMBSTONES
+without_times = strip_unhashed_fields

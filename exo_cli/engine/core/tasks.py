@@ -10,10 +10,10 @@ from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import Field
 
-from exo_cli.engine.core.ids import AnId
+from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize
-from exo_cli.engine.core.runners import Value
-from exo_cli.engine.core.tools import Offer, ToolCall
+from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.tools import ToolCall, ToolParams
 
 
 class TaskStatus(StrEnum):
@@ -30,10 +30,10 @@ class TaskStatus(StrEnum):
     __hash__ = str.__hash__
 
 
-OPEN = frozenset({TaskStatus.PENDING, TaskStatus.RUNNING})
+ACTIVE_TASK_STATUSES = frozenset({TaskStatus.PENDING, TaskStatus.RUNNING})
 
 
-class Sampling(Value):
+class Sampling(FrozenModel):
     """Sampling parameters. Unset values fall back to the model's recommended settings, then to built-in defaults.
 
     Without `seed`, a random one is drawn and returned with the response. `repetition_penalty` applies to the last
@@ -51,12 +51,15 @@ class Sampling(Value):
     max_tokens: int | None = Field(default=None, ge=1)
     seed: int | None = Field(default=None, ge=0, lt=2**32)
 
-    def or_else(self, other: "Sampling") -> "Sampling":
+    def with_defaults(self, other: "Sampling") -> "Sampling":
         """Return these parameters with unset values filled in from `other`."""
         return other.model_copy(update=self.model_dump(exclude_none=True))
 
+    # Aliases for the names released in 0.1.0.
+    or_else = with_defaults  # type: ignore[pydantic-field]
 
-PLAIN = Sampling(
+
+DEFAULT_SAMPLING = Sampling(
     temperature=0.7,
     top_p=1.0,
     top_k=0,
@@ -68,9 +71,9 @@ PLAIN = Sampling(
 )
 
 
-class _Generation(Value):
-    task_id: AnId
-    instance_id: AnId
+class _GenerationBase(FrozenModel):
+    task_id: Identifier
+    instance_id: Identifier
     task_status: TaskStatus = TaskStatus.PENDING
     digest: str | None = None
     prompt_tokens: int | None = None
@@ -82,88 +85,88 @@ class _Generation(Value):
     error_message: str | None = None
 
 
-class TextGeneration(_Generation):
+class TextGeneration(_GenerationBase):
     """A chat or completion task. `digest` is a hash of the prompt, which is sent point to point and never logged."""
 
     type: Literal["TextGeneration"] = "TextGeneration"
 
 
-class ImageGeneration(_Generation):
+class ImageGeneration(_GenerationBase):
     """A task that generates images from a prompt."""
 
     type: Literal["ImageGeneration"] = "ImageGeneration"
 
 
-class ImageEdits(_Generation):
+class ImageEdits(_GenerationBase):
     """A task that edits an image according to a prompt."""
 
     type: Literal["ImageEdits"] = "ImageEdits"
 
 
-class _Step(Value):
-    instance_id: AnId
-    task_id: AnId | None = None
+class _LifecycleTask(FrozenModel):
+    instance_id: Identifier
+    task_id: Identifier | None = None
     task_status: TaskStatus = TaskStatus.PENDING
 
 
-class CreateRunner(_Step):
+class CreateRunner(_LifecycleTask):
     """Start the child process of a runner."""
 
     type: Literal["CreateRunner"] = "CreateRunner"
-    runner_id: AnId | None = None
+    runner_id: Identifier | None = None
 
 
-class DownloadModel(_Step):
+class DownloadModel(_LifecycleTask):
     """Download a model's files to this node."""
 
     type: Literal["DownloadModel"] = "DownloadModel"
     model_id: str = ""
 
 
-class ConnectToGroup(_Step):
+class ConnectToGroup(_LifecycleTask):
     """Connect a runner to the other ranks of its instance."""
 
     type: Literal["ConnectToGroup"] = "ConnectToGroup"
-    runner_id: AnId | None = None
+    runner_id: Identifier | None = None
 
 
-class LoadModel(_Step):
+class LoadModel(_LifecycleTask):
     """Load the weights of a runner's shard."""
 
     type: Literal["LoadModel"] = "LoadModel"
-    runner_id: AnId | None = None
+    runner_id: Identifier | None = None
 
 
-class StartWarmup(_Step):
+class StartWarmup(_LifecycleTask):
     """Run a warmup request."""
 
     type: Literal["StartWarmup"] = "StartWarmup"
-    runner_id: AnId | None = None
+    runner_id: Identifier | None = None
 
 
-class CancelTask(_Step):
+class CancelTask(_LifecycleTask):
     """Cancel a task on a runner."""
 
     type: Literal["CancelTask"] = "CancelTask"
-    cancelled_task_id: AnId
-    runner_id: AnId
+    cancelled_task_id: Identifier
+    runner_id: Identifier
 
 
-class Shutdown(_Step):
+class Shutdown(_LifecycleTask):
     """Shut down a runner."""
 
     type: Literal["Shutdown"] = "Shutdown"
-    runner_id: AnId
+    runner_id: Identifier
 
 
 GenerationTask = TextGeneration | ImageGeneration | ImageEdits
 GenerationKind = Literal["TextGeneration", "ImageGeneration", "ImageEdits"]
-KINDS: Mapping[GenerationKind, type[GenerationTask]] = {
+GENERATION_TYPES_BY_KIND: Mapping[GenerationKind, type[GenerationTask]] = {
     "TextGeneration": TextGeneration,
     "ImageGeneration": ImageGeneration,
     "ImageEdits": ImageEdits,
 }
-GENERATIONS = frozenset(KINDS.values())
+GENERATION_TYPES = frozenset(GENERATION_TYPES_BY_KIND.values())
 Task = Annotated[
     TextGeneration
     | ImageGeneration
@@ -179,14 +182,14 @@ Task = Annotated[
 ]
 
 
-def runner_of(task: Task) -> str | None:
+def get_task_runner_id(task: Task) -> str | None:
     """Return the runner that a lifecycle task targets, or None for generation and download tasks."""
-    if type(task) in GENERATIONS or isinstance(task, DownloadModel):
+    if type(task) in GENERATION_TYPES or isinstance(task, DownloadModel):
         return None
     return cast("CreateRunner", task).runner_id
 
 
-class ChatMessage(Value):
+class ChatMessage(FrozenModel):
     """One message of a conversation.
 
     An assistant message may include tool `calls` and `reasoning`. A tool message names the call it answers in
@@ -200,13 +203,13 @@ class ChatMessage(Value):
     call_id: str | None = None
 
 
-SCHEMA_CHARACTERS = 1 << 16
+MAX_SCHEMA_CHARS = 1 << 16
 """A JSON schema of this size compiles to a grammar in at most two seconds."""
 Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100)]]
 """A token ID and the bias added to its logit."""
 
 
-class ChatParams(Offer):
+class ChatParams(ToolParams):
     """The parameters of a chat request. They are sent point to point, are never logged and never leave rank 0.
 
     Attributes:
@@ -222,7 +225,7 @@ class ChatParams(Offer):
     stop: tuple[Annotated[str, Field(min_length=1, max_length=256)], ...] = Field(default=(), max_length=16)
     think: bool | None = None
     logit_bias: tuple[Bias, ...] = Field(default=(), max_length=1024)
-    json_schema: str | None = Field(default=None, max_length=SCHEMA_CHARACTERS)
+    json_schema: str | None = Field(default=None, max_length=MAX_SCHEMA_CHARS)
     top_logprobs: int | None = Field(default=None, ge=0, le=20)
     raw: Literal[True] | None = None
 
@@ -232,7 +235,7 @@ class ChatParams(Offer):
         return "TextGeneration"
 
 
-class ImageParams(Value):
+class ImageParams(FrozenModel):
     """The parameters of an image request: generate `n` images, or edit `image` (base64) if it is set.
 
     Like `ChatParams`, they are sent point to point and never logged.
@@ -252,3 +255,12 @@ class ImageParams(Value):
 
 
 GenerationParams = ChatParams | ImageParams
+
+
+# Aliases for the names released in 0.1.0.
+OPEN = ACTIVE_TASK_STATUSES
+PLAIN = DEFAULT_SAMPLING
+KINDS = GENERATION_TYPES_BY_KIND
+GENERATIONS = GENERATION_TYPES
+runner_of = get_task_runner_id
+SCHEMA_CHARACTERS = MAX_SCHEMA_CHARS

@@ -5,11 +5,11 @@ All attributes of a node are nested in one `NodeFacts`, so that they are removed
 
 from pydantic import Field
 
-from exo_cli.engine.core.ids import AnId
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.runners import FrozenModel
 
 
-class NodeFacts(Value):
+class NodeFacts(FrozenModel):
     """A node's resources and capabilities, reported when it joins and after significant changes.
 
     Attributes:
@@ -41,20 +41,24 @@ class NodeFacts(Value):
     widens: bool | None = None
 
 
-class Edge(Value):
+class Edge(FrozenModel):
     """`source` can reach `sink` at `address` (`host:port`)."""
 
-    source: AnId
-    sink: AnId
+    source: Identifier
+    sink: Identifier
     address: str = Field(max_length=256)
 
 
-_MEMORY = ("memory_available_bytes", "model_memory_bytes")
+_MEMORY_FIELDS = ("memory_available_bytes", "model_memory_bytes")
 
 
-def changed_enough(old: NodeFacts, new: NodeFacts) -> bool:
+def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
     """Return whether available memory changed by more than 1/16 of the total, or any other field changed."""
-    if old.model_copy(update={name: getattr(new, name) for name in _MEMORY}) != new:
+    if old.model_copy(update={name: getattr(new, name) for name in _MEMORY_FIELDS}) != new:
         return True
-    deltas: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY]
+    deltas: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY_FIELDS]
     return max(deltas) * 16 > max(1, new.memory_bytes)
+
+
+# Aliases for the names released in 0.1.0.
+changed_enough = is_significant_change

@@ -13,11 +13,11 @@ import trio
 
 from exo_cli.engine.core.chunks import (
     CallChunk,
-    Chosen,
     Finish,
     FinishReason,
     Frame,
     ImageChunk,
+    SampledTokenLogprob,
     TextKind,
     TokenChunk,
     Usage,
@@ -26,18 +26,18 @@ from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.tools import ToolCall
 
 # The worst case for JSON-escaped text. Base64 needs no escaping.
-CHARACTER_BYTES = 6
+MAX_JSON_BYTES_PER_CHAR = 6
 # The size of a logprob entry's keys and numbers, excluding its text.
-CHANCE_BYTES = 80
+LOGPROB_OVERHEAD_BYTES = 80
 # The limit on characters plus logprobs in a coalesced frame, since each merge copies them.
-MERGED_AT_MOST = 4096
+MAX_COALESCED_LENGTH = 4096
 
 
-def merged(frames: Iterable[Frame]) -> Iterator[Frame]:
+def coalesce_frames(frames: Iterable[Frame]) -> Iterator[Frame]:
     """Yield the frames with adjacent text chunks merged, up to `MAX_COALESCED_LENGTH`."""
     pending: Frame | None = None
     for frame in frames:
-        combined = longer(pending, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
+        combined = merge_chunks(pending, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
         if pending is not None and combined is None:
             yield pending
         pending = combined or frame
@@ -45,42 +45,44 @@ def merged(frames: Iterable[Frame]) -> Iterator[Frame]:
         yield pending
 
 
-def longer(before: Frame | None, chunk: TokenChunk, sequence: int) -> TokenChunk | None:
+def merge_chunks(previous: Frame | None, chunk: TokenChunk, sequence: int) -> TokenChunk | None:
     """Concatenate two text chunks. Return None if their kinds differ or `previous` is full."""
-    if not isinstance(before, TokenChunk) or before.kind != chunk.kind:
+    if not isinstance(previous, TokenChunk) or previous.kind != chunk.kind:
         return None
-    if len(before.text) + len(before.logprobs) >= MERGED_AT_MOST:
+    if len(previous.text) + len(previous.logprobs) >= MAX_COALESCED_LENGTH:
         return None
-    combined = {"text": before.text + chunk.text, "logprobs": before.logprobs + chunk.logprobs}
-    return before.model_copy(update={**combined, "sequence": sequence})
+    combined = {"text": previous.text + chunk.text, "logprobs": previous.logprobs + chunk.logprobs}
+    return previous.model_copy(update={**combined, "sequence": sequence})
 
 
-def size_bytes(frame: Frame) -> int:
+def estimate_frame_bytes(frame: Frame) -> int:
     """Estimate the serialized size of a frame's payload, erring high."""
     if isinstance(frame, ImageChunk):
         return len(frame.image.data)
     if isinstance(frame, CallChunk):
-        return CHARACTER_BYTES * len(frame.call.arguments)
-    return text_bytes(frame.text, frame.logprobs) if isinstance(frame, TokenChunk) else 0
+        return MAX_JSON_BYTES_PER_CHAR * len(frame.call.arguments)
+    return estimate_text_bytes(frame.text, frame.logprobs) if isinstance(frame, TokenChunk) else 0
 
 
-def text_bytes(text: str, logprobs: tuple[Chosen, ...]) -> int:
+def estimate_text_bytes(text: str, logprobs: tuple[SampledTokenLogprob, ...]) -> int:
     """Estimate the serialized size of text and its logprobs, erring high."""
     entries = (entry for sampled in logprobs for entry in (sampled, *sampled.top))
-    return CHARACTER_BYTES * len(text) + sum(CHANCE_BYTES + CHARACTER_BYTES * len(entry.text) for entry in entries)
+    return MAX_JSON_BYTES_PER_CHAR * len(text) + sum(
+        LOGPROB_OVERHEAD_BYTES + MAX_JSON_BYTES_PER_CHAR * len(entry.text) for entry in entries
+    )
 
 
 # A stream's whole buffer, plus one more image, must fit in one message to a remote reader.
-LIMIT_BYTES = 48 << 20
+MAX_BUFFERED_BYTES = 48 << 20
 # The size budget of a response that carries several streams.
-SHARED_BYTES = 1 << 20
-MERGE_BEYOND = 64
+MAX_BATCH_BYTES = 1 << 20
+COALESCE_THRESHOLD_FRAMES = 64
 # A stream is abandoned if its remote reader has not polled for this long.
-LEFT_SECONDS = 15.0
+READER_TIMEOUT_SECONDS = 15.0
 # A healthy runner ends a canceled task and reports its usage within this time.
-CALLED_OFF_SECONDS = 2.0
+CANCEL_GRACE_SECONDS = 2.0
 # How long a finished stream is kept for its reader.
-KEPT_SECONDS = 60.0
+RETENTION_SECONDS = 60.0
 
 
 @dataclass(slots=True)
@@ -94,18 +96,18 @@ class Stream:
     task_id: str
     instance_id: str
     finished_at: float | None = None
-    asked_at: float | None = None
-    began_at: float = 0.0
-    wrote_at: float | None = None
-    called_off_at: float | None = None
+    polled_at: float | None = None
+    started_at: float = 0.0
+    first_token_at: float | None = None
+    canceled_at: float | None = None
     tokens: int = 0
     failure: Exception | None = None
-    held_bytes: int = 0
-    on_news: Callable[[], None] | None = None
+    buffered_bytes: int = 0
+    on_update: Callable[[], None] | None = None
     _frames: deque[Frame] = field(default_factory=deque[Frame])
-    _sequence: int = 0
-    _given: int = -1
-    _news: trio.Event = field(default_factory=trio.Event)
+    _next_sequence: int = 0
+    _delivered_sequence: int = -1
+    _updated: trio.Event = field(default_factory=trio.Event)
 
     @property
     def is_open(self) -> bool:
@@ -113,46 +115,50 @@ class Stream:
         return self.finished_at is None
 
     @property
-    def last(self) -> int:
+    def last_sequence(self) -> int:
         """The sequence number of the newest frame, or -1 before the first."""
-        return self._sequence - 1
+        return self._next_sequence - 1
 
     @property
-    def is_overfull(self) -> bool:
+    def is_over_limit(self) -> bool:
         """Whether the reader is so far behind that the task should be canceled."""
-        return self.held_bytes > LIMIT_BYTES
+        return self.buffered_bytes > MAX_BUFFERED_BYTES
 
-    def count(self, tokens: int, now: float) -> None:
+    def count_tokens(self, tokens: int, now: float) -> None:
         """Add to the generated token count and record the time of the first token."""
         if tokens:
             self.tokens += tokens
-            self.wrote_at = self.wrote_at or now
+            self.first_token_at = self.first_token_at or now
 
-    def put_text(self, text: str, kind: TextKind = "text", logprobs: tuple[Chosen, ...] = ()) -> None:
+    def put_text(self, text: str, kind: TextKind = "text", logprobs: tuple[SampledTokenLogprob, ...] = ()) -> None:
         """Append generated text, merging it into the last undelivered frame if the reader is behind."""
         if not self.is_open or not (text or logprobs):
             return
-        chunk = TokenChunk(task_id=self.task_id, sequence=self._sequence, text=text, kind=kind, logprobs=logprobs)
-        last = self._frames[-1] if len(self._frames) > MERGE_BEYOND else None
-        combined = longer(last, chunk, last.sequence) if last is not None and last.sequence > self._given else None
+        chunk = TokenChunk(task_id=self.task_id, sequence=self._next_sequence, text=text, kind=kind, logprobs=logprobs)
+        last = self._frames[-1] if len(self._frames) > COALESCE_THRESHOLD_FRAMES else None
+        combined = (
+            merge_chunks(last, chunk, last.sequence)
+            if last is not None and last.sequence > self._delivered_sequence
+            else None
+        )
         if combined is None:
             self._put(chunk)
         else:
             self._frames[-1] = combined
-            self.held_bytes += text_bytes(text, logprobs)
-        self._wake()
+            self.buffered_bytes += estimate_text_bytes(text, logprobs)
+        self._notify_readers()
 
-    def put_call(self, call: ToolCall) -> None:
+    def put_tool_call(self, call: ToolCall) -> None:
         """Append a tool call frame."""
         if self.is_open:
-            self._put(CallChunk(task_id=self.task_id, sequence=self._sequence, call=call))
-            self._wake()
+            self._put(CallChunk(task_id=self.task_id, sequence=self._next_sequence, call=call))
+            self._notify_readers()
 
     def put_image(self, image: Image) -> None:
         """Append an image frame."""
         if self.is_open:
-            self._put(ImageChunk(task_id=self.task_id, sequence=self._sequence, image=image))
-            self._wake()
+            self._put(ImageChunk(task_id=self.task_id, sequence=self._next_sequence, image=image))
+            self._notify_readers()
 
     def finish(
         self,
@@ -172,7 +178,7 @@ class Stream:
         self._put(
             Finish(
                 task_id=self.task_id,
-                sequence=self._sequence,
+                sequence=self._next_sequence,
                 reason=reason,
                 error=error,
                 code=code,
@@ -181,89 +187,89 @@ class Stream:
                 stopped_by=stopped_by,
             )
         )
-        self._wake()
+        self._notify_readers()
         return True
 
-    def put_fetched(self, frames: tuple[Frame, ...]) -> None:
+    def put_frames(self, frames: tuple[Frame, ...]) -> None:
         """Append frames fetched from another node."""
         for frame in frames:
             self._put(frame)
-        self._wake()
+        self._notify_readers()
 
     def fail(self, failure: Exception) -> None:
         """Set the error that `read` raises once the buffer is drained."""
         self.failure = failure
-        self._wake()
+        self._notify_readers()
 
     def _put(self, frame: Frame) -> None:
         self._frames.append(frame)
-        self.held_bytes += size_bytes(frame)
-        self._sequence += 1
+        self.buffered_bytes += estimate_frame_bytes(frame)
+        self._next_sequence += 1
 
-    def _wake(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
-        if self.on_news is not None:
-            self.on_news()
+    def _notify_readers(self) -> None:
+        self._updated.set()
+        self._updated = trio.Event()
+        if self.on_update is not None:
+            self.on_update()
 
-    def ready(self, after: int) -> tuple[Frame, ...]:
+    def read_nowait(self, after: int) -> tuple[Frame, ...]:
         """Free the frames up to sequence number `after` and return the rest."""
         while self._frames and self._frames[0].sequence <= after:
-            self.held_bytes -= size_bytes(self._frames.popleft())
+            self.buffered_bytes -= estimate_frame_bytes(self._frames.popleft())
         if self._frames:
-            self._given = self._frames[-1].sequence
+            self._delivered_sequence = self._frames[-1].sequence
         return tuple(self._frames)
 
-    async def take(self, after: int) -> tuple[Frame, ...]:
+    async def read(self, after: int) -> tuple[Frame, ...]:
         """Wait for frames beyond sequence number `after`. Raise `failure` if it is set and none remain."""
-        while not (frames := self.ready(after)):
+        while not (frames := self.read_nowait(after)):
             if self.failure is not None:
                 raise self.failure
-            await self._news.wait()
+            await self._updated.wait()
         return frames
 
 
-def frames_of(streams: Mapping[str, Stream], after: Mapping[str, int]) -> dict[str, tuple[Frame, ...]]:
+def collect_frames(streams: Mapping[str, Stream], after: Mapping[str, int]) -> dict[str, tuple[Frame, ...]]:
     """Batch the unread frames of several streams within `MAX_BATCH_BYTES`. The first stream may exceed it."""
-    batch, remaining_bytes = dict[str, tuple[Frame, ...]](), SHARED_BYTES
+    batch, remaining_bytes = dict[str, tuple[Frame, ...]](), MAX_BATCH_BYTES
     for task_id, stream in streams.items():
-        frames = stream.ready(after[task_id])
-        if frames and (not batch or stream.held_bytes <= remaining_bytes):
+        frames = stream.read_nowait(after[task_id])
+        if frames and (not batch or stream.buffered_bytes <= remaining_bytes):
             batch[task_id] = frames
-            remaining_bytes -= stream.held_bytes
+            remaining_bytes -= stream.buffered_bytes
     return batch
 
 
-class Streams:
+class StreamRegistry:
     """A node's streams, keyed by task ID."""
 
     def __init__(self) -> None:
         """Start with no streams."""
         self._streams: dict[str, Stream] = {}
-        self._news = trio.Event()
+        self._updated = trio.Event()
 
     def open(self, task_id: str, instance_id: str) -> Stream:
         """Create the stream for a new task ID."""
         assert task_id not in self._streams, f"task {task_id} has a stream already"
-        stream = Stream(task_id, instance_id, on_news=self._wake)
+        stream = Stream(task_id, instance_id, on_update=self._notify_readers)
         self._streams[task_id] = stream
         return stream
 
-    def _wake(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+    def _notify_readers(self) -> None:
+        self._updated.set()
+        self._updated = trio.Event()
 
-    def ask(self, streams: Mapping[str, Stream], now: float) -> None:
+    def record_poll(self, streams: Mapping[str, Stream], now: float) -> None:
         """Mark streams as polled by a remote reader, superseding any earlier long poll."""
         for stream in streams.values():
-            stream.asked_at = now
-        self._wake()
+            stream.polled_at = now
+        self._notify_readers()
 
-    async def wait_news(self, streams: Mapping[str, Stream], after: Mapping[str, int], asked_at: float) -> bool:
+    async def wait_for_frames(self, streams: Mapping[str, Stream], after: Mapping[str, int], polled_at: float) -> bool:
         """Wait until any stream has frames beyond `after`. Return False if a newer poll supersedes this one."""
-        while not any(stream.ready(after[task_id]) for task_id, stream in streams.items()):
-            await self._news.wait()
-            if any(stream.asked_at != asked_at for stream in streams.values()):
+        while not any(stream.read_nowait(after[task_id]) for task_id, stream in streams.items()):
+            await self._updated.wait()
+            if any(stream.polled_at != polled_at for stream in streams.values()):
                 return False
         return True
 
@@ -284,22 +290,22 @@ class Streams:
         """Return the task IDs of unfinished streams."""
         return [task_id for task_id, stream in self._streams.items() if stream.is_open]
 
-    def left_ids(self, now: float) -> list[str]:
+    def abandoned_ids(self, now: float) -> list[str]:
         """Return the task IDs of open streams whose remote reader has stopped polling."""
         return [
             task_id
             for task_id, stream in self._streams.items()
-            if stream.is_open and stream.asked_at is not None and now - stream.asked_at > LEFT_SECONDS
+            if stream.is_open and stream.polled_at is not None and now - stream.polled_at > READER_TIMEOUT_SECONDS
         ]
 
-    def finish_called_off(self, now: float) -> None:
+    def finish_canceled(self, now: float) -> None:
         """Finish canceled streams after the grace period, so that readers do not wait for a long runner step."""
         for stream in self._streams.values():
-            if stream.called_off_at is not None and now - stream.called_off_at > CALLED_OFF_SECONDS:
+            if stream.canceled_at is not None and now - stream.canceled_at > CANCEL_GRACE_SECONDS:
                 stream.finish(now, "cancelled", usage=Usage(tokens=stream.tokens))
 
-    def forget_old(self, now: float) -> None:
+    def remove_expired(self, now: float) -> None:
         """Remove streams that finished more than `RETENTION_SECONDS` ago."""
         for task_id, stream in list(self._streams.items()):
-            if stream.finished_at is not None and now - stream.finished_at > KEPT_SECONDS:
+            if stream.finished_at is not None and now - stream.finished_at > RETENTION_SECONDS:
                 del self._streams[task_id]

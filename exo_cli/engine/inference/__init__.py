@@ -10,12 +10,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
-from exo_cli.engine.core.chunks import Chosen, FinishReason, TextKind, Usage
+from exo_cli.engine.core.chunks import FinishReason, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.plugins import plugged_engines
+from exo_cli.engine.plugins import discover_engine_plugins
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]
@@ -53,11 +53,11 @@ def check_tokens(where: str, tokens: Iterable[int], size: int) -> None:
         raise EngineError(f"{where}: token ID {highest} is out of range (vocabulary size {size})", "bad_request")
 
 
-class CalledOffError(Exception):
+class OperationCancelledError(Exception):
     """Loading or warm-up was cancelled."""
 
 
-class Own(NamedTuple):
+class RunnerOptions(NamedTuple):
     """Runner options from the node's command line, which runner commands cannot override.
 
     Attributes:
@@ -76,7 +76,7 @@ class Own(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class EngineConfig:
     """Engine configuration. `threads` is the matmul thread count; `RunnerOptions` documents the last five fields."""
 
     instance: Instance
@@ -91,7 +91,7 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadResult:
     """The size of the loaded weights and a human-readable note on their precision."""
 
     model_bytes: int
@@ -99,7 +99,7 @@ class Loaded:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class TextDelta:
     """One step's incremental text (possibly empty) and generated token count (0 for a prefill chunk).
 
     `logprobs`, if requested, covers the tokens whose text ends in this delta.
@@ -108,11 +108,11 @@ class Piece:
     text: str
     tokens: int
     kind: TextKind = "text"
-    logprobs: tuple[Chosen, ...] = ()
+    logprobs: tuple[SampledTokenLogprob, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class GenerationResult:
     """The final output of a task.
 
     `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched.
@@ -126,7 +126,7 @@ class Result:
     stopped_by: str | None = None
 
 
-Made = Piece | ToolCall | Image | Result | Exception
+EngineOutput = TextDelta | ToolCall | Image | GenerationResult | Exception
 """One output of a step. A result or an exception is the task's last output."""
 
 
@@ -148,7 +148,7 @@ class Engine(Protocol):
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Join the distributed group. `ring` lists the addresses in rank order."""
 
-    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
+    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's weights. Raises OperationCancelledError if cancelled."""
 
     def warmup(self, cancelled: Cancelled) -> None:
@@ -157,7 +157,7 @@ class Engine(Protocol):
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a task (rank 0 only). Raising rejects the task, which then produces no output."""
 
-    def step(self) -> Iterable[tuple[str, Made]]:
+    def step(self) -> Iterable[tuple[str, EngineOutput]]:
         """Advance running tasks and yield (task ID, output) pairs (rank 0 only). Raising fails every task."""
 
     def skip(self) -> None:
@@ -170,24 +170,26 @@ class Engine(Protocol):
         """Release all resources."""
 
 
-Factory = Callable[[Setting, str], Engine]
+Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
     "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "LlamaCppEngine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
-_LIBRARIES = {"llamacpp": "xllamacpp"}
+_OPTIONAL_DEPENDENCIES = {"llamacpp": "xllamacpp"}
 """The module each engine needs from an optional extra."""
 
 
-def engines_here() -> list[str]:
+def available_engines() -> list[str]:
     """List the engines installed on this machine, built-in ones before plugins."""
-    builtin = [name for name in ENGINES if name not in _LIBRARIES or find_spec(_LIBRARIES[name])]
-    return [*builtin, *(name for name in plugged_engines() if name not in ENGINES)]
+    builtin = [
+        name for name in ENGINES if name not in _OPTIONAL_DEPENDENCIES or find_spec(_OPTIONAL_DEPENDENCIES[name])
+    ]
+    return [*builtin, *(name for name in discover_engine_plugins() if name not in ENGINES)]
 
 
-def engine_for(setting: Setting) -> Engine:
+def create_engine(setting: EngineConfig) -> Engine:
     """Create the instance's engine, given as `name` or `name:argument`. Built-in engines override plugins.
 
     Raises:
@@ -198,8 +200,20 @@ def engine_for(setting: Setting) -> Engine:
     if name in ENGINES:
         module, attribute = ENGINES[name]
         factory = getattr(import_module(module), attribute)
-    elif (plugin := plugged_engines().get(name)) is not None:
+    elif (plugin := discover_engine_plugins().get(name)) is not None:
         factory = plugin.load()
     else:
-        raise EngineError(f"unknown engine {name!a} (available: {', '.join(engines_here())})", "no_engine")
+        raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
     return factory(setting, argument)
+
+
+# Aliases for the names released in 0.1.0.
+CalledOffError = OperationCancelledError
+Own = RunnerOptions
+Setting = EngineConfig
+Loaded = LoadResult
+Piece = TextDelta
+Result = GenerationResult
+Made = EngineOutput
+engines_here = available_engines
+engine_for = create_engine

@@ -1,20 +1,20 @@
 """Probe the backends, engines and memory available on this machine."""
 
 from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
-from exo_cli.engine.inference import EngineError, engines_here
-from exo_cli.engine.inference.mlx.device import backends, bytes_per_second, working_set_bytes
+from exo_cli.engine.inference import EngineError, available_engines
+from exo_cli.engine.inference.mlx.device import detect_backends, measure_memory_bandwidth, working_set_bytes
 from exo_cli.engine.system.resources import memory_bytes
 
 
-def facts() -> dict[str, object]:
+def probe_capabilities() -> dict[str, object]:
     """Return the backends, engines and memory figures that `--probe` prints.
 
     Raises:
         EngineError: No backend works. The message says what to install.
     """
-    engines = engines_here()
+    engines = available_engines()
     try:
-        backend_names = backends()
+        backend_names = detect_backends()
     except EngineError:
         if "llamacpp" not in engines:
             raise
@@ -25,7 +25,7 @@ def facts() -> dict[str, object]:
     if "mlx_metal" in backend_names:
         memory["working_set_bytes"] = working_set_bytes()
     if backend_names:
-        memory["bytes_per_second"] = bytes_per_second()
+        memory["bytes_per_second"] = measure_memory_bandwidth()
     if "llamacpp" in engines:
         from exo_cli.engine.inference.llamacpp.engine import has_gpu_device
 

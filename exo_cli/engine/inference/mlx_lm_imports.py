@@ -10,39 +10,39 @@ from importlib import import_module
 from importlib.util import find_spec, module_from_spec
 from typing import Any
 
-from exo_cli.engine.core.models.architectures import FAMILIES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.inference import EngineError
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class ModelParts:
     """The submodules every natively supported architecture has. `language_model` is `backbone` plus the LM head."""
 
-    text: Any
-    inner: Any
+    language_model: Any
+    backbone: Any
 
 
-def new_model(config: Mapping[str, Any]) -> Any:
+def build_model(config: Mapping[str, Any]) -> Any:
     """Build a natively supported model from `config`, with lazy placeholder weights."""
     architecture = str(config.get("model_type"))
-    if architecture not in FAMILIES:
+    if architecture not in ARCHITECTURES:
         raise EngineError(f"architecture {architecture!a} does not support sharding", "unsupported_model")
-    module = model_module(FAMILIES[architecture].module)
+    module = import_model_module(ARCHITECTURES[architecture].module)
     return module.Model(module.ModelArgs.from_dict(dict(config)))
 
 
-def parts_of(model: Any) -> Parts:
+def get_model_parts(model: Any) -> ModelParts:
     """Locate the language model and backbone of a natively supported model."""
     language_model = getattr(model, "language_model", model)
-    return Parts(text=language_model, inner=language_model.model)
+    return ModelParts(language_model=language_model, backbone=language_model.model)
 
 
-def model_module(name: str) -> Any:
+def import_model_module(name: str) -> Any:
     """Import `mlx_lm.models.<name>` without initializing mlx_lm."""
-    return part_of_mlx_lm(f"models.{name}")
+    return import_mlx_lm_isolated(f"models.{name}")
 
 
-def part_of_mlx_lm(name: str) -> Any:
+def import_mlx_lm_isolated(name: str) -> Any:
     """Import a self-contained `mlx_lm.<name>` without initializing mlx_lm."""
     if "mlx_lm" not in sys.modules:
         spec = find_spec("mlx_lm")
@@ -52,7 +52,7 @@ def part_of_mlx_lm(name: str) -> Any:
     return import_module(f"mlx_lm.{name}")
 
 
-def whole_mlx_lm(name: str) -> Any:
+def import_mlx_lm_full(name: str) -> Any:
     """Import `mlx_lm.<name>`, first running the package's `__init__` if it was skipped."""
     package = sys.modules.get("mlx_lm")
     if package is not None and not hasattr(package, "load"):

@@ -5,13 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from exo_cli.engine.core.gguf import Header
-from exo_cli.engine.core.models.weight_files import own_code_refused
+from exo_cli.engine.core.models.weight_files import format_remote_code_error
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.store.gguf_reader import read_headers
 from exo_cli.engine.system.files import read_json
 
 
-def json_of(folder: Path, name: str) -> dict[str, Any]:
+def load_model_json(folder: Path, name: str) -> dict[str, Any]:
     """Load a JSON object from a model directory. Raises EngineError if it is unreadable or invalid."""
     try:
         return read_json(folder / name)
@@ -21,12 +21,12 @@ def json_of(folder: Path, name: str) -> dict[str, Any]:
         raise EngineError(f"{folder}/{error}", "bad_model") from error
 
 
-def json_if_any(folder: Path, name: str) -> dict[str, Any]:
+def load_optional_model_json(folder: Path, name: str) -> dict[str, Any]:
     """Load a JSON object from a model directory, or return {} if the file is missing."""
-    return json_of(folder, name) if (folder / name).is_file() else {}
+    return load_model_json(folder, name) if (folder / name).is_file() else {}
 
 
-def model_headers(source: Path) -> dict[Path, Header]:
+def read_gguf_headers(source: Path) -> dict[Path, Header]:
     """Return the header of each part of a model. Raises EngineError if a part is missing or damaged."""
     try:
         return read_headers(source)
@@ -34,7 +34,7 @@ def model_headers(source: Path) -> dict[Path, Header]:
         raise EngineError(f"{source} cannot be read as GGUF: {error}", "bad_model") from error
 
 
-def check(folder: Path, *references: object, trusts_code: bool) -> None:
+def check_remote_code(folder: Path, *references: object, trusts_code: bool) -> None:
     """Check that the code referenced by `model_file` or `auto_map` may run.
 
     References outside the model directory are always rejected: that code was not downloaded or verified with the model.
@@ -43,20 +43,20 @@ def check(folder: Path, *references: object, trusts_code: bool) -> None:
         EngineError: The node does not trust remote code, or a reference is external.
     """
     if not trusts_code:
-        raise EngineError(own_code_refused(folder.name), "foreign_code")
-    for name in _names(references):
+        raise EngineError(format_remote_code_error(folder.name), "foreign_code")
+    for name in _iter_strings(references):
         if "/" in name or "--" in name or name.startswith("."):
             raise EngineError(f"{folder.name} references code outside its directory: {name!a}", "foreign_code")
 
 
-def _names(named: object) -> Iterator[str]:
-    match named:
+def _iter_strings(references: object) -> Iterator[str]:
+    match references:
         case str():
-            yield named
+            yield references
         case dict():
-            yield from _names(list(named.values()))
+            yield from _iter_strings(list(references.values()))
         case list() | tuple():
-            for item in named:
-                yield from _names(item)
+            for item in references:
+                yield from _iter_strings(item)
         case _:
             pass

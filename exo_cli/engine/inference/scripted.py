@@ -47,27 +47,27 @@ from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.tasks import GenerationParams, ImageParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
-    CalledOffError,
     Cancelled,
+    EngineConfig,
     EngineError,
-    Loaded,
-    Made,
-    Piece,
+    EngineOutput,
+    GenerationResult,
+    LoadResult,
+    OperationCancelledError,
     Progress,
-    Result,
-    Setting,
+    TextDelta,
 )
-from exo_cli.engine.inference.text.output_parser import Speech, Thinking
-from exo_cli.engine.inference.text.tool_parser import CallReader, writing
+from exo_cli.engine.inference.text.output_parser import OutputParser, ReasoningMarkers
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser, load_tool_format
 
-_MEET_SECONDS = 30.0
+_RENDEZVOUS_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.005
 
 
-def meet(ring: Sequence[str], rank: int) -> None:
+def rendezvous(ring: Sequence[str], rank: int) -> None:
     """Block until every rank has connected to all others. Raises EngineError on timeout."""
     addresses = [(host.strip("[]"), int(port)) for host, _, port in (endpoint.rpartition(":") for endpoint in ring)]
-    deadline = time.monotonic() + _MEET_SECONDS
+    deadline = time.monotonic() + _RENDEZVOUS_TIMEOUT_SECONDS
     family = socket.AF_INET6 if ":" in addresses[rank][0] else socket.AF_INET
     with socket.create_server(addresses[rank], family=family, backlog=len(ring)) as server:
         for peer in (address for index, address in enumerate(addresses) if index != rank):
@@ -90,7 +90,7 @@ def meet(ring: Sequence[str], rank: int) -> None:
 
 
 PHASES = ("connect", "load", "warmup", "follow", "stop")
-REASONS = ("stop", "length")
+FINISH_REASONS = ("stop", "length")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,16 +108,16 @@ class Directive:
 class Script:
     """One rank's directives, by request number (0 is the default) and by phase."""
 
-    seats: int = 1
+    max_concurrent_requests: int = 1
     requests: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
-    def body(self, number: int) -> list[Directive]:
+    def request_directives(self, number: int) -> list[Directive]:
         """Return the directives for request `number`, or the default ones."""
         return self.requests.get(number, self.requests.get(0, []))
 
 
-def read_script(lines: Iterable[str], rank: int) -> Script:
+def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
     script, request, applies_to_rank = Script(), 0, True
     for number, raw in enumerate(lines, 1):
@@ -126,18 +126,20 @@ def read_script(lines: Iterable[str], rank: int) -> Script:
             continue
         try:
             if section := re.fullmatch(r"(request|rank|always)(?:\s+(\d+))?\s*:", line):
-                request, applies_to_rank = _section(section[1], section[2], rank)
+                request, applies_to_rank = _parse_section(section[1], section[2], rank)
             elif line.startswith("seats "):
-                script.seats = max(1, int(_number("seats", line.removeprefix("seats ").strip())))
+                script.max_concurrent_requests = max(
+                    1, int(_parse_number("seats", line.removeprefix("seats ").strip()))
+                )
             elif line.startswith("on "):
                 phase, _, rest = line.removeprefix("on ").strip().partition(" ")
                 if phase not in PHASES:
                     raise ValueError(f"unknown phase {phase!r} (known: {', '.join(PHASES)})")
-                directive = _directive(rest)
+                directive = _parse_directive(rest)
                 if applies_to_rank:
                     script.phases.setdefault(phase, []).append(directive)
             else:
-                directive = _directive(line)
+                directive = _parse_directive(line)
                 if applies_to_rank:
                     script.requests.setdefault(request, []).append(directive)
         except ValueError as error:
@@ -145,7 +147,7 @@ def read_script(lines: Iterable[str], rank: int) -> Script:
     return script
 
 
-def _section(kind: str, number: str | None, rank: int) -> tuple[int, bool]:
+def _parse_section(kind: str, number: str | None, rank: int) -> tuple[int, bool]:
     if (number is None) != (kind == "always"):
         raise ValueError("expected `request N:`, `rank N:` or `always:`")
     if kind == "rank":
@@ -153,35 +155,35 @@ def _section(kind: str, number: str | None, rank: int) -> tuple[int, bool]:
     return int(number or 0), True
 
 
-def _directive(line: str) -> Directive:
+def _parse_directive(line: str) -> Directive:
     verb, _, rest = line.strip().partition(" ")
     rest = rest.strip()
     if verb in ("token", "raise", "print"):
-        return Directive(verb, text=_text(rest))
+        return Directive(verb, text=_parse_text(rest))
     if verb in ("image", "partial"):
-        return Directive(verb, text=_picture(verb, rest))
+        return Directive(verb, text=_validate_base64(verb, rest))
     if verb in ("sleep", "rate", "exit", "layers"):
-        return Directive(verb, number=_number(verb, rest))
+        return Directive(verb, number=_parse_number(verb, rest))
     if verb in ("abort", "echo"):
         if rest:
             raise ValueError(f"{verb} takes no argument, got {rest!r}")
         return Directive(verb)
     if verb == "block" and rest in ("", "hard"):
         return Directive(verb, text=rest)
-    if verb == "finish" and rest in REASONS:
+    if verb == "finish" and rest in FINISH_REASONS:
         return Directive(verb, text=rest)
     if verb in ("repeat", "once"):
         argument, _, inner = rest.partition(" ")
         if not inner.strip():
             raise ValueError(f"{verb} needs an argument and a directive")
         if verb == "once":
-            return Directive(verb, text=argument, inner=_directive(inner))
-        count = None if argument == "forever" else int(_number(verb, argument))
-        return Directive(verb, count=count, inner=_directive(inner))
+            return Directive(verb, text=argument, inner=_parse_directive(inner))
+        count = None if argument == "forever" else int(_parse_number(verb, argument))
+        return Directive(verb, count=count, inner=_parse_directive(inner))
     raise ValueError(f"invalid directive {line!r}")
 
 
-def _text(rest: str) -> str:
+def _parse_text(rest: str) -> str:
     if not rest.startswith('"'):
         return rest
     value: object = json.loads(rest)
@@ -190,7 +192,7 @@ def _text(rest: str) -> str:
     return value
 
 
-def _picture(verb: str, rest: str) -> str:
+def _validate_base64(verb: str, rest: str) -> str:
     try:
         if base64.b64decode(rest, validate=True):
             return rest
@@ -199,7 +201,7 @@ def _picture(verb: str, rest: str) -> str:
     raise ValueError(f"{verb} needs base64, got {rest[:40]!r}")
 
 
-def _number(verb: str, rest: str) -> float:
+def _parse_number(verb: str, rest: str) -> float:
     try:
         value = float(rest)
     except ValueError:
@@ -209,53 +211,53 @@ def _number(verb: str, rest: str) -> float:
     return value
 
 
-Work = Iterator[Piece | ToolCall | Image | Result | float]
-_LONGEST_WAIT_SECONDS = 0.005
+TaskGenerator = Iterator[TextDelta | ToolCall | Image | GenerationResult | float]
+_MAX_SLEEP_SECONDS = 0.005
 """Bounds cancellation latency."""
 
 
-class Turns:
+class RoundRobinScheduler:
     """Interleaves one generator per task.
 
     A generator must not block. When it has no output ready, it yields the minimum number of seconds to wait.
     """
 
     def __init__(self) -> None:
-        self._work: dict[str, Work] = {}
+        self._generators: dict[str, TaskGenerator] = {}
 
-    def begin(self, task_id: str, work: Work) -> None:
+    def add_task(self, task_id: str, generator: TaskGenerator) -> None:
         """Schedule a task's generator."""
-        self._work[task_id] = work
+        self._generators[task_id] = generator
 
-    def step(self) -> Iterator[tuple[str, Made]]:
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Advance every task once, sleeping briefly if none produced output."""
-        waits = [_LONGEST_WAIT_SECONDS]
+        waits = [_MAX_SLEEP_SECONDS]
         has_output = False
-        for task_id, generator in list(self._work.items()):
-            output = _next(generator)
+        for task_id, generator in list(self._generators.items()):
+            output = _next_output(generator)
             if isinstance(output, float):
                 waits.append(output)
                 continue
             has_output = True
-            if isinstance(output, Result | Exception):
-                del self._work[task_id]
+            if isinstance(output, GenerationResult | Exception):
+                del self._generators[task_id]
             yield task_id, output
         if not has_output:
             time.sleep(max(0.0, min(waits)))
 
 
-def _next(work: Work) -> Made | float:
+def _next_output(generator: TaskGenerator) -> EngineOutput | float:
     try:
-        return next(work)
+        return next(generator)
     except StopIteration:
         return EngineError("the engine ended without a result")
     except Exception as error:  # Fail only this task.
         return error
 
 
-_FOR_EVER = float("inf")
+_FOREVER = float("inf")
 
-Played = str | Image | float
+ScriptOutput = str | Image | float
 """A token, an image, or the number of seconds until the next output."""
 
 
@@ -272,101 +274,107 @@ class ScriptedEngine:
 
     cache_bytes = 0
 
-    def __init__(self, setting: Setting, argument: str) -> None:
+    def __init__(self, setting: EngineConfig, argument: str) -> None:
         """Load the script at the path `argument`."""
-        self._setting = setting
+        self._config = setting
         path = Path(argument)
         if not argument or not path.is_file():
             raise EngineError(f"script {argument!a} not found", "bad_script")
-        self._script = read_script(path.read_text().splitlines(), setting.shard.rank)
-        self.seats = self._script.seats
-        self._turns = Turns()
-        self._served = 0
+        self._script = parse_script(path.read_text().splitlines(), setting.shard.rank)
+        self.seats = self._script.max_concurrent_requests
+        self._scheduler = RoundRobinScheduler()
+        self._request_count = 0
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Run the connect phase, then wait for all ranks."""
-        self._phase("connect", _never)
+        self._run_phase("connect", _never_cancelled)
         if len(ring) > 1:
-            meet(ring, rank)
+            rendezvous(ring, rank)
 
-    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
+    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Run the load phase, then report each layer as loaded."""
-        total = len(self._setting.shard.layers)
-        self._phase("load", cancelled, lambda loaded: on_progress(min(loaded, total), total))
+        total = len(self._config.shard.layers)
+        self._run_phase("load", cancelled, lambda loaded: on_progress(min(loaded, total), total))
         for loaded in range(1, total + 1):
             on_progress(loaded, total)
-        return Loaded(model_bytes=0, note="scripted: no weights")
+        return LoadResult(model_bytes=0, note="scripted: no weights")
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Run the warmup phase."""
-        self._phase("warmup", cancelled)
+        self._run_phase("warmup", cancelled)
 
     def skip(self) -> None:
         """Do nothing: scripted ranks do not wait for rank 0."""
 
     def follow(self) -> None:
         """Run the follow phase."""
-        self._phase("follow", _never)
+        self._run_phase("follow", _never_cancelled)
 
     def close(self) -> None:
         """Run the stop phase."""
-        self._phase("stop", _never)
+        self._run_phase("stop", _never_cancelled)
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Schedule the directives for the next request."""
-        self._served += 1
-        self._turns.begin(task_id, self._work(task_id, params, cancelled, self._script.body(self._served)))
+        self._request_count += 1
+        self._scheduler.add_task(
+            task_id, self._generate(task_id, params, cancelled, self._script.request_directives(self._request_count))
+        )
 
-    def step(self) -> Iterator[tuple[str, Made]]:
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Advance every running task once."""
-        return self._turns.step()
+        return self._scheduler.step()
 
-    def _work(self, task_id: str, params: GenerationParams, cancelled: Cancelled, body: Sequence[Directive]) -> Work:
+    def _generate(
+        self, task_id: str, params: GenerationParams, cancelled: Cancelled, body: Sequence[Directive]
+    ) -> TaskGenerator:
         """Run a request's directives and yield the parsed output, then the result."""
-        interpreter = _Play(_asked(params), cancelled, _no_layers)
-        parser = _speech(task_id, params)
+        interpreter = _Interpreter(_build_script_request(params), cancelled, _ignore_progress)
+        parser = _create_parser(task_id, params)
         reason: FinishReason = "stop"
         try:
             for output in interpreter.run(body):
-                yield from parser.take(output) if isinstance(output, str) else [output]
-                interpreter.count(output)
-                if parser.is_over:
+                yield from parser.feed_token(output) if isinstance(output, str) else [output]
+                interpreter.record_output(output)
+                if parser.is_finished:
                     break
         except _FinishedError as finished:
             reason = finished.reason
-        yield from parser.close(is_whole=reason == "stop")
-        reason = "stop" if parser.is_over else reason
-        yield Result(reason, interpreter.usage(), interpreter.asked.seed, stopped_by=parser.stopped_by)
+        yield from parser.close(is_complete=reason == "stop")
+        reason = "stop" if parser.is_finished else reason
+        yield GenerationResult(reason, interpreter.usage(), interpreter.request.seed, stopped_by=parser.stopped_by)
 
-    def _phase(self, phase: str, cancelled: Cancelled, layers: Callable[[int], None] | None = None) -> None:
-        interpreter = _Play(_Asked(), cancelled, layers or _no_layers)
+    def _run_phase(self, phase: str, cancelled: Cancelled, on_layers: Callable[[int], None] | None = None) -> None:
+        interpreter = _Interpreter(_ScriptRequest(), cancelled, on_layers or _ignore_progress)
         try:
             for output in interpreter.run(self._script.phases.get(phase, [])):
                 if isinstance(output, float):
                     time.sleep(min(output, _POLL_SECONDS))
         except _FinishedError as finished:
             if finished.reason == "cancelled":
-                raise CalledOffError(phase) from None
+                raise OperationCancelledError(phase) from None
 
 
-def _never() -> bool:
+def _never_cancelled() -> bool:
     return False
 
 
-def _no_layers(_loaded: int) -> None:
+def _ignore_progress(_loaded: int) -> None:
     """Discard layer progress outside the load phase."""
 
 
-def _speech(task_id: str, params: GenerationParams) -> Speech:
+def _create_parser(task_id: str, params: GenerationParams) -> OutputParser:
     """Create a parser for the most common format: `<think>` tags and JSON tool calls."""
     if isinstance(params, ImageParams):
-        return Speech(())
-    calls = CallReader(task_id, writing("json_tools"), params.offered) if params.offered else None
-    return Speech(params.stop, Thinking(), calls, several_calls=params.several_calls)
+        return OutputParser(())
+    calls = (
+        ToolCallParser(task_id, load_tool_format("json_tools"), params.enabled_tools) if params.enabled_tools else None
+    )
+    return OutputParser(params.stop, ReasoningMarkers(), calls, parallel_tool_calls=params.several_calls)
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _ScriptRequest:
     """The parts of a chat or image request that a script uses. Phases use the defaults.
 
     `echo` emits `words` or `image`. The request finishes with `limit_reason` after `limit` tokens or images.
@@ -376,92 +384,94 @@ class _Asked:
     words: tuple[str, ...] = ()
     image: str | None = None
     limit: int | None = None
-    at_limit: FinishReason = "length"
-    passes_over: tuple[str, ...] = ()
+    limit_reason: FinishReason = "length"
+    ignored_verbs: tuple[str, ...] = ()
     seed: int | None = None
 
 
-def _asked(params: GenerationParams) -> _Asked:
+def _build_script_request(params: GenerationParams) -> _ScriptRequest:
     if isinstance(params, ImageParams):
-        return _Asked(params.prompt, (), params.image, params.n, "stop", ("token",), seed=params.seed)
+        return _ScriptRequest(params.prompt, (), params.image, params.n, "stop", ("token",), seed=params.seed)
     user_messages = [message.content for message in params.messages if message.role == "user"]
     words = user_messages[-1].split() if user_messages else []
-    return _Asked(
+    return _ScriptRequest(
         prompt=" ".join(message.content for message in params.messages),
         words=tuple(word if index == 0 else " " + word for index, word in enumerate(words)),
         limit=params.sampling.max_tokens,
-        passes_over=("image", "partial"),
+        ignored_verbs=("image", "partial"),
         seed=params.sampling.seed,
     )
 
 
-class _Play:
+class _Interpreter:
     """Executes the directives of one request or phase."""
 
-    def __init__(self, asked: _Asked, cancelled: Cancelled, layers: Callable[[int], None]) -> None:
-        self.asked = asked
+    def __init__(self, request: _ScriptRequest, cancelled: Cancelled, on_layers: Callable[[int], None]) -> None:
+        self.request = request
         self._cancelled = cancelled
-        self._layers = layers
-        self._began = time.perf_counter()
-        self._first: float | None = None
+        self._on_layers = on_layers
+        self._start_time = time.perf_counter()
+        self._first_token_seconds: float | None = None
         self._tokens = self._images = 0
         self._rate = 0.0
-        self._next = self._began
+        self._next_emit_time = self._start_time
 
-    def run(self, directives: Sequence[Directive]) -> Iterator[Played]:
+    def run(self, directives: Sequence[Directive]) -> Iterator[ScriptOutput]:
         """Execute `directives` and yield their output."""
         for directive in directives:
-            self._check()
-            yield from self._do(directive)
+            self._check_cancelled()
+            yield from self._execute(directive)
 
-    def count(self, made: Played) -> None:
+    def record_output(self, output: ScriptOutput) -> None:
         """Count an output, and raise _FinishedError at the request's limit."""
-        self._first = self._first or time.perf_counter() - self._began
-        self._tokens += isinstance(made, str)
-        self._images += isinstance(made, Image) and not made.partial
-        if self.asked.limit is not None and self._tokens + self._images >= self.asked.limit:
-            raise _FinishedError(self.asked.at_limit)
+        self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
+        self._tokens += isinstance(output, str)
+        self._images += isinstance(output, Image) and not output.partial
+        if self.request.limit is not None and self._tokens + self._images >= self.request.limit:
+            raise _FinishedError(self.request.limit_reason)
 
     def usage(self) -> Usage:
         """Return the usage so far, counting one prompt token per word."""
-        words = len(self.asked.prompt.split())
-        seconds = time.perf_counter() - self._began
-        return Usage(prompt_tokens=words, tokens=self._tokens, first_token_seconds=self._first, seconds=seconds)
+        words = len(self.request.prompt.split())
+        seconds = time.perf_counter() - self._start_time
+        return Usage(
+            prompt_tokens=words, tokens=self._tokens, first_token_seconds=self._first_token_seconds, seconds=seconds
+        )
 
-    def _do(self, directive: Directive) -> Iterator[Played]:
+    def _execute(self, directive: Directive) -> Iterator[ScriptOutput]:
         match directive.verb:
-            case verb if verb in self.asked.passes_over:
+            case verb if verb in self.request.ignored_verbs:
                 return
             case "token":
-                yield from self._paced(directive.text.replace("{n}", str(self._tokens)))
+                yield from self._throttle(directive.text.replace("{n}", str(self._tokens)))
             case "image" | "partial" as verb:
-                yield from self._paced(Image(number=self._images, data=directive.text, partial=verb == "partial"))
-            case "echo" if self.asked.image:
-                yield from self._paced(Image(number=self._images, data=self.asked.image))
+                yield from self._throttle(Image(number=self._images, data=directive.text, partial=verb == "partial"))
+            case "echo" if self.request.image:
+                yield from self._throttle(Image(number=self._images, data=self.request.image))
             case "echo":
-                for word in self.asked.words:
-                    self._check()
-                    yield from self._paced(word)
+                for word in self.request.words:
+                    self._check_cancelled()
+                    yield from self._throttle(word)
             case "rate":
                 self._rate = directive.number
                 # Align to a common clock so that requests with equal rates emit in the same step, like a batch.
-                self._next = time.perf_counter() // (1 / self._rate) / self._rate if self._rate else 0.0
+                self._next_emit_time = time.perf_counter() // (1 / self._rate) / self._rate if self._rate else 0.0
             case "repeat" if directive.inner:
                 for _ in repeat(None) if directive.count is None else range(directive.count):
-                    self._check()
-                    yield from self._do(directive.inner)
+                    self._check_cancelled()
+                    yield from self._execute(directive.inner)
             case "once" if directive.inner:
                 if not Path(directive.text).exists():
                     Path(directive.text).touch()
-                    yield from self._do(directive.inner)
+                    yield from self._execute(directive.inner)
             case "sleep":
-                yield from self._wait(time.perf_counter() + directive.number)
+                yield from self._wait_until(time.perf_counter() + directive.number)
             case "block" if not directive.text:
-                yield from self._wait(_FOR_EVER)
+                yield from self._wait_until(_FOREVER)
             case _:
-                self._act(directive)
+                self._execute_side_effect(directive)
 
-    def _act(self, directive: Directive) -> None:
+    def _execute_side_effect(self, directive: Directive) -> None:
         match directive.verb:
             case "block":
                 while True:
@@ -471,27 +481,27 @@ class _Play:
             case "finish":
                 raise _FinishedError(cast("FinishReason", directive.text))
             case "layers":
-                self._layers(int(directive.number))
+                self._on_layers(int(directive.number))
             case _:
-                _leave_or_print(directive)
+                _exit_or_print(directive)
 
-    def _paced(self, made: Played) -> Iterator[Played]:
+    def _throttle(self, output: ScriptOutput) -> Iterator[ScriptOutput]:
         if self._rate:
-            self._next += 1 / self._rate
-            yield from self._wait(self._next)
-        yield made
+            self._next_emit_time += 1 / self._rate
+            yield from self._wait_until(self._next_emit_time)
+        yield output
 
-    def _wait(self, until: float) -> Iterator[Played]:
+    def _wait_until(self, until: float) -> Iterator[ScriptOutput]:
         while (seconds := until - time.perf_counter()) > 0:
-            self._check()
+            self._check_cancelled()
             yield seconds
 
-    def _check(self) -> None:
+    def _check_cancelled(self) -> None:
         if self._cancelled():
             raise _FinishedError("cancelled")
 
 
-def _leave_or_print(directive: Directive) -> None:
+def _exit_or_print(directive: Directive) -> None:
     match directive.verb:
         case "abort":
             os.abort()

@@ -12,51 +12,59 @@ from pathlib import Path
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import (
-    LINE_LIMIT_BYTES,
+    MAX_LOG_LINE_BYTES,
     BadLineError,
-    Closing,
-    Header,
-    Line,
+    SegmentFooter,
+    SegmentHeader,
+    SegmentLine,
     decode_line,
-    encode_closing,
+    encode_footer,
     encode_header,
     encode_record,
 )
-from exo_cli.engine.log.reader import Entry, Torn, scan, segments_of
-from exo_cli.engine.log.segment import Limits, Pen, Segment, make_folder_durable, sweep, tidy, write_file
-from exo_cli.engine.log.sources import PACKED
-from exo_cli.engine.system.paths import Lock
+from exo_cli.engine.log.reader import ScannedLine, TornTail, list_segments, scan_log
+from exo_cli.engine.log.segment import (
+    LogLimits,
+    Segment,
+    SegmentWriter,
+    clean_up_compression,
+    compact_segments,
+    sync_dir,
+    write_durably,
+)
+from exo_cli.engine.log.sources import ZSTD_SUFFIX
+from exo_cli.engine.system.paths import PidLock
 
-_NEW = "new.tmp"
-_RESTART = "restart.tmp"
+_NEW_SEGMENT_TMP = "new.tmp"
+_RESTART_TMP = "restart.tmp"
 
 
 class DiskLog:
     """An `EventLog` backed by a directory of segments."""
 
-    header: Header
+    header: SegmentHeader
     last_index: int
     last_term: int
 
-    def __init__(self, folder: Path, *, sync: bool = True, limits: Limits | None = None) -> None:
+    def __init__(self, directory: Path, *, sync: bool = True, limits: LogLimits | None = None) -> None:
         """Lock the directory without reading it. Use `open_or_create` instead."""
-        self.folder = folder
-        self.limits = limits or Limits()
+        self.directory = directory
+        self.limits = limits or LogLimits()
         self.warnings: list[str] = []
         self._sync = sync
         self._segments: list[Segment] = []
-        self._pen: Pen | None = None
-        self._lock = Lock(folder / "lock", f"the log {folder}", "exo node stop")
+        self._writer: SegmentWriter | None = None
+        self._lock = PidLock(directory / "lock", f"the log {directory}", "exo node stop")
 
     @classmethod
     def open_or_create(
         cls,
-        folder: Path,
-        header_factory: Callable[[], Header],
+        directory: Path,
+        header_factory: Callable[[], SegmentHeader],
         *,
-        visit: Callable[[Line], None] | None = None,
+        visit: Callable[[SegmentLine], None] | None = None,
         sync: bool = True,
-        limits: Limits | None = None,
+        limits: LogLimits | None = None,
     ) -> "DiskLog":
         """Open the log in `directory`, or create one with a header from `header_factory`.
 
@@ -68,7 +76,7 @@ class DiskLog:
             ConflictError: another process has the log open.
             OSError: the log is not writable.
         """
-        log = cls(folder, sync=sync, limits=limits)
+        log = cls(directory, sync=sync, limits=limits)
         try:
             log._load(header_factory, visit or (lambda _line: None))
         except BaseException:
@@ -88,12 +96,12 @@ class DiskLog:
         lines = [encode_record(record) for record in records]
         for index, (record, line) in enumerate(zip(records, lines, strict=True), self.last_index + 1):
             assert record.index == index, f"record {record.index} is out of order, expected {index}"
-            assert len(line) <= LINE_LIMIT_BYTES, f"record {index} exceeds the line limit: {len(line)} bytes"
-        assert self._pen is not None, "the log is closed"
-        offset = self._pen.end
-        self._pen.write(b"".join(lines))
+            assert len(line) <= MAX_LOG_LINE_BYTES, f"record {index} exceeds the line limit: {len(line)} bytes"
+        assert self._writer is not None, "the log is closed"
+        offset = self._writer.end_offset
+        self._writer.write(b"".join(lines))
         for record, line in zip(records, lines, strict=True):
-            self._segments[-1].mark(record.index, offset)
+            self._segments[-1].index_record(record.index, offset)
             offset += len(line)
             self.last_index, self.last_term = record.index, record.term
 
@@ -105,7 +113,7 @@ class DiskLog:
             BadDataError: the log was corrupted after it was opened.
         """
         if first_index < self.first_index:
-            raise NotFoundError(f"the log {self.folder} begins at record {self.first_index}, not at {first_index}")
+            raise NotFoundError(f"the log {self.directory} begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []
         last_index = self.last_index
         for segment, newer in zip(self._segments, [*self._segments[1:], None], strict=True):
@@ -120,140 +128,140 @@ class DiskLog:
     @property
     def is_full(self) -> bool:
         """Whether the newest segment has reached its size limit and holds at least one record."""
-        at_limit = self._pen is not None and self._pen.end >= self.limits.segment_bytes
+        at_limit = self._writer is not None and self._writer.end_offset >= self.limits.segment_bytes
         return at_limit and self.last_index > self.header.base_index
 
-    def rotate(self, header: Header) -> None:
+    def rotate(self, header: SegmentHeader) -> None:
         """Start a new segment from a snapshot taken at the last record, then compress and prune old segments.
 
         Raises:
             OSError: rotation failed; the current segment stays in use.
         """
         assert header.base_index == self.last_index, "segments must be contiguous"
-        self._write_aside(_NEW, header)
-        self._begin(_NEW, header)
-        self.warnings += tidy(self.folder, self.limits)
+        self._stage_segment(_NEW_SEGMENT_TMP, header)
+        self._activate_segment(_NEW_SEGMENT_TMP, header)
+        self.warnings += compact_segments(self.directory, self.limits)
         self._segments = [segment for segment in self._segments if segment.path.exists()]
 
-    def restart(self, header: Header) -> None:
+    def restart(self, header: SegmentHeader) -> None:
         """Reset the log to a snapshot, moving existing segments to `abandoned/<time>-<term>-<index>/`.
 
         Raises:
             OSError: the reset failed. If the move had not started, nothing changed. Otherwise the log is unusable
                 until it is reopened, which completes the move.
         """
-        assert self._pen is not None, "the log is closed"
-        self._write_aside(_RESTART, header)
+        assert self._writer is not None, "the log is closed"
+        self._stage_segment(_RESTART_TMP, header)
         try:
-            self._abandon(f"{self.last_term}-{self.last_index}")
-            self._begin(_RESTART, header)
+            self._archive_segments(f"{self.last_term}-{self.last_index}")
+            self._activate_segment(_RESTART_TMP, header)
         except OSError:
-            self._pen.is_broken = True
+            self._writer.is_broken = True
             raise
 
-    def close(self, closing: Closing | None = None) -> None:
+    def close(self, closing: SegmentFooter | None = None) -> None:
         """Write the closing line (best effort) and release the file and lock. Idempotent."""
-        if self._pen is not None:
+        if self._writer is not None:
             if closing is not None:
                 assert closing.index == self.last_index, "the closing line must refer to the last record"
                 try:
-                    self._pen.write(encode_closing(closing))
+                    self._writer.write(encode_footer(closing))
                 except OSError as error:
-                    self.warnings.append(f"cannot write the closing line to {self._pen.path}: {error.strerror}")
-            self._pen.close()
-            self._pen = None
+                    self.warnings.append(f"cannot write the closing line to {self._writer.path}: {error.strerror}")
+            self._writer.close()
+            self._writer = None
         self._lock.release()
 
-    def _load(self, header_factory: Callable[[], Header], visit: Callable[[Line], None]) -> None:
-        (self.folder / _NEW).unlink(missing_ok=True)
-        sweep(self.folder)
-        self._segments = [Segment(path) for path in segments_of(self.folder) if path.suffix != PACKED]
+    def _load(self, header_factory: Callable[[], SegmentHeader], visit: Callable[[SegmentLine], None]) -> None:
+        (self.directory / _NEW_SEGMENT_TMP).unlink(missing_ok=True)
+        clean_up_compression(self.directory)
+        self._segments = [Segment(path) for path in list_segments(self.directory) if path.suffix != ZSTD_SUFFIX]
         self._resume_restart()
         while self._segments:
-            if self._load_newest(visit):
+            if self._load_newest_segment(visit):
                 return
             # The header is incomplete, so no record in this segment was acknowledged.
             self._segments.pop().path.unlink()
         header = header_factory()
-        self._write_aside(_NEW, header)
-        self._begin(_NEW, header)
+        self._stage_segment(_NEW_SEGMENT_TMP, header)
+        self._activate_segment(_NEW_SEGMENT_TMP, header)
         visit(header)
 
-    def _load_newest(self, visit: Callable[[Line], None]) -> bool:
+    def _load_newest_segment(self, visit: Callable[[SegmentLine], None]) -> bool:
         segment = self._segments[-1]
-        torn: Torn | None = None
+        torn: TornTail | None = None
         has_header = False
-        for entry in scan(segment.path):
-            if isinstance(entry, Torn):
+        for entry in scan_log(segment.path):
+            if isinstance(entry, TornTail):
                 torn = entry
                 self.warnings.append(str(entry))
-            elif isinstance(entry, Entry):
-                self._take(entry, segment, is_first=not has_header)
+            elif isinstance(entry, ScannedLine):
+                self._index_entry(entry, segment, is_first=not has_header)
                 has_header = True
                 visit(entry.line)
         if has_header:
-            self._pen = Pen(segment.path, sync=self._sync)
+            self._writer = SegmentWriter(segment.path, sync=self._sync)
             if torn:
-                self._pen.cut(torn.offset)
+                self._writer.truncate(torn.offset)
         return has_header
 
-    def _take(self, seen: Entry, segment: Segment, *, is_first: bool) -> None:
-        match seen.line:
-            case Header(base_index=index) as header:
+    def _index_entry(self, entry: ScannedLine, segment: Segment, *, is_first: bool) -> None:
+        match entry.line:
+            case SegmentHeader(base_index=index) as header:
                 if not is_first or index + 1 != segment.first_index:
-                    raise _misplaced(seen, "header belongs to another segment")
+                    raise _out_of_order_error(entry, "header belongs to another segment")
                 self.header, self.last_index, self.last_term = header, index, header.base_term
             case Record(index=index) as record:
                 if index != self.last_index + 1:
-                    raise _misplaced(seen, f"expected record {self.last_index + 1}, got {index}")
-                segment.mark(index, seen.offset)
+                    raise _out_of_order_error(entry, f"expected record {self.last_index + 1}, got {index}")
+                segment.index_record(index, entry.offset)
                 self.last_index, self.last_term = index, record.term
-            case Closing():
+            case SegmentFooter():
                 pass
 
     def _resume_restart(self) -> None:
-        staged_path = self.folder / _RESTART
+        staged_path = self.directory / _RESTART_TMP
         try:
             line = decode_line(staged_path.read_bytes())
         except FileNotFoundError:
             return
         except BadLineError:
             line = None
-        if isinstance(line, Header):
-            self.warnings.append(f"completed an interrupted reset of the log in {self.folder}")
-            self._abandon("interrupted")
-            self._begin(_RESTART, line)
+        if isinstance(line, SegmentHeader):
+            self.warnings.append(f"completed an interrupted reset of the log in {self.directory}")
+            self._archive_segments("interrupted")
+            self._activate_segment(_RESTART_TMP, line)
         else:
             staged_path.unlink()
 
-    def _abandon(self, what: str) -> None:
+    def _archive_segments(self, suffix: str) -> None:
         # Wall-clock time is used only to name the directory.
-        name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{what}"
+        name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{suffix}"
         names = (name if n == 1 else f"{name}.{n}" for n in count(1))
-        target = next(path for name in names if not (path := self.folder / "abandoned" / name).exists())
+        target = next(path for name in names if not (path := self.directory / "abandoned" / name).exists())
         target.mkdir(parents=True)
-        for path in segments_of(self.folder):
+        for path in list_segments(self.directory):
             path.rename(target / path.name)
-        make_folder_durable(target)
+        sync_dir(target)
         self._segments.clear()
 
-    def _write_aside(self, name: str, header: Header) -> None:
+    def _stage_segment(self, name: str, header: SegmentHeader) -> None:
         line = encode_header(header)
-        assert len(line) <= LINE_LIMIT_BYTES, f"the snapshot exceeds the line limit: {len(line)} bytes"
-        write_file(self.folder / name, line)
+        assert len(line) <= MAX_LOG_LINE_BYTES, f"the snapshot exceeds the line limit: {len(line)} bytes"
+        write_durably(self.directory / name, line)
 
-    def _begin(self, aside: str, header: Header) -> None:
-        path = self.folder / f"{header.base_index + 1:020}.log"
-        (self.folder / aside).rename(path)
-        make_folder_durable(self.folder)
-        if self._pen is not None:
-            self._pen.close()
-        self._pen = Pen(path, sync=self._sync)
+    def _activate_segment(self, staged_name: str, header: SegmentHeader) -> None:
+        path = self.directory / f"{header.base_index + 1:020}.log"
+        (self.directory / staged_name).rename(path)
+        sync_dir(self.directory)
+        if self._writer is not None:
+            self._writer.close()
+        self._writer = SegmentWriter(path, sync=self._sync)
         self._segments.append(Segment(path))
         self.header, self.last_index, self.last_term = header, header.base_index, header.base_term
 
 
-def _misplaced(seen: Entry, what: str) -> BadDataError:
-    details: dict[str, object] = {"path": seen.path, "line": seen.number, "byte": seen.offset}
-    location = f"{seen.path}: line {seen.number}, byte {seen.offset}"
-    return BadDataError(f"{location}: {what}", f"exo replay --check {seen.path}", details=details)
+def _out_of_order_error(entry: ScannedLine, reason: str) -> BadDataError:
+    details: dict[str, object] = {"path": entry.path, "line": entry.number, "byte": entry.offset}
+    location = f"{entry.path}: line {entry.number}, byte {entry.offset}"
+    return BadDataError(f"{location}: {reason}", f"exo replay --check {entry.path}", details=details)

@@ -16,11 +16,11 @@ from pathlib import Path
 
 from exo_cli.engine.system.log_files import RotatingFile
 
-FIELD_CHARACTERS = 500
+MAX_FIELD_CHARS = 500
 _FLUSH_SECONDS = 1.0
 _FLUSH_BYTES = 64 << 10
-_COUNTS_SECONDS = 60.0
-_KEYS = 256
+_COUNTS_INTERVAL_SECONDS = 60.0
+_MAX_COUNTERS = 256
 
 
 def _wall_clock() -> datetime:
@@ -32,38 +32,38 @@ class Journal:
     """A buffered writer for a node's journal."""
 
     def __init__(
-        self, folder: Path, limit_bytes: int = 16 << 20, *, clock: Callable[[], datetime] = _wall_clock
+        self, directory: Path, limit_bytes: int = 16 << 20, *, clock: Callable[[], datetime] = _wall_clock
     ) -> None:
         """`directory` is created on the first write."""
-        self.current = folder / "journal.jsonl"
-        self.older = folder / "journal.older.jsonl"
-        self.lost = 0
+        self.path = directory / "journal.jsonl"
+        self.backup_path = directory / "journal.older.jsonl"
+        self.dropped_lines = 0
         self._clock = clock
-        self._file = RotatingFile(self.current, limit_bytes // 2, backup=self.older, whole_lines=True)
+        self._file = RotatingFile(self.path, limit_bytes // 2, backup=self.backup_path, whole_lines=True)
         self._lines: list[bytes] = []
-        self._waiting_bytes = 0
-        self._flushed = time.monotonic()
+        self._buffered_bytes = 0
+        self._last_flush = time.monotonic()
         self._counts: Counter[str] = Counter()
         self._counts_since: float | None = None
 
-    def note(self, kind: str, **fields: object) -> None:
+    def record(self, kind: str, **fields: object) -> None:
         """Buffer an entry and flush if the buffer is large or old enough. Never raises."""
         try:
             timestamp = self._clock().isoformat(timespec="milliseconds").replace("+00:00", "Z")
-            entry = {"at": timestamp, "kind": kind} | {name: _short(value) for name, value in fields.items()}
+            entry = {"at": timestamp, "kind": kind} | {name: _truncate_value(value) for name, value in fields.items()}
             line = json.dumps(entry, separators=(",", ":")).encode() + b"\n"
         except (ValueError, TypeError, RecursionError):
-            self.lost += 1
+            self.dropped_lines += 1
             return
         self._lines.append(line)
-        self._waiting_bytes += len(line)
-        if self._waiting_bytes >= _FLUSH_BYTES or time.monotonic() - self._flushed >= _FLUSH_SECONDS:
+        self._buffered_bytes += len(line)
+        if self._buffered_bytes >= _FLUSH_BYTES or time.monotonic() - self._last_flush >= _FLUSH_SECONDS:
             self.flush()
 
-    def count(self, key: str) -> None:
+    def increment(self, key: str) -> None:
         """Increment a counter, for events too frequent to record individually."""
         # Keys may come from misbehaving peers, so their number is bounded.
-        self._counts[key if key in self._counts or len(self._counts) < _KEYS else "other"] += 1
+        self._counts[key if key in self._counts or len(self._counts) < _MAX_COUNTERS else "other"] += 1
 
     def flush_counts(self, now: float) -> None:
         """Record the counters once a minute and flush overdue lines. `now` is in seconds, on any clock.
@@ -72,41 +72,41 @@ class Journal:
         """
         if self._counts_since is None:
             self._counts_since = now
-        if self._counts and now - self._counts_since >= _COUNTS_SECONDS:
-            self._note_counts(now - self._counts_since)
+        if self._counts and now - self._counts_since >= _COUNTS_INTERVAL_SECONDS:
+            self._record_counts(now - self._counts_since)
             self._counts_since = now
-        if self._lines and time.monotonic() - self._flushed >= _FLUSH_SECONDS:
+        if self._lines and time.monotonic() - self._last_flush >= _FLUSH_SECONDS:
             self.flush()
 
     def flush(self) -> None:
         """Write the buffered lines. Lines that cannot be written are counted in `dropped_lines`."""
-        lines, self._lines, self._waiting_bytes = self._lines, [], 0
-        self._flushed = time.monotonic()
+        lines, self._lines, self._buffered_bytes = self._lines, [], 0
+        self._last_flush = time.monotonic()
         for index, line in enumerate(lines):
             if not self._file.write(line):
-                self.lost += len(lines) - index
+                self.dropped_lines += len(lines) - index
                 return
 
     def close(self) -> None:
         """Flush the counters and buffered lines, and close the file."""
         if self._counts:
-            self._note_counts(None)
+            self._record_counts(None)
         self.flush()
         self._file.close()
 
-    def _note_counts(self, seconds: float | None) -> None:
+    def _record_counts(self, seconds: float | None) -> None:
         counts, self._counts = self._counts, Counter()
-        self.note("counts", seconds=seconds, **{f"n_{key[:100]}": count for key, count in counts.items()})
+        self.record("counts", seconds=seconds, **{f"n_{key[:100]}": count for key, count in counts.items()})
 
 
-def _short(value: object) -> object:
+def _truncate_value(value: object) -> object:
     if isinstance(value, str):
-        return _cut(value)
+        return _truncate_text(value)
     if value is None or isinstance(value, bool | int | float):
         return value
     text = json.dumps(value, separators=(",", ":"), default=str)
-    return json.loads(text) if len(text) <= FIELD_CHARACTERS else _cut(text)
+    return json.loads(text) if len(text) <= MAX_FIELD_CHARS else _truncate_text(text)
 
 
-def _cut(text: str) -> str:
-    return text if len(text) <= FIELD_CHARACTERS else text[: FIELD_CHARACTERS - 1] + "…"
+def _truncate_text(text: str) -> str:
+    return text if len(text) <= MAX_FIELD_CHARS else text[: MAX_FIELD_CHARS - 1] + "…"

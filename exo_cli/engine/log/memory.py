@@ -7,26 +7,32 @@ from collections.abc import Sequence
 
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import LINE_LIMIT_BYTES, Closing, Header, decode_line, encode_record
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.core.protocol.log_format import (
+    MAX_LOG_LINE_BYTES,
+    SegmentFooter,
+    SegmentHeader,
+    decode_line,
+    encode_record,
+)
+from exo_cli.engine.log.segment import LogLimits
 
 
 class MemoryLog:
     """An in-memory `EventLog`."""
 
-    header: Header
+    header: SegmentHeader
     last_term: int
     _first_index: int
-    _bytes: int
+    _segment_bytes: int
 
-    def __init__(self, header: Header, *, limits: Limits | None = None) -> None:
+    def __init__(self, header: SegmentHeader, *, limits: LogLimits | None = None) -> None:
         """Create an empty log that starts at `header`."""
-        self.limits = limits or Limits()
+        self.limits = limits or LogLimits()
         self.warnings: list[str] = []
         self.abandoned: list[list[bytes]] = []
-        self.closing: Closing | None = None
+        self.closing: SegmentFooter | None = None
         self._is_closed = False
-        self._begin(header)
+        self._reset(header)
 
     @property
     def first_index(self) -> int:
@@ -43,10 +49,10 @@ class MemoryLog:
         lines = [encode_record(record) for record in records]
         for index, (record, line) in enumerate(zip(records, lines, strict=True), self.last_index + 1):
             assert record.index == index, f"record {record.index} is out of order, expected {index}"
-            assert len(line) <= LINE_LIMIT_BYTES, f"record {index} exceeds the line limit: {len(line)} bytes"
+            assert len(line) <= MAX_LOG_LINE_BYTES, f"record {index} exceeds the line limit: {len(line)} bytes"
         assert not self._is_closed, "the log is closed"
         self._lines += lines
-        self._bytes += sum(map(len, lines))
+        self._segment_bytes += sum(map(len, lines))
         if records:
             self.last_term = records[-1].term
 
@@ -71,22 +77,22 @@ class MemoryLog:
     @property
     def is_full(self) -> bool:
         """Whether the newest segment is due for rotation."""
-        return self._bytes >= self.limits.segment_bytes
+        return self._segment_bytes >= self.limits.segment_bytes
 
-    def rotate(self, header: Header) -> None:
+    def rotate(self, header: SegmentHeader) -> None:
         """Start a new segment from a snapshot taken at the last record, retaining one previous segment."""
         assert header.base_index == self.last_index, "segments must be contiguous"
         del self._lines[: self.header.base_index + 1 - self._first_index]
         self._first_index = self.header.base_index + 1
-        self.header, self._bytes = header, 0
+        self.header, self._segment_bytes = header, 0
 
-    def restart(self, header: Header) -> None:
+    def restart(self, header: SegmentHeader) -> None:
         """Reset the log to a snapshot, moving existing lines to `abandoned`."""
         assert not self._is_closed, "the log is closed"
         self.abandoned.append(self._lines)
-        self._begin(header)
+        self._reset(header)
 
-    def close(self, closing: Closing | None = None) -> None:
+    def close(self, closing: SegmentFooter | None = None) -> None:
         """Store the closing line and reject further writes."""
         if self._is_closed:
             return
@@ -94,8 +100,8 @@ class MemoryLog:
         self.closing = closing
         self._is_closed = True
 
-    def _begin(self, header: Header) -> None:
+    def _reset(self, header: SegmentHeader) -> None:
         self.header = header
         self.last_term = header.base_term
         self._lines: list[bytes] = []
-        self._first_index, self._bytes = header.base_index + 1, 0
+        self._first_index, self._segment_bytes = header.base_index + 1, 0

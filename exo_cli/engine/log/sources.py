@@ -13,45 +13,45 @@ from typing import BinaryIO, Literal
 import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
-from exo_cli.engine.system.files import shown
+from exo_cli.engine.system.files import quote_path
 
-Format = Literal["ours", "frames", "array"]
-PACKED = ".zst"
-_MAGIC = b"\x28\xb5\x2f\xfd"
+SourceFormat = Literal["ours", "frames", "array"]
+ZSTD_SUFFIX = ".zst"
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 # Compression ratios can exceed 30,000:1, and the output of one chunk must fit in memory.
-_PIECE_BYTES = 256
+_CHUNK_BYTES = 256
 _WINDOW_BYTES = 128 << 20
 _PEEK_BYTES = 64
-_MAP_OF_ONE = 0x81
+_MSGPACK_FIXMAP_1 = 0x81
 
 
 @contextmanager
-def reading(name: str) -> Iterator[None]:
+def translate_read_errors(name: str) -> Iterator[None]:
     """Convert an OSError raised while locating or reading the log `name` to BadDataError."""
     try:
         yield
     except OSError as error:
-        raise unreadable(name, error) from None
+        raise log_read_error(name, error) from None
 
 
-def unreadable(name: str, error: OSError) -> BadDataError:
+def log_read_error(name: str, error: OSError) -> BadDataError:
     """Build the error for a log that cannot be read."""
     if error.errno == errno.ENAMETOOLONG:
         return BadDataError(f"cannot read the log {name[:64]}...: {error.strerror}", "exo replay --help")
-    hint = "ls -lL /dev/stdin" if name == "<stdin>" else f"ls -l {shown(name)}"
+    hint = "ls -lL /dev/stdin" if name == "<stdin>" else f"ls -l {quote_path(name)}"
     return BadDataError(f"cannot read the log {name}: {error.strerror}", hint)
 
 
-class Unpacked(io.RawIOBase):
+class ZstdReader(io.RawIOBase):
     """A streaming decompressor for concatenated zstd frames."""
 
-    def __init__(self, packed: BinaryIO, name: str) -> None:
-        self._packed, self._name = packed, name
-        self._frame = self._new_frame()
-        self._rest, self._ready = b"", memoryview(b"")
-        self._is_inside = False
+    def __init__(self, compressed: BinaryIO, name: str) -> None:
+        self._compressed, self._name = compressed, name
+        self._decompressor = self._new_decompressor()
+        self._unused_input, self._output = b"", memoryview(b"")
+        self._in_frame = False
 
-    def _new_frame(self) -> "zstandard.ZstdDecompressionObj":
+    def _new_decompressor(self) -> "zstandard.ZstdDecompressionObj":
         return zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES).decompressobj()
 
     def readable(self) -> bool:
@@ -59,38 +59,38 @@ class Unpacked(io.RawIOBase):
 
     def close(self) -> None:
         if not self.closed:
-            self._packed.close()
+            self._compressed.close()
         super().close()
 
     def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
-        while not self._ready:
-            if not self._fill():
+        while not self._output:
+            if not self._decompress_chunk():
                 return 0
-        n = min(len(buffer), len(self._ready))
-        buffer[:n] = self._ready[:n]
-        self._ready = self._ready[n:]
+        n = min(len(buffer), len(self._output))
+        buffer[:n] = self._output[:n]
+        self._output = self._output[n:]
         return n
 
-    def _fill(self) -> bool:
-        chunk = self._rest or self._packed.read(_PIECE_BYTES)
+    def _decompress_chunk(self) -> bool:
+        chunk = self._unused_input or self._compressed.read(_CHUNK_BYTES)
         if not chunk:
-            if self._is_inside:
-                raise self._damaged("truncated zstd frame")
+            if self._in_frame:
+                raise self._corruption_error("truncated zstd frame")
             return False
         try:
-            self._ready = memoryview(self._frame.decompress(chunk))
+            self._output = memoryview(self._decompressor.decompress(chunk))
         except zstandard.ZstdError as error:
-            raise self._damaged(f"corrupt zstd frame ({error})") from None
-        self._is_inside, self._rest = not self._frame.eof, b""
-        if self._frame.eof:
-            self._rest, self._frame = self._frame.unused_data, self._new_frame()
+            raise self._corruption_error(f"corrupt zstd frame ({error})") from None
+        self._in_frame, self._unused_input = not self._decompressor.eof, b""
+        if self._decompressor.eof:
+            self._unused_input, self._decompressor = self._decompressor.unused_data, self._new_decompressor()
         return True
 
-    def _damaged(self, what: str) -> BadDataError:
-        return BadDataError(f"cannot read {self._name}: {what}", f"zstd --test {shown(self._name)}")
+    def _corruption_error(self, reason: str) -> BadDataError:
+        return BadDataError(f"cannot read {self._name}: {reason}", f"zstd --test {quote_path(self._name)}")
 
 
-class _Piped(io.RawIOBase):
+class _PrefetchedStream(io.RawIOBase):
     """A stream whose first read returns enough bytes for format detection."""
 
     def __init__(self, stream: BinaryIO) -> None:
@@ -110,40 +110,40 @@ class _Piped(io.RawIOBase):
 def open_source(path: Path) -> io.BufferedReader:
     """Open a log file, decompressing it if needed. Raises NotFoundError or BadDataError."""
     try:
-        return _unpacked(path.open("rb"), str(path))
+        return _decompress_if_zstd(path.open("rb"), str(path))
     except FileNotFoundError:
-        raise NotFoundError(f"log not found: {path}", f"ls {shown(path.parent)}") from None
+        raise NotFoundError(f"log not found: {path}", f"ls {quote_path(path.parent)}") from None
     except OSError as error:
-        raise unreadable(str(path), error) from None
+        raise log_read_error(str(path), error) from None
 
 
-def piped_source(stream: BinaryIO, name: str) -> io.BufferedReader:
+def open_stream_source(stream: BinaryIO, name: str) -> io.BufferedReader:
     """Wrap an open stream, decompressing it if needed. The caller still owns `stream`. Raises BadDataError."""
-    with reading(name):
-        return _unpacked(io.BufferedReader(_Piped(stream), 1 << 16), name)
+    with translate_read_errors(name):
+        return _decompress_if_zstd(io.BufferedReader(_PrefetchedStream(stream), 1 << 16), name)
 
 
-def _unpacked(stream: io.BufferedReader, name: str) -> io.BufferedReader:
+def _decompress_if_zstd(stream: io.BufferedReader, name: str) -> io.BufferedReader:
     try:
-        is_compressed = peeked(stream).startswith(_MAGIC)
+        is_compressed = peek_head(stream).startswith(_ZSTD_MAGIC)
     except OSError:
         stream.close()
         raise
     if is_compressed:
-        return io.BufferedReader(Unpacked(stream, name), 1 << 16)
+        return io.BufferedReader(ZstdReader(stream, name), 1 << 16)
     return stream
 
 
-def peeked(stream: io.BufferedReader) -> bytes:
+def peek_head(stream: io.BufferedReader) -> bytes:
     """Return the first bytes of a stream without consuming them."""
     return stream.peek(_PEEK_BYTES)[:_PEEK_BYTES]
 
 
-def format_of(stream: io.BufferedReader) -> Format:
+def detect_format(stream: io.BufferedReader) -> SourceFormat:
     """Return "array" (JSON array), "frames" (length-prefixed msgpack) or "ours" (native or unrecognized)."""
-    head = peeked(stream)
+    head = peek_head(stream)
     if head.lstrip()[:1] == b"[":
         return "array"
-    if len(head) > 5 and head[4] == _MAP_OF_ONE and head[:1] != b"{":
+    if len(head) > 5 and head[4] == _MSGPACK_FIXMAP_1 and head[:1] != b"{":
         return "frames"
     return "ours"

@@ -14,20 +14,20 @@ from typing import Any, NamedTuple, cast
 import msgpack
 
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.core.lib.json_values import SURROGATE, paired
+from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, replace_lone_surrogates
 from exo_cli.engine.core.replay.upstream import Fields
-from exo_cli.engine.log.reader import Torn
-from exo_cli.engine.log.sources import Format, reading
-from exo_cli.engine.system.files import shown
+from exo_cli.engine.log.reader import TornTail
+from exo_cli.engine.log.sources import SourceFormat, translate_read_errors
+from exo_cli.engine.system.files import quote_path
 
 # Large enough for a million-word prompt.
 RECORD_LIMIT_BYTES = 8 << 20
 # An empty map takes one byte in msgpack but 72 in memory.
-_PARTS_MAX = 1 << 20
-_PIECE_CHARACTERS = 1 << 16
+_MAX_CONTAINERS = 1 << 20
+_CHUNK_CHARS = 1 << 16
 
 
-class Foreign(NamedTuple):
+class RawUpstreamEvent(NamedTuple):
     """An untranslated upstream event. `offset` and `size` count bytes in msgpack and characters in JSON."""
 
     kind: str
@@ -36,51 +36,55 @@ class Foreign(NamedTuple):
     size: int
 
 
-def recorded(stream: io.BufferedReader, form: Format, name: str) -> Iterator[Foreign | Torn]:
+def read_upstream_events(
+    stream: io.BufferedReader, source_format: SourceFormat, name: str
+) -> Iterator[RawUpstreamEvent | TornTail]:
     """Yield the events of an upstream log in order, followed by `TornTail` if it is truncated.
 
     Raises:
         BadDataError: the log is corrupt; the error includes the offset.
     """
-    with reading(name):
-        yield from _frames(stream, name) if form == "frames" else _array(stream, name)
+    with translate_read_errors(name):
+        yield from _read_msgpack_events(stream, name) if source_format == "frames" else _read_json_events(stream, name)
 
 
-def _frames(stream: io.BufferedReader, name: str) -> Iterator[Foreign | Torn]:
+def _read_msgpack_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
     offset = 0
     while head := stream.read(4):
         size = int.from_bytes(head, "big")
         if len(head) == 4 and not 0 < size <= RECORD_LIMIT_BYTES:
-            raise _damaged(name, offset, f"invalid record length of {size} bytes")
+            raise _corruption_error(name, offset, f"invalid record length of {size} bytes")
         body = stream.read(size)
         if len(head) < 4 or len(body) < size:
-            if not _is_cut(body):
-                raise _damaged(name, offset, f"record is shorter than its declared length of {size} bytes")
-            yield Torn(name, offset, len(head) + len(body))
+            if not _is_truncated(body):
+                raise _corruption_error(name, offset, f"record is shorter than its declared length of {size} bytes")
+            yield TornTail(name, offset, len(head) + len(body))
             return
         try:
-            value = _unpacked(body)
+            value = _decode_msgpack(body)
         except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
-            raise _damaged(name, offset, f"invalid msgpack ({type(error).__name__})") from None
-        yield _event(value, name, offset, 4 + size)
+            raise _corruption_error(name, offset, f"invalid msgpack ({type(error).__name__})") from None
+        yield _parse_event(value, name, offset, 4 + size)
         offset += 4 + size
 
 
-def _unpacked(body: bytes) -> Any:
+def _decode_msgpack(body: bytes) -> Any:
     """Decode one msgpack value. Raises ValueError or a msgpack error if it is invalid or has too many containers."""
-    if len(body) <= _PARTS_MAX:
+    if len(body) <= _MAX_CONTAINERS:
         return msgpack.unpackb(body, raw=False, strict_map_key=False)
     n_containers = count(1)
 
-    def counted(part: object) -> object:
-        if next(n_containers) > _PARTS_MAX:
+    def count_container(container: object) -> object:
+        if next(n_containers) > _MAX_CONTAINERS:
             raise ValueError
-        return part
+        return container
 
-    return msgpack.unpackb(body, raw=False, strict_map_key=False, object_hook=counted, list_hook=counted)
+    return msgpack.unpackb(
+        body, raw=False, strict_map_key=False, object_hook=count_container, list_hook=count_container
+    )
 
 
-def _is_cut(body: bytes) -> bool:
+def _is_truncated(body: bytes) -> bool:
     """Return whether `body` is an incomplete msgpack value, rather than a complete or invalid one."""
     unpacker = msgpack.Unpacker(io.BytesIO(body), max_buffer_size=RECORD_LIMIT_BYTES)
     try:
@@ -92,101 +96,101 @@ def _is_cut(body: bytes) -> bool:
     return False
 
 
-def _event(value: Any, name: str, offset: int, size: int) -> Foreign:
+def _parse_event(value: Any, name: str, offset: int, size: int) -> RawUpstreamEvent:
     if isinstance(value, dict) and len(cast("Fields", value)) == 1:
         kind, fields = next(iter(cast("dict[object, object]", value).items()))
         if isinstance(kind, str) and isinstance(fields, dict):
-            return Foreign(kind, cast("Fields", fields), offset, size)
-    raise _damaged(name, offset, 'expected an event of the form {"EventName": {...}}')
+            return RawUpstreamEvent(kind, cast("Fields", fields), offset, size)
+    raise _corruption_error(name, offset, 'expected an event of the form {"EventName": {...}}')
 
 
-def _damaged(name: str, offset: int, what: str) -> BadDataError:
+def _corruption_error(name: str, offset: int, reason: str) -> BadDataError:
     details: dict[str, object] = {"path": name, "byte": offset}
-    return BadDataError(f"{name} is corrupt at byte {offset}: {what}", f"ls -l {shown(name)}", details=details)
+    return BadDataError(f"{name} is corrupt at byte {offset}: {reason}", f"ls -l {quote_path(name)}", details=details)
 
 
-class _Array:
+class _JsonArrayReader:
     """An incremental parser for a JSON array."""
 
     def __init__(self, stream: io.BufferedReader, name: str) -> None:
         self._stream, self._name = stream, name
         self._decoder, self._utf8 = json.JSONDecoder(), codecs.getincrementaldecoder("utf-8")()
-        self._text, self._at, self._before = "", 0, 0
+        self._text, self._cursor, self._buffer_start = "", 0, 0
 
-    def more(self) -> bool:
+    def fill_buffer(self) -> bool:
         """Read more input and return False at EOF. The buffer doubles, so long values are reparsed only a few times."""
-        if self.left > RECORD_LIMIT_BYTES:
-            raise _damaged(self._name, self.place, f"event exceeds {RECORD_LIMIT_BYTES} characters")
-        raw = self._stream.read(max(_PIECE_CHARACTERS, self.left))
+        if self.buffered_chars > RECORD_LIMIT_BYTES:
+            raise _corruption_error(self._name, self.position, f"event exceeds {RECORD_LIMIT_BYTES} characters")
+        raw = self._stream.read(max(_CHUNK_CHARS, self.buffered_chars))
         try:
             chunk = self._utf8.decode(raw, final=not raw)
         except UnicodeDecodeError:
-            raise _damaged(self._name, self.place, "invalid UTF-8") from None
-        self._before += self._at
-        self._text, self._at = self._text[self._at :] + chunk, 0
+            raise _corruption_error(self._name, self.position, "invalid UTF-8") from None
+        self._buffer_start += self._cursor
+        self._text, self._cursor = self._text[self._cursor :] + chunk, 0
         return bool(raw)
 
     @property
-    def place(self) -> int:
+    def position(self) -> int:
         """The number of characters consumed."""
-        return self._before + self._at
+        return self._buffer_start + self._cursor
 
     @property
-    def left(self) -> int:
+    def buffered_chars(self) -> int:
         """The number of characters buffered but not yet consumed."""
-        return len(self._text) - self._at
+        return len(self._text) - self._cursor
 
-    def mark(self) -> str:
+    def next_char(self) -> str:
         """Consume and return the next non-whitespace character, or "" at EOF."""
-        start = self.place
+        start = self.position
         while True:
-            while self._at < len(self._text):
-                self._at += 1
-                if not (char := self._text[self._at - 1]).isspace():
+            while self._cursor < len(self._text):
+                self._cursor += 1
+                if not (char := self._text[self._cursor - 1]).isspace():
                     return char
-            if self.place - start > RECORD_LIMIT_BYTES:
-                raise _damaged(self._name, start, "too much whitespace")
-            if not self.more():
+            if self.position - start > RECORD_LIMIT_BYTES:
+                raise _corruption_error(self._name, start, "too much whitespace")
+            if not self.fill_buffer():
                 return ""
 
-    def value(self) -> Any:
+    def read_value(self) -> Any:
         """Parse the next JSON value. Raises EOFError if it is truncated."""
-        self._at -= 1  # next_char() consumed the first character
+        self._cursor -= 1  # next_char() consumed the first character
         while True:
             try:
-                value, end = self._decoder.raw_decode(self._text, self._at)
-                if SURROGATE.search(self._text, self._at, end):
-                    value = paired(value)
-                self._at = end
+                value, end = self._decoder.raw_decode(self._text, self._cursor)
+                if SURROGATE_ESCAPE.search(self._text, self._cursor, end):
+                    value = replace_lone_surrogates(value)
+                self._cursor = end
             except RecursionError:
-                raise _damaged(self._name, self.place, "nested too deeply") from None
+                raise _corruption_error(self._name, self.position, "nested too deeply") from None
             except json.JSONDecodeError as error:
                 if error.pos < len(self._text) - 16 and not error.msg.startswith("Unterminated"):
-                    raise _damaged(self._name, self._before + error.pos, error.msg) from None
-                if not self.more():
+                    raise _corruption_error(self._name, self._buffer_start + error.pos, error.msg) from None
+                if not self.fill_buffer():
                     raise EOFError from None
             except ValueError:
-                raise _damaged(self._name, self.place, "number has too many digits") from None
+                raise _corruption_error(self._name, self.position, "number has too many digits") from None
             else:
                 return value
 
 
-def _array(stream: io.BufferedReader, name: str) -> Iterator[Foreign | Torn]:
-    reader = _Array(stream, name)
-    char = reader.mark()
-    char = reader.mark()
+def _read_json_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
+    reader = _JsonArrayReader(stream, name)
+    char = reader.next_char()
+    char = reader.next_char()
     while char != "]":
-        start = reader.place - 1
+        start = reader.position - 1
         try:
             if not char:
                 raise EOFError
-            value = reader.value()
-            yield _event(value, name, start, reader.place - start)
+            value = reader.read_value()
+            yield _parse_event(value, name, start, reader.position - start)
         except EOFError:
-            yield Torn(name, start, reader.left)
+            yield TornTail(name, start, reader.buffered_chars)
             return
-        char = reader.mark()
+        char = reader.next_char()
         if char == ",":
-            char = reader.mark()
+            char = reader.next_char()
         elif char not in {"", "]"}:
-            raise _damaged(name, reader.place - 1, "expected a comma between events")
+            raise _corruption_error(name, reader.position - 1, "expected a comma between events")

@@ -13,14 +13,14 @@ from collections.abc import Iterable
 
 from exo_cli.engine.core.errors import ConflictError, UsageError
 
-CONTROL, PUBLISHED, DATA = range(3)  # relative to the base port
-BLOCK = 3
-LAST_PORT = 65536 - BLOCK
-FIRST_PORTS = (7101, 7104, 7107, *range(7130, 7190, BLOCK))  # runners use 7110-7129
+CONTROL_PORT_OFFSET, PUBLISH_PORT_OFFSET, DATA_PORT_OFFSET = range(3)  # relative to the base port
+PORTS_PER_NODE = 3
+MAX_BASE_PORT = 65536 - PORTS_PER_NODE
+DEFAULT_BASE_PORTS = (7101, 7104, 7107, *range(7130, 7190, PORTS_PER_NODE))  # runners use 7110-7129
 
 _EXAMPLES = {"--listen": "127.0.0.1:7101", "--peer": "HOST:7101", "--advertise": "HOST"}
 # Name resolution raises UnicodeError for labels that are empty or longer than 63 characters.
-_HOST = re.compile(r"(?!.*\.\.)(?!.*[^.]{64})[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?\.?")
+_HOSTNAME_PATTERN = re.compile(r"(?!.*\.\.)(?!.*[^.]{64})[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?\.?")
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -32,17 +32,17 @@ def split_address(address: str) -> tuple[str, int]:
     host, colon, digits = address.rpartition(":")
     if not (colon and digits.isascii() and digits.isdigit()):
         raise ValueError(f"invalid address (expected host:port): {address!r}")
-    if len(digits) > 5 or not 0 < int(digits) <= LAST_PORT:
-        raise ValueError(f"port must be 1 to {LAST_PORT} (a node uses three consecutive ports): {address!r}")
+    if len(digits) > 5 or not 0 < int(digits) <= MAX_BASE_PORT:
+        raise ValueError(f"port must be 1 to {MAX_BASE_PORT} (a node uses three consecutive ports): {address!r}")
     if host.startswith("[") and host.endswith("]") and "%" not in host:
         with contextlib.suppress(ValueError):
             return str(ipaddress.IPv6Address(host[1:-1])), int(digits)
-    if not _HOST.fullmatch(host):
+    if not _HOSTNAME_PATTERN.fullmatch(host):
         raise ValueError(f"invalid host name or IP address: {host!r}")
     return host, int(digits)
 
 
-def checked_address(address: str, option: str = "--peer") -> tuple[str, int]:
+def parse_address_option(address: str, option: str = "--peer") -> tuple[str, int]:
     """Parse the value of an `exo node start` address option into host and port. Raises UsageError."""
     try:
         return split_address(address)
@@ -50,10 +50,10 @@ def checked_address(address: str, option: str = "--peer") -> tuple[str, int]:
         raise UsageError(f"{option}: {error}", f"exo node start {option} {_EXAMPLES[option]}") from None
 
 
-def advertised_address(given: str, port: int) -> str:
+def parse_advertised_address(value: str, port: int) -> str:
     """Parse `--advertise HOST[:PORT]` into an address, defaulting to the listening `port`. Raises UsageError."""
-    has_port = given.rpartition(":")[2].isdecimal() and not given.endswith("]")
-    return join_address(*checked_address(given if has_port else f"{given}:{port}", "--advertise"))
+    has_port = value.rpartition(":")[2].isdecimal() and not value.endswith("]")
+    return join_address(*parse_address_option(value if has_port else f"{value}:{port}", "--advertise"))
 
 
 def join_address(host: str, port: int) -> str:
@@ -71,7 +71,7 @@ def is_unspecified(host: str) -> bool:
     return ipaddress.ip_address(host).is_unspecified
 
 
-def outward_host() -> str:
+def default_route_ip() -> str:
     """Return this machine's IP on the default route, else any non-loopback IP, else loopback. Sends no packets."""
     for family, remote_ip in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -88,16 +88,16 @@ def outward_host() -> str:
     return next((address for address in candidates if not is_loopback(address)), "127.0.0.1")
 
 
-def bound_host(host: str) -> str:
+def choose_bind_host(host: str) -> str:
     """Return `host` if it is a local IP address, otherwise the wildcard address.
 
     Behind NAT or in a container, peers use an address or name that the machine cannot bind.
     """
     wildcard = "::" if ":" in host else "0.0.0.0"
-    return host if is_here(host) else wildcard
+    return host if is_local_ip(host) else wildcard
 
 
-def is_here(host: str) -> bool:
+def is_local_ip(host: str) -> bool:
     """Return whether `host` is an IP address currently assigned to this machine. Always false for names."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError, ValueError), socket.socket(family) as probe:
@@ -107,7 +107,7 @@ def is_here(host: str) -> bool:
     return False
 
 
-def wants_secret(host: str, port: int, timeout_seconds: float) -> bool:
+def peer_requires_tls(host: str, port: int, timeout_seconds: float) -> bool:
     """Probe whether a listener speaks TLS, as nodes with a secret do. Raises OSError if it is unreachable."""
     import ssl  # 20 ms, only needed to diagnose a failed connection
 
@@ -121,23 +121,23 @@ def wants_secret(host: str, port: int, timeout_seconds: float) -> bool:
     return False
 
 
-def first_free_block(host: str = "127.0.0.1", starts: tuple[int, ...] = FIRST_PORTS) -> int:
+def find_free_base_port(host: str = "127.0.0.1", candidates: tuple[int, ...] = DEFAULT_BASE_PORTS) -> int:
     """Return the first candidate that starts three free consecutive ports. The ports are not reserved.
 
     Raises:
         ConflictError: no candidate is free.
     """
-    for base_port in starts:
-        if all(_is_free(host, base_port + offset) for offset in range(BLOCK)):
+    for base_port in candidates:
+        if all(_is_port_free(host, base_port + offset) for offset in range(PORTS_PER_NODE)):
             return base_port
     raise ConflictError(
-        f"no three consecutive ports are free on {host} ({starts[0]} to {starts[-1] + BLOCK - 1})",
-        f"exo node start --listen {join_address(host, starts[-1] + 100)}",
+        f"no three consecutive ports are free on {host} ({candidates[0]} to {candidates[-1] + PORTS_PER_NODE - 1})",
+        f"exo node start --listen {join_address(host, candidates[-1] + 100)}",
         code="port_in_use",
     )
 
 
-def _is_free(host: str, port: int) -> bool:
+def _is_port_free(host: str, port: int) -> bool:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         # Ignore the TIME_WAIT sockets of a recently stopped node.
@@ -150,7 +150,7 @@ def _is_free(host: str, port: int) -> bool:
     return True
 
 
-def held_port(host: str, ports: Iterable[int]) -> socket.socket | None:
+def reserve_port(host: str, ports: Iterable[int]) -> socket.socket | None:
     """Reserve the first free TCP port against other nodes until the returned socket is closed. None if all are in use.
 
     The reservation binds the UDP port of the same number. The TCP port must stay free for the process that will listen
@@ -160,16 +160,16 @@ def held_port(host: str, ports: Iterable[int]) -> socket.socket | None:
         reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
         with contextlib.suppress(OSError):
             reservation.bind((host, port))
-            if _is_free(host, port):
+            if _is_port_free(host, port):
                 return reservation
         reservation.close()
     return None
 
 
-def check_listens(address: str) -> None:
+def check_can_listen(address: str) -> None:
     """Check that a node can bind its ports. Raises ConflictError if one is in use, otherwise UsageError on failure."""
-    host, base_port = checked_address(address, "--listen")
-    for port in range(base_port, base_port + BLOCK):
+    host, base_port = parse_address_option(address, "--listen")
+    for port in range(base_port, base_port + PORTS_PER_NODE):
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
@@ -177,11 +177,11 @@ def check_listens(address: str) -> None:
                 probe.listen(1)
             except OSError as error:
                 if error.errno == errno.EADDRINUSE:
-                    raise port_taken(host, port) from None
+                    raise port_in_use_error(host, port) from None
                 raise UsageError(f"cannot listen on {address}: {error.strerror}", "exo node start --help") from None
 
 
-def port_taken(host: str, port: int) -> ConflictError:
+def port_in_use_error(host: str, port: int) -> ConflictError:
     """Build the error for a port that is in use, naming the owning process if known."""
     holder = port_holder(port)
     return ConflictError(

@@ -4,12 +4,12 @@ import socket
 import time
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.net.addresses import CONTROL, DATA, split_address, wants_secret
-from exo_cli.engine.net.contract import FAILED, NOBODY_SECONDS
-from exo_cli.engine.net.nng import Limits, Line
+from exo_cli.engine.net.addresses import CONTROL_PORT_OFFSET, DATA_PORT_OFFSET, peer_requires_tls, split_address
+from exo_cli.engine.net.contract import DIAL_TIMEOUT_SECONDS, FAILED_RESPONSE
+from exo_cli.engine.net.nng import BlockingRequestSocket, TransportLimits
 
-_SEND_SECONDS = 0.1  # interval between connection checks while sending
-_SOON_SECONDS = 0.1  # a healthy node accepts within this time
+_SEND_POLL_SECONDS = 0.1  # interval between connection checks while sending
+_CONNECT_POLL_SECONDS = 0.1  # a healthy node accepts within this time
 
 
 class WrongSecretError(ConnectionError):
@@ -19,12 +19,12 @@ class WrongSecretError(ConnectionError):
 class BlockingRequester:
     """Sends blocking requests to one node. Not thread-safe."""
 
-    def __init__(self, address: str, secret: Secret | None = None, limits: Limits | None = None) -> None:
+    def __init__(self, address: str, secret: Secret | None = None, limits: TransportLimits | None = None) -> None:
         """Parse the address; the first request connects. Raises ValueError if the address is invalid."""
         self.address = address
         self._host, self._port = split_address(address)
-        self._secret, self._limits = secret, limits or Limits()
-        self._lines: dict[int, Line] = {}
+        self._secret, self._limits = secret, limits or TransportLimits()
+        self._sockets: dict[int, BlockingRequestSocket] = {}
 
     def request(self, payload: bytes, timeout_seconds: float, data: bool = False) -> bytes:
         """Send a request, without retries, and return the response.
@@ -37,60 +37,62 @@ class BlockingRequester:
         """
         deadline = time.monotonic() + timeout_seconds
         try:
-            response = self._sent(payload, DATA if data else CONTROL, deadline).receive(deadline - time.monotonic())
+            response = self._send(payload, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET, deadline).receive(
+                deadline - time.monotonic()
+            )
         except TimeoutError as error:
             raise TimeoutError(f"no response from {self.address} within {timeout_seconds:g} s") from error
-        if response == FAILED:
+        if response == FAILED_RESPONSE:
             raise ConnectionError(f"{self.address} failed to handle the request")
         return response
 
-    def _sent(self, payload: bytes, which: int, deadline: float) -> Line:
+    def _send(self, payload: bytes, port_offset: int, deadline: float) -> BlockingRequestSocket:
         while True:
-            sock = self._connected(which, deadline)
-            if sock.send(payload, min(_SEND_SECONDS, deadline - time.monotonic())):
+            sock = self._ensure_connected(port_offset, deadline)
+            if sock.send(payload, min(_SEND_POLL_SECONDS, deadline - time.monotonic())):
                 return sock
             if time.monotonic() >= deadline:
                 raise TimeoutError
 
-    def _connected(self, which: int, deadline: float) -> Line:
-        sock = self._lines.pop(which, None)
+    def _ensure_connected(self, port_offset: int, deadline: float) -> BlockingRequestSocket:
+        sock = self._sockets.pop(port_offset, None)
         if sock is None or not sock.is_connected:
             if sock is not None:
                 sock.close()
-            sock = self._dialled(which, deadline)
-        self._lines[which] = sock
+            sock = self._dial(port_offset, deadline)
+        self._sockets[port_offset] = sock
         return sock
 
-    def _dialled(self, which: int, deadline: float) -> Line:
-        timeout_seconds = max(0.001, min(NOBODY_SECONDS, deadline - time.monotonic()))
-        sock = Line(self.address, which, self._limits, self._secret)
+    def _dial(self, port_offset: int, deadline: float) -> BlockingRequestSocket:
+        timeout_seconds = max(0.001, min(DIAL_TIMEOUT_SECONDS, deadline - time.monotonic()))
+        sock = BlockingRequestSocket(self.address, port_offset, self._limits, self._secret)
         try:
-            if not sock.arrives(min(_SOON_SECONDS, timeout_seconds)):
-                self._find_out(sock, which, timeout_seconds)
+            if not sock.wait_connected(min(_CONNECT_POLL_SECONDS, timeout_seconds)):
+                self._wait_or_diagnose(sock, port_offset, timeout_seconds)
         except BaseException:
             sock.close()
             raise
         return sock
 
-    def _find_out(self, line: Line, which: int, patience: float) -> None:
+    def _wait_or_diagnose(self, sock: BlockingRequestSocket, port_offset: int, timeout_seconds: float) -> None:
         """Wait for a slow connection, or raise the cause of its failure, which nng hides by retrying.
 
         Do not probe sooner: an nng listener stalls for 100 ms after a client disconnects without a handshake.
         """
-        deadline, target = time.monotonic() + patience, (self._host, self._port + which)
+        deadline, target = time.monotonic() + timeout_seconds, (self._host, self._port + port_offset)
         # A plain TCP connection surfaces the operating system's error.
-        socket.create_connection(target, timeout=patience).close()
-        if self._secret is None and wants_secret(*target, patience):
+        socket.create_connection(target, timeout=timeout_seconds).close()
+        if self._secret is None and peer_requires_tls(*target, timeout_seconds):
             raise WrongSecretError("the node requires a secret, but this machine has none")
-        while not line.arrives(_SOON_SECONDS):
-            if line.is_refused:
-                peer_secret = "a different secret" if wants_secret(*target, patience) else "no secret"
+        while not sock.wait_connected(_CONNECT_POLL_SECONDS):
+            if sock.auth_failed:
+                peer_secret = "a different secret" if peer_requires_tls(*target, timeout_seconds) else "no secret"
                 raise WrongSecretError(f"the node has {peer_secret}")
             if time.monotonic() > deadline:
                 raise ConnectionError(f"the service at {self.address} is not an exo node")
 
     def close(self) -> None:
         """Close all connections."""
-        for sock in self._lines.values():
+        for sock in self._sockets.values():
             sock.close()
-        self._lines.clear()
+        self._sockets.clear()

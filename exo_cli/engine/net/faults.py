@@ -8,11 +8,11 @@ import re
 from dataclasses import dataclass
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.ports import Heard
+from exo_cli.engine.ports import TopicMessage
 
-HEARD_AT_MOST = 8192  # overflow drops the oldest, as in a real socket
+MAX_QUEUED_MESSAGES = 8192  # overflow drops the oldest, as in a real socket
 _EXAMPLE = "exo node start --chaos drop=5%,lose=1%,delay=10ms-200ms,seed=7"
-_MEANT = {
+_EXPECTED_VALUES = {
     "drop": "a percentage such as 5%",
     "lose": "a percentage such as 1%",
     "delay": "a duration such as 50ms or 2s, or a range such as 10ms-200ms",
@@ -21,63 +21,63 @@ _MEANT = {
 
 
 @dataclass(frozen=True, slots=True)
-class Faults:
+class NetworkFaults:
     """Loss probabilities from 0 to 1, and the range of the one-way delay."""
 
     drop: float = 0.0  # per published message and subscriber
     lose_request: float = 0.0  # the connection breaks before the handler runs
-    lose_answer: float = 0.0  # the connection breaks after the handler runs
+    lose_response: float = 0.0  # the connection breaks after the handler runs
     delay_seconds: tuple[float, float] = (0.0, 0.0)
 
 
-class Dice:
+class FaultSampler:
     """A seeded, deterministic source of fault decisions and delays."""
 
     def __init__(self, seed: int) -> None:
         """Seed the random number generator."""
         self._random = random.Random(seed)
 
-    def rolls(self, share: float) -> bool:
+    def should_inject(self, probability: float) -> bool:
         """Return True with the given probability. A probability of zero consumes no randomness."""
-        return share > 0 and self._random.random() < share
+        return probability > 0 and self._random.random() < probability
 
-    def delay(self, faults: Faults) -> float:
+    def sample_delay(self, faults: NetworkFaults) -> float:
         """Sample a one-way delay in seconds."""
         low, high = faults.delay_seconds
         return self._random.uniform(low, high) if high > 0 else 0.0
 
 
-class Inbox:
+class DelayQueue:
     """A bounded queue that delays published messages while preserving FIFO order per channel."""
 
     def __init__(self) -> None:
         """Create an empty queue."""
-        self._waiting: list[tuple[float, int, Heard]] = []
-        self._order = itertools.count()
-        self._latest: dict[str, float] = {}
+        self._heap: list[tuple[float, int, TopicMessage]] = []
+        self._sequence = itertools.count()
+        self._last_due: dict[str, float] = {}
 
-    def put(self, way: str, heard: Heard, due: float) -> None:
+    def put(self, channel: str, message: TopicMessage, due: float) -> None:
         """Schedule a message for delivery at `due` or later. Overflow drops the oldest message."""
-        due = max(due, self._latest.get(way, -math.inf))
-        self._latest[way] = due
-        heapq.heappush(self._waiting, (due, next(self._order), heard))
-        if len(self._waiting) > HEARD_AT_MOST:
-            heapq.heappop(self._waiting)
+        due = max(due, self._last_due.get(channel, -math.inf))
+        self._last_due[channel] = due
+        heapq.heappush(self._heap, (due, next(self._sequence), message))
+        if len(self._heap) > MAX_QUEUED_MESSAGES:
+            heapq.heappop(self._heap)
 
     @property
-    def due(self) -> float:
+    def next_due(self) -> float:
         """The delivery time of the next message, or infinity if the queue is empty."""
-        return self._waiting[0][0] if self._waiting else math.inf
+        return self._heap[0][0] if self._heap else math.inf
 
-    def take(self, now: float) -> list[Heard]:
+    def pop_ready(self, now: float) -> list[TopicMessage]:
         """Remove and return the messages due by `now`, in order."""
-        messages: list[Heard] = []
-        while self.due <= now:
-            messages.append(heapq.heappop(self._waiting)[2])
+        messages: list[TopicMessage] = []
+        while self.next_due <= now:
+            messages.append(heapq.heappop(self._heap)[2])
         return messages
 
 
-def faults_of(text: str) -> tuple[Faults, int]:
+def parse_chaos_spec(text: str) -> tuple[NetworkFaults, int]:
     """Parse a `--chaos` value such as `drop=5%,delay=50ms` into faults and a seed (default 0).
 
     `lose` is split evenly between lost requests and lost responses.
@@ -88,33 +88,33 @@ def faults_of(text: str) -> tuple[Faults, int]:
     settings: dict[str, tuple[float, float]] = {}
     for setting in text.split(","):
         name, _, value = setting.partition("=")
-        if name not in _MEANT:
-            expected = ", ".join(f"{key}=" for key in _MEANT)
+        if name not in _EXPECTED_VALUES:
+            expected = ", ".join(f"{key}=" for key in _EXPECTED_VALUES)
             raise UsageError(f"--chaos: unknown setting {setting!a} (expected one of {expected})", _EXAMPLE)
         if name in settings:
             raise UsageError(f"--chaos: {name} is set more than once", _EXAMPLE)
-        if (parsed := _read(name, value)) is None:
-            raise UsageError(f"--chaos: {name}={value!a} is not {_MEANT[name]}", _EXAMPLE)
+        if (parsed := _parse_setting(name, value)) is None:
+            raise UsageError(f"--chaos: {name}={value!a} is not {_EXPECTED_VALUES[name]}", _EXAMPLE)
         settings[name] = parsed
     zero = (0.0, 0.0)
     loss_rate = settings.get("lose", zero)[0] / 2
-    faults = Faults(settings.get("drop", zero)[0], loss_rate, loss_rate, settings.get("delay", zero))
+    faults = NetworkFaults(settings.get("drop", zero)[0], loss_rate, loss_rate, settings.get("delay", zero))
     return faults, int(settings.get("seed", zero)[0])
 
 
-def _read(name: str, value: str) -> tuple[float, float] | None:
+def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
     """Parse a setting's value as a (low, high) range, or return None if it is invalid."""
     if name == "seed":
         return (float(value),) * 2 if re.fullmatch("[0-9]{1,15}", value) else None
     if name == "delay":
         low, dash, high = value.partition("-")
-        first, last = _seconds(low), _seconds(high if dash else low)
+        first, last = _parse_seconds(low), _parse_seconds(high if dash else low)
         return None if first is None or last is None or first > last else (first, last)
     match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
     probability = float(match[1]) / 100 if match else math.inf
     return (probability, probability) if probability <= 1 else None
 
 
-def _seconds(text: str) -> float | None:
+def _parse_seconds(text: str) -> float | None:
     match = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,6})?)(ms|s)", text)
     return float(match[1]) / (1000 if match[2] == "ms" else 1) if match else None

@@ -21,7 +21,7 @@ class Interface:
         return all(ipaddress.ip_address(address).is_loopback for address in (*self.ipv4, *self.ipv6))
 
 
-def is_local(address: str) -> bool:
+def is_loopback_address(address: str) -> bool:
     """Return whether `host:port` names a loopback IP or `localhost`."""
     host = address.rpartition(":")[0].strip("[]")
     try:
@@ -30,7 +30,7 @@ def is_local(address: str) -> bool:
         return host == "localhost"
 
 
-def interfaces(wanted: Collection[str] = ()) -> list[Interface]:
+def list_interfaces(selectors: Collection[str] = ()) -> list[Interface]:
     """List the interfaces that are up and have an address, in system order, optionally selected by name or address.
 
     The list is empty if enumeration is not permitted, as in some containers.
@@ -44,7 +44,7 @@ def interfaces(wanted: Collection[str] = ()) -> list[Interface]:
     for name, entries in addresses_by_name.items():
         ipv4 = tuple(entry.address for entry in entries if entry.family == socket.AF_INET)
         ipv6 = tuple(entry.address.partition("%")[0] for entry in entries if entry.family == socket.AF_INET6)
-        is_selected = not wanted or not {name, *ipv4, *ipv6}.isdisjoint(wanted)
+        is_selected = not selectors or not {name, *ipv4, *ipv6}.isdisjoint(selectors)
         if is_selected and (ipv4 or ipv6) and name in stats and stats[name].isup:
             try:
                 result.append(Interface(name, socket.if_nametoindex(name), ipv4, ipv6))

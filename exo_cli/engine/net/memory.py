@@ -17,56 +17,56 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.contract import (
     CONTROL_WORKERS,
     DATA_WORKERS,
-    FAILED,
-    NOBODY_SECONDS,
-    OTHER_SECRET,
+    DIAL_TIMEOUT_SECONDS,
+    FAILED_RESPONSE,
+    SECRET_MISMATCH,
     TOPICS,
-    answer,
+    invoke_handler,
 )
-from exo_cli.engine.net.faults import Dice, Faults, Inbox
-from exo_cli.engine.ports import Handler, Heard
+from exo_cli.engine.net.faults import DelayQueue, FaultSampler, NetworkFaults
+from exo_cli.engine.ports import Handler, TopicMessage
 
 
 class MemoryNetwork:
     """A simulated network that connects `MemoryTransport` instances, with configurable faults and partitions."""
 
-    def __init__(self, *, seed: int = 0, faults: Faults | None = None) -> None:
+    def __init__(self, *, seed: int = 0, faults: NetworkFaults | None = None) -> None:
         """`faults` may be replaced at any time."""
-        self.faults = faults or Faults()
-        self._dice = Dice(seed)
+        self.faults = faults or NetworkFaults()
+        self._sampler = FaultSampler(seed)
         self._transports: dict[str, MemoryTransport] = {}
-        self._cuts: set[tuple[str, str]] = set()
-        self._arrivals = trio.lowlevel.ParkingLot()
+        self._cut_links: set[tuple[str, str]] = set()
+        self._attach_waiters = trio.lowlevel.ParkingLot()
 
     def cut(self, source: str, target: str) -> None:
         """Drop all traffic from `source` to `target`, in that direction only."""
-        self._cuts.add((source, target))
+        self._cut_links.add((source, target))
 
     def partition(self, *groups: set[str]) -> None:
         """Cut the links between nodes of different groups, in both directions."""
         for left, right in itertools.permutations(groups, 2):
-            self._cuts.update(itertools.product(left, right))
+            self._cut_links.update(itertools.product(left, right))
 
     def heal(self) -> None:
         """Restore all cut links."""
-        self._cuts.clear()
+        self._cut_links.clear()
 
     def attach(self, transport: "MemoryTransport") -> None:
         """Register a transport at its address. Raises ConflictError if the address is in use."""
         if transport.address in self._transports:
             raise ConflictError(f"address {transport.address} is in use", "use a different address", code="port_in_use")
         self._transports[transport.address] = transport
-        self._arrivals.unpark_all()
+        self._attach_waiters.unpark_all()
 
     def detach(self, transport: "MemoryTransport") -> None:
         """Remove a transport from the network."""
         self._transports.pop(transport.address, None)
 
-    async def find(self, address: str, patience_seconds: float) -> "MemoryTransport":
+    async def dial(self, address: str, timeout_seconds: float) -> "MemoryTransport":
         """Wait for a transport to attach at `address` and return it. Raises BrokenResourceError on timeout."""
-        with trio.move_on_after(patience_seconds):
+        with trio.move_on_after(timeout_seconds):
             while address not in self._transports:
-                await self._arrivals.park()
+                await self._attach_waiters.park()
         if address not in self._transports:
             raise trio.BrokenResourceError("peer unreachable")
         return self._transports[address]
@@ -75,60 +75,60 @@ class MemoryNetwork:
         """Deliver a message to each reachable subscriber, subject to loss and delay."""
         secret = self._transports[source].secret
         for transport in self._transports.values():
-            is_cut = (source, transport.address) in self._cuts or transport.secret != secret
-            if is_cut or not transport.follows(source, topic):
+            is_cut = (source, transport.address) in self._cut_links or transport.secret != secret
+            if is_cut or not transport.is_subscribed(source, topic):
                 continue
-            if not self.rolls(self.faults.drop):
-                transport.deliver(source, (topic, payload), self._dice.delay(self.faults))
+            if not self.should_inject(self.faults.drop):
+                transport.deliver(source, (topic, payload), self._sampler.sample_delay(self.faults))
 
-    async def cross(self, source: str, target: str) -> None:
+    async def simulate_transit(self, source: str, target: str) -> None:
         """Sleep for the one-way delay from `source` to `target`, or forever if the link is cut."""
-        await trio.sleep(self._dice.delay(self.faults))
-        if (source, target) in self._cuts:
+        await trio.sleep(self._sampler.sample_delay(self.faults))
+        if (source, target) in self._cut_links:
             await trio.sleep_forever()
 
-    def rolls(self, share: float) -> bool:
+    def should_inject(self, probability: float) -> bool:
         """Return True with the given probability, using the network's seeded sampler."""
-        return self._dice.rolls(share)
+        return self._sampler.should_inject(probability)
 
 
 @dataclass(slots=True, eq=False)
-class _Question:
+class _PendingRequest:
     payload: bytes
-    said: bytes = FAILED
+    response: bytes = FAILED_RESPONSE
     done: trio.Event = field(default_factory=trio.Event)
 
-    def settle(self, said: bytes) -> None:
+    def resolve(self, response: bytes) -> None:
         if not self.done.is_set():
-            self.said = said
+            self.response = response
             self.done.set()
 
 
-class _Queue:
+class _RequestQueue:
     """The requests to one of a node's sockets, served by a pool of workers."""
 
     def __init__(self) -> None:
-        self._sender, self._receiver = trio.open_memory_channel[_Question](math.inf)
-        self._open: set[_Question] = set()
+        self._sender, self._receiver = trio.open_memory_channel[_PendingRequest](math.inf)
+        self._pending: set[_PendingRequest] = set()
 
     @contextlib.contextmanager
-    def asking(self, payload: bytes) -> Iterator[_Question]:
-        request = _Question(payload)
-        self._open.add(request)
+    def submit(self, payload: bytes) -> Iterator[_PendingRequest]:
+        request = _PendingRequest(payload)
+        self._pending.add(request)
         self._sender.send_nowait(request)
         try:
             yield request
         finally:
-            self._open.discard(request)
+            self._pending.discard(request)
 
-    async def work(self, handler: Handler) -> None:
+    async def run_worker(self, handler: Handler) -> None:
         async for request in self._receiver:
-            request.settle(await answer(handler, request.payload))
+            request.resolve(await invoke_handler(handler, request.payload))
 
     def close(self) -> None:
         """Fail all pending requests, which the requesters see as a broken connection."""
-        for request in self._open:
-            request.settle(FAILED)
+        for request in self._pending:
+            request.resolve(FAILED_RESPONSE)
 
 
 class MemoryTransport:
@@ -137,28 +137,28 @@ class MemoryTransport:
     def __init__(self, network: MemoryNetwork, address: str) -> None:
         """Attach to `network`. Raises ConflictError if the address is in use."""
         self.address = address
-        self.note: str | None = None
-        self.refused: dict[str, int] = {}
+        self.warning: str | None = None
+        self.rejection_counts: dict[str, int] = {}
         self.secret: Secret | None = None
         self._network = network
         self._closed = False
-        self._calls: set[trio.CancelScope] = set()
-        self._control, self._data = _Queue(), _Queue()
-        self._followed: set[tuple[str, str]] = set()
-        self._inbox = Inbox()
-        self._news = trio.lowlevel.ParkingLot()
+        self._cancel_scopes: set[trio.CancelScope] = set()
+        self._control, self._data = _RequestQueue(), _RequestQueue()
+        self._subscriptions: set[tuple[str, str]] = set()
+        self._inbox = DelayQueue()
+        self._receive_waiters = trio.lowlevel.ParkingLot()
         network.attach(self)
 
     @contextlib.contextmanager
-    def _call(self) -> Iterator[None]:
+    def _cancel_on_close(self) -> Iterator[None]:
         """Abort the block with ClosedResourceError if the transport is closed."""
         self._check_open()
         with trio.CancelScope() as scope:
-            self._calls.add(scope)
+            self._cancel_scopes.add(scope)
             try:
                 yield
             finally:
-                self._calls.discard(scope)
+                self._cancel_scopes.discard(scope)
         if scope.cancelled_caught:
             self._check_open()
 
@@ -174,35 +174,35 @@ class MemoryTransport:
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve control and data requests until canceled."""
-        with self._call():
+        with self._cancel_on_close():
             async with trio.open_nursery() as nursery:
                 for _ in range(CONTROL_WORKERS):
-                    nursery.start_soon(self._control.work, handler)
+                    nursery.start_soon(self._control.run_worker, handler)
                 for _ in range(DATA_WORKERS):
-                    nursery.start_soon(self._data.work, data_handler)
+                    nursery.start_soon(self._data.run_worker, data_handler)
                 task_status.started()
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
         """Send a request, without retries, and return the response. See `Transport.request` for errors."""
-        with self._call():
+        with self._cancel_on_close():
             deadline = trio.current_time() + timeout_seconds
-            peer = await self._network.find(address, min(timeout_seconds, NOBODY_SECONDS))
+            peer = await self._network.dial(address, min(timeout_seconds, DIAL_TIMEOUT_SECONDS))
             with trio.fail_at(deadline):
-                return await self._ask(peer, payload, data)
+                return await self._round_trip(peer, payload, data)
 
-    async def _ask(self, other: "MemoryTransport", payload: bytes, data: bool) -> bytes:
+    async def _round_trip(self, peer: "MemoryTransport", payload: bytes, data: bool) -> bytes:
         network, faults = self._network, self._network.faults
-        await network.cross(self.address, other.address)
-        if other.secret != self.secret:
-            raise trio.BrokenResourceError(OTHER_SECRET)
-        if other._closed or network.rolls(faults.lose_request):
+        await network.simulate_transit(self.address, peer.address)
+        if peer.secret != self.secret:
+            raise trio.BrokenResourceError(SECRET_MISMATCH)
+        if peer._closed or network.should_inject(faults.lose_request):
             raise trio.BrokenResourceError("the connection was lost before the request arrived")
-        with (other._data if data else other._control).asking(payload) as request:
+        with (peer._data if data else peer._control).submit(payload) as request:
             await request.done.wait()
-        await network.cross(other.address, self.address)
-        if request.said == FAILED or network.rolls(faults.lose_answer):
-            raise trio.BrokenResourceError(f"{other.address} failed to handle the request or disconnected")
-        return request.said
+        await network.simulate_transit(peer.address, self.address)
+        if request.response == FAILED_RESPONSE or network.should_inject(faults.lose_response):
+            raise trio.BrokenResourceError(f"{peer.address} failed to handle the request or disconnected")
+        return request.response
 
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message to the subscribers of `topic`."""
@@ -210,34 +210,34 @@ class MemoryTransport:
         assert topic in TOPICS, f"unknown topic {topic}"
         self._network.publish(self.address, topic, payload)
 
-    def follow(self, address: str, topic: str) -> None:
+    def subscribe(self, address: str, topic: str) -> None:
         """Subscribe to a topic of the node at `address`."""
         self._check_open()
-        self._followed.add((address, topic))
+        self._subscriptions.add((address, topic))
 
-    def unfollow(self, address: str, topic: str) -> None:
+    def unsubscribe(self, address: str, topic: str) -> None:
         """Unsubscribe from a topic of the node at `address`."""
         self._check_open()
-        self._followed.discard((address, topic))
+        self._subscriptions.discard((address, topic))
 
-    def follows(self, address: str, topic: str) -> bool:
+    def is_subscribed(self, address: str, topic: str) -> bool:
         """Return whether this transport subscribes to `topic` of the node at `address`."""
-        return (address, topic) in self._followed
+        return (address, topic) in self._subscriptions
 
-    def deliver(self, source: str, heard: Heard, delay_seconds: float) -> None:
+    def deliver(self, source: str, message: TopicMessage, delay_seconds: float) -> None:
         """Queue a message for receipt after `delay_seconds`, behind earlier messages from `source`."""
-        self._inbox.put(source, heard, trio.current_time() + delay_seconds)
-        self._news.unpark_all()
+        self._inbox.put(source, message, trio.current_time() + delay_seconds)
+        self._receive_waiters.unpark_all()
 
-    async def hear(self) -> list[Heard]:
+    async def receive(self) -> list[TopicMessage]:
         """Wait for published messages and return all that are due."""
-        with self._call():
+        with self._cancel_on_close():
             await trio.lowlevel.checkpoint_if_cancelled()
-            while self._inbox.due > trio.current_time():
-                with trio.move_on_at(self._inbox.due):
-                    await self._news.park()
+            while self._inbox.next_due > trio.current_time():
+                with trio.move_on_at(self._inbox.next_due):
+                    await self._receive_waiters.park()
             await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here could lose messages
-            return self._inbox.take(trio.current_time())
+            return self._inbox.pop_ready(trio.current_time())
 
     def rekey(self, secret: Secret) -> None:
         """Switch to a new cluster secret."""
@@ -247,7 +247,7 @@ class MemoryTransport:
         """Detach from the network and fail all pending calls."""
         self._closed = True
         self._network.detach(self)
-        for scope in self._calls:
+        for scope in self._cancel_scopes:
             scope.cancel()
         self._control.close()
         self._data.close()

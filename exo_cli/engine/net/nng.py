@@ -26,19 +26,19 @@ import pynng
 
 from exo_cli.engine.core.errors import AuthError, ExoError, FailedError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.net.addresses import PUBLISHED, join_address, port_taken, split_address
+from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address, port_in_use_error, split_address
 from exo_cli.engine.system.installation import pip_command
 
-_KEY_NAME = b"exo"  # required by TLS and sent in cleartext
-_LET_GO_SECONDS = 5.0
+_PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext
+_REBIND_TIMEOUT_SECONDS = 5.0
 
 WRONG_SECRET = "wrong_secret"
 # Rejection reasons by nng listener or dialer statistic. The other statistics count normal disconnects.
-_COUNTED = {b"auth": WRONG_SECRET, b"proto": "no_node", b"timeout": "silent"}
+_REJECTION_STATS = {b"auth": WRONG_SECRET, b"proto": "no_node", b"timeout": "silent"}
 
 
 @contextlib.contextmanager
-def _this_pynng() -> Iterator[None]:
+def _guard_pynng_internals() -> Iterator[None]:
     """Convert a failure in pynng's private API to a FailedError about an incompatible version."""
     try:
         yield
@@ -49,23 +49,23 @@ def _this_pynng() -> Iterator[None]:
 
 
 @functools.cache  # never evict: sockets point to the config without owning it
-def keyed(secret: Secret | None, *, listens: bool) -> pynng.TLSConfig | None:
+def psk_tls_config(secret: Secret | None, *, is_server: bool) -> pynng.TLSConfig | None:
     """Return a TLS config with the secret as pre-shared key, or None without a secret. Raises FailedError."""
     if secret is None:
         return None
-    with _this_pynng():
-        role = pynng.TLSConfig.MODE_SERVER if listens else pynng.TLSConfig.MODE_CLIENT
+    with _guard_pynng_internals():
+        role = pynng.TLSConfig.MODE_SERVER if is_server else pynng.TLSConfig.MODE_CLIENT
         # No CA is configured, so no certificate verifies and only the PSK can authenticate a peer.
         config = pynng.TLSConfig(role, auth_mode=pynng.TLSConfig.AUTH_MODE_REQUIRED)
         # Avoid TLS 1.3: pynng's bundled Mbed TLS shares its key store without a lock, so concurrent handshakes
         # occasionally crash the process with a double free.
         version = pynng.lib.NNG_TLS_1_2
         pynng.check_err(pynng.lib.nng_tls_config_version(config._tls_config, version, version))
-        pynng.check_err(pynng.lib.nng_tls_config_psk(config._tls_config, _KEY_NAME, secret.key, len(secret.key)))
+        pynng.check_err(pynng.lib.nng_tls_config_psk(config._tls_config, _PSK_IDENTITY, secret.key, len(secret.key)))
     return config
 
 
-class Called:
+class NngSocket:
     """A base class that adds secret rotation and connection statistics to an nng socket."""
 
     _socket: pynng.Socket
@@ -76,20 +76,20 @@ class Called:
         addresses = [endpoint.url.partition("://")[2] for endpoint in (*listeners, *dialers)]
         for endpoint in (*listeners, *dialers):
             endpoint.close()
-        self._socket.tls_config = keyed(secret, listens=bool(listeners))
+        self._socket.tls_config = psk_tls_config(secret, is_server=bool(listeners))
         for address in addresses:
             if listeners:
-                _listen_again(self._socket, f"tls+tcp://{address}")
+                _rebind(self._socket, f"tls+tcp://{address}")
             else:
                 self._socket.dial(f"tls+tcp://{address}", block=False)
 
     @property
-    def refused(self) -> Counter[str]:
+    def rejection_counts(self) -> Counter[str]:
         """The number of failed connections, by reason."""
-        return refused(self._socket)
+        return count_rejections(self._socket)
 
     @property
-    def callers(self) -> set[int]:
+    def peer_ports(self) -> set[int]:
         """The remote ports of the connections that completed the nng handshake."""
         ports = set[int]()
         for pipe in self._socket.pipes:
@@ -98,12 +98,12 @@ class Called:
         return ports
 
 
-def _listen_again(opened: pynng.Socket, url: str) -> None:
+def _rebind(sock: pynng.Socket, url: str) -> None:
     """Listen on a just-closed address, retrying because nng releases ports asynchronously."""
-    deadline = time.monotonic() + _LET_GO_SECONDS
+    deadline = time.monotonic() + _REBIND_TIMEOUT_SECONDS
     while True:
         try:
-            opened.listen(url)
+            sock.listen(url)
         except pynng.AddressInUse:
             if time.monotonic() > deadline:
                 raise
@@ -112,48 +112,50 @@ def _listen_again(opened: pynng.Socket, url: str) -> None:
             return
 
 
-def refused(opened: pynng.Socket) -> Counter[str]:
+def count_rejections(sock: pynng.Socket) -> Counter[str]:
     """Count a socket's failed connections by reason."""
     counts: Counter[str] = Counter()
-    with _counts() as root:
-        endpoint_stats = [pynng.lib.nng_stat_find_listener(root, listener.listener) for listener in opened.listeners]
-        endpoint_stats += [pynng.lib.nng_stat_find_dialer(root, dialer.dialer) for dialer in opened.dialers]
+    with _stats_snapshot() as root:
+        endpoint_stats = [pynng.lib.nng_stat_find_listener(root, listener.listener) for listener in sock.listeners]
+        endpoint_stats += [pynng.lib.nng_stat_find_dialer(root, dialer.dialer) for dialer in sock.dialers]
         for stats in filter(None, endpoint_stats):
-            for name, stat in _parts(stats):
-                if name in _COUNTED:
-                    counts[_COUNTED[name]] += pynng.lib.nng_stat_value(stat)
+            for name, stat in _iter_child_stats(stats):
+                if name in _REJECTION_STATS:
+                    counts[_REJECTION_STATS[name]] += pynng.lib.nng_stat_value(stat)
     return counts
 
 
-def renewed(opened: pynng.Socket, before: dict[int, int]) -> dict[int, int]:
+def close_idle_pipes(sock: pynng.Socket, previous_counts: dict[int, int]) -> dict[int, int]:
     """Close pipes that received nothing since `previous_counts`, so nng redials. Return message counts by pipe ID.
 
     nng misses the close of a TLS connection if it arrives together with the last messages, e.g. after system sleep.
     """
-    counts = _received(opened)
-    for pipe in opened.pipes:
-        if pipe.id in counts and counts[pipe.id] == before.get(pipe.id):
+    counts = _count_received_by_pipe(sock)
+    for pipe in sock.pipes:
+        if pipe.id in counts and counts[pipe.id] == previous_counts.get(pipe.id):
             with contextlib.suppress(pynng.NNGException):  # the pipe just closed
                 pipe.close()
     return counts
 
 
-def _received(opened: pynng.Socket) -> dict[int, int]:
-    with _counts() as root:
-        pipe_stats = {pynng.lib.nng_stat_value(stat): stat for name, stat in _parts(root) if name == b"pipe"}
+def _count_received_by_pipe(sock: pynng.Socket) -> dict[int, int]:
+    with _stats_snapshot() as root:
+        pipe_stats = {pynng.lib.nng_stat_value(stat): stat for name, stat in _iter_child_stats(root) if name == b"pipe"}
         return {
             pipe.id: sum(
-                pynng.lib.nng_stat_value(stat) for name, stat in _parts(pipe_stats[pipe.id]) if name == b"rx_msgs"
+                pynng.lib.nng_stat_value(stat)
+                for name, stat in _iter_child_stats(pipe_stats[pipe.id])
+                if name == b"rx_msgs"
             )
-            for pipe in opened.pipes
+            for pipe in sock.pipes
             if pipe.id in pipe_stats
         }
 
 
 @contextlib.contextmanager
-def _counts() -> Iterator[Any]:
+def _stats_snapshot() -> Iterator[Any]:
     """Yield the root of a snapshot of nng's statistics. This is cheap, as nng always collects them."""
-    with _this_pynng():
+    with _guard_pynng_internals():
         root = pynng.ffi.new("nng_stat **")
         pynng.check_err(pynng.lib.nng_stats_get(root))
         try:
@@ -162,8 +164,8 @@ def _counts() -> Iterator[Any]:
             pynng.lib.nng_stats_free(root[0])
 
 
-def _parts(counts: Any) -> Iterator[tuple[bytes, Any]]:
-    child = pynng.lib.nng_stat_child(counts)
+def _iter_child_stats(parent: Any) -> Iterator[tuple[bytes, Any]]:
+    child = pynng.lib.nng_stat_child(parent)
     while child:
         yield pynng.ffi.string(pynng.lib.nng_stat_name(child)), child
         child = pynng.lib.nng_stat_next(child)
@@ -171,15 +173,15 @@ def _parts(counts: Any) -> Iterator[tuple[bytes, Any]]:
 
 _RECONNECT = {"reconnect_time_min": 50, "reconnect_time_max": 2000}
 _NO_RESEND = -1
-_TAKEN_AT_ONCE = 1024  # keeps a flood from starving other tasks
-_BEYOND_BYTES = 1 << 20  # slightly oversized requests are read so they can be counted
+_MAX_RECEIVE_BATCH = 1024  # keeps a flood from starving other tasks
+_OVERSIZE_MARGIN_BYTES = 1 << 20  # slightly oversized requests are read so they can be counted
 
 # Names of the equivalent trio exceptions. All other errors map to BrokenResourceError.
 _TRIO_ERRORS = {pynng.Closed: "ClosedResourceError", pynng.Timeout: "TooSlowError"}
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class TransportLimits:
     """Message size limits in bytes and buffer sizes in messages. A full buffer drops its oldest message."""
 
     message_bytes: int = 64 << 20
@@ -190,21 +192,21 @@ class Limits:
 
 
 @contextlib.contextmanager
-def _translated() -> Iterator[None]:
+def _translate_to_trio_errors() -> Iterator[None]:
     try:
         yield
     except pynng.NNGException as error:
-        raise _as_trio(error) from error
+        raise _to_trio_error(error) from error
 
 
-def _as_trio(error: pynng.NNGException) -> Exception:
+def _to_trio_error(error: pynng.NNGException) -> Exception:
     import trio  # deferred because the blocking requester does not need it
 
     error_class: type[Exception] = getattr(trio, _TRIO_ERRORS.get(type(error), "BrokenResourceError"))
     return error_class(str(error))
 
 
-class Exchange:
+class ReqRepContext:
     """An nng context: one of many concurrent request/response exchanges on a socket."""
 
     def __init__(self, context: pynng.Context) -> None:
@@ -214,7 +216,7 @@ class Exchange:
     async def send(self, payload: bytes) -> None:
         """Send a message, waiting while the connection is busy. Safe to cancel."""
         message = pynng.Message(payload)
-        with _translated():
+        with _translate_to_trio_errors():
             try:
                 await self._context.asend_msg(message)
             except BaseException:
@@ -224,25 +226,25 @@ class Exchange:
 
     async def receive(self) -> bytes:
         """Wait for a message. Cancellation loses no messages."""
-        with _translated():
+        with _translate_to_trio_errors():
             message: bytes = await self._context.arecv()
         return message
 
 
-class Exchanges(Called):
+class ReqRepSocket(NngSocket):
     """A listening REP socket, or a REQ socket connected to a single node (nng would load-balance across several)."""
 
-    def __init__(self, opened: pynng.Socket) -> None:
+    def __init__(self, sock: pynng.Socket) -> None:
         """Take ownership of an open socket."""
-        self._socket = opened
+        self._socket = sock
 
     @contextlib.contextmanager
-    def exchange(self) -> Iterator[Exchange]:
+    def open_context(self) -> Iterator[ReqRepContext]:
         """Open a context for the duration of the block. nng drops any response that arrives later."""
-        with _translated():
+        with _translate_to_trio_errors():
             context = self._socket.new_context()
         try:
-            yield Exchange(context)
+            yield ReqRepContext(context)
         finally:
             with contextlib.suppress(pynng.Closed):  # closing the socket already closed its contexts
                 context.close()
@@ -252,44 +254,54 @@ class Exchanges(Called):
         self._socket.close()
 
 
-def replier(host: str, port: int, limits: Limits, secret: Secret | None) -> Exchanges:
+def open_reply_socket(host: str, port: int, limits: TransportLimits, secret: Secret | None) -> ReqRepSocket:
     """Listen for requests. The socket admits slightly oversized ones, which the caller must reject."""
-    tls_config = keyed(secret, listens=True)
-    sock = pynng.Rep0(recv_max_size=limits.message_bytes + _BEYOND_BYTES, tls_config=tls_config)
+    tls_config = psk_tls_config(secret, is_server=True)
+    sock = pynng.Rep0(recv_max_size=limits.message_bytes + _OVERSIZE_MARGIN_BYTES, tls_config=tls_config)
     _listen(sock, host, port, secret)
-    return Exchanges(sock)
+    return ReqRepSocket(sock)
 
 
-def requester(
-    address: str, which: int, limits: Limits, secret: Secret | None, on_change: Callable[[int, bool], None]
-) -> Exchanges:
+def open_request_socket(
+    address: str,
+    port_offset: int,
+    limits: TransportLimits,
+    secret: Secret | None,
+    on_pipe_event: Callable[[int, bool], None],
+) -> ReqRepSocket:
     """Dial one port of a node. An nng thread calls `on_pipe_event(pipe_id, connected)` in event order."""
-    with _translated():
-        return Exchanges(_dialled(address, which, limits, secret, on_change))
+    with _translate_to_trio_errors():
+        return ReqRepSocket(_dial(address, port_offset, limits, secret, on_pipe_event))
 
 
-def _dialled(
-    address: str, which: int, limits: Limits, secret: Secret | None, on_change: Callable[[int, bool], None]
+def _dial(
+    address: str,
+    port_offset: int,
+    limits: TransportLimits,
+    secret: Secret | None,
+    on_pipe_event: Callable[[int, bool], None],
 ) -> pynng.Socket:
-    url, tls_config = _url(address, which, secret), keyed(secret, listens=False)
+    url, tls_config = _build_url(address, port_offset, secret), psk_tls_config(secret, is_server=False)
     sock = pynng.Req0(recv_max_size=limits.message_bytes, resend_time=_NO_RESEND, tls_config=tls_config, **_RECONNECT)
-    sock.add_post_pipe_connect_cb(lambda pipe: on_change(pipe.id, True))
-    sock.add_post_pipe_remove_cb(lambda pipe: on_change(pipe.id, False))
+    sock.add_post_pipe_connect_cb(lambda pipe: on_pipe_event(pipe.id, True))
+    sock.add_post_pipe_remove_cb(lambda pipe: on_pipe_event(pipe.id, False))
     sock.dial(url, block=False)
     return sock
 
 
-class Publisher(Called):
+class Publisher(NngSocket):
     """A PUB socket that never blocks on its subscribers."""
 
-    def __init__(self, host: str, port: int, limits: Limits, secret: Secret | None) -> None:
+    def __init__(self, host: str, port: int, limits: TransportLimits, secret: Secret | None) -> None:
         """Listen for subscribers on `host:port`."""
-        self._socket = pynng.Pub0(send_buffer_size=limits.publish_buffer, tls_config=keyed(secret, listens=True))
+        self._socket = pynng.Pub0(
+            send_buffer_size=limits.publish_buffer, tls_config=psk_tls_config(secret, is_server=True)
+        )
         _listen(self._socket, host, port, secret)
 
     def send(self, topic: str, payload: bytes) -> None:
         """Queue a message for all subscribers of `topic`."""
-        with _translated():
+        with _translate_to_trio_errors():
             self._socket.send(b"%b|%b" % (topic.encode(), payload), block=False)
 
     def close(self) -> None:
@@ -300,25 +312,27 @@ class Publisher(Called):
 class Subscriber:
     """A SUB socket for one topic across many nodes. Separate queues per topic keep gossip from evicting events."""
 
-    def __init__(self, topic: str, buffer: int, limits: Limits, secret: Secret | None) -> None:
+    def __init__(self, topic: str, buffer: int, limits: TransportLimits, secret: Secret | None) -> None:
         """Open an unconnected socket that queues up to `buffer` messages."""
         self._topic, self._secret = topic, secret
         self._dialers: dict[str, pynng.Dialer] = {}
-        self._received = dict[int, int]()
-        tls_config = keyed(secret, listens=False)
+        self._received_counts = dict[int, int]()
+        tls_config = psk_tls_config(secret, is_server=False)
         self._socket = pynng.Sub0(
             recv_max_size=limits.published_bytes, recv_buffer_size=buffer, tls_config=tls_config, **_RECONNECT
         )
         self._socket.subscribe(f"{topic}|".encode())
         self.descriptor: int = self._socket.recv_fd
 
-    def follow(self, address: str) -> None:
+    def subscribe(self, address: str) -> None:
         """Connect to a node's publisher, reconnecting automatically."""
         if address not in self._dialers:
-            with _translated():
-                self._dialers[address] = self._socket.dial(_url(address, PUBLISHED, self._secret), block=False)
+            with _translate_to_trio_errors():
+                self._dialers[address] = self._socket.dial(
+                    _build_url(address, PUBLISH_PORT_OFFSET, self._secret), block=False
+                )
 
-    def unfollow(self, address: str) -> None:
+    def unsubscribe(self, address: str) -> None:
         """Disconnect from a node's publisher."""
         dialer = self._dialers.pop(address, None)
         if dialer is not None:
@@ -328,29 +342,29 @@ class Subscriber:
         """Reconnect to all publishers with a new secret."""
         addresses = tuple(self._dialers)
         for address in addresses:
-            self.unfollow(address)
-        self._secret, self._socket.tls_config = secret, keyed(secret, listens=False)
+            self.unsubscribe(address)
+        self._secret, self._socket.tls_config = secret, psk_tls_config(secret, is_server=False)
         for address in addresses:
-            self.follow(address)
+            self.subscribe(address)
 
-    def renew_silent(self) -> None:
+    def reconnect_idle(self) -> None:
         """Reconnect to publishers that have sent nothing since the previous call."""
-        self._received = renewed(self._socket, self._received)
+        self._received_counts = close_idle_pipes(self._socket, self._received_counts)
 
-    def take(self) -> list[tuple[str, bytes]]:
+    def receive_ready(self) -> list[tuple[str, bytes]]:
         """Return a bounded batch of queued messages without blocking."""
         messages: list[tuple[str, bytes]] = []
-        with _translated(), contextlib.suppress(pynng.TryAgain):
-            while len(messages) < _TAKEN_AT_ONCE:
-                messages.append(self._heard(self._socket.recv(block=False)))
+        with _translate_to_trio_errors(), contextlib.suppress(pynng.TryAgain):
+            while len(messages) < _MAX_RECEIVE_BATCH:
+                messages.append(self._split_topic(self._socket.recv(block=False)))
         return messages
 
-    async def take_one(self) -> tuple[str, bytes]:
+    async def receive_one(self) -> tuple[str, bytes]:
         """Wait for one message. Cancellation loses no messages."""
-        with _translated():
-            return self._heard(await self._socket.arecv())
+        with _translate_to_trio_errors():
+            return self._split_topic(await self._socket.arecv())
 
-    def _heard(self, message: bytes) -> tuple[str, bytes]:
+    def _split_topic(self, message: bytes) -> tuple[str, bytes]:
         return self._topic, message[len(self._topic) + 1 :]
 
     def close(self) -> None:
@@ -358,22 +372,22 @@ class Subscriber:
         self._socket.close()
 
 
-class Line:
+class BlockingRequestSocket:
     """A blocking REQ socket connected to one port of a node. Not thread-safe."""
 
-    def __init__(self, address: str, which: int, limits: Limits, secret: Secret | None) -> None:
+    def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret | None) -> None:
         """Start connecting in the background. Raises OSError."""
-        self._arrived = threading.Event()
-        with _as_os_error():
-            self._socket = _dialled(address, which, limits, secret, self._on_change_in_thread)
+        self._connected = threading.Event()
+        with _translate_to_os_errors():
+            self._socket = _dial(address, port_offset, limits, secret, self._on_pipe_event)
 
-    def _on_change_in_thread(self, _connection: int, is_there: bool) -> None:
-        if is_there:
-            self._arrived.set()
+    def _on_pipe_event(self, _pipe_id: int, connected: bool) -> None:
+        if connected:
+            self._connected.set()
 
-    def arrives(self, within_seconds: float) -> bool:
+    def wait_connected(self, timeout_seconds: float) -> bool:
         """Wait for the first connection and return False on timeout."""
-        return self._arrived.wait(within_seconds)
+        return self._connected.wait(timeout_seconds)
 
     @property
     def is_connected(self) -> bool:
@@ -381,24 +395,24 @@ class Line:
         return bool(self._socket.pipes)
 
     @property
-    def is_refused(self) -> bool:
+    def auth_failed(self) -> bool:
         """Whether a handshake failed because the peer lacks the secret."""
-        return refused(self._socket)[WRONG_SECRET] > 0
+        return count_rejections(self._socket)[WRONG_SECRET] > 0
 
-    def send(self, payload: bytes, within_seconds: float) -> bool:
+    def send(self, payload: bytes, timeout_seconds: float) -> bool:
         """Send a request. Return False if the peer is busy or gone and nothing was sent. Raises OSError."""
-        self._socket.send_timeout = _milliseconds(within_seconds)
-        with _as_os_error():
+        self._socket.send_timeout = _to_milliseconds(timeout_seconds)
+        with _translate_to_os_errors():
             try:
                 self._socket.send(payload)
             except pynng.Timeout:
                 return False
         return True
 
-    def receive(self, within_seconds: float) -> bytes:
+    def receive(self, timeout_seconds: float) -> bytes:
         """Wait for the response. Raises TimeoutError or ConnectionError."""
-        self._socket.recv_timeout = _milliseconds(within_seconds)
-        with _as_os_error():
+        self._socket.recv_timeout = _to_milliseconds(timeout_seconds)
+        with _translate_to_os_errors():
             response: bytes = self._socket.recv_msg().bytes  # recv() fails on an empty message
         return response
 
@@ -408,7 +422,7 @@ class Line:
 
 
 @contextlib.contextmanager
-def _as_os_error() -> Iterator[None]:
+def _translate_to_os_errors() -> Iterator[None]:
     try:
         yield
     except pynng.Timeout as error:
@@ -417,31 +431,31 @@ def _as_os_error() -> Iterator[None]:
         raise ConnectionError(f"connection lost: {error}") from error
 
 
-def _milliseconds(seconds: float) -> int:
+def _to_milliseconds(seconds: float) -> int:
     return max(1, int(seconds * 1000))
 
 
-def _url(address: str, which: int, secret: Secret | None) -> str:
+def _build_url(address: str, port_offset: int, secret: Secret | None) -> str:
     host, port = split_address(address)
-    return f"{_scheme(secret)}://{join_address(host, port + which)}"
+    return f"{_url_scheme(secret)}://{join_address(host, port + port_offset)}"
 
 
-def _scheme(secret: Secret | None) -> str:
+def _url_scheme(secret: Secret | None) -> str:
     return "tcp" if secret is None else "tls+tcp"
 
 
-def _listen(opened: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
+def _listen(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
     try:
-        opened.listen(f"{_scheme(secret)}://{join_address(host, port)}")
+        sock.listen(f"{_url_scheme(secret)}://{join_address(host, port)}")
     except pynng.NNGException as error:
-        opened.close()
+        sock.close()
         raise _listen_error(error, host, port) from error
 
 
 def _listen_error(error: pynng.NNGException, host: str, port: int) -> ExoError:
     address = join_address(host, port)
     if isinstance(error, pynng.AddressInUse):
-        return port_taken(host, port)
+        return port_in_use_error(host, port)
     if isinstance(error, pynng.PermissionDenied):
         return AuthError(f"cannot listen on {address}: permission denied", "exo node start")
     return UsageError(f"cannot listen on {address}: {error}", "exo node start")

@@ -15,190 +15,198 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.protocol.invitation import (
-    ALPHABET,
-    DOOR_PORT,
-    OPEN_SECONDS,
-    Closed,
-    Code,
-    Half,
-    Handover,
+    INVITATION_TTL_SECONDS,
+    JOIN_CODE_ALPHABET,
+    PAIRING_PORT,
+    ClusterCredentials,
+    EncryptedCredentials,
     Invitation,
-    Invitations,
-    Knock,
-    Proof,
-    Sealed,
+    InvitationManager,
+    JoinCode,
+    KeyConfirmation,
+    KeyExchangeResponse,
+    PairingRejection,
+    PairingRequest,
 )
-from exo_cli.engine.core.runners import Value
-from exo_cli.engine.net.pake import Exchange, Key
+from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.net.pake import KeyExchange, SessionKey
 
-PORTS = (DOOR_PORT, *range(7190, 7200), 0)
+PAIRING_PORTS = (PAIRING_PORT, *range(7190, 7200), 0)
 """Candidate ports, tried in order. The ports in between belong to nodes and runners."""
-LINE_BYTES = 1024
-GUEST_SECONDS = 10.0
-GUESTS = 16
-_TOLD = 64
+MAX_LINE_BYTES = 1024
+CONNECTION_TIMEOUT_SECONDS = 10.0
+MAX_IDLE_CONNECTIONS = 16
+_MAX_LOGGED_REJECTIONS = 64
 # These strings are part of journal counter names.
-_WHY = {
+_REJECTION_REASONS = {
     "wrong": "wrong code",
     "used": "used code",
     "old": "old code",
     "closed": "code after too many wrong ones",
 }
 _LOG = logging.getLogger(__name__)
-_V = TypeVar("_V", bound=Value)
+_MessageT = TypeVar("_MessageT", bound=FrozenModel)
 
 
-def fresh_code() -> Code:
+def generate_join_code() -> JoinCode:
     """Generate a random eight-character join code."""
-    return Code("".join(ALPHABET[int.from_bytes(os.urandom(8), "big") % len(ALPHABET)] for _ in range(8)))
+    return JoinCode(
+        "".join(JOIN_CODE_ALPHABET[int.from_bytes(os.urandom(8), "big") % len(JOIN_CODE_ALPHABET)] for _ in range(8))
+    )
 
 
-class Door:
+class PairingServer:
     """A TCP listener that stays open for twice an invitation's lifetime, so late clients learn why they are rejected.
 
     Idle, malformed and aborted connections are dropped without blocking others. `rejection_count` counts rejections
     since the node started.
     """
 
-    def __init__(self, nursery: trio.Nursery, handover: Callable[[], Handover], drop: Callable[[str], None]) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, get_credentials: Callable[[], ClusterCredentials], on_reject: Callable[[str], None]
+    ) -> None:
         """Serve in `nursery`. Admitted machines get `get_credentials()`; `on_reject` gets each rejection's reason."""
-        self._nursery, self._handover, self._drop = nursery, handover, drop
-        self._invitations = Invitations()
-        self._silent: dict[trio.CancelScope, None] = {}
-        self._told = set[tuple[str, str]]()
-        self._stands_until = float("-inf")
-        self._opening = trio.Lock()
+        self._nursery, self._get_credentials, self._on_reject = nursery, get_credentials, on_reject
+        self._invitations = InvitationManager()
+        self._idle_connections: dict[trio.CancelScope, None] = {}
+        self._logged_rejections = set[tuple[str, str]]()
+        self._close_at = float("-inf")
+        self._invite_lock = trio.Lock()
         self.port: int | None = None
-        self.refused = 0
+        self.rejection_count = 0
 
     @property
     def invitation(self) -> Invitation | None:
         """The currently open invitation, if any."""
-        return self._invitations.open(trio.current_time())
+        return self._invitations.get_active(trio.current_time())
 
-    async def invite(self, host: str, draw: Callable[[], Code] = fresh_code) -> Invitation:
+    async def invite(self, host: str, generate_code: Callable[[], JoinCode] = generate_join_code) -> Invitation:
         """Create an invitation for one machine, listening on `host` and setting `port` if needed. Raises OSError."""
-        async with self._opening:
-            self._stands_until = trio.current_time() + 2 * OPEN_SECONDS
+        async with self._invite_lock:
+            self._close_at = trio.current_time() + 2 * INVITATION_TTL_SECONDS
             if self.port is None:
-                listener = await _listener(host)
+                listener = await _open_listener(host)
                 self.port = int(listener.socket.getsockname()[1])
-                self._nursery.start_soon(self._stand, listener)
-            self._told.clear()
-            return self._invitations.invite(draw, trio.current_time())
+                self._nursery.start_soon(self._serve, listener)
+            self._logged_rejections.clear()
+            return self._invitations.invite(generate_code, trio.current_time())
 
-    async def _stand(self, listener: trio.SocketListener) -> None:
+    async def _serve(self, listener: trio.SocketListener) -> None:
         async with listener, trio.open_nursery() as nursery:
-            nursery.start_soon(partial(trio.serve_listeners, self._guest, [listener], handler_nursery=nursery))
-            while trio.current_time() < self._stands_until:  # noqa: ASYNC110 - invite() extends the deadline
-                await trio.sleep_until(self._stands_until)
+            nursery.start_soon(
+                partial(trio.serve_listeners, self._handle_connection, [listener], handler_nursery=nursery)
+            )
+            while trio.current_time() < self._close_at:  # noqa: ASYNC110 - invite() extends the deadline
+                await trio.sleep_until(self._close_at)
             self.port = None
             nursery.cancel_scope.cancel()
 
-    async def _guest(self, stream: trio.SocketStream) -> None:
+    async def _handle_connection(self, stream: trio.SocketStream) -> None:
         """Handle one client under a timeout, without propagating its errors."""
         request = None
         async with stream:
-            with trio.move_on_after(GUEST_SECONDS) as scope:
+            with trio.move_on_after(CONNECTION_TIMEOUT_SECONDS) as scope:
                 try:
-                    request = await self._first_word(stream, scope)
-                    await self._answer(stream, request, _address(stream))
+                    request = await self._receive_request(stream, scope)
+                    await self._handle_request(stream, request, _peer_host(stream))
                 except (trio.BrokenResourceError, trio.ClosedResourceError, ValueError):
                     pass  # the client disconnected or violated the protocol
                 except Exception:
                     _LOG.exception("pairing connection failed")
             if request is None:
-                self._count("nonsense")
+                self._count_rejection("nonsense")
 
-    async def _first_word(self, stream: trio.SocketStream, scope: trio.CancelScope) -> Knock:
+    async def _receive_request(self, stream: trio.SocketStream, scope: trio.CancelScope) -> PairingRequest:
         """Read the client's first message, evicting the oldest idle connection if there are too many."""
-        if len(self._silent) >= GUESTS:
-            oldest = next(iter(self._silent))
-            del self._silent[oldest]
+        if len(self._idle_connections) >= MAX_IDLE_CONNECTIONS:
+            oldest = next(iter(self._idle_connections))
+            del self._idle_connections[oldest]
             oldest.cancel()
-        self._silent[scope] = None
+        self._idle_connections[scope] = None
         try:
-            return await _heard(stream, Knock)
+            return await _receive_message(stream, PairingRequest)
         finally:
-            self._silent.pop(scope, None)
+            self._idle_connections.pop(scope, None)
 
-    async def _answer(self, stream: trio.SocketStream, knock: Knock, who: str) -> None:
-        result = self._invitations.knock(knock.invitation, trio.current_time())
+    async def _handle_request(self, stream: trio.SocketStream, request: PairingRequest, peer_host: str) -> None:
+        result = self._invitations.begin_attempt(request.invitation, trio.current_time())
         if isinstance(result, Invitation):
-            response = await self._try(stream, result, knock, who)
+            response = await self._authenticate(stream, result, request, peer_host)
         else:
-            response = self._refuse(result, who)
-        await _say(stream, response)
+            response = self._reject(result, peer_host)
+        await _send_message(stream, response)
 
-    async def _try(self, stream: trio.SocketStream, invitation: Invitation, knock: Knock, who: str) -> Sealed | Closed:
+    async def _authenticate(
+        self, stream: trio.SocketStream, invitation: Invitation, request: PairingRequest, peer_host: str
+    ) -> EncryptedCredentials | PairingRejection:
         """Run one pairing attempt. An aborted attempt counts too, since the client may have tested a guess."""
         key = None
         try:
-            key = await _agreed(stream, invitation.code, knock)
+            key = await _exchange_keys(stream, invitation.code, request)
         finally:
-            rejection = self._invitations.judge(invitation, trio.current_time(), is_right=key is not None)
+            rejection = self._invitations.finish_attempt(invitation, trio.current_time(), is_verified=key is not None)
             if rejection is not None:
-                self._refuse(rejection, who)
+                self._reject(rejection, peer_host)
         if rejection is not None or key is None:
-            return rejection or Closed(closed="wrong")
-        _LOG.info("admitted the machine at %s to the cluster", who)
-        return Sealed(sealed=key.seal(self._handover().model_dump_json().encode()))
+            return rejection or PairingRejection(closed="wrong")
+        _LOG.info("admitted the machine at %s to the cluster", peer_host)
+        return EncryptedCredentials(sealed=key.encrypt(self._get_credentials().model_dump_json().encode()))
 
-    def _refuse(self, closed: Closed, who: str) -> Closed:
+    def _reject(self, rejection: PairingRejection, peer_host: str) -> PairingRejection:
         """Count a rejection and log it once per host and reason."""
-        reason = _WHY[closed.closed]
-        self._count(reason)
-        if (who, reason) not in self._told and len(self._told) < _TOLD:
-            self._told.add((who, reason))
-            _LOG.warning("rejected a join request from %s: %s", who, reason)
-        return closed
+        reason = _REJECTION_REASONS[rejection.closed]
+        self._count_rejection(reason)
+        if (peer_host, reason) not in self._logged_rejections and len(self._logged_rejections) < _MAX_LOGGED_REJECTIONS:
+            self._logged_rejections.add((peer_host, reason))
+            _LOG.warning("rejected a join request from %s: %s", peer_host, reason)
+        return rejection
 
-    def _count(self, why: str) -> None:
-        self.refused += 1
-        self._drop(f"{why} at the door")
+    def _count_rejection(self, reason: str) -> None:
+        self.rejection_count += 1
+        self._on_reject(f"{reason} at the door")
 
 
-async def _agreed(stream: trio.SocketStream, code: Code, knock: Knock) -> Key | None:
+async def _exchange_keys(stream: trio.SocketStream, code: JoinCode, request: PairingRequest) -> SessionKey | None:
     """Run the key exchange and return the session key, or None if the client fails key confirmation."""
 
-    def exchanged() -> tuple[str, Key]:
-        exchange = Exchange(code, at_door=True)
-        return exchange.half, exchange.key_with(knock.half)
+    def derive_key() -> tuple[str, SessionKey]:
+        exchange = KeyExchange(code, is_server=True)
+        return exchange.message, exchange.finish(request.half)
 
-    pake_message, key = await trio.to_thread.run_sync(exchanged)
-    await _say(stream, Half(half=pake_message))
-    return key if key.is_proven((await _heard(stream, Proof)).proof) else None
+    pake_message, key = await trio.to_thread.run_sync(derive_key)
+    await _send_message(stream, KeyExchangeResponse(half=pake_message))
+    return key if key.verify_proof((await _receive_message(stream, KeyConfirmation)).proof) else None
 
 
-async def _listener(host: str) -> trio.SocketListener:
-    for port in PORTS[:-1]:
+async def _open_listener(host: str) -> trio.SocketListener:
+    for port in PAIRING_PORTS[:-1]:
         try:
             return (await trio.open_tcp_listeners(port, host=host))[0]
         except OSError:
             continue
-    return (await trio.open_tcp_listeners(PORTS[-1], host=host))[0]
+    return (await trio.open_tcp_listeners(PAIRING_PORTS[-1], host=host))[0]
 
 
-def _address(stream: trio.SocketStream) -> str:
+def _peer_host(stream: trio.SocketStream) -> str:
     try:
         return str(stream.socket.getpeername()[0])
     except OSError:
         return "an unknown address"
 
 
-async def _heard(stream: trio.SocketStream, kind: type[_V]) -> _V:
+async def _receive_message(stream: trio.SocketStream, message_type: type[_MessageT]) -> _MessageT:
     """Read a message of the expected type. Raises ValueError, which never quotes the input."""
     line = bytearray()
     while not line.endswith(b"\n"):
-        chunk = await stream.receive_some(LINE_BYTES)
+        chunk = await stream.receive_some(MAX_LINE_BYTES)
         line += chunk
-        if not chunk or len(line) > LINE_BYTES:
+        if not chunk or len(line) > MAX_LINE_BYTES:
             raise ValueError("incomplete or oversized line")
     try:
-        return kind.model_validate_json(bytes(line))
+        return message_type.model_validate_json(bytes(line))
     except ValidationError:
-        raise ValueError(f"expected {kind.__name__}") from None
+        raise ValueError(f"expected {message_type.__name__}") from None
 
 
-async def _say(stream: trio.SocketStream, value: Value) -> None:
-    await stream.send_all(value.model_dump_json().encode() + b"\n")
+async def _send_message(stream: trio.SocketStream, message: FrozenModel) -> None:
+    await stream.send_all(message.model_dump_json().encode() + b"\n")

@@ -14,7 +14,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import Closing, Header, Line
+from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.reducer import apply
@@ -22,25 +22,25 @@ from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
-from exo_cli.engine.net.addresses import advertised_address, first_free_block, join_address
-from exo_cli.engine.net.addresses import checked_address as checked_address
+from exo_cli.engine.net.addresses import find_free_base_port, join_address, parse_advertised_address
+from exo_cli.engine.net.addresses import parse_address_option as parse_address_option
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.ports import EventLog, Transport
-from exo_cli.engine.runner.supervisor import CHILD
+from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths
 
 SOLO_ADDRESS = "127.0.0.1:1"
-_VOTE = "vote"
-_FILES = 10240  # the per-process maximum on macOS
+_VOTE_FILE = "vote"
+_MAX_OPEN_FILES = 10240  # the per-process maximum on macOS
 _LOG = logging.getLogger(__name__)
 
 
-def first_header(node_id: str) -> Header:
+def initial_header(node_id: str) -> SegmentHeader:
     """Build the header of an empty event log."""
     empty = State()
-    return Header(
+    return SegmentHeader(
         version=__version__,
         cluster_id="c-none",
         node_id=node_id,
@@ -51,21 +51,21 @@ def first_header(node_id: str) -> Header:
     )
 
 
-class Folding:
+class StateBuilder:
     """Rebuilds the state from log lines as they are read."""
 
     def __init__(self) -> None:
         self.state = State()
 
-    def visit(self, line: Line) -> None:
+    def visit(self, line: SegmentLine) -> None:
         """Load a header's snapshot or apply a record. Lines must arrive in log order."""
-        if isinstance(line, Header):
+        if isinstance(line, SegmentHeader):
             self.state = load(line.state)
         elif isinstance(line, Record):
             apply(self.state, line)
 
 
-def open_log(folder: Path | None, node_id: str, *, fsync: bool) -> tuple[DiskLog | MemoryLog, State]:
+def open_log(directory: Path | None, node_id: str, *, fsync: bool) -> tuple[DiskLog | MemoryLog, State]:
     """Open or create the event log and return it with its final state.
 
     A torn tail is truncated with a warning. Without a directory, the log is kept in memory.
@@ -73,13 +73,13 @@ def open_log(folder: Path | None, node_id: str, *, fsync: bool) -> tuple[DiskLog
     Raises:
         BadDataError, ConflictError, OSError: see `DiskLog.open_or_create`.
     """
-    if folder is None:
-        return MemoryLog(first_header(node_id)), State()
-    builder = Folding()
+    if directory is None:
+        return MemoryLog(initial_header(node_id)), State()
+    builder = StateBuilder()
     try:
-        log = DiskLog.open_or_create(folder, lambda: first_header(node_id), visit=builder.visit, sync=fsync)
+        log = DiskLog.open_or_create(directory, lambda: initial_header(node_id), visit=builder.visit, sync=fsync)
     except BadDataError as error:
-        hint = f"mv {shlex.quote(str(folder))} {shlex.quote(f'{folder}.damaged')}  # then start to rejoin"
+        hint = f"mv {shlex.quote(str(directory))} {shlex.quote(f'{directory}.damaged')}  # then start to rejoin"
         error.hints = (*error.hints[:1], hint)
         raise
     for warning in log.warnings:
@@ -87,11 +87,11 @@ def open_log(folder: Path | None, node_id: str, *, fsync: bool) -> tuple[DiskLog
     return log, builder.state
 
 
-def closing_of(state: State, log: EventLog) -> Closing | None:
+def build_log_footer(state: State, log: EventLog) -> SegmentFooter | None:
     """Build the log's closing line, or return None if the state and the log are at different indexes."""
     if state.index != log.last_index:
         return None
-    return Closing(index=state.index, term=state.term, state_hash=state.hash())
+    return SegmentFooter(index=state.index, term=state.term, state_hash=state.hash())
 
 
 async def open_transport(options: NodeOptions, secret: Secret | None) -> Transport:
@@ -108,58 +108,58 @@ async def open_transport(options: NodeOptions, secret: Secret | None) -> Transpo
     from exo_cli.engine.net.transport import NngTransport
 
     if options.listen is not None:
-        host, port = checked_address(options.listen, "--listen")
+        host, port = parse_address_option(options.listen, "--listen")
     else:
         host = "127.0.0.1" if secret is None else "0.0.0.0"
-        port = first_free_block(host)
+        port = find_free_base_port(host)
     if (listen_address := join_address(host, port)) in options.peers:
         raise UsageError(
             f"--peer {listen_address} is this node's own address", f"exo node start --listen {listen_address}"
         )
     if options.advertise is not None and secret is None:
         raise UsageError("--advertise: requires a cluster secret to accept remote connections", "exo cluster init")
-    _allow_files()
-    advertised = None if options.advertise is None else advertised_address(options.advertise, port)
+    _raise_open_file_limit()
+    advertised = None if options.advertise is None else parse_advertised_address(options.advertise, port)
     transport = await NngTransport.listen(host, port, secret=secret, advertised=advertised)
-    if transport.note:
-        _LOG.warning("%s", transport.note)
-    return transport if options.chaos is None else _disturbed(transport, options.chaos)
+    if transport.warning:
+        _LOG.warning("%s", transport.warning)
+    return transport if options.chaos is None else _with_fault_injection(transport, options.chaos)
 
 
-def _disturbed(transport: Transport, words: str) -> Transport:
+def _with_fault_injection(transport: Transport, chaos_spec: str) -> Transport:
     from exo_cli.engine.net.chaos import FaultyTransport
-    from exo_cli.engine.net.faults import faults_of
+    from exo_cli.engine.net.faults import parse_chaos_spec
 
-    faults, seed = faults_of(words)
-    _LOG.warning("--chaos %s is enabled: this node deliberately drops or delays messages", words)
+    faults, seed = parse_chaos_spec(chaos_spec)
+    _LOG.warning("--chaos %s is enabled: this node deliberately drops or delays messages", chaos_spec)
     return FaultyTransport(transport, faults, seed)
 
 
-def _allow_files() -> None:
+def _raise_open_file_limit() -> None:
     """Raise the soft limit on open files.
 
     Each unauthenticated peer holds a descriptor until it is disconnected. At the macOS default of 256, such peers could
     leave none for logs and runners.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
+    limit = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
     if soft != resource.RLIM_INFINITY and soft < limit:
         with suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
-def next_incarnation(file: Path, joined_with: int) -> int:
+def next_incarnation(file: Path, logged_incarnation: int) -> int:
     """Increment, persist and return the node's incarnation number.
 
     The log's value is a lower bound, because a power loss may leave the file empty.
     """
     stored = file.read_text(errors="replace").strip() if file.exists() else ""
-    incarnation = max(int(stored) if stored.isdecimal() else 0, joined_with) + 1
+    incarnation = max(int(stored) if stored.isdecimal() else 0, logged_incarnation) + 1
     atomic_write(file, f"{incarnation}\n".encode())
     return incarnation
 
 
-def new_replica(
+def create_replica(
     node_id: str, address: str, facts: NodeFacts, state: State, peers: Sequence[str], paths: Paths
 ) -> Replica:
     """Create the replica for a new incarnation from the recovered state and vote.
@@ -169,10 +169,10 @@ def new_replica(
     """
     logged_incarnation = state.nodes[node_id].incarnation if node_id in state.nodes else 0
     incarnation = next_incarnation(paths.data / "incarnation", logged_incarnation)
-    return Replica(node_id, incarnation, address, facts, state, __version__, peers, _last_vote(paths.data / _VOTE))
+    return Replica(node_id, incarnation, address, facts, state, __version__, peers, _load_vote(paths.data / _VOTE_FILE))
 
 
-def _last_vote(file: Path) -> Vote:
+def _load_vote(file: Path) -> Vote:
     try:
         return Vote.model_validate_json(file.read_bytes())
     except FileNotFoundError:
@@ -182,14 +182,14 @@ def _last_vote(file: Path) -> Vote:
         raise BadDataError(f"vote file {file} is corrupt", hint) from None
 
 
-def keep_vote(paths: Paths, vote: Vote) -> None:
+def persist_vote(paths: Paths, vote: Vote) -> None:
     """Write the vote to disk durably. Raises OSError."""
-    atomic_write(paths.data / _VOTE, vote.model_dump_json().encode() + b"\n", fsync=True)
+    atomic_write(paths.data / _VOTE_FILE, vote.model_dump_json().encode() + b"\n", fsync=True)
 
 
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
     """Return the runner's argv. Delete the on-disk prefix cache if it is disabled, as it holds conversations."""
     prefix_cache_dir = paths.cache / "prefixes"
-    if not options.prefixes_bytes and not options.solo:
+    if not options.prefix_cache_bytes and not options.solo:
         shutil.rmtree(prefix_cache_dir, ignore_errors=True)
-    return (*CHILD, *options.runner_words(prefix_cache_dir))
+    return (*RUNNER_ARGV, *options.runner_argv(prefix_cache_dir))

@@ -9,73 +9,77 @@ from collections.abc import Awaitable, Callable
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.limits import check_generation, check_size
 from exo_cli.engine.core.protocol.messages import (
-    Control,
+    ControlRequest,
     Envelope,
-    ForeignMessageError,
-    Frames,
-    GetModel,
-    GetPiece,
+    ErrorResponse,
+    GetFileChunk,
+    GetModelInventory,
+    InvalidMessageError,
     Message,
-    Next,
-    OpenChat,
-    Refusal,
-    pack,
-    unpack,
+    PollRequest,
+    PollResponse,
+    StartGeneration,
+    decode_envelope,
+    encode_envelope,
 )
-from exo_cli.engine.dataplane.requests import Chats
-from exo_cli.engine.node.event_loop import Pump
+from exo_cli.engine.dataplane.requests import RequestManager
+from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.model_sharing import SharingStore
-from exo_cli.engine.rpc.server import Relay
+from exo_cli.engine.rpc.server import RpcRelay
 from exo_cli.engine.store.models import ModelStore
 
 
-class Answering:
+class RequestDispatcher:
     """Request handlers for a node's control and data sockets."""
 
-    def __init__(self, pump: Pump, relay: Relay, chats: Chats, store: ModelStore) -> None:
+    def __init__(self, event_loop: EventLoop, relay: RpcRelay, requests: RequestManager, store: ModelStore) -> None:
         """Model files are served only if `store` is a `SharingStore`."""
-        self._pump, self._relay, self._chats, self._store = pump, relay, chats, store
+        self._event_loop, self._relay, self._requests, self._store = event_loop, relay, requests, store
 
-    async def rpc(self, payload: bytes) -> bytes:
+    async def handle_control(self, payload: bytes) -> bytes:
         """Handle a request on the control socket and return the encoded response."""
-        return await self._answer(payload, self._answer_control)
+        return await self._handle(payload, self._dispatch_control)
 
-    async def data(self, payload: bytes) -> bytes:
+    async def handle_data(self, payload: bytes) -> bytes:
         """Handle a request on the data socket and return the encoded response."""
-        return await self._answer(payload, self._answer_data)
+        return await self._handle(payload, self._dispatch_data)
 
-    async def _answer(self, payload: bytes, answer: Callable[[Envelope], Awaitable[Message]]) -> bytes:
+    async def _handle(self, payload: bytes, dispatch: Callable[[Envelope], Awaitable[Message]]) -> bytes:
         try:
-            envelope = unpack(payload)
-            if isinstance(envelope.body, Control):
+            envelope = decode_envelope(payload)
+            if isinstance(envelope.body, ControlRequest):
                 check_size(len(payload))
-            elif isinstance(envelope.body, OpenChat):
+            elif isinstance(envelope.body, StartGeneration):
                 check_generation(envelope.body.params)
-            response = await answer(envelope)
+            response = await dispatch(envelope)
         except UsageError as error:
-            response = Refusal(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
-        except ForeignMessageError as error:
-            response = self._refuse(error.reason, str(error)[:2000])
-        return pack(self._pump.replica.envelope(response))
+            response = ErrorResponse(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
+        except InvalidMessageError as error:
+            response = self._reject(error.reason, str(error)[:2000])
+        return encode_envelope(self._event_loop.replica.build_envelope(response))
 
-    def _refuse(self, reason: str, text: str) -> Refusal:
-        self._pump.notes.drop(reason)
-        return Refusal(code=reason, reason=text)
+    def _reject(self, reason: str, text: str) -> ErrorResponse:
+        self._event_loop.diagnostics.count_dropped(reason)
+        return ErrorResponse(code=reason, reason=text)
 
-    async def _answer_control(self, envelope: Envelope) -> Message:
-        if isinstance(envelope.body, Control):
-            return await self._relay.answer(envelope.body)
-        return await self._pump.answer_node(envelope)
+    async def _dispatch_control(self, envelope: Envelope) -> Message:
+        if isinstance(envelope.body, ControlRequest):
+            return await self._relay.handle_request(envelope.body)
+        return await self._event_loop.handle_peer_request(envelope)
 
-    async def _answer_data(self, envelope: Envelope) -> Message:
-        body, cluster_id = envelope.body, self._pump.replica.state.cluster_id
-        if isinstance(body, Next) and len(body.after) == 1 and self._relay.knows(stream_id := next(iter(body.after))):
-            frames = await self._relay.take(stream_id, body.after[stream_id], body.wait_seconds)
-            return Frames(control={stream_id: frames})
-        if isinstance(body, Next) and envelope.cluster == "":
-            return Frames(unknown=tuple(body.after))
+    async def _dispatch_data(self, envelope: Envelope) -> Message:
+        body, cluster_id = envelope.body, self._event_loop.replica.state.cluster_id
+        if (
+            isinstance(body, PollRequest)
+            and len(body.after) == 1
+            and self._relay.has_stream(stream_id := next(iter(body.after)))
+        ):
+            frames = await self._relay.poll(stream_id, body.after[stream_id], body.wait_seconds)
+            return PollResponse(control={stream_id: frames})
+        if isinstance(body, PollRequest) and envelope.cluster == "":
+            return PollResponse(unknown=tuple(body.after))
         if envelope.cluster != cluster_id:
-            return self._refuse("other_cluster", f"this node belongs to cluster {cluster_id}")
-        if isinstance(body, GetModel | GetPiece) and isinstance(self._store, SharingStore):
-            return await self._store.answer(envelope.source, body)
-        return await self._chats.answer(body)
+            return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
+        if isinstance(body, GetModelInventory | GetFileChunk) and isinstance(self._store, SharingStore):
+            return await self._store.handle_request(envelope.source, body)
+        return await self._requests.handle_peer_request(body)

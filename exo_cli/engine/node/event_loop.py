@@ -29,20 +29,20 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import Header, encode_record
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
 from exo_cli.engine.core.protocol.messages import (
-    Answer,
+    CommandResult,
     Envelope,
-    ForeignMessageError,
-    GetTail,
+    ErrorResponse,
+    GetLogTail,
+    InvalidMessageError,
+    LogTail,
     Message,
-    Refusal,
-    Tail,
     Vote,
-    pack,
-    unpack,
+    decode_envelope,
+    encode_envelope,
 )
-from exo_cli.engine.core.runners import changed
+from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.node.recorder import Recorder
@@ -59,12 +59,12 @@ WARNINGS = {
     "joined another cluster": "this node {why}; its log is kept in abandoned/",
     "snapshot refused": "rejected the master's snapshot: {why}",
 }
-_REPEATED = "hello refused"
-_KEPT = 256
+_DEDUPLICATED_KIND = "hello refused"
+_MAX_TRACKED_WARNINGS = 256
 _LOG = logging.getLogger(__name__)
 
 
-class Notes:
+class Diagnostics:
     """Routes the replica's journal entries to the journal, drop counters and warning log.
 
     `dropped` counts discarded messages by reason since startup.
@@ -73,56 +73,56 @@ class Notes:
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
         self.dropped: Counter[str] = Counter()
-        self._warned: dict[str, str] = {}
+        self._last_warnings: dict[str, str] = {}
 
-    def take(self, note: JournalEntry) -> None:
+    def record(self, entry: JournalEntry) -> None:
         """Count or journal an entry, and log a warning if operators need to see it."""
-        if note.kind == "dropped":
-            self.drop(str(note.fields.get("why")))
+        if entry.kind == "dropped":
+            self.count_dropped(str(entry.fields.get("why")))
             return
-        self.journal.note(note.kind, **note.fields)
-        if (template := WARNINGS.get(note.kind)) is not None:
-            self._warn(note.kind, template, str(note.fields.get("address", "")), str(note.fields.get("why", "")))
+        self.journal.record(entry.kind, **entry.fields)
+        if (template := WARNINGS.get(entry.kind)) is not None:
+            self._warn(entry.kind, template, str(entry.fields.get("address", "")), str(entry.fields.get("why", "")))
 
-    def drop(self, why: str) -> None:
+    def count_dropped(self, reason: str) -> None:
         """Count a discarded message."""
-        self.dropped[why] += 1
-        self.journal.count(why)
+        self.dropped[reason] += 1
+        self.journal.increment(reason)
 
-    def _warn(self, kind: str, text: str, address: str, why: str) -> None:
+    def _warn(self, kind: str, template: str, address: str, reason: str) -> None:
         """Log a warning, suppressing repeated handshake rejections of the same peer.
 
         The address and reason are untrusted, so the history is bounded and the output escaped.
         """
-        if len(self._warned) >= _KEPT:
-            self._warned.clear()
-        if kind != _REPEATED or self._warned.get(address) != why:
-            self._warned[address] = why
-            _LOG.warning("%s", repr(text.format(address=address, why=why))[1:-1])
+        if len(self._last_warnings) >= _MAX_TRACKED_WARNINGS:
+            self._last_warnings.clear()
+        if kind != _DEDUPLICATED_KIND or self._last_warnings.get(address) != reason:
+            self._last_warnings[address] = reason
+            _LOG.warning("%s", repr(template.format(address=address, why=reason))[1:-1])
 
 
-TAIL_BYTES = 1 << 20
+MAX_TAIL_BYTES = 1 << 20
 # Keep batches small: reads block appends.
-READ_BYTES = 1 << 17
-ANSWER_SECONDS = 10.0
-ROTATE_SECONDS = 60.0
+READ_BATCH_BYTES = 1 << 17
+RESPONSE_TIMEOUT_SECONDS = 10.0
+ROTATE_RETRY_SECONDS = 60.0
 
 
-class Waiter:
+class ResponseFuture:
     """The single pending response to a local command or a peer request."""
 
     def __init__(self, envelope: Envelope | None = None) -> None:
         """`envelope` is the peer's request, if any."""
         self.envelope = envelope
-        self.answer: Answer | Message | None = None
-        self.is_answered = trio.Event()
+        self.result: CommandResult | Message | None = None
+        self.done = trio.Event()
 
-    def give(self, answer: Answer | Message) -> None:
-        self.answer = answer
-        self.is_answered.set()
+    def set_result(self, result: CommandResult | Message) -> None:
+        self.result = result
+        self.done.set()
 
 
-class Pump:
+class EventLoop:
     """Feeds inputs to the replica one at a time and performs the resulting effects.
 
     Effects run in this order: journal, vote, log reset, append, send, execute, respond, stop. An append is durable
@@ -134,12 +134,12 @@ class Pump:
         self,
         replica: Replica,
         log: EventLog,
-        notes: Notes,
+        diagnostics: Diagnostics,
         transport: Transport,
         nursery: trio.Nursery,
-        act: Callable[[Action | CancelDownload | EndTask], None],
-        leave: Callable[[StopNode], None],
-        keep_vote: Callable[[Vote], None],
+        execute: Callable[[Action | CancelDownload | EndTask], None],
+        on_stop: Callable[[StopNode], None],
+        persist_vote: Callable[[Vote], None],
         *,
         writes_to_disk: bool,
         recorder: Recorder | None = None,
@@ -149,129 +149,134 @@ class Pump:
         `execute` must not block, `on_stop` starts the shutdown, and `persist_vote` may raise OSError. `recorder`, if
         given, must wrap `replica`.
         """
-        self._door = recorder or replica
-        self.replica, self.log, self.notes, self.transport = replica, log, notes, transport
-        self.read_only = ""
-        self._restart: Header | None = None
+        self._state_machine = recorder or replica
+        self.replica, self.log, self.diagnostics, self.transport = replica, log, diagnostics, transport
+        self.write_error = ""
+        self._pending_reset: SegmentHeader | None = None
         self._next_rotation = float("-inf")
-        self._nursery, self._act, self._leave, self._writes_to_disk = nursery, act, leave, writes_to_disk
-        self._keep_vote = keep_vote
+        self._nursery, self._execute, self._on_stop, self._writes_to_disk = nursery, execute, on_stop, writes_to_disk
+        self._persist_vote = persist_vote
         self._send_input, self._inputs = trio.open_memory_channel[Input](4096)
         self._changed = trio.Event()
-        self._disk = trio.Lock()
+        self._disk_lock = trio.Lock()
 
     def now(self) -> Now:
         """Read the monotonic and wall clocks."""
         return Now(trio.current_time(), datetime.fromtimestamp(time_ns() / 1e9, UTC))
 
-    async def feed(self, given: Input) -> None:
+    async def enqueue(self, event: Input) -> None:
         """Queue an input for the replica."""
-        await self._send_input.send(given)
+        await self._send_input.send(event)
 
     async def start(self) -> None:
         """Start the replica and perform its initial effects."""
-        await self._carry_out(self._door.start(self.now()))
+        await self._apply_effects(self._state_machine.start(self.now()))
 
     async def run(self) -> None:
         """Process queued inputs until cancelled."""
         async for event in self._inputs:
-            await self._carry_out(self._door.step(event, self.now()))
+            await self._apply_effects(self._state_machine.step(event, self.now()))
 
     async def wait_changed(self, seconds: float) -> None:
         """Wait for the next state change, for at most `seconds`."""
         with trio.move_on_after(seconds):
             await self._changed.wait()
 
-    async def records(self, first_index: int) -> list[Record]:
+    async def read_records(self, first_index: int) -> list[Record]:
         """Read one batch of committed records from `first_index`; empty if that index is not committed yet.
 
         Raises:
             NotFoundError: the log no longer retains `first_index`.
         """
-        async with self._disk:
-            last_index, read = self.replica.state.index, partial(self.log.read, first_index, limit_bytes=READ_BYTES)
+        async with self._disk_lock:
+            last_index, read = (
+                self.replica.state.index,
+                partial(self.log.read, first_index, limit_bytes=READ_BATCH_BYTES),
+            )
             if first_index > last_index:
                 return []
             records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
         return [record for record in records if record.index <= last_index]
 
-    async def _carry_out(self, first: Effects) -> None:
-        pending = deque([first])
+    async def _apply_effects(self, initial: Effects) -> None:
+        pending = deque([initial])
         while pending:
             effects = pending.popleft()
             for entry in effects.journal:
-                self.notes.take(entry)
-            vote_is_durable = effects.vote is None or await self._written(partial(self._keep_vote, effects.vote))
+                self.diagnostics.record(entry)
+            vote_is_durable = effects.vote is None or await self._try_write(partial(self._persist_vote, effects.vote))
             if effects.reset_log is not None:
-                self._restart = effects.reset_log
-                await self._written(self._begin_anew)
+                self._pending_reset = effects.reset_log
+                await self._try_write(self._apply_pending_reset)
             if effects.records:
-                outcome = await self._append(effects) if vote_is_durable else AppendFailed(self.read_only)
-                pending.append(self._door.step(outcome, self.now()))
+                outcome = await self._append(effects) if vote_is_durable else AppendFailed(self.write_error)
+                pending.append(self._state_machine.step(outcome, self.now()))
             for message in effects.messages:
                 if vote_is_durable or isinstance(message, Subscribe):
                     self._send(message)
                 elif isinstance(message, SendRequest):
-                    self._nursery.start_soon(self.feed, ResponseReceived(message.request_id, None, "request not sent"))
+                    self._nursery.start_soon(
+                        self.enqueue, ResponseReceived(message.request_id, None, "request not sent")
+                    )
             for action in effects.actions:
-                self._act(action)
+                self._execute(action)
             for response in effects.responses:
-                assert isinstance(response.reply_to, Waiter), "reply_to must be a future"
-                response.reply_to.give(response.result)
+                assert isinstance(response.reply_to, ResponseFuture), "reply_to must be a future"
+                response.reply_to.set_result(response.result)
             if effects.stop is not None:
-                self._leave(effects.stop)
+                self._on_stop(effects.stop)
         rotation_due = self.log.is_full and trio.current_time() >= self._next_rotation
         if rotation_due and self.replica.state.index == self.log.last_index:
             await self._rotate()
 
     async def _append(self, effects: Effects) -> Appended | AppendFailed:
         def write() -> None:
-            self._begin_anew()
+            self._apply_pending_reset()
             self.log.append(effects.records)
 
-        if await self._written(write):
+        if await self._try_write(write):
             return Appended(effects.records[-1].index)
-        return AppendFailed(self.read_only)
+        return AppendFailed(self.write_error)
 
     async def _rotate(self) -> None:
         """Start a new log segment with a state snapshot. On failure, keep the current segment and retry later."""
-        header = self.replica.header()
+        header = self.replica.build_header()
         try:
-            await self._on_disk(partial(self.log.rotate, header))
+            await self._run_disk_io(partial(self.log.rotate, header))
         except OSError as error:
             _LOG.warning("cannot rotate the event log, keeping the current segment: %s", error)
-            self._next_rotation = trio.current_time() + ROTATE_SECONDS
+            self._next_rotation = trio.current_time() + ROTATE_RETRY_SECONDS
 
-    def _begin_anew(self) -> None:
+    def _apply_pending_reset(self) -> None:
         """Reset the log if a reset is pending, including one that failed earlier, e.g. on a full disk."""
-        if self._restart is not None:
-            self.log.restart(self._restart)
-            self._restart = None
+        if self._pending_reset is not None:
+            self.log.restart(self._pending_reset)
+            self._pending_reset = None
 
-    async def _written(self, work: Callable[[], None]) -> bool:
+    async def _try_write(self, operation: Callable[[], None]) -> bool:
         """Run a disk write and return whether it succeeded. After a failure, the node is read-only until one does."""
         try:
-            await self._on_disk(work)
+            await self._run_disk_io(operation)
         except OSError as error:
-            if not self.read_only:
+            if not self.write_error:
                 _LOG.error("cannot write the event log, this node is read-only: %s", error)
-            self.read_only = str(error)
+            self.write_error = str(error)
             return False
-        if self.read_only:
+        if self.write_error:
             _LOG.warning("the event log is writable again")
-            self.read_only = ""
-        self._wake()
+            self.write_error = ""
+        self._notify_changed()
         return True
 
-    async def _on_disk(self, work: Callable[[], None]) -> None:
+    async def _run_disk_io(self, operation: Callable[[], None]) -> None:
         if self._writes_to_disk:
             with trio.CancelScope(shield=True):
-                async with self._disk:
-                    await trio.to_thread.run_sync(work)
+                async with self._disk_lock:
+                    await trio.to_thread.run_sync(operation)
         else:
-            work()
+            operation()
 
-    def _wake(self) -> None:
+    def _notify_changed(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
 
@@ -280,23 +285,23 @@ class Pump:
     def _send(self, message: Publish | SendRequest | SendResponse | Subscribe) -> None:
         match message:
             case Publish():
-                self.transport.publish(message.topic, pack(self.replica.envelope(message.message)))
+                self.transport.publish(message.topic, encode_envelope(self.replica.build_envelope(message.message)))
             case SendRequest():
-                self._nursery.start_soon(self._ask, message)
+                self._nursery.start_soon(self._send_request, message)
             case SendResponse():
-                assert isinstance(message.reply_to, Waiter), "reply_to must be a future"
-                message.reply_to.give(self._filled(message))
+                assert isinstance(message.reply_to, ResponseFuture), "reply_to must be a future"
+                message.reply_to.set_result(self._complete_response(message))
             case Subscribe():
-                set_subscription = self.transport.follow if message.enabled else self.transport.unfollow
+                set_subscription = self.transport.subscribe if message.enabled else self.transport.unsubscribe
                 set_subscription(message.address, message.topic)
 
-    async def _ask(self, ask: SendRequest) -> None:
+    async def _send_request(self, request: SendRequest) -> None:
         try:
-            envelope = await self.request(ask.address, ask.message, ask.timeout_seconds)
-        except (trio.BrokenResourceError, trio.TooSlowError, ForeignMessageError) as error:
-            await self.feed(ResponseReceived(ask.request_id, None, str(error) or "no response"))
+            envelope = await self.request(request.address, request.message, request.timeout_seconds)
+        except (trio.BrokenResourceError, trio.TooSlowError, InvalidMessageError) as error:
+            await self.enqueue(ResponseReceived(request.request_id, None, str(error) or "no response"))
         else:
-            await self.feed(ResponseReceived(ask.request_id, envelope))
+            await self.enqueue(ResponseReceived(request.request_id, envelope))
 
     async def request(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
         """Send a request to a peer and return its response.
@@ -305,52 +310,52 @@ class Pump:
             trio.BrokenResourceError, trio.TooSlowError: see `ports.Transport`.
             InvalidMessageError: the response is malformed or uses another protocol.
         """
-        payload = pack(self.replica.envelope(message))
-        return unpack(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
+        payload = encode_envelope(self.replica.build_envelope(message))
+        return decode_envelope(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
 
-    def _filled(self, reply: SendResponse) -> Message:
+    def _complete_response(self, reply: SendResponse) -> Message:
         """Fill a `LogTail` response with log records; return any other response unchanged."""
-        assert isinstance(reply.reply_to, Waiter), "reply_to must be a future"
+        assert isinstance(reply.reply_to, ResponseFuture), "reply_to must be a future"
         request = reply.reply_to.envelope.body if reply.reply_to.envelope else None
-        if not isinstance(reply.message, Tail) or not isinstance(request, GetTail):
+        if not isinstance(reply.message, LogTail) or not isinstance(request, GetLogTail):
             return reply.message
         try:
-            return self._tail(request, reply.message)
+            return self._read_tail(request, reply.message)
         except (BadDataError, OSError) as error:
             _LOG.error("cannot read the event log, sending the follower a snapshot instead: %s", error)
-            return changed(reply.message, {"snapshot_needed": True})
+            return copy_with(reply.message, {"snapshot_needed": True})
 
-    def _tail(self, asked: GetTail, tail: Tail) -> Tail:
-        first_index = asked.first_index
+    def _read_tail(self, request: GetLogTail, tail: LogTail) -> LogTail:
+        first_index = request.first_index
         is_retained = self.log.first_index <= first_index <= self.log.last_index + 1
         previous = (
             self.log.read(first_index - 1, limit_bytes=1)[:1]
             if is_retained and first_index > self.log.first_index
             else []
         )
-        if not is_retained or (previous and previous[0].term != asked.previous_term):
-            return changed(tail, {"snapshot_needed": True})
-        records = self.log.read(first_index, limit_bytes=TAIL_BYTES) if first_index <= self.log.last_index else []
+        if not is_retained or (previous and previous[0].term != request.previous_term):
+            return copy_with(tail, {"snapshot_needed": True})
+        records = self.log.read(first_index, limit_bytes=MAX_TAIL_BYTES) if first_index <= self.log.last_index else []
         lines = tuple(encode_record(record).decode().rstrip("\n") for record in records)
-        return changed(tail, {"lines": lines})
+        return copy_with(tail, {"lines": lines})
 
     async def listen(self) -> None:
         """Queue the messages that peers publish, until cancelled."""
         while True:
-            for _topic, payload in await self.transport.hear():
+            for _topic, payload in await self.transport.receive():
                 try:
-                    envelope = unpack(payload)
-                except ForeignMessageError as error:
-                    self.notes.drop(error.reason)
+                    envelope = decode_envelope(payload)
+                except InvalidMessageError as error:
+                    self.diagnostics.count_dropped(error.reason)
                 else:
-                    await self.feed(MessageReceived(envelope))
+                    await self.enqueue(MessageReceived(envelope))
 
-    async def answer_node(self, envelope: Envelope) -> Message:
+    async def handle_peer_request(self, envelope: Envelope) -> Message:
         """Pass a peer's request to the replica and return its response, or a rejection on timeout."""
-        future = Waiter(envelope)
-        await self.feed(RequestReceived(envelope, future))
-        with trio.move_on_after(ANSWER_SECONDS):
-            await future.is_answered.wait()
-        if isinstance(future.answer, Answer) or future.answer is None:
-            return Refusal(code="timeout", reason="request timed out")
-        return future.answer
+        future = ResponseFuture(envelope)
+        await self.enqueue(RequestReceived(envelope, future))
+        with trio.move_on_after(RESPONSE_TIMEOUT_SECONDS):
+            await future.done.wait()
+        if isinstance(future.result, CommandResult) or future.result is None:
+            return ErrorResponse(code="timeout", reason="request timed out")
+        return future.result

@@ -13,38 +13,45 @@ from pathlib import Path
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.models.weight_files import Need
-from exo_cli.engine.core.protocol.messages import WAIT_SECONDS, GetModel, GetPiece, Message, ModelParts, Piece
-from exo_cli.engine.core.protocol.model_sharing import Offer, Others
+from exo_cli.engine.core.models.weight_files import FileSelection
+from exo_cli.engine.core.protocol.messages import (
+    MAX_THROTTLE_SECONDS,
+    FileChunk,
+    GetFileChunk,
+    GetModelInventory,
+    Message,
+    ModelInventory,
+)
+from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator, PeerInventory
 from exo_cli.engine.core.state import State
-from exo_cli.engine.store.catalogue import repository_of
-from exo_cli.engine.store.hub.client import rising
-from exo_cli.engine.store.manifest import Manifest, manifest_in, read_manifest
-from exo_cli.engine.store.models import ModelStore, need_of
-from exo_cli.engine.store.peer_transfer import PIECE_BYTES, Taking, comparable, here_of
+from exo_cli.engine.store.catalogue import resolve_short_name
+from exo_cli.engine.store.hub.client import monotonic_progress
+from exo_cli.engine.store.manifest import Manifest, parse_manifest, read_manifest
+from exo_cli.engine.store.models import ModelStore, file_selection
+from exo_cli.engine.store.peer_transfer import TRANSFER_CHUNK_BYTES, TransferSink, resume_offsets, usable_peer_bytes
 
-ASK_SECONDS = 5.0
-PIECE_SECONDS = 15.0
-_ASKED_PER_SECOND = 10
+QUERY_TIMEOUT_SECONDS = 5.0
+PIECE_TIMEOUT_SECONDS = 15.0
+_QUERIES_PER_SECOND = 10
 _LOG = logging.getLogger(__name__)
 
-AskNode = Callable[[str, Message, float], Awaitable[Message]]
+RequestPeer = Callable[[str, Message, float], Awaitable[Message]]
 
 
 @dataclass(slots=True)
-class Taker:
+class PeerDownloader:
     """Downloads the needed files of a model from peers. `addresses()` maps their node IDs to addresses."""
 
     store: ModelStore
     card: ModelCard
-    need: Need
-    others: Others
-    ask: AskNode
+    need: FileSelection
+    coordinator: DownloadCoordinator
+    request_peer: RequestPeer
     addresses: Callable[[], Mapping[str, str]]
     on_progress: Callable[[int, int], None]
-    _listed: Manifest | None = None
-    _wanted: Manifest | None = None
-    _taking: Taking | None = None
+    _full_manifest: Manifest | None = None
+    _needed_manifest: Manifest | None = None
+    _transfer: TransferSink | None = None
 
     async def run(self) -> None:
         """Query peers and download in rounds, until done or until it is this node's turn to use the hub.
@@ -52,131 +59,155 @@ class Taker:
         Failures only cost time: received data is kept, and the hub supplies the rest.
         """
         try:
-            await self._run()
+            await self._run_rounds()
         except OSError as error:
             # The hub download will hit the same error and report it properly.
             _LOG.info("stopped downloading %s from peers: %s", self.card.model_id, error)
         finally:
-            if self._taking is not None:
-                self._taking.close()
+            if self._transfer is not None:
+                self._transfer.close()
 
-    async def _run(self) -> None:
+    async def _run_rounds(self) -> None:
         while addresses := self.addresses():
-            local_sizes = await trio.to_thread.run_sync(self._here)
-            if self._wanted is not None and not self._lacking(local_sizes):
+            local_sizes = await trio.to_thread.run_sync(self._local_sizes)
+            if self._needed_manifest is not None and not self._missing_files(local_sizes):
                 return
-            self.others.begin_round()
-            responses = await self._ask_all(addresses)
+            self.coordinator.begin_round()
+            responses = await self._query_peers(addresses)
             if not responses:
                 return
             # No await between here and the decision, so that it reflects these responses.
             now = trio.current_time()
-            self.others.hear({node_id: self._offer(response) for node_id, response in responses.items()}, now)
-            if self._sources(local_sizes):
-                local_sizes = await self._take_all(addresses)
-            elif self.others.is_our_turn(now, self._lacking(local_sizes) if self._wanted else ()):
+            self.coordinator.update_inventories(
+                {node_id: self._parse_offer(response) for node_id, response in responses.items()}, now
+            )
+            if self._select_sources(local_sizes):
+                local_sizes = await self._download_files(addresses)
+            elif self.coordinator.should_fetch_from_hub(
+                now, self._missing_files(local_sizes) if self._needed_manifest else ()
+            ):
                 return
-            if self._wanted is None or self._lacking(local_sizes):
-                await trio.sleep(len(addresses) / _ASKED_PER_SECOND)
+            if self._needed_manifest is None or self._missing_files(local_sizes):
+                await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)
 
-    def _here(self) -> Mapping[str, int]:
+    def _local_sizes(self) -> Mapping[str, int]:
         """Return the downloaded bytes per file; empty until the manifest is known."""
-        if self._taking is not None:
-            return self._taking.here
-        directory = self.store.folder_for(self.card)
+        if self._transfer is not None:
+            return self._transfer.offsets
+        directory = self.store.download_folder(self.card)
         if manifest := read_manifest(directory):
-            self._learn(manifest)
-        return here_of(directory, self._wanted) if self._wanted else {}
+            self._accept_manifest(manifest)
+        return resume_offsets(directory, self._needed_manifest) if self._needed_manifest else {}
 
-    def _learn(self, manifest: Manifest) -> bool:
+    def _accept_manifest(self, manifest: Manifest) -> bool:
         """Return whether a manifest matches the card's commit, adopting the first one that does."""
-        repository = repository_of(self.card.model_id).partition("@")[0]
+        repository = resolve_short_name(self.card.model_id).partition("@")[0]
         if (manifest.repository, manifest.commit) != (repository, self.card.commit):
             return False
-        if self._listed is None:
-            self._listed, self._wanted = manifest, manifest.part(self.need)
+        if self._full_manifest is None:
+            self._full_manifest, self._needed_manifest = manifest, manifest.select(self.need)
         return True
 
-    def _lacking(self, here: Mapping[str, int]) -> list[str]:
+    def _missing_files(self, local_sizes: Mapping[str, int]) -> list[str]:
         """Return the incomplete files that peers may supply. Files without a checksum come only from the hub."""
-        assert self._wanted is not None, "the manifest must be known"
-        files = self._wanted.files.items()
-        return [file for file, size in files if here.get(file, 0) < size and self._wanted.proves(file)]
+        assert self._needed_manifest is not None, "the manifest must be known"
+        files = self._needed_manifest.files.items()
+        return [
+            file
+            for file, size in files
+            if local_sizes.get(file, 0) < size and self._needed_manifest.is_peer_verifiable(file)
+        ]
 
     # Peer queries
 
-    async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, ModelParts]:
+    async def _query_peers(self, addresses: Mapping[str, str]) -> dict[str, ModelInventory]:
         """Return the inventory of each reachable peer that shares models, by node ID."""
         assert self.card.commit is not None, "only models pinned to a commit are shared"
-        request = GetModel(model_id=self.card.model_id, commit=self.card.commit, waits=self.others.doing == "waiting")
-        responses = dict[str, ModelParts]()
+        request = GetModelInventory(
+            model_id=self.card.model_id, commit=self.card.commit, waits=self.coordinator.status == "waiting"
+        )
+        responses = dict[str, ModelInventory]()
 
-        async def ask(node_id: str, address: str) -> None:
+        async def request_peer(node_id: str, address: str) -> None:
             with suppress(trio.BrokenResourceError, trio.TooSlowError):
-                if isinstance(response := await self.ask(address, request, ASK_SECONDS), ModelParts):
+                if isinstance(
+                    response := await self.request_peer(address, request, QUERY_TIMEOUT_SECONDS), ModelInventory
+                ):
                     responses[node_id] = response
 
         async with trio.open_nursery() as nursery:
             for node_id, address in addresses.items():
-                nursery.start_soon(ask, node_id, address)
+                nursery.start_soon(request_peer, node_id, address)
         return responses
 
-    def _offer(self, said: ModelParts) -> Offer:
+    def _parse_offer(self, response: ModelInventory) -> PeerInventory:
         """Convert a peer's inventory to an offer. Unneeded files are included, as their growth shows progress."""
-        peer_manifest = manifest_in(said.manifest)
-        if peer_manifest is None or not self._learn(peer_manifest):
-            return Offer(said.doing, {})
-        assert self._listed is not None, "a manifest was accepted"
+        peer_manifest = parse_manifest(response.manifest)
+        if peer_manifest is None or not self._accept_manifest(peer_manifest):
+            return PeerInventory(response.doing, {})
+        assert self._full_manifest is not None, "a manifest was accepted"
         needed_files = None
-        if said.doing != "nothing":  # a peer's needs are unknown until it starts
-            needed_files = frozenset(self._listed.part(Need(range(*said.layers) if said.layers else None)).files)
-        return Offer(said.doing, comparable(self._listed, peer_manifest, said.here), needed_files)
+        if response.doing != "nothing":  # a peer's needs are unknown until it starts
+            needed_files = frozenset(
+                self._full_manifest.select(FileSelection(range(*response.layers) if response.layers else None)).files
+            )
+        return PeerInventory(
+            response.doing, usable_peer_bytes(self._full_manifest, peer_manifest, response.here), needed_files
+        )
 
     # Transfer
 
-    def _sources(self, here: Mapping[str, int]) -> dict[str, tuple[str, int]]:
+    def _select_sources(self, local_sizes: Mapping[str, int]) -> dict[str, tuple[str, int]]:
         """Map each missing file, smallest first, to a source node ID and the bytes available there."""
-        if self._wanted is None:
+        if self._needed_manifest is None:
             return {}
-        files = sorted(self._lacking(here), key=self._wanted.files.__getitem__)
-        return {file: source for file in files if (source := self.others.source(file, here.get(file, 0)))}
+        files = sorted(self._missing_files(local_sizes), key=self._needed_manifest.files.__getitem__)
+        return {
+            file: source for file in files if (source := self.coordinator.select_source(file, local_sizes.get(file, 0)))
+        }
 
-    async def _take_all(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
+    async def _download_files(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
         """Download the offered files and return the new local sizes."""
-        assert self._listed is not None, "sources imply a manifest"
-        assert self._wanted is not None, "sources imply a manifest"
-        if self._taking is None:
-            directory = self.store.folder_for(self.card)
-            self._taking = await trio.to_thread.run_sync(Taking, directory, self._listed, self.need)
+        assert self._full_manifest is not None, "sources imply a manifest"
+        assert self._needed_manifest is not None, "sources imply a manifest"
+        if self._transfer is None:
+            directory = self.store.download_folder(self.card)
+            self._transfer = await trio.to_thread.run_sync(TransferSink, directory, self._full_manifest, self.need)
             _LOG.info("downloading available files of %s from peers", self.card.model_id)
-        for file, (node_id, offered_bytes) in self._sources(self._taking.here).items():
-            if not await self._take(self._taking, self._wanted, file, addresses[node_id], offered_bytes):
-                self.others.failed(node_id, file)
-        return self._taking.here
+        for file, (node_id, offered_bytes) in self._select_sources(self._transfer.offsets).items():
+            if not await self._download_file(
+                self._transfer, self._needed_manifest, file, addresses[node_id], offered_bytes
+            ):
+                self.coordinator.record_failure(node_id, file)
+        return self._transfer.offsets
 
-    async def _take(self, taking: Taking, wanted: Manifest, file: str, address: str, offered: int) -> bool:
+    async def _download_file(
+        self, transfer: TransferSink, manifest: Manifest, file: str, address: str, offered_bytes: int
+    ) -> bool:
         """Download a file up to `offered_bytes`. Return False if the peer sent no data or bad data."""
-        await trio.to_thread.run_sync(taking.open, file)
-        initial_bytes = taking.here[file]
-        while (start := taking.here[file]) < offered:
-            request = GetPiece(model_id=self.card.model_id, commit=wanted.commit, file=file, start=start)
+        await trio.to_thread.run_sync(transfer.open, file)
+        initial_bytes = transfer.offsets[file]
+        while (start := transfer.offsets[file]) < offered_bytes:
+            request = GetFileChunk(model_id=self.card.model_id, commit=manifest.commit, file=file, start=start)
             try:
-                response = await self.ask(address, request, PIECE_SECONDS)
+                response = await self.request_peer(address, request, PIECE_TIMEOUT_SECONDS)
             except (trio.BrokenResourceError, trio.TooSlowError):
                 return start > initial_bytes
             received_at = trio.current_time()
-            if not isinstance(response, Piece) or len(response.content) < min(PIECE_BYTES, offered - start):
+            if not isinstance(response, FileChunk) or len(response.content) < min(
+                TRANSFER_CHUNK_BYTES, offered_bytes - start
+            ):
                 return False
-            if not await trio.to_thread.run_sync(taking.add, file, response.content):
+            if not await trio.to_thread.run_sync(transfer.append, file, response.content):
                 return False
-            self.on_progress(sum(taking.here.values()), wanted.total_bytes)
+            self.on_progress(sum(transfer.offsets.values()), manifest.total_bytes)
             await trio.sleep_until(received_at + response.wait_seconds)
         return True
 
 
-GIVEN_BYTES_PER_SECOND = 200e6
-LINK_PART = 0.75
-_LOOK_SECONDS = 0.25
+MAX_UPLOAD_BYTES_PER_SECOND = 200e6
+MAX_LINK_FRACTION = 0.75
+_POLL_SECONDS = 0.25
 
 
 class SharingStore(ModelStore):
@@ -186,7 +217,7 @@ class SharingStore(ModelStore):
         self,
         models: Path,
         node_id: str,
-        ask: AskNode,
+        request_peer: RequestPeer,
         state: Callable[[], State],
         environment: Mapping[str, str] | None = None,
         *,
@@ -195,35 +226,39 @@ class SharingStore(ModelStore):
     ) -> None:
         """`request_peer(address, message, timeout)` sends a request to a peer's data socket."""
         super().__init__(models, environment, trusts_code=trusts_code, conversions=conversions)
-        self._node_id, self._ask, self._state = node_id, ask, state
-        self._wanted = dict[tuple[str, str], Others]()
-        self._free_at = 0.0
+        self._node_id, self._request_peer, self._state = node_id, request_peer, state
+        self._coordinators = dict[tuple[str, str], DownloadCoordinator]()
+        self._next_upload_at = 0.0
 
     # Upload
 
-    async def answer(self, source: str, body: GetModel | GetPiece) -> Message:
+    async def handle_request(self, source: str, body: GetModelInventory | GetFileChunk) -> Message:
         """Serve a peer's request for a model inventory or a file piece. Pieces carry a rate-limiting delay."""
-        received_at, coordinator = trio.current_time(), self._wanted.get((body.model_id, body.commit))
-        activity, layers = (coordinator.doing, coordinator.layers) if coordinator else ("nothing", None)
+        received_at, coordinator = trio.current_time(), self._coordinators.get((body.model_id, body.commit))
+        activity, layers = (coordinator.status, coordinator.layers) if coordinator else ("nothing", None)
         layer_range = (layers.start, layers.stop) if layers else None
-        if coordinator and isinstance(body, GetModel) and body.waits:
-            coordinator.wanted_by(source)
-        parts = await trio.to_thread.run_sync(self.parts, body.model_id, body.commit)
+        if coordinator and isinstance(body, GetModelInventory) and body.waits:
+            coordinator.record_request(source)
+        parts = await trio.to_thread.run_sync(self.transfer_source, body.model_id, body.commit)
         if parts is None:
-            return ModelParts(doing=activity, layers=layer_range) if isinstance(body, GetModel) else Piece()
-        if isinstance(body, GetModel):
-            local_sizes = await trio.to_thread.run_sync(parts.here)
-            return ModelParts(doing=activity, layers=layer_range, manifest=parts.told, here=local_sizes)
+            return (
+                ModelInventory(doing=activity, layers=layer_range)
+                if isinstance(body, GetModelInventory)
+                else FileChunk()
+            )
+        if isinstance(body, GetModelInventory):
+            local_sizes = await trio.to_thread.run_sync(parts.available_bytes)
+            return ModelInventory(doing=activity, layers=layer_range, manifest=parts.manifest_json, here=local_sizes)
         content = await trio.to_thread.run_sync(parts.read, body.file, body.start)
-        self._free_at = max(received_at, self._free_at) + len(content) / self._bytes_per_second()
-        delay_seconds = self._free_at - trio.current_time()
-        return Piece(content=content, wait_seconds=min(WAIT_SECONDS, max(0.0, delay_seconds)))
+        self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / self._upload_bytes_per_second()
+        delay_seconds = self._next_upload_at - trio.current_time()
+        return FileChunk(content=content, wait_seconds=min(MAX_THROTTLE_SECONDS, max(0.0, delay_seconds)))
 
-    def _bytes_per_second(self) -> float:
+    def _upload_bytes_per_second(self) -> float:
         """Return the total upload rate limit, which leaves bandwidth and CPU for inference."""
         local_node = self._state().nodes.get(self._node_id)
         megabits = local_node.facts.link_megabits if local_node else None
-        return min(GIVEN_BYTES_PER_SECOND, (megabits or float("inf")) * 1e6 / 8 * LINK_PART)
+        return min(MAX_UPLOAD_BYTES_PER_SECOND, (megabits or float("inf")) * 1e6 / 8 * MAX_LINK_FRACTION)
 
     # Download
 
@@ -233,22 +268,26 @@ class SharingStore(ModelStore):
         """Download the needed files from peers where available, and the rest from the hub."""
         if card.source != "hub" or card.commit is None or (card.own_code and not self._trusts_code):
             return await super().fetch(card, on_progress, layers)
-        key, on_progress = (card.model_id, card.commit), rising(on_progress)
-        while key in self._wanted:  # another local task is downloading this model
-            on_progress(*await trio.to_thread.run_sync(self.here, card, layers))
-            await trio.sleep(_LOOK_SECONDS)
+        key, on_progress = (card.model_id, card.commit), monotonic_progress(on_progress)
+        while key in self._coordinators:  # another local task is downloading this model
+            on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
+            await trio.sleep(_POLL_SECONDS)
         started_at, is_offline = trio.current_time(), self.is_offline
-        coordinator = self._wanted[key] = Others(self._node_id, started_at, is_offline=is_offline, layers=layers)
+        coordinator = self._coordinators[key] = DownloadCoordinator(
+            self._node_id, started_at, is_offline=is_offline, layers=layers
+        )
         try:
             if await trio.to_thread.run_sync(self.find, card, layers) is None:
-                need = need_of(card, layers)
-                await Taker(self, card, need, coordinator, self._ask, self._addresses, on_progress).run()
-                coordinator.doing = "fetching"
+                need = file_selection(card, layers)
+                await PeerDownloader(
+                    self, card, need, coordinator, self._request_peer, self._peer_addresses, on_progress
+                ).run()
+                coordinator.status = "fetching"
             return await super().fetch(card, on_progress, layers)
         finally:
-            del self._wanted[key]
+            del self._coordinators[key]
 
-    def _addresses(self) -> dict[str, str]:
+    def _peer_addresses(self) -> dict[str, str]:
         return {
             node_id: node.facts.addresses[0]
             for node_id, node in self._state().nodes.items()

@@ -24,68 +24,68 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.ids import instance_id_in
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import Answer, Envelope, ForeignMessageError, Message
+from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.dataplane.requests import Chats
+from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.net.addresses import split_address
 from exo_cli.engine.node.bootstrap import (
-    checked_address,
-    closing_of,
-    keep_vote,
-    new_replica,
+    build_log_footer,
+    create_replica,
     open_log,
     open_transport,
+    parse_address_option,
+    persist_vote,
     runner_command,
 )
 from exo_cli.engine.node.discovery import Discovery
-from exo_cli.engine.node.dispatcher import Answering
-from exo_cli.engine.node.downloads import Downloads
-from exo_cli.engine.node.event_loop import Notes, Pump, Waiter
-from exo_cli.engine.node.executor import Hands
+from exo_cli.engine.node.dispatcher import RequestDispatcher
+from exo_cli.engine.node.downloads import DownloadManager
+from exo_cli.engine.node.event_loop import Diagnostics, EventLoop, ResponseFuture
+from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.ports import EventLog, Transport
-from exo_cli.engine.probe import node_facts, threads_for
-from exo_cli.engine.rpc.methods import methods
-from exo_cli.engine.rpc.server import ControlServer, Relay
-from exo_cli.engine.rpc.views import own_item
+from exo_cli.engine.probe import probe_node, threads_per_runner
+from exo_cli.engine.rpc.methods import build_method_table
+from exo_cli.engine.rpc.server import ControlServer, RpcRelay
+from exo_cli.engine.rpc.views import local_node_item
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.cluster_files import read_secret
-from exo_cli.engine.system.log_files import Output
-from exo_cli.engine.system.paths import HomeLock, Paths, find_paths, node_id, private_folder
-from exo_cli.engine.system.resources import cores
+from exo_cli.engine.system.log_files import NodeLogFile
+from exo_cli.engine.system.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
+from exo_cli.engine.system.resources import usable_cpu_count
 
 TICK_SECONDS = 0.25
-FACTS_SECONDS = 10.0
-SUBMIT_SECONDS = 10.0
-STOP_SECONDS = 12.0
+FACTS_REFRESH_SECONDS = 10.0
+SUBMIT_TIMEOUT_SECONDS = 10.0
+STOP_TIMEOUT_SECONDS = 12.0
 SOLO_GRACE_SECONDS = 30.0
 RING_PORTS = range(7110, 7130)
 _LOG = logging.getLogger(__name__)
 
 
-def run(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | None = None) -> None:
+def run_node(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | None = None) -> None:
     """Lock the home directory and run a node until it is stopped.
 
     Raises:
         ExoError: the home directory or ports are in use, or the event log is corrupt.
     """
     for peer in options.peers:
-        checked_address(peer)
+        parse_address_option(peer)
     paths = find_paths()
     with ExitStack() as stack:
         stack.enter_context(HomeLock(paths))
@@ -99,10 +99,10 @@ class Node:
     """Owns the components of a running node and implements the interfaces in `rpc.context`."""
 
     replica: Replica
-    pump: Pump
-    hands: Hands
-    requests: Chats
-    relay: Relay
+    event_loop: EventLoop
+    executor: ActionExecutor
+    requests: RequestManager
+    relay: RpcRelay
     transport: Transport
     control: ControlServer
     discovery: Discovery
@@ -113,10 +113,10 @@ class Node:
     ) -> None:
         """Load the node's identity and secret. `main` opens the log and sockets."""
         self.options, self.paths, self._on_ready = options, paths, on_ready
-        self.node_id = node_id(paths)
+        self.node_id = load_or_create_node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
         self.name = options.name or platform.node() or self.node_id
-        sharing_args, trusts_code = (self.node_id, self._ask_data, lambda: self.state), options.trusts_code
+        sharing_args, trusts_code = (self.node_id, self._request_data, lambda: self.state), options.trust_remote_code
         self.store = (
             SharingStore(paths.models, *sharing_args, trusts_code=trusts_code, conversions=paths.converted)
             if options.share
@@ -134,97 +134,99 @@ class Node:
 
     async def main(self, stack: ExitStack) -> None:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
-        self.output = stack.enter_context(closing(Output(self.paths.output(solo=self.options.solo))))
+        self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
         directory = None if self.options.solo else self.paths.log
         log, state = open_log(directory, self.node_id, fsync=self.options.fsync)
-        stack.callback(self._close, log)
+        stack.callback(self._close_log, log)
         journal = Journal(self.paths.journal)
         stack.callback(journal.close)
         self.transport = await open_transport(self.options, self.secret)
         try:
-            self.replica = new_replica(
-                self.node_id, self.transport.address, await self._facts(), state, self.options.peers, self.paths
+            self.replica = create_replica(
+                self.node_id, self.transport.address, await self._probe_facts(), state, self.options.peers, self.paths
             )
             recorder = None
             if (file := self.options.record) is not None:
                 recorder = stack.enter_context(closing(Recorder(file, self.replica, self.options.peers)))
-            await self._live(log, journal, recorder)
+            await self._serve(log, journal, recorder)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2.0):
                 await self.transport.aclose()
 
-    def _close(self, log: DiskLog | MemoryLog) -> None:
-        log.close(closing_of(self.replica.state, log) if hasattr(self, "replica") else None)
+    def _close_log(self, log: DiskLog | MemoryLog) -> None:
+        log.close(build_log_footer(self.replica.state, log) if hasattr(self, "replica") else None)
 
-    async def _facts(self, *runner_pids: int) -> NodeFacts:
+    async def _probe_facts(self, *runner_pids: int) -> NodeFacts:
         log_dir, addresses = None if self.options.solo else str(self.paths.log), (self.transport.address,)
-        base_probe = partial(node_facts, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
+        base_probe = partial(probe_node, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
         probe = partial(base_probe, runner_pids=runner_pids, options=self.options)
         return await trio.to_thread.run_sync(probe)
 
-    async def _live(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
-        environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, cores())
+    async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
+        environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, usable_cpu_count())
         environment["EXO_RUNNER_CACHE"] = str(self.paths.converted)
         command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self.pump = Pump(
+            self.event_loop = EventLoop(
                 self.replica,
                 log,
-                Notes(journal),
+                Diagnostics(journal),
                 self.transport,
                 nursery,
-                self._act,
-                self._leave,
-                partial(keep_vote, self.paths),
+                self._execute,
+                self._on_stop_effect,
+                partial(persist_vote, self.paths),
                 writes_to_disk=isinstance(log, DiskLog),
                 recorder=recorder,
             )
-            self.requests = Chats(self.node_id, self.pump.feed, self._ask_data, lambda: self.state, nursery)
-            self.hands = Hands(
+            self.requests = RequestManager(
+                self.node_id, self.event_loop.enqueue, self._request_data, lambda: self.state, nursery
+            )
+            self.executor = ActionExecutor(
                 nursery=nursery,
-                feed=self.pump.feed,
+                enqueue=self.event_loop.enqueue,
                 state=lambda: self.state,
-                local=self._local,
+                local_runner=self._local_runner,
                 host=ProcessHost(self.runner_log_dir, environment=environment, command=command),
-                downloads=Downloads(self.store, self.node_id, self.pump.feed),
-                chats=self.requests,
+                downloads=DownloadManager(self.store, self.node_id, self.event_loop.enqueue),
+                requests=self.requests,
                 node_id=self.node_id,
                 ring_host=split_address(self.transport.address)[0],
                 ring_ports=RING_PORTS,
-                threads=self._threads,
+                threads=self._threads_per_runner,
             )
-            method_table = methods(self, nursery)
-            self.relay = Relay(nursery, method_table)
-            dispatcher = Answering(self.pump, self.relay, self.requests, self.store)
-            private_folder(self.paths.control_socket.parent)
-            self.control = ControlServer(self.paths.control_socket, self._hello, method_table)
-            await nursery.start(partial(self.transport.serve, dispatcher.rpc, dispatcher.data))
-            await self.pump.start()
-            self.discovery = Discovery(self.options, self.paths, self.pump)
-            background_tasks = (self._tick, self._refresh_facts, self._heed_signals)
-            for task in (self.pump.run, self.pump.listen, self.discovery.run, *background_tasks):
+            method_table = build_method_table(self, nursery)
+            self.relay = RpcRelay(nursery, method_table)
+            dispatcher = RequestDispatcher(self.event_loop, self.relay, self.requests, self.store)
+            ensure_private_dir(self.paths.control_socket.parent)
+            self.control = ControlServer(self.paths.control_socket, self._hello_item, method_table)
+            await nursery.start(partial(self.transport.serve, dispatcher.handle_control, dispatcher.handle_data))
+            await self.event_loop.start()
+            self.discovery = Discovery(self.options, self.paths, self.event_loop)
+            background_tasks = (self._tick, self._refresh_facts, self._handle_signals)
+            for task in (self.event_loop.run, self.event_loop.listen, self.discovery.run, *background_tasks):
                 nursery.start_soon(task)
             await nursery.start(self.control.serve)
             if self.options.solo:
-                nursery.start_soon(self._end_when_alone)
+                nursery.start_soon(self._stop_when_unused)
             if self._on_ready is not None:
-                self._on_ready(own_item(self))
+                self._on_ready(local_node_item(self))
             await self._stopping.wait()
-            await self._wind_down()
+            await self._shut_down()
             nursery.cancel_scope.cancel()
 
-    async def _wind_down(self) -> None:
+    async def _shut_down(self) -> None:
         """End open streams with an error, stop the runners, and wait for their shutdown to be logged."""
         for task_id in self.requests.streams.open_ids():
-            await self.requests.end(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
-        with trio.move_on_after(STOP_SECONDS):
-            await self.hands.shut_down_all()
+            await self.requests.abort(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
+        with trio.move_on_after(STOP_TIMEOUT_SECONDS):
+            await self.executor.shut_down_all()
             with trio.move_on_after(1.0):
-                while any(self._is_here(runner_id) for runner_id in self.state.runners):
-                    await self.pump.wait_changed(0.2)
+                while any(self._is_local_runner(runner_id) for runner_id in self.state.runners):
+                    await self.event_loop.wait_changed(0.2)
 
-    def _is_here(self, runner_id: str) -> bool:
+    def _is_local_runner(self, runner_id: str) -> bool:
         shard = self.state.shard_of_runner(runner_id)
         return shard is not None and shard.node_id == self.node_id
 
@@ -232,7 +234,7 @@ class Node:
         """Start a graceful shutdown; `run_node` returns when it completes."""
         self._stopping.set()
 
-    async def _heed_signals(self) -> None:
+    async def _handle_signals(self) -> None:
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
             async for signum in signals:
                 if self._stopping.is_set():
@@ -240,13 +242,13 @@ class Node:
                 _LOG.info("stopping on signal %d", signum)
                 self.request_stop()
 
-    async def _end_when_alone(self) -> None:
+    async def _stop_when_unused(self) -> None:
         """Stop a solo node when its last client disconnects, or if none connects within the grace period."""
         with trio.move_on_after(SOLO_GRACE_SECONDS):
-            await self.control.first_came.wait()
+            await self.control.first_connected.wait()
         while self.control.connections:
-            self.control.all_gone = trio.Event()
-            await self.control.all_gone.wait()
+            self.control.all_disconnected = trio.Event()
+            await self.control.all_disconnected.wait()
         self.request_stop()
 
     # Periodic tasks
@@ -254,63 +256,63 @@ class Node:
     async def _tick(self) -> None:
         while True:
             self.replica.context.open_streams = self.open_streams
-            await self.pump.feed(Tick())
-            await self.requests.tidy()
-            self.relay.drop_left()
-            self.pump.notes.journal.flush_counts(trio.current_time())
-            self.output.tidy()
+            await self.event_loop.enqueue(Tick())
+            await self.requests.clean_up()
+            self.relay.expire_idle_streams()
+            self.event_loop.diagnostics.journal.flush_counts(trio.current_time())
+            self.output.rotate_if_full()
             await trio.sleep(TICK_SECONDS)
 
     async def _refresh_facts(self) -> None:
         while True:
-            await trio.sleep(FACTS_SECONDS)
+            await trio.sleep(FACTS_REFRESH_SECONDS)
             with suppress(OSError):  # e.g. too many open files; keep the previous facts
-                await self.pump.feed(FactsChanged(await self._facts(*self.hands.pids.values())))
+                await self.event_loop.enqueue(FactsChanged(await self._probe_facts(*self.executor.pids.values())))
 
     # Actions and commands
 
-    def _act(self, action: Action | CancelDownload | EndTask) -> None:
+    def _execute(self, action: Action | CancelDownload | EndTask) -> None:
         if isinstance(action, EndTask):
-            self._nursery.start_soon(self.requests.end, action)
+            self._nursery.start_soon(self.requests.abort, action)
         elif not self._stopping.is_set() or action.type == "Shutdown":
-            self.hands.act(action)
+            self.executor.execute(action)
 
-    def _leave(self, leave: StopNode) -> None:
-        self.fatal_error = self.fatal_error or ConflictError(leave.reason, leave.hint, code="duplicate_id")
+    def _on_stop_effect(self, effect: StopNode) -> None:
+        self.fatal_error = self.fatal_error or ConflictError(effect.reason, effect.hint, code="duplicate_id")
         self.request_stop()
 
-    def _local(self, runner_id: str) -> LocalRunner | None:
-        return self.replica.tending.local.runners.get(runner_id)
+    def _local_runner(self, runner_id: str) -> LocalRunner | None:
+        return self.replica.reconciler.local.runners.get(runner_id)
 
-    def _threads(self) -> int:
-        return threads_for(cores(), len(self.replica.tending.local.runners))
+    def _threads_per_runner(self) -> int:
+        return threads_per_runner(usable_cpu_count(), len(self.replica.reconciler.local.runners))
 
-    async def submit(self, submission: Submission) -> Answer:
+    async def submit(self, submission: Submission) -> CommandResult:
         """Submit a command to the master and wait for its result."""
-        future = Waiter()
-        await self.pump.feed(CommandSubmitted(submission, future, SUBMIT_SECONDS))
-        await future.is_answered.wait()
-        assert isinstance(future.answer, Answer), "a submission must yield a command result"
-        return future.answer
+        future = ResponseFuture()
+        await self.event_loop.enqueue(CommandSubmitted(submission, future, SUBMIT_TIMEOUT_SECONDS))
+        await future.done.wait()
+        assert isinstance(future.result, CommandResult), "a submission must yield a command result"
+        return future.result
 
     def abandon_request(self, task_id: str, address: str | None) -> None:
         """Cancel a request whose client is gone. `address` is its rank 0 node, or None if local."""
         self.requests.streams.close(task_id)
         if address is None:
-            self._nursery.start_soon(self.pump.feed, TaskCancelled(task_id))
+            self._nursery.start_soon(self.event_loop.enqueue, TaskCancelled(task_id))
         else:
-            self._nursery.start_soon(self._cancel_elsewhere, task_id, address)
+            self._nursery.start_soon(self._cancel_remote, task_id, address)
 
-    async def _cancel_elsewhere(self, task_id: str, address: str) -> None:
+    async def _cancel_remote(self, task_id: str, address: str) -> None:
         with suppress(UnavailableError):  # the peer cancels the request itself once polling stops
-            await self.requests.elsewhere.cancel(task_id, address)
+            await self.requests.remote.cancel(task_id, address)
 
     # Peers
 
-    async def _ask_data(self, address: str, message: Message, seconds: float) -> Message:
+    async def _request_data(self, address: str, message: Message, seconds: float) -> Message:
         try:
-            return (await self.pump.request(address, message, seconds, data=True)).body
-        except ForeignMessageError as error:
+            return (await self.event_loop.request(address, message, seconds, data=True)).body
+        except InvalidMessageError as error:
             raise trio.BrokenResourceError(str(error)) from None
 
     # RPC context
@@ -323,7 +325,7 @@ class Node:
     @property
     def dropped(self) -> dict[str, int]:
         """Counts of dropped messages and rejected connections, by reason."""
-        return {**self.pump.notes.dropped, **self.transport.refused}
+        return {**self.event_loop.diagnostics.dropped, **self.transport.rejection_counts}
 
     @property
     def runner_log_dir(self) -> Path:
@@ -343,45 +345,45 @@ class Node:
     @property
     def log_write_error(self) -> str:
         """Why the event log cannot be written; empty while it is writable."""
-        return self.pump.read_only
+        return self.event_loop.write_error
 
     @property
     def event_log(self) -> EventLog:
         """The log, for its header and bounds. Use `read_records` to read records."""
-        return self.pump.log
+        return self.event_loop.log
 
     @property
     def runner_memory(self) -> dict[str, Memory]:
         """The latest memory report of each live runner, by runner ID."""
-        return self.hands.memories
+        return self.executor.runner_memory
 
     def now(self) -> Now:
         """Return the monotonic and wall-clock time."""
-        return self.pump.now()
+        return self.event_loop.now()
 
     async def read_records(self, first_index: int) -> list[Record]:
         """Read a batch of committed records. Raises NotFoundError if `first_index` is no longer retained."""
-        return await self.pump.records(first_index)
+        return await self.event_loop.read_records(first_index)
 
     async def request_peer(self, address: str, message: Message, seconds: float) -> Envelope:
         """Send a request to a peer's control socket and wait up to `seconds` for the response."""
-        return await self.pump.request(address, message, seconds)
+        return await self.event_loop.request(address, message, seconds)
 
     def count_dropped(self, reason: str) -> None:
         """Count a dropped message or rejected connection."""
-        self.pump.notes.drop(reason)
+        self.event_loop.diagnostics.count_dropped(reason)
 
     def discovery_status(self) -> Item:
         """Return the peer discovery fields of `exo node show`."""
-        return self.discovery.item()
+        return self.discovery.status_item()
 
     async def lost_peers(self) -> dict[str, str]:
         """Return the names of lost peers that may rejoin, by node ID."""
-        return await self.discovery.remembering.lost()
+        return await self.discovery.known_peers.lost_peers()
 
     def forget_lost_peers(self) -> None:
         """Remove lost peers from the known peers."""
-        self.discovery.remembering.forget_lost()
+        self.discovery.known_peers.forget_lost()
 
     def rekey(self, secret: Secret) -> None:
         """Switch discovery and the transport to a new secret."""
@@ -395,13 +397,13 @@ class Node:
 
     async def wait_changed(self, seconds: float) -> None:
         """Wait for the next state change, for at most `seconds`."""
-        await self.pump.wait_changed(seconds)
+        await self.event_loop.wait_changed(seconds)
 
     def has_runner_process(self, instance_id: str) -> bool:
         """Return whether the instance has a live runner process on this node."""
-        return any(instance_id_in(runner_id) == instance_id for runner_id in self.hands.pids)
+        return any(instance_id_from_runner_id(runner_id) == instance_id for runner_id in self.executor.pids)
 
-    def _hello(self) -> Item:
+    def _hello_item(self) -> Item:
         return {
             "product": "exo-cli",
             "version": __version__,

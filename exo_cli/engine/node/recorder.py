@@ -17,23 +17,23 @@ from exo_cli.engine.core.consensus.effects import Effects, Input, Now
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.replay.recording import (
-    LIMIT_BYTES,
-    Beginning,
-    Given,
-    Plain,
+    MAX_RECORDING_LINE_BYTES,
+    JsonObject,
+    RecordingHeader,
+    ReplyHandleIds,
     Start,
-    Tokens,
-    answered,
-    encode_beginning,
+    StepInput,
+    encode_recording_header,
     encode_step,
-    raised,
+    serialize_effects,
+    serialize_exception,
 )
 
-RECORDING_BYTES = 256 << 20
+MAX_RECORDING_BYTES = 256 << 20
 _LOG = logging.getLogger(__name__)
 
 
-def check_target(path: Path) -> None:
+def check_recording_path(path: Path) -> None:
     """Raise UsageError if the recording would overwrite an existing path."""
     if os.path.lexists(path):
         raise UsageError(f"--record {path}: file already exists", f"mv {shlex.quote(str(path))} OTHER")
@@ -43,16 +43,16 @@ class Recorder:
     """Wraps a replica's `start` and `step` to record them. All steps must go through the recorder."""
 
     def __init__(
-        self, path: Path, replica: Replica, seeds: Sequence[str] = (), limit_bytes: int = RECORDING_BYTES
+        self, path: Path, replica: Replica, seeds: Sequence[str] = (), limit_bytes: int = MAX_RECORDING_BYTES
     ) -> None:
         """Create the file with mode 0600 and write the initial state of a replica that has not started yet.
 
         Raises:
             UsageError: the file exists or cannot be created.
         """
-        check_target(path)
+        check_recording_path(path)
         self._path, self._replica, self._limit_bytes = path, replica, limit_bytes
-        self._tokens = Tokens()
+        self._tokens = ReplyHandleIds()
         self._open_streams = 0
         self._size = 0
         self._file: FileIO | None
@@ -62,7 +62,7 @@ class Recorder:
         except OSError as error:
             directory = shlex.quote(str(path.absolute().parent))
             raise UsageError(f"cannot create recording {path}: {error.strerror}", f"ls -ld {directory}") from None
-        header = Beginning(
+        header = RecordingHeader(
             version=replica.context.version,
             node_id=replica.node_id,
             incarnation=replica.context.incarnation,
@@ -70,17 +70,17 @@ class Recorder:
             facts=replica.facts,
             seeds=tuple(seeds),
             state=replica.state.dump(),
-            voted=replica.election.voted,
+            voted=replica.election.last_vote,
         )
-        self._write(encode_beginning(header))
+        self._write_line(encode_recording_header(header))
 
     def start(self, now: Now) -> Effects:
         """Start the replica and record its effects."""
-        return self._recorded(Start(), now, partial(self._replica.start, now))
+        return self._run_and_record(Start(), now, partial(self._replica.start, now))
 
-    def step(self, given: Input, now: Now) -> Effects:
+    def step(self, event: Input, now: Now) -> Effects:
         """Step the replica and record the input and its effects."""
-        return self._recorded(given, now, partial(self._replica.step, given, now))
+        return self._run_and_record(event, now, partial(self._replica.step, event, now))
 
     def close(self) -> None:
         file, self._file = self._file, None
@@ -88,42 +88,42 @@ class Recorder:
             with suppress(OSError):
                 file.close()
 
-    def _recorded(self, given: Given, now: Now, take: Callable[[], Effects]) -> Effects:
+    def _run_and_record(self, event: StepInput, now: Now, run_step: Callable[[], Effects]) -> Effects:
         streams = self._replica.context.open_streams
         try:
-            effects = take()
+            effects = run_step()
         except Exception as error:
-            self._note(given, now, streams, partial(raised, error))
+            self._write_step(event, now, streams, partial(serialize_exception, error))
             raise
-        self._note(given, now, streams, partial(answered, effects, self._tokens))
+        self._write_step(event, now, streams, partial(serialize_effects, effects, self._tokens))
         return effects
 
-    def _note(self, given: Given, now: Now, streams: int, answer: Callable[[], Plain]) -> None:
+    def _write_step(self, event: StepInput, now: Now, streams: int, encode_outcome: Callable[[], JsonObject]) -> None:
         if self._file is None:
             return
         changed_streams = None if streams == self._open_streams else streams
         self._open_streams = streams
         try:
-            line = encode_step(given, now, changed_streams, answer(), self._tokens)
+            line = encode_step(event, now, changed_streams, encode_outcome(), self._tokens)
         except (ValueError, TypeError, RecursionError) as error:
-            self._end(f"cannot encode a step: {error}")
+            self._abort(f"cannot encode a step: {error}")
         else:
-            self._write(line)
+            self._write_line(line)
 
-    def _write(self, line: bytes) -> None:
+    def _write_line(self, line: bytes) -> None:
         assert self._file is not None, "the recording is closed"
-        if len(line) > LIMIT_BYTES or self._size + len(line) > self._limit_bytes:
-            self._end(f"size limit reached ({self._size} bytes written, next line is {len(line)} bytes)")
+        if len(line) > MAX_RECORDING_LINE_BYTES or self._size + len(line) > self._limit_bytes:
+            self._abort(f"size limit reached ({self._size} bytes written, next line is {len(line)} bytes)")
             return
         try:
             written = self._file.write(line)
         except OSError as error:
-            self._end(str(error))
+            self._abort(str(error))
         else:
             self._size += written
             if written < len(line):
-                self._end("short write")
+                self._abort("short write")
 
-    def _end(self, why: str) -> None:
-        _LOG.warning("stopped recording to %s (the node keeps running): %s", self._path, why)
+    def _abort(self, reason: str) -> None:
+        _LOG.warning("stopped recording to %s (the node keeps running): %s", self._path, reason)
         self.close()

@@ -5,18 +5,18 @@ import os
 import sys
 
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.source import Source
+from exo_cli.engine.replay.source import LogSource
 
 
 def main(path: str) -> None:
     """Check a log and print its findings and notes as JSON. Exit early if the parent process dies."""
     parent_pid = os.getppid()
 
-    def look(_lines: int, _part: float | None) -> None:
+    def exit_if_orphaned(_lines: int, _fraction: float | None) -> None:
         if os.getppid() != parent_pid:
             sys.exit(1)
 
-    Source.on_progress = look
+    LogSource.on_progress = exit_if_orphaned
     item = replay(path, check=True)["item"]
     assert isinstance(item, dict)
     json.dump({name: item[name] for name in ("findings", "notes")}, sys.stdout)

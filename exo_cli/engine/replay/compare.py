@@ -15,21 +15,28 @@ from typing import Any, cast
 from exo_cli.engine.core.errors import BadDataError, ExitCode, UsageError
 from exo_cli.engine.core.events import Record, TermStarted
 from exo_cli.engine.core.invariants.findings import UNREPORTED
-from exo_cli.engine.core.protocol.log_format import Header
-from exo_cli.engine.core.replay.log_diff import Alignment, Copy, Failure, Position, Unreported, in_step
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
+from exo_cli.engine.core.replay.log_diff import (
+    ComparableRecord,
+    JournalFailure,
+    LogDiff,
+    LogSummary,
+    UnreportedFailures,
+    align_by_index,
+)
 from exo_cli.engine.core.state import load
-from exo_cli.engine.log.reader import Entry, Torn, segments_of
-from exo_cli.engine.log.upstream import Foreign
+from exo_cli.engine.log.reader import ScannedLine, TornTail, list_segments
+from exo_cli.engine.log.upstream import RawUpstreamEvent
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.query import Questions, concerns, node_of, notes_of
-from exo_cli.engine.replay.source import Lenient, Source, is_pipe
-from exo_cli.engine.system.files import shown
+from exo_cli.engine.replay.query import ReplayQuery, finding_mentions, read_journal_entries, read_node_id
+from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
+from exo_cli.engine.system.files import quote_path
 
 # The journal is a 16 MiB ring; only its most recent failures are looked up.
-FAILURES_KEPT = 10_000
+MAX_JOURNAL_FAILURES = 10_000
 
 
-def compare(paths: Sequence[str], *, check: bool, lenient: Lenient) -> dict[str, object]:
+def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) -> dict[str, object]:
     """Return a comparison of the logs, the authoritative history, findings and an exit code.
 
     The exit code is 10 if current logs diverge. With `check`, the history's invariants are checked and findings give
@@ -39,125 +46,142 @@ def compare(paths: Sequence[str], *, check: bool, lenient: Lenient) -> dict[str,
         UsageError: a log is repeated or is a pipe, or native and upstream logs are mixed.
         NotFoundError, BadDataError: see `replay`.
     """
-    if len(set(map(_real, paths))) < len(paths):
+    if len(set(map(_resolve_path, paths))) < len(paths):
         raise UsageError("the same log was given more than once", "exo replay --help")
     if any(map(is_pipe, paths)):
         raise UsageError("cannot compare a pipe: each log must be read twice", "exo replay --help")
     with ExitStack() as stack:
-        sources = [stack.enter_context(Source(path)) for path in paths]
-        if len({source.is_recording for source in sources}) > 1:
+        sources = [stack.enter_context(LogSource(path)) for path in paths]
+        if len({source.is_upstream for source in sources}) > 1:
             raise UsageError("cannot compare native logs with upstream exo logs", "exo replay --help")
-        current_logs = [Copy(path) for path in paths]
-        abandoned_dirs = [directory for source in sources for directory in _abandoned(source)]
-        sources += [stack.enter_context(Source(str(directory))) for directory in abandoned_dirs]
-        diff = Alignment([*current_logs, *(Copy(str(directory), is_kept=False) for directory in abandoned_dirs)])
-        unreported = Unreported([failure for path in paths for failure in _failures(path)])
-        logs = [_positions(summary, source, lenient) for summary, source in zip(diff.copies, sources, strict=True)]
-        for row in in_step(logs):
-            unreported.see(row, diff.see(row))
-    authoritative = diff.head
-    result = replay(authoritative.path, check=check, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown)
+        current_logs = [LogSummary(path) for path in paths]
+        abandoned_dirs = [directory for source in sources for directory in _list_abandoned_logs(source)]
+        sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
+        diff = LogDiff([*current_logs, *(LogSummary(str(directory), is_current=False) for directory in abandoned_dirs)])
+        unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
+        logs = [
+            _iter_comparable_records(summary, source, skip_policy)
+            for summary, source in zip(diff.logs, sources, strict=True)
+        ]
+        for row in align_by_index(logs):
+            unreported.observe(row, diff.observe(row))
+    authoritative = diff.authoritative_log
+    result = replay(
+        authoritative.path, check=check, skip_bad=skip_policy.skip_bad, skip_unknown=skip_policy.skip_unknown
+    )
     history = cast("dict[str, Any]", result["item"])
-    findings = [finding.item() for finding in unreported.findings(load(history["state"]))]
-    item = diff.item() | {"history": authoritative.path, "findings": [*findings, *history["findings"]]}
+    findings = [finding.to_dict() for finding in unreported.iter_findings(load(history["state"]))]
+    item = diff.to_dict() | {"history": authoritative.path, "findings": [*findings, *history["findings"]]}
     item |= {name: history[name] for name in ("events", "state_hash", "notes")}
     if result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}:
         code = result["exit_code"]
-    elif diff.difference:
+    elif diff.first_difference:
         code = ExitCode.DIFFERS
     else:
         code = ExitCode.FAILED if check and (findings or result["exit_code"]) else ExitCode.OK
     return {"revision": authoritative.last_index, "item": item, "exit_code": code}
 
 
-def explain(paths: Sequence[str], name: str, *, check: bool, lenient: Lenient) -> dict[str, object]:
+def explain_across_logs(
+    paths: Sequence[str], entity_id: str, *, check: bool, skip_policy: SkipPolicy
+) -> dict[str, object]:
     """Return an entity's history from the authoritative log, with related entries from every node's journal.
 
     Raises the same errors as `compare_logs` and `replay`.
     """
-    comparison = cast("dict[str, Any]", compare(paths, check=False, lenient=lenient)["item"])
+    comparison = cast("dict[str, Any]", compare_logs(paths, check=False, skip_policy=skip_policy)["item"])
     authoritative_path = str(comparison["history"])
-    query = Questions(explain=name, beside=tuple(path for path in paths if path != authoritative_path))
+    query = ReplayQuery(explain=entity_id, peer_logs=tuple(path for path in paths if path != authoritative_path))
     result = replay(
-        authoritative_path, check=check, questions=query, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown
+        authoritative_path,
+        check=check,
+        query=query,
+        skip_bad=skip_policy.skip_bad,
+        skip_unknown=skip_policy.skip_unknown,
     )
     history = cast("dict[str, Any]", result["item"])["story"]
     unreported = (finding for finding in comparison["findings"] if finding["kind"] == UNREPORTED)
-    history["findings"] += [finding for finding in unreported if concerns(finding, history["id"])]
+    history["findings"] += [finding for finding in unreported if finding_mentions(finding, history["id"])]
     return result
 
 
-def _real(path: str) -> str:
+def _resolve_path(path: str) -> str:
     return os.path.realpath(path)
 
 
-def _abandoned(source: Source) -> list[Path]:
+def _list_abandoned_logs(source: LogSource) -> list[Path]:
     """Return the directories under `abandoned/` that contain log segments."""
-    abandoned_dir = source.folder / "abandoned" if source.folder is not None else None
+    abandoned_dir = source.directory / "abandoned" if source.directory is not None else None
     if abandoned_dir is None or not abandoned_dir.is_dir():
         return []
-    return sorted(path for path in abandoned_dir.iterdir() if path.is_dir() and segments_of(path))
+    return sorted(path for path in abandoned_dir.iterdir() if path.is_dir() and list_segments(path))
 
 
-def _positions(copy: Copy, source: Source, lenient: Lenient) -> Iterator[Position]:
+def _iter_comparable_records(
+    summary: LogSummary, source: LogSource, skip_policy: SkipPolicy
+) -> Iterator[ComparableRecord]:
     """Iterate over a log's records, copying its header metadata into `summary`."""
-    return _foreign(source) if source.is_recording else _ours(copy, source, lenient)
+    return _iter_upstream_records(source) if source.is_upstream else _iter_native_records(summary, source, skip_policy)
 
 
-def _ours(copy: Copy, source: Source, lenient: Lenient) -> Iterator[Position]:
-    for entry in source.lines(lenient):
-        if isinstance(entry, Torn):
-            copy.torn = True
-        elif isinstance(entry, Entry) and isinstance(entry.line, Header):
-            _introduce(copy, entry.line)
-        elif isinstance(entry, Entry) and isinstance(entry.line, Record):
+def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: SkipPolicy) -> Iterator[ComparableRecord]:
+    for entry in source.iter_lines(skip_policy):
+        if isinstance(entry, TornTail):
+            summary.torn = True
+        elif isinstance(entry, ScannedLine) and isinstance(entry.line, SegmentHeader):
+            _init_summary_from_header(summary, entry.line)
+        elif isinstance(entry, ScannedLine) and isinstance(entry.line, Record):
             line = entry.line
             if isinstance(line.event, TermStarted):
-                copy.cluster_id = line.event.cluster_id
+                summary.cluster_id = line.event.cluster_id
             content = (line.term, line.at, line.by, line.cause, line.event)
             text = line.event.model_dump_json(exclude={"type"})
-            yield Position(line.index, line.term, content, line.event.type, text, line.at, line.event)
+            yield ComparableRecord(line.index, line.term, content, line.event.type, text, line.at, line.event)
 
 
-def _introduce(copy: Copy, header: Header) -> None:
-    if copy.node_id is None:
-        copy.node_id, copy.base_index = header.node_id, header.base_index
-        copy.adopted_from, copy.last_index, copy.last_term = header.adopted_from, header.base_index, header.base_term
-        copy.cluster_id = header.cluster_id
+def _init_summary_from_header(summary: LogSummary, header: SegmentHeader) -> None:
+    if summary.node_id is None:
+        summary.node_id, summary.base_index = header.node_id, header.base_index
+        summary.adopted_from, summary.last_index, summary.last_term = (
+            header.adopted_from,
+            header.base_index,
+            header.base_term,
+        )
+        summary.cluster_id = header.cluster_id
 
 
-def _foreign(source: Source) -> Iterator[Position]:
+def _iter_upstream_records(source: LogSource) -> Iterator[ComparableRecord]:
     """Yield an upstream log's events, with term 0 and their position as the index."""
-    for index, entry in enumerate(source.events()):
-        if isinstance(entry, Torn):
+    for index, entry in enumerate(source.iter_upstream_events()):
+        if isinstance(entry, TornTail):
             return
         try:
-            text = _text_of(entry)
+            text = _serialize_upstream_event(entry)
         except RecursionError:
             why = f"{source.name}: event {index} (byte {entry.offset}) is nested too deeply"
-            raise BadDataError(why, f"ls -l {shown(source.name)}") from None
-        yield Position(index, 0, (entry.kind, text), entry.kind, text)
+            raise BadDataError(why, f"ls -l {quote_path(source.name)}") from None
+        yield ComparableRecord(index, 0, (entry.kind, text), entry.kind, text)
 
 
-def _text_of(seen: Foreign) -> str:
+def _serialize_upstream_event(entry: RawUpstreamEvent) -> str:
     """Serialize an event's fields with sorted keys, for comparison."""
     try:
-        return json.dumps(seen.fields, default=str, sort_keys=True)
+        return json.dumps(entry.fields, default=str, sort_keys=True)
     except TypeError:  # msgpack allows non-string keys
-        return repr(seen.fields)
+        return repr(entry.fields)
 
 
-def _failures(path: str) -> Iterator[Failure]:
+def _iter_journal_failures(path: str) -> Iterator[JournalFailure]:
     """Yield the failures recorded in the journal of the node that owns a log."""
-    entries = list(notes_of(path, "failed", "refused"))
+    entries = list(read_journal_entries(path, "failed", "refused"))
     if not entries:
         return
-    node_id = node_of(path) or shlex.quote(path)
+    node_id = read_node_id(path) or shlex.quote(path)
     rejections = [str(entry.get("reason", "")) for entry in entries if entry["kind"] == "refused"]
-    for failure in [entry for entry in entries if entry["kind"] == "failed"][-FAILURES_KEPT:]:
+    for failure in [entry for entry in entries if entry["kind"] == "failed"][-MAX_JOURNAL_FAILURES:]:
         entity_id, index, attempt = failure.get("id"), failure.get("index"), failure.get("attempt")
         if isinstance(entity_id, str) and isinstance(index, int) and isinstance(attempt, int | None):
-            yield Failure(
+            yield JournalFailure(
                 node_id=node_id,
                 id=entity_id,
                 attempt=attempt,
@@ -165,5 +189,5 @@ def _failures(path: str) -> Iterator[Failure]:
                 at=str(failure.get("at")),
                 index=index,
                 error=str(failure.get("error", "")),
-                refused=tuple(dict.fromkeys(reason for reason in rejections if entity_id in reason))[:3],
+                rejections=tuple(dict.fromkeys(reason for reason in rejections if entity_id in reason))[:3],
             )

@@ -17,25 +17,32 @@ import zstandard
 from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.events import Record, VotersChanged
-from exo_cli.engine.core.history import NOBODY, Placed
-from exo_cli.engine.core.protocol.log_format import Closing, Header, Line, encode_closing, encode_header, encode_record
-from exo_cli.engine.core.replay.fold import Fold, RecordingFold
-from exo_cli.engine.core.replay.redaction import Redaction
+from exo_cli.engine.core.history import UNKNOWN_AUTHOR, IndexedEvent
+from exo_cli.engine.core.protocol.log_format import (
+    SegmentFooter,
+    SegmentHeader,
+    SegmentLine,
+    encode_footer,
+    encode_header,
+    encode_record,
+)
+from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
+from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.state import State
-from exo_cli.engine.log.reader import refuse_beside_segments
-from exo_cli.engine.log.sources import PACKED
-from exo_cli.engine.replay.query import from_the_end
-from exo_cli.engine.replay.source import STANDARD_INPUT, Lenient, Source, fold_source
-from exo_cli.engine.system.files import refuse_existing, shown, whole_file
+from exo_cli.engine.log.reader import check_outside_log_dir
+from exo_cli.engine.log.sources import ZSTD_SUFFIX
+from exo_cli.engine.replay.query import resolve_negative_indexes
+from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, fold_source
+from exo_cli.engine.system.files import check_new_file, open_atomic, quote_path
 
-_OTHER_HASH = "0" * 64
-_NO_HEADER = Header(
-    version=__version__, cluster_id="", node_id=NOBODY.node, base_index=-1, base_term=0, state_hash="", state={}
+_MISMATCHED_HASH = "0" * 64
+_DEFAULT_HEADER = SegmentHeader(
+    version=__version__, cluster_id="", node_id=UNKNOWN_AUTHOR.node, base_index=-1, base_term=0, state_hash="", state={}
 )
 
 
-def export(
-    path: str, file: str, *, redact: bool, first: int | None = None, last: int | None = None, lenient: Lenient
+def export_log(
+    path: str, file: str, *, redact: bool, first: int | None = None, last: int | None = None, skip_policy: SkipPolicy
 ) -> dict[str, object]:
     """Write records `first` to `last` (negative counts from the end) to a new file.
 
@@ -48,30 +55,30 @@ def export(
     """
     if not file:
         raise UsageError("--export requires a file name", "exo replay LOG --export log.exo")
-    _, first, last = from_the_end(path, None, first, last)
-    with Source(path) as source, _opened(file) as stream:
-        writer = Lines(stream, Redaction() if redact else None, first)
-        fold = CopyingRecordingFold(writer) if source.is_recording else CopyingFold(writer)
+    _, first, last = resolve_negative_indexes(path, None, first, last)
+    with LogSource(path) as source, _open_output(file) as stream:
+        writer = ExportWriter(stream, Redactor() if redact else None, first)
+        fold = UpstreamExportFold(writer) if source.is_upstream else ExportFold(writer)
         if last is not None:
             fold.stop_at(last)
-        fold_source(fold, source, lenient)
-        if not writer.records:
+        fold_source(fold, source, skip_policy)
+        if not writer.n_records:
             raise BadDataError(f"{path} has no records in the requested range", f"exo replay {shlex.quote(path)}")
-    return {"events": writer.records, "torn_tail": fold.torn_tail}
+    return {"events": writer.n_records, "torn_tail": fold.torn_tail}
 
 
 @contextmanager
-def _opened(file: str) -> Iterator[BinaryIO]:
+def _open_output(file: str) -> Iterator[BinaryIO]:
     """Open stdout for "-", or create a file, compressed if its name ends in .zst."""
     if file == STANDARD_INPUT:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
     path = Path(file)
-    refuse_existing(path, f"ls -l {shown(path)}")
-    refuse_beside_segments(path)
-    with whole_file(path) as stream:
-        if path.suffix != PACKED:
+    check_new_file(path, f"ls -l {quote_path(path)}")
+    check_outside_log_dir(path)
+    with open_atomic(path) as stream:
+        if path.suffix != ZSTD_SUFFIX:
             yield stream
             return
         with zstandard.ZstdCompressor(write_checksum=True).stream_writer(stream, closefd=False) as compressed_stream:
@@ -79,90 +86,90 @@ def _opened(file: str) -> Iterator[BinaryIO]:
 
 
 @dataclass
-class Lines:
+class ExportWriter:
     """Write log lines from record `first` onward, optionally redacted."""
 
     file: BinaryIO
-    redaction: Redaction | None
+    redaction: Redactor | None
     first: int | None
-    records: int = 0
-    has_begun: bool = False
+    n_records: int = 0
+    has_header: bool = False
 
-    def header(self, header: Header, state: State, *, diverged: bool) -> None:
+    def write_header(self, header: SegmentHeader, state: State, *, diverged: bool) -> None:
         """Write a segment header. Redaction recomputes the state hash but preserves a mismatch."""
         if self.redaction is not None:
-            header = self.redaction.header(header, state)
+            header = self.redaction.redact_header(header, state)
             header = header.model_copy(
-                update={"version": __version__, **({"state_hash": _OTHER_HASH} if diverged else {})}
+                update={"version": __version__, **({"state_hash": _MISMATCHED_HASH} if diverged else {})}
             )
-        self.has_begun = True
+        self.has_header = True
         self.file.write(encode_header(header))
 
-    def closing(self, closing: Closing, state: State, *, diverged: bool) -> None:
+    def write_closing(self, closing: SegmentFooter, state: State, *, diverged: bool) -> None:
         """Write a segment's closing line. Redaction recomputes the state hash but preserves a mismatch."""
         if self.redaction is not None:
-            state_hash = _OTHER_HASH if diverged else self.redaction.state(state).hash()
+            state_hash = _MISMATCHED_HASH if diverged else self.redaction.redact_state(state).hash()
             closing = closing.model_copy(update={"state_hash": state_hash})
-        self.file.write(encode_closing(closing))
+        self.file.write(encode_footer(closing))
 
-    def record(self, record: Record, state: State, like: Header) -> None:
+    def write_record(self, record: Record, state: State, header_template: SegmentHeader) -> None:
         """Write a record if it is in range, preceded by a header with `state` if none was written yet."""
         if self.first is not None and record.index < self.first:
             return
-        if not self.has_begun:
+        if not self.has_header:
             base = {"base_index": state.index, "base_term": state.term, "state": state.dump()}
-            base_header = like.model_copy(update={**base, "state_hash": state.hash(), "adopted_from": None})
-            self.header(base_header, state, diverged=False)
-        self.records += 1
-        self.file.write(encode_record(record if self.redaction is None else self.redaction.record(record)))
+            base_header = header_template.model_copy(update={**base, "state_hash": state.hash(), "adopted_from": None})
+            self.write_header(base_header, state, diverged=False)
+        self.n_records += 1
+        self.file.write(encode_record(record if self.redaction is None else self.redaction.redact_record(record)))
 
 
-class CopyingFold(Fold):
+class ExportFold(LogFold):
     """Replay a native log and copy its lines to an export."""
 
-    def __init__(self, lines: Lines) -> None:
+    def __init__(self, writer: ExportWriter) -> None:
         """Start from an empty state and export to `writer`."""
         super().__init__()
-        self._lines, self._header_before = lines, _NO_HEADER
+        self._writer, self._last_header = writer, _DEFAULT_HEADER
 
-    def feed(self, line: Line, size: int = 0) -> None:
+    def feed(self, line: SegmentLine, size: int = 0) -> None:
         """Apply a log line and export it if it is in range."""
         if isinstance(line, Record):
             if not self.is_done and line.index <= self._stop_index:
-                self._lines.record(line, self.state, self._header_before)
+                self._writer.write_record(line, self.state, self._last_header)
             super().feed(line, size)
             return
         was_done, had_diverged = self.is_done, self.diverged
         super().feed(line, size)
         diverged = self.diverged and not had_diverged
-        if isinstance(line, Header):
-            self._header_before = line
-        if was_done or not (self._lines.has_begun or self._lines.first is None):
+        if isinstance(line, SegmentHeader):
+            self._last_header = line
+        if was_done or not (self._writer.has_header or self._writer.first is None):
             return
-        if isinstance(line, Header):
-            self._lines.header(line, self.state, diverged=diverged)
+        if isinstance(line, SegmentHeader):
+            self._writer.write_header(line, self.state, diverged=diverged)
         else:
-            self._lines.closing(line, self.state, diverged=diverged)
+            self._writer.write_closing(line, self.state, diverged=diverged)
 
 
-class CopyingRecordingFold(RecordingFold):
+class UpstreamExportFold(UpstreamFold):
     """Replay an upstream log and export its events as native records."""
 
-    def __init__(self, lines: Lines) -> None:
+    def __init__(self, writer: ExportWriter) -> None:
         """Start from an empty state and export to `writer`."""
         super().__init__()
-        self._lines, self._like = lines, _NO_HEADER.model_copy(update={"timed": False})
-        self.watch(self._put)
-        self.on_counted = lambda _kind, _index, _size: self._fill()
+        self._writer, self._header_template = writer, _DEFAULT_HEADER.model_copy(update={"timed": False})
+        self.add_observer(self._write_event)
+        self.on_ignored_event = lambda _kind, _index, _size: self._write_noop()
 
-    def pass_over(self, *, unknown: bool) -> None:
+    def skip_event(self, *, unknown: bool) -> None:
         """Skip an unusable event and export a no-op record in its place."""
-        self._fill()
-        super().pass_over(unknown=unknown)
+        self._write_noop()
+        super().skip_event(unknown=unknown)
 
-    def _fill(self) -> None:
+    def _write_noop(self) -> None:
         noop = VotersChanged(voters=self.state.voters)
-        self._put(self.state, Placed(self.state.index + 1, noop), 0)
+        self._write_event(self.state, IndexedEvent(self.state.index + 1, noop), 0)
 
-    def _put(self, state: State, placed: Placed, _size: int) -> None:
-        self._lines.record(placed.record(), state, self._like)
+    def _write_event(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        self._writer.write_record(entry.to_record(), state, self._header_template)

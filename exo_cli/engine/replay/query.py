@@ -13,35 +13,42 @@ from pathlib import Path
 from typing import cast
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
-from exo_cli.engine.core.history import History, Placed, Thing, about, concluded, row
-from exo_cli.engine.core.ids import ids_in, instance_id_in
-from exo_cli.engine.core.protocol.log_format import Header
-from exo_cli.engine.core.replay.fold import Fold, RecordingFold
-from exo_cli.engine.core.replay.statistics import Statistics
-from exo_cli.engine.core.replay.timeline import Lanes
-from exo_cli.engine.core.scheduler.explain import reason_items
+from exo_cli.engine.core.history import (
+    EntityHistory,
+    EntityKey,
+    IndexedEvent,
+    build_event_row,
+    describe_final_state,
+    iter_related_entities,
+)
+from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
+from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
+from exo_cli.engine.core.replay.statistics import LogStatistics
+from exo_cli.engine.core.replay.timeline import TimelineBuilder
+from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
-from exo_cli.engine.log.reader import Entry
+from exo_cli.engine.log.reader import ScannedLine
 from exo_cli.engine.replay.index import Sidecar
-from exo_cli.engine.replay.source import Lenient, Source, home_of, is_pipe, last_index
-from exo_cli.engine.system.files import shown
+from exo_cli.engine.replay.source import LogSource, SkipPolicy, find_node_home, is_pipe, read_last_index
+from exo_cli.engine.system.files import quote_path
 
-LAST_LINES = 10
+RUNNER_TAIL_LINES = 10
 _TAIL_BYTES = 1 << 16
-_JOURNAL = ("journal.older.jsonl", "journal.jsonl")
-_KINDS = ("refused", "hello refused", "snapshot refused", "failed")
+_JOURNAL_FILES = ("journal.older.jsonl", "journal.jsonl")
+_UNLOGGED_KINDS = ("refused", "hello refused", "snapshot refused", "failed")
 # Journal entry fields that may contain entity IDs.
-_NAMING = ("id", "instance", "reason", "why", "address")
+_ID_FIELDS = ("id", "instance", "reason", "why", "address")
 _RUNNER_FAILED = re.compile(r"(\S+): \w+ -> RunnerFailed.*\(attempt ([0-9]+)\)", re.DOTALL)
 _DOWNLOAD_FAILED = re.compile(r"(\S+) on (\S+): DownloadFailed")
 
 Row = dict[str, object]
 
 
-def notes_of(path: str, *kinds: str) -> Iterator[Row]:
+def read_journal_entries(path: str, *kinds: str) -> Iterator[Row]:
     """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
-    home = home_of(path)
-    for file in (home / "state" / "journal" / filename for filename in _JOURNAL) if home else ():
+    home = find_node_home(path)
+    for file in (home / "state" / "journal" / filename for filename in _JOURNAL_FILES) if home else ():
         with suppress(OSError), file.open(errors="replace") as lines:
             for line in lines:
                 with suppress(ValueError, RecursionError):
@@ -50,29 +57,31 @@ def notes_of(path: str, *kinds: str) -> Iterator[Row]:
                         yield entry
 
 
-def node_of(path: str) -> str | None:
+def read_node_id(path: str) -> str | None:
     """Return the node ID from a log's first header, if any."""
-    with Source(path) as source:
-        for entry in source.lines(Lenient(skip_bad=True, skip_unknown=True)):
-            if isinstance(entry, Entry) and isinstance(entry.line, Header):
+    with LogSource(path) as source:
+        for entry in source.iter_lines(SkipPolicy(skip_bad=True, skip_unknown=True)):
+            if isinstance(entry, ScannedLine) and isinstance(entry.line, SegmentHeader):
                 return entry.line.node_id
     return None
 
 
-def untold(path: str, names: Collection[str], moments: Sequence[Row], whole_from: int) -> Iterator[Row]:
+def iter_unlogged_entries(
+    path: str, entity_ids: Collection[str], event_rows: Sequence[Row], complete_from_index: int
+) -> Iterator[Row]:
     """Yield the journal's rejections and unreported failures for the given entities.
 
     If the log's own node is one of them, include all its failures. `event_rows` is the logged history, complete from
     `complete_from_index`; earlier failures are skipped because they may have been logged.
     """
-    entries = list(notes_of(path, *_KINDS))
-    is_log_owner = bool(entries) and node_of(path) in names
-    names, logged_failures = (
-        {*names, *(str(entry.get("id")) for entry in entries if is_log_owner and entry["kind"] == "failed")},
-        _told(moments),
+    entries = list(read_journal_entries(path, *_UNLOGGED_KINDS))
+    is_log_owner = bool(entries) and read_node_id(path) in entity_ids
+    entity_ids, logged_failures = (
+        {*entity_ids, *(str(entry.get("id")) for entry in entries if is_log_owner and entry["kind"] == "failed")},
+        _parse_logged_failures(event_rows),
     )
     for entry in entries:
-        if names.isdisjoint(ids_in(" ".join(str(entry.get(field, "")) for field in _NAMING))):
+        if entity_ids.isdisjoint(extract_ids(" ".join(str(entry.get(field, "")) for field in _ID_FIELDS))):
             continue
         if entry["kind"] != "failed":
             yield entry
@@ -80,7 +89,7 @@ def untold(path: str, names: Collection[str], moments: Sequence[Row], whole_from
         index, attempt = entry.get("index"), entry.get("attempt")
         if (
             isinstance(index, int)
-            and index + 1 >= whole_from
+            and index + 1 >= complete_from_index
             and (str(entry.get("id")), str(attempt)) not in logged_failures
         ):
             attempt_note = "" if attempt is None else f" (attempt {attempt})"
@@ -89,10 +98,10 @@ def untold(path: str, names: Collection[str], moments: Sequence[Row], whole_from
             }
 
 
-def _told(moments: Sequence[Row]) -> set[tuple[str, str]]:
+def _parse_logged_failures(event_rows: Sequence[Row]) -> set[tuple[str, str]]:
     """Extract the ID and attempt of each failure from the text of `history.describe_event`."""
     logged_failures: set[tuple[str, str]] = set()
-    for description in (str(event_row["what"]) for event_row in moments):
+    for description in (str(event_row["what"]) for event_row in event_rows):
         if match := _RUNNER_FAILED.match(description):
             logged_failures.add((match[1], match[2]))
         elif match := _DOWNLOAD_FAILED.match(description):
@@ -100,23 +109,23 @@ def _told(moments: Sequence[Row]) -> set[tuple[str, str]]:
     return logged_failures
 
 
-def last_lines(path: str, runner_id: str) -> list[str]:
+def tail_runner_log(path: str, runner_id: str) -> list[str]:
     """Return the last lines of a runner's output, or an empty list if it is unavailable."""
-    home = home_of(path)
+    home = find_node_home(path)
     file = Path("/nonexistent") if home is None else home / "state" / "runners" / f"{runner_id}.log"
-    if instance_id_in(runner_id) == "" or "/" in runner_id:
+    if instance_id_from_runner_id(runner_id) == "" or "/" in runner_id:
         return []
     with suppress(OSError), file.open("rb") as stream:
         stream.seek(max(0, stream.seek(0, 2) - _TAIL_BYTES))
-        return stream.read().decode(errors="replace").splitlines()[-LAST_LINES:]
+        return stream.read().decode(errors="replace").splitlines()[-RUNNER_TAIL_LINES:]
     return []
 
 
-FILTERS = ("type", "id", "node", "client", "term")
+FILTER_KEYS = ("type", "id", "node", "client", "term")
 
 
 @dataclass
-class Questions:
+class ReplayQuery:
     """The results to collect during a replay.
 
     `first` and `last` bound the reported records (negative counts from the end). Replay stops at `last`, except for a
@@ -128,56 +137,56 @@ class Questions:
     why: str | None = None
     node: str | None = None
     stats: bool = False
-    lanes: bool = False
+    timeline: bool = False
     filters: tuple[str, ...] = ()
     first: int | None = None
     last: int | None = None
     on_event: Callable[[Row], None] | None = None
-    beside: tuple[str, ...] = ()
-    _history: History | None = field(default=None, init=False)
-    _named_before: int | None = field(default=None, init=False)
-    _statistics: Statistics | None = field(default=None, init=False)
-    _lanes: Lanes = field(default_factory=Lanes, init=False)
-    _wanted: dict[str, set[str]] = field(default_factory=dict[str, set[str]], init=False)
+    peer_logs: tuple[str, ...] = ()
+    _history: EntityHistory | None = field(default=None, init=False)
+    _last_match_before_range: int | None = field(default=None, init=False)
+    _statistics: LogStatistics | None = field(default=None, init=False)
+    _timeline: TimelineBuilder = field(default_factory=TimelineBuilder, init=False)
+    _filter_values: dict[str, set[str]] = field(default_factory=dict[str, set[str]], init=False)
 
-    def settle(self, path: str, at: int | str | None) -> int | str | None:
+    def resolve_indexes(self, path: str, at: int | str | None) -> int | str | None:
         """Resolve negative `first` and `last` in place and return the resolved `at`. Call before opening the log."""
-        at, self.first, self.last = from_the_end(path, at, self.first, self.last)
+        at, self.first, self.last = resolve_negative_indexes(path, at, self.first, self.last)
         return at
 
     @property
-    def end(self) -> int | None:
+    def stop_index(self) -> int | None:
         """The last index to replay, which may lie beyond the end of the log."""
-        return None if self.lanes else self.last
+        return None if self.timeline else self.last
 
-    def begin(self, fold: Fold, at: int | str | None) -> int | None:
+    def attach(self, fold: LogFold, at: int | str | None) -> int | None:
         """Register observers and a stop point on a fold. Return the index it must reach, if any."""
-        stop_index = self._stop(fold, at)
+        stop_index = self._set_stop_point(fold, at)
         if self.explain is not None:
-            self._history = History(self.explain)
-            fold.watch(self._remember)
+            self._history = EntityHistory(self.explain)
+            fold.add_observer(self._collect_history)
         if self.stats:
-            self._statistics = Statistics()
-            fold.watch(self._count)
-            if isinstance(fold, RecordingFold):
-                fold.on_counted = self._count_kind
-        if self.lanes:
-            self._lanes = Lanes(self.first, self.last)
-            fold.watch(lambda state, entry, _size: self._lanes.see(state, entry))
+            self._statistics = LogStatistics()
+            fold.add_observer(self._collect_statistics)
+            if isinstance(fold, UpstreamFold):
+                fold.on_ignored_event = self._count_untranslated_event
+        if self.timeline:
+            self._timeline = TimelineBuilder(self.first, self.last)
+            fold.add_observer(lambda state, entry, _size: self._timeline.observe(state, entry))
         if self.on_event is not None:
-            for key, value in map(_filter, self.filters):
-                self._wanted.setdefault(key, set()).add(value)
-            fold.watch(self._tell)
+            for key, value in map(_parse_filter, self.filters):
+                self._filter_values.setdefault(key, set()).add(value)
+            fold.add_observer(self._emit_event)
         return stop_index
 
-    def _stop(self, fold: Fold, at: int | str | None) -> int | None:
+    def _set_stop_point(self, fold: LogFold, at: int | str | None) -> int | None:
         if isinstance(at, str):
             if not fold.timed:
-                raise no_times()
-            fold.stop_after_time(moment_in(at))
+                raise make_no_timestamps_error()
+            fold.stop_after_time(parse_timestamp(at))
             at = None
-        if self.end is not None and (at is None or self.end < at):
-            fold.stop_at(self.end)
+        if self.stop_index is not None and (at is None or self.stop_index < at):
+            fold.stop_at(self.stop_index)
             return None
         if at is not None:
             fold.stop_at(at)
@@ -186,96 +195,100 @@ class Questions:
     def _is_in_range(self, index: int) -> bool:
         return (self.first is None or index >= self.first) and (self.last is None or index <= self.last)
 
-    def _remember(self, state: State, placed: Placed, _size: int) -> None:
+    def _collect_history(self, state: State, entry: IndexedEvent, _size: int) -> None:
         if self._history is None:
             return
-        if self._is_in_range(placed.index):
-            self._history.see(state, placed)
-        elif any(entity_id.startswith(self._history.wanted) for _, entity_id in about(state, placed.event)):
-            self._named_before = placed.index  # cannot be after the range: replay stops at `last`
+        if self._is_in_range(entry.index):
+            self._history.observe(state, entry)
+        elif any(
+            entity_id.startswith(self._history.id_prefix) for _, entity_id in iter_related_entities(state, entry.event)
+        ):
+            self._last_match_before_range = entry.index  # cannot be after the range: replay stops at `last`
 
-    def _count(self, state: State, placed: Placed, size: int) -> None:
-        if self._statistics is not None and self._is_in_range(placed.index):
-            self._statistics.see(state, placed, size)
+    def _collect_statistics(self, state: State, entry: IndexedEvent, size: int) -> None:
+        if self._statistics is not None and self._is_in_range(entry.index):
+            self._statistics.observe(state, entry, size)
 
-    def _count_kind(self, kind: str, index: int, size: int) -> None:
+    def _count_untranslated_event(self, kind: str, index: int, size: int) -> None:
         if self._statistics is not None and self._is_in_range(index):
-            self._statistics.count(kind, size)
+            self._statistics.count_type(kind, size)
 
-    def _tell(self, state: State, placed: Placed, _size: int) -> None:
-        if self.on_event is not None and self._is_in_range(placed.index) and self._passes(state, placed):
-            self.on_event(row(state, placed))
+    def _emit_event(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        if self.on_event is not None and self._is_in_range(entry.index) and self._matches_filters(state, entry):
+            self.on_event(build_event_row(state, entry))
 
-    def _passes(self, state: State, placed: Placed) -> bool:
+    def _matches_filters(self, state: State, entry: IndexedEvent) -> bool:
         attributes = {
-            "type": placed.event.type,
-            "node": placed.by.node if placed.by else "",
-            "client": (placed.by.client if placed.by else None) or "",
-            "term": str(placed.term),
+            "type": entry.event.type,
+            "node": entry.by.node if entry.by else "",
+            "client": (entry.by.client if entry.by else None) or "",
+            "term": str(entry.term),
         }
-        for key, values in self._wanted.items():
+        for key, values in self._filter_values.items():
             if key == "id":
-                if values.isdisjoint(entity_id for _, entity_id in about(state, placed.event)):
+                if values.isdisjoint(entity_id for _, entity_id in iter_related_entities(state, entry.event)):
                     return False
             elif attributes[key] not in values:
                 return False
         return True
 
-    def are_quick(self, at: int | str | None) -> bool:
+    def can_use_sidecar(self, at: int | str | None) -> bool:
         """Return whether a sidecar can serve the query. It has no per-event output or point-in-time findings."""
         is_supported = (at is None) if self.explain is not None else (at is not None or self.why is not None)
-        return is_supported and not self._need_each_event
+        return is_supported and not self._needs_every_event
 
-    def are_plain(self, at: int | str | None) -> bool:
+    def needs_final_state_only(self, at: int | str | None) -> bool:
         """Return whether the query needs only the state at the end of the log."""
-        return at is None and self.explain is None and not self._need_each_event
+        return at is None and self.explain is None and not self._needs_every_event
 
     @property
-    def _need_each_event(self) -> bool:
-        return self.stats or self.lanes or self.on_event is not None or self.last is not None
+    def _needs_every_event(self) -> bool:
+        return self.stats or self.timeline or self.on_event is not None or self.last is not None
 
-    def recall(self, sidecar: Sidecar) -> None:
+    def load_history(self, sidecar: Sidecar) -> None:
         """Load the entity history from a sidecar instead of observing every event."""
         if self._history is None:
             return
-        entities_by_index: dict[int, list[Thing]] = {}
-        for entity, records in sidecar.postings(self._history.wanted).items():
+        entities_by_index: dict[int, list[EntityKey]] = {}
+        for entity, records in sidecar.find_postings(self._history.id_prefix).items():
             for record in records:
                 if self._is_in_range(record):
                     entities_by_index.setdefault(record, []).append(entity)
                 else:
-                    self._named_before = max(record, self._named_before or 0)
+                    self._last_match_before_range = max(record, self._last_match_before_range or 0)
         for record in sorted(entities_by_index):
-            self._history.take(entities_by_index[record], {"index": record})
-        self._history.fill(sidecar.rows)
+            self._history.add_row(entities_by_index[record], {"index": record})
+        self._history.fill_rows(sidecar.read_rows)
 
-    def answers(self, fold: Fold, item: Row, path: str) -> Row:
+    def collect_results(self, fold: LogFold, item: Row, path: str) -> Row:
         """Return the query results to merge into the replay output."""
         results: Row = {}
         if self._history is not None:
-            if not self._history.things and self._named_before is not None:
+            if not self._history.entities and self._last_match_before_range is not None:
                 raise NotFoundError(
-                    f"no record from {self.first} onward mentions {self._history.wanted!a}: "
-                    f"it last appears in record {self._named_before}",
-                    f"exo replay {shown(path)} --explain {shown(self._history.wanted)}",
+                    f"no record from {self.first} onward mentions {self._history.id_prefix!a}: "
+                    f"it last appears in record {self._last_match_before_range}",
+                    f"exo replay {quote_path(path)} --explain {quote_path(self._history.id_prefix)}",
                 )
-            results["story"] = _story(self._history, fold, item, (path, *self.beside), self.first or 0)
+            results["story"] = _build_history_report(
+                self._history, fold, item, (path, *self.peer_logs), self.first or 0
+            )
         if self.why is not None:
-            results["why"] = _reasons(fold, self.why, self.node, fold.last_at)
+            results["why"] = _explain_planner_decisions(fold, self.why, self.node, fold.last_at)
         if self._statistics is not None:
-            results["statistics"] = self._statistics.item()
-        if self.lanes:
+            results["statistics"] = self._statistics.to_dict()
+        if self.timeline:
             findings = cast("list[Row]", item["findings"])
-            results["lanes"] = self._lanes.item(findings, notes_of(path, "refused"), fold.state)
+            results["lanes"] = self._timeline.to_dict(findings, read_journal_entries(path, "refused"), fold.state)
         return results
 
 
-def no_times() -> UsageError:
+def make_no_timestamps_error() -> UsageError:
     """Build the error for `--at TIME` on a log without timestamps."""
     return UsageError("upstream exo logs have no timestamps: use a record index", "exo replay --help")
 
 
-def from_the_end(
+def resolve_negative_indexes(
     path: str, at: int | str | None, first: int | None, last: int | None
 ) -> tuple[int | str | None, int | None, int | None]:
     """Convert negative indexes to absolute ones, where -1 is the log's last record."""
@@ -283,17 +296,17 @@ def from_the_end(
     if any(isinstance(index, int) and index < 0 for index in indexes):
         if is_pipe(path):
             raise UsageError("a negative index requires a file, not a pipe", "exo replay --help")
-        last = last_index(path)
+        last = read_last_index(path)
         if last is None:
-            raise BadDataError(f"{path} contains no event log", f"ls -l {shown(path)}")
+            raise BadDataError(f"{path} contains no event log", f"ls -l {quote_path(path)}")
         if (lowest := min(index for index in indexes if isinstance(index, int))) < -last - 1:
             detail = f"fewer than {-lowest} records; the last record is {last}" if last >= 0 else "no records yet"
-            raise NotFoundError(f"the log {path} has {detail}", f"exo replay {shown(path)}")
+            raise NotFoundError(f"the log {path} has {detail}", f"exo replay {quote_path(path)}")
         indexes = [last + 1 + index if isinstance(index, int) and index < 0 else index for index in indexes]
     return indexes[0], cast("int | None", indexes[1]), cast("int | None", indexes[2])
 
 
-def moment_in(text: str) -> datetime:
+def parse_timestamp(text: str) -> datetime:
     """Parse an RFC 3339 timestamp, defaulting to UTC. Raise UsageError if it is invalid."""
     try:
         timestamp = datetime.fromisoformat(text)
@@ -302,64 +315,79 @@ def moment_in(text: str) -> datetime:
     return timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)
 
 
-def _filter(text: str) -> tuple[str, str]:
+def _parse_filter(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
-    if not equals or key not in FILTERS:
+    if not equals or key not in FILTER_KEYS:
         raise UsageError(
-            f"invalid filter: {text!a} (expected KEY=VALUE, where KEY is one of {', '.join(FILTERS)})",
+            f"invalid filter: {text!a} (expected KEY=VALUE, where KEY is one of {', '.join(FILTER_KEYS)})",
             "exo replay LOG --filter type=RunnerStatusUpdated",
         )
     return key, value
 
 
-def _reasons(fold: Fold, wanted: str, node: str | None, at: datetime | None) -> list[Row]:
-    rows = reason_items(fold.state, wanted, at, node=node or "", foreign=not fold.timed)
+def _explain_planner_decisions(fold: LogFold, entity_id: str, node: str | None, at: datetime | None) -> list[Row]:
+    rows = explain_matching_runners(fold.state, entity_id, at, node=node or "", upstream=not fold.timed)
     if not rows:
         raise NotFoundError(
-            f"no placed instance or runner matches {wanted!a}, so no planner rule applies",
-            f"exo replay LOG --explain {wanted}",
+            f"no placed instance or runner matches {entity_id!a}, so no planner rule applies",
+            f"exo replay LOG --explain {entity_id}",
         )
     return rows
 
 
-def _story(history: History, fold: Fold, item: Row, paths: Sequence[str], first: int) -> Row:
-    entities = history.exact
+def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, paths: Sequence[str], first: int) -> Row:
+    entities = history.best_matches
     entity_ids = dict.fromkeys(entity_id for _, entity_id in entities)
     if not entity_ids:
-        raise NotFoundError(f"no ID in the log matches {history.wanted!a}", "exo replay LOG --stats")
+        raise NotFoundError(f"no ID in the log matches {history.id_prefix!a}", "exo replay LOG --stats")
     if len(entity_ids) > 1:
         lines = "".join(f"\n  {entity_id}" for entity_id in list(entity_ids)[:20])
-        raise UsageError(f"{history.wanted!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
+        raise UsageError(f"{history.id_prefix!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
     [entity_id] = entity_ids
-    findings = [finding for finding in cast("list[Row]", item["findings"]) if concerns(finding, entity_id)]
-    event_rows, related_ids = history.of(entity_id), _with_runners(fold.state, entity_id)
-    complete_from_index = max(first, history.resumes_at or 0)
+    findings = [finding for finding in cast("list[Row]", item["findings"]) if finding_mentions(finding, entity_id)]
+    event_rows, related_ids = history.get_rows(entity_id), _expand_with_runner_ids(fold.state, entity_id)
+    complete_from_index = max(first, history.resume_index or 0)
     return {
         "id": entity_id,
         "sorts": [entity_type for entity_type, _ in entities],
         "moments": event_rows,
-        "left_out": history.left_out,
-        "left_out_before": history.resumes_at,
-        "now": concluded(
-            fold.state, entities[0], ended_before=any(_is_end(event_row, entity_id) for event_row in event_rows)
+        "left_out": history.n_omitted,
+        "left_out_before": history.resume_index,
+        "now": describe_final_state(
+            fold.state,
+            entities[0],
+            had_shutdown=any(_is_shutdown_row(event_row, entity_id) for event_row in event_rows),
         ),
         "findings": findings,
-        "refused": [entry for path in paths for entry in untold(path, related_ids, event_rows, complete_from_index)],
-        "output": next((output for path in paths if (output := last_lines(path, entity_id))), list[str]()),
+        "refused": [
+            entry
+            for path in paths
+            for entry in iter_unlogged_entries(path, related_ids, event_rows, complete_from_index)
+        ],
+        "output": next((output for path in paths if (output := tail_runner_log(path, entity_id))), list[str]()),
     }
 
 
-def concerns(finding: Row, name: str) -> bool:
+def finding_mentions(finding: Row, entity_id: str) -> bool:
     """Return whether a finding is about an entity or one of its runners, or mentions its ID."""
     subject = str(finding["id"])
-    return name in (subject, instance_id_in(subject)) or name in ids_in(f"{subject} {finding['why']}")
+    return entity_id in (subject, instance_id_from_runner_id(subject)) or entity_id in extract_ids(
+        f"{subject} {finding['why']}"
+    )
 
 
-def _with_runners(state: State, name: str) -> set[str]:
+def _expand_with_runner_ids(state: State, entity_id: str) -> set[str]:
     """Return an entity's ID together with its runners' IDs, if it is a node or instance."""
     shards = (shard for instance in state.instances.values() for shard in instance.shards)
-    return {name, *(shard.runner_id for shard in shards if name in (shard.node_id, instance_id_in(shard.runner_id)))}
+    return {
+        entity_id,
+        *(
+            shard.runner_id
+            for shard in shards
+            if entity_id in (shard.node_id, instance_id_from_runner_id(shard.runner_id))
+        ),
+    }
 
 
-def _is_end(moment: Row, runner_id: str) -> bool:
-    return str(moment["what"]).startswith(f"{runner_id}: ") and "-> RunnerShutdown" in str(moment["what"])
+def _is_shutdown_row(event_row: Row, runner_id: str) -> bool:
+    return str(event_row["what"]).startswith(f"{runner_id}: ") and "-> RunnerShutdown" in str(event_row["what"])

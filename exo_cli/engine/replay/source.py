@@ -14,21 +14,36 @@ from urllib.request import Request, urlopen
 
 from pydantic import ValidationError
 
-from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError, first_problem
-from exo_cli.engine.core.protocol.log_format import BadLineError, Header
-from exo_cli.engine.core.replay.fold import Fold, RecordingFold
-from exo_cli.engine.core.replay.upstream import UnknownKindError, index_of
-from exo_cli.engine.log.reader import Entry, Seen, Skipped, Start, Torn, scan, segments_of
-from exo_cli.engine.log.sources import PACKED, Unpacked, format_of, open_source, peeked, piped_source
-from exo_cli.engine.log.upstream import Foreign, recorded
-from exo_cli.engine.system.files import shown
+from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError, format_validation_error
+from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader
+from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
+from exo_cli.engine.core.replay.upstream import UnknownKindError, get_last_applied_index
+from exo_cli.engine.log.reader import (
+    ScanItem,
+    ScannedLine,
+    ScanPosition,
+    SkippedLine,
+    TornTail,
+    list_segments,
+    scan_log,
+)
+from exo_cli.engine.log.sources import (
+    ZSTD_SUFFIX,
+    ZstdReader,
+    detect_format,
+    open_source,
+    open_stream_source,
+    peek_head,
+)
+from exo_cli.engine.log.upstream import RawUpstreamEvent, read_upstream_events
+from exo_cli.engine.system.files import quote_path
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.replay.upstream import Fields
 
 
 # Applies to each read, since downloading a large log can take longer.
-SILENCE_SECONDS = 20.0
+READ_TIMEOUT_SECONDS = 20.0
 STATE_LIMIT_BYTES = 256 << 20
 _SCHEMES = ("http://", "https://")
 
@@ -38,14 +53,14 @@ def is_url(path: str) -> bool:
     return path.startswith(_SCHEMES)
 
 
-def _host_in(url: str) -> str | None:
+def _parse_hostname(url: str) -> str | None:
     try:
         return urlsplit(url).hostname
     except ValueError:
         return None
 
 
-class Remote:
+class UpstreamClient:
     """Read the state and event log of a running upstream exo server over HTTP."""
 
     def __init__(self, url: str) -> None:
@@ -56,21 +71,21 @@ class Remote:
             UnavailableError: the server is unreachable or times out.
             BadDataError: the response is not an upstream exo state.
         """
-        if not _host_in(url):
+        if not _parse_hostname(url):
             raise UsageError(f"no host in {url!a}", "exo replay http://localhost:52415")
         self.url = url.rstrip("/").removesuffix("/events").removesuffix("/state")
         self._events: HTTPResponse | None = None
-        with _told(self.url), self._get("/state") as response:
+        with _translate_network_errors(self.url), self._get("/state") as response:
             body = response.read(STATE_LIMIT_BYTES)
         try:
-            self.state: Fields = cast("Fields", _an_object(json.loads(body)))
-            self.index = index_of(self.state)
+            self.state: Fields = cast("Fields", _require_object(json.loads(body)))
+            self.index = get_last_applied_index(self.state)
         except (ValueError, RecursionError) as error:
-            raise self.not_it("/state", str(error).splitlines()[0]) from None
+            raise self.make_bad_response_error("/state", str(error).splitlines()[0]) from None
 
     def read(self, n_bytes: int = -1) -> bytes:
         """Read bytes from `/events`, sending the request on the first call."""
-        with _told(self.url):
+        with _translate_network_errors(self.url):
             self._events = self._events or self._get("/events")
             return self._events.read(n_bytes)
 
@@ -79,32 +94,33 @@ class Remote:
         if self._events is not None:
             self._events.close()
 
-    def cut_off(self, index: int) -> UnavailableError:
+    def make_truncated_error(self, index: int) -> UnavailableError:
         """Build the error for an event stream that ends before the state's index."""
         return UnavailableError(
             f"{self.url}/events ended after event {index} of {self.index}", f"exo replay {shlex.quote(self.url)}"
         )
 
-    def not_it(self, path: str, why: str) -> BadDataError:
+    def make_bad_response_error(self, path: str, reason: str) -> BadDataError:
         """Build the error for a response that does not match upstream exo's API."""
         return BadDataError(
-            f"{self.url}{path} did not return a valid upstream exo response: {why}", f"curl {self._quoted(path)}"
+            f"{self.url}{path} did not return a valid upstream exo response: {reason}",
+            f"curl {self._shell_quote_url(path)}",
         )
 
     def _get(self, path: str) -> HTTPResponse:
         request = Request(self.url + path, headers={"Accept": "application/json"})
         try:
-            return cast("HTTPResponse", urlopen(request, timeout=SILENCE_SECONDS))
+            return cast("HTTPResponse", urlopen(request, timeout=READ_TIMEOUT_SECONDS))
         except HTTPError as error:
             error.close()
-            raise self.not_it(path, f"HTTP {error.code}") from None
+            raise self.make_bad_response_error(path, f"HTTP {error.code}") from None
 
-    def _quoted(self, path: str) -> str:
+    def _shell_quote_url(self, path: str) -> str:
         return shlex.quote(self.url + path)
 
 
 @contextmanager
-def _told(url: str) -> Iterator[None]:
+def _translate_network_errors(url: str) -> Iterator[None]:
     """Convert network and HTTP errors to a one-line UnavailableError."""
     try:
         yield
@@ -113,7 +129,7 @@ def _told(url: str) -> Iterator[None]:
         raise UnavailableError(f"cannot reach {url}: {reason}", f"curl {shlex.quote(url)}/state") from None
 
 
-def _an_object(value: Any) -> Any:
+def _require_object(value: Any) -> Any:
     if not isinstance(value, dict):
         raise ValueError("expected a JSON object")
     return value
@@ -121,24 +137,24 @@ def _an_object(value: Any) -> Any:
 
 STANDARD_INPUT = "-"
 # The path may be the log directory itself, a data directory or a node's home (EXO_HOME).
-_LOG_FOLDERS = ("", "log", "data/log")
-_HOMES_SHOWN = 16
-_LAST_BYTES = 1 << 17
-_TOLD_LINES = 4096
-_STEPS_BEGINNING = b'{"kind":"exo-record"'
+_LOG_SUBDIRS = ("", "log", "data/log")
+_MAX_SUGGESTED_HOMES = 16
+_TAIL_BYTES = 1 << 17
+_PROGRESS_INTERVAL_LINES = 4096
+_RECORDING_PREFIX = b'{"kind":"exo-record"'
 
 
-class Lenient(NamedTuple):
+class SkipPolicy(NamedTuple):
     """Whether to skip corrupt records and unknown events instead of failing."""
 
     skip_bad: bool
     skip_unknown: bool
 
 
-_Read = TypeVar("_Read", Seen, Foreign | Torn)
+_EntryT = TypeVar("_EntryT", ScanItem, RawUpstreamEvent | TornTail)
 
 
-class Source:
+class LogSource:
     """An open event log: a single stream, a directory of segments or an upstream exo server."""
 
     # Called periodically with the number of lines read and, if known, the fraction of bytes read.
@@ -146,21 +162,21 @@ class Source:
 
     def __init__(self, path: str) -> None:
         """Open a log and detect its format."""
-        self.given = path
-        self.name, self.folder, self.stream = path, None, None
-        self.remote = Remote(path) if is_url(path) else None
+        self.path = path
+        self.name, self.directory, self.stream = path, None, None
+        self.remote = UpstreamClient(path) if is_url(path) else None
         if self.remote is not None:
-            self.stream = piped_source(cast("BinaryIO", self.remote), path)
+            self.stream = open_stream_source(cast("BinaryIO", self.remote), path)
         elif path == STANDARD_INPUT:
             self.name = "<stdin>"
-            self.stream = piped_source(sys.stdin.buffer, self.name)
-        elif (directory := _segments_below(path)) is not None:
-            self.folder = directory
+            self.stream = open_stream_source(sys.stdin.buffer, self.name)
+        elif (directory := _resolve_log_dir(path)) is not None:
+            self.directory = directory
         else:
             self.stream = open_source(Path(path))
         try:
-            self.form = "ours" if self.stream is None else format_of(self.stream)
-            if self.stream is not None and peeked(self.stream).startswith(_STEPS_BEGINNING):
+            self.format = "ours" if self.stream is None else detect_format(self.stream)
+            if self.stream is not None and peek_head(self.stream).startswith(_RECORDING_PREFIX):
                 hint = f"exo replay {shlex.quote(path)} --rerun"
                 raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
         except BadDataError:
@@ -168,52 +184,58 @@ class Source:
             raise
 
     @property
-    def is_recording(self) -> bool:
+    def is_upstream(self) -> bool:
         """Whether upstream exo wrote the log."""
-        return self.form != "ours"
+        return self.format != "ours"
 
     @property
-    def is_packed(self) -> bool:
+    def is_compressed(self) -> bool:
         """Whether the log is a single compressed file."""
-        return isinstance(getattr(self.stream, "raw", None), Unpacked)
+        return isinstance(getattr(self.stream, "raw", None), ZstdReader)
 
     @property
     def files(self) -> list[Path]:
         """The log's files; empty for a pipe or URL."""
-        if self.folder is not None:
-            return segments_of(self.folder)
+        if self.directory is not None:
+            return list_segments(self.directory)
         return [Path(self.name)] if Path(self.name).is_file() else []
 
-    def lines(self, lenient: Lenient, start: Start | None = None) -> Iterator[Seen]:
+    def iter_lines(self, skip_policy: SkipPolicy, start: ScanPosition | None = None) -> Iterator[ScanItem]:
         """Iterate over the lines of a native log, resuming from `start` if given."""
         # Prefer the file, which can be reread, to the stream.
-        source = self.folder or next(iter(self.files), self.stream)
+        source = self.directory or next(iter(self.files), self.stream)
         assert source is not None, "a source has a directory or a stream"
-        entries = scan(source, self.name, skip_bad=lenient.skip_bad, skip_unknown=lenient.skip_unknown, start=start)
-        return entries if Source.on_progress is None else self._told(entries, Source.on_progress)
+        entries = scan_log(
+            source, self.name, skip_bad=skip_policy.skip_bad, skip_unknown=skip_policy.skip_unknown, start=start
+        )
+        return entries if LogSource.on_progress is None else self._iter_with_progress(entries, LogSource.on_progress)
 
-    def events(self) -> Iterator[Foreign | Torn]:
+    def iter_upstream_events(self) -> Iterator[RawUpstreamEvent | TornTail]:
         """Iterate over the events of an upstream exo log."""
         assert self.stream is not None, "upstream logs are never directories"
-        entries = recorded(self.stream, self.form, self.name)
-        return entries if Source.on_progress is None else self._told(entries, Source.on_progress)
+        entries = read_upstream_events(self.stream, self.format, self.name)
+        return entries if LogSource.on_progress is None else self._iter_with_progress(entries, LogSource.on_progress)
 
-    def _told(self, seen: Iterator[_Read], tell: Callable[[int, float | None], None]) -> Iterator[_Read]:
+    def _iter_with_progress(
+        self, entries: Iterator[_EntryT], on_progress: Callable[[int, float | None], None]
+    ) -> Iterator[_EntryT]:
         """Yield entries unchanged, periodically reporting progress."""
         sizes = {str(path): path.stat().st_size for path in self.files}
-        for n_lines, entry in enumerate(seen):
-            if not n_lines % _TOLD_LINES:
-                tell(n_lines, self._part(getattr(entry, "path", self.name), entry.offset, sizes))
+        for n_lines, entry in enumerate(entries):
+            if not n_lines % _PROGRESS_INTERVAL_LINES:
+                on_progress(
+                    n_lines, self._estimate_fraction_read(getattr(entry, "path", self.name), entry.offset, sizes)
+                )
             yield entry
 
-    def _part(self, path: str, offset: int, sizes: dict[str, int]) -> float | None:
+    def _estimate_fraction_read(self, path: str, offset: int, sizes: dict[str, int]) -> float | None:
         """Return the fraction of the log's bytes read, or None for a stream or a single compressed file."""
-        if path not in sizes or (self.is_packed and self.folder is None):
+        if path not in sizes or (self.is_compressed and self.directory is None):
             return None
         preceding_bytes = sum(size for name, size in sizes.items() if name < path)
-        return (preceding_bytes + (0 if path.endswith(PACKED) else offset)) / max(1, sum(sizes.values()))
+        return (preceding_bytes + (0 if path.endswith(ZSTD_SUFFIX) else offset)) / max(1, sum(sizes.values()))
 
-    def __enter__(self) -> "Source":
+    def __enter__(self) -> "LogSource":
         """Return the open source."""
         return self
 
@@ -229,13 +251,13 @@ class Source:
             self.remote.close()
 
 
-def _segments_below(path: str) -> Path | None:
+def _resolve_log_dir(path: str) -> Path | None:
     """Return the segment directory at or under `path`, or None if `path` is not a directory."""
     location = Path(path)
     if path == STANDARD_INPUT or not location.is_dir():
         return None
-    if (log_dir := _log_in(location)) is None:
-        if homes := _homes_in(location):
+    if (log_dir := _find_log_dir(location)) is None:
+        if homes := _list_node_homes(location):
             arguments = " ".join(shlex.quote(str(home)) for home in homes)
             raise BadDataError(
                 f"{location} contains no event log, but its subdirectories do", f"exo replay {arguments} --check"
@@ -244,20 +266,20 @@ def _segments_below(path: str) -> Path | None:
     return log_dir
 
 
-def _log_in(folder: Path) -> Path | None:
-    candidates = (folder / path for path in _LOG_FOLDERS)
-    return next((path for path in candidates if path.is_dir() and segments_of(path)), None)
+def _find_log_dir(directory: Path) -> Path | None:
+    candidates = (directory / path for path in _LOG_SUBDIRS)
+    return next((path for path in candidates if path.is_dir() and list_segments(path)), None)
 
 
-def _homes_in(folder: Path) -> list[Path]:
+def _list_node_homes(directory: Path) -> list[Path]:
     """Return up to _MAX_SUGGESTED_HOMES immediate subdirectories that contain a log."""
     with suppress(OSError):
-        subdirs = sorted(path for path in folder.iterdir() if path.is_dir())
-        return [path for path in subdirs if _log_in(path) is not None][:_HOMES_SHOWN]
+        subdirs = sorted(path for path in directory.iterdir() if path.is_dir())
+        return [path for path in subdirs if _find_log_dir(path) is not None][:_MAX_SUGGESTED_HOMES]
     return []
 
 
-def home_of(path: str) -> Path | None:
+def find_node_home(path: str) -> Path | None:
     """Return the node home that contains a log, along with its journal and runner output, if any."""
     location = Path(path).absolute()
     if (location / "data" / "log").is_dir():
@@ -274,122 +296,128 @@ def is_pipe(path: str) -> bool:
     )
 
 
-def last_index(path: str) -> int | None:
+def read_last_index(path: str) -> int | None:
     """Return the index of a log's last record, reading only the tail where possible.
 
     Return -1 for a log without records, and None for a pipe or when no log is found.
     """
     if is_pipe(path):
         return None
-    with Source(path) as source:
-        if source.is_recording:
-            return sum(isinstance(entry, Foreign) for entry in source.events()) - 1
+    with LogSource(path) as source:
+        if source.is_upstream:
+            return sum(isinstance(entry, RawUpstreamEvent) for entry in source.iter_upstream_events()) - 1
         for file in reversed(source.files):  # the newest segment may be empty or have a torn header
             # Try the tail first. Its leading partial line is skipped as corrupt.
-            tail_start = Start(str(file), max(0, file.stat().st_size - _LAST_BYTES), number=0, record=-1)
+            tail_start = ScanPosition(str(file), max(0, file.stat().st_size - _TAIL_BYTES), number=0, record=-1)
             for start in (tail_start, None):
-                index = _last_in(scan(file, skip_bad=True, skip_unknown=True, start=start))
+                index = _scan_last_index(scan_log(file, skip_bad=True, skip_unknown=True, start=start))
                 if index is not None:
                     return index
     return None
 
 
-def _last_in(lines: Iterator[Seen]) -> int | None:
+def _scan_last_index(lines: Iterator[ScanItem]) -> int | None:
     index: int | None = None
     for entry in lines:
-        if isinstance(entry, Entry):
-            index = entry.line.base_index if isinstance(entry.line, Header) else entry.line.index
-        elif isinstance(entry, Skipped) and entry.unknown and index is not None:
+        if isinstance(entry, ScannedLine):
+            index = entry.line.base_index if isinstance(entry.line, SegmentHeader) else entry.line.index
+        elif isinstance(entry, SkippedLine) and entry.unknown and index is not None:
             index += 1
     return index
 
 
-def fold_of(source: Source, *, check: bool = False) -> Fold:
+def create_fold(source: LogSource, *, check: bool = False) -> LogFold:
     """Create an empty fold for the source's format, native or upstream."""
-    return RecordingFold(check=check) if source.is_recording else Fold(check=check)
+    return UpstreamFold(check=check) if source.is_upstream else LogFold(check=check)
 
 
-def fold_source(fold: Fold, source: Source, lenient: Lenient, *, strict: bool = False) -> None:
+def fold_source(fold: LogFold, source: LogSource, skip_policy: SkipPolicy, *, strict: bool = False) -> None:
     """Feed a whole log to a fold. Unknown upstream events are counted and skipped unless `strict`.
 
     Raises:
         BadDataError: the source contains no log or an invalid record.
         UnavailableError: the upstream server's event stream was truncated.
     """
-    if isinstance(fold, RecordingFold):
-        has_entries = fold_recording(fold, source, Lenient(lenient.skip_bad, lenient.skip_unknown or not strict))
+    if isinstance(fold, UpstreamFold):
+        has_entries = fold_upstream_log(
+            fold, source, SkipPolicy(skip_policy.skip_bad, skip_policy.skip_unknown or not strict)
+        )
     else:
-        has_entries = fold_lines(fold, source, lenient)
+        has_entries = fold_native_log(fold, source, skip_policy)
     if source.remote is not None and fold.state.index < source.remote.index and not fold.is_done:
-        raise source.remote.cut_off(fold.state.index)
+        raise source.remote.make_truncated_error(fold.state.index)
     if not has_entries:
-        hint = f"ls -l {shown(source.name)}" if source.files else "exo replay --help"
+        hint = f"ls -l {quote_path(source.name)}" if source.files else "exo replay --help"
         raise BadDataError(f"{source.name} contains no event log", hint)
 
 
-def fold_lines(fold: Fold, source: Source, lenient: Lenient, start: Start | None = None) -> bool:
+def fold_native_log(
+    fold: LogFold, source: LogSource, skip_policy: SkipPolicy, start: ScanPosition | None = None
+) -> bool:
     """Feed a native log to a fold, from `start` if given. Return whether any entry was read."""
     feed, has_entries = fold.feed, False
-    for entry in source.lines(lenient, start):
-        if type(entry) is not Entry:
-            _pass(fold, entry)
+    for entry in source.iter_lines(skip_policy, start):
+        if type(entry) is not ScannedLine:
+            _feed_scan_result(fold, entry)
             continue
         has_entries = True
         try:
             feed(entry[0], entry[4])  # line and size; indexing is faster than attribute access
         except BadLineError as error:
-            if not lenient.skip_bad:
-                raise _damaged(entry, error) from None
-            fold.skip(unknown=False)
+            if not skip_policy.skip_bad:
+                raise _make_bad_line_error(entry, error) from None
+            fold.skip_line(unknown=False)
         if fold.is_done:
             break
     return has_entries
 
 
-def fold_recording(fold: RecordingFold, source: Source, lenient: Lenient) -> bool:
+def fold_upstream_log(fold: UpstreamFold, source: LogSource, skip_policy: SkipPolicy) -> bool:
     """Feed an upstream exo log to a fold. Return whether any event was read."""
     has_entries = False
-    for entry in source.events():
-        if isinstance(entry, Torn):
-            _pass(fold, entry)
+    for entry in source.iter_upstream_events():
+        if isinstance(entry, TornTail):
+            _feed_scan_result(fold, entry)
             break
         has_entries = True
         try:
-            fold.feed_foreign(entry.kind, entry.fields, entry.size)
+            fold.feed_upstream(entry.kind, entry.fields, entry.size)
         except ValueError as error:
             is_unknown = isinstance(error, UnknownKindError)
-            if not (lenient.skip_unknown if is_unknown else lenient.skip_bad):
-                raise _unusable(source.name, fold, entry, error) from None
-            fold.pass_over(unknown=is_unknown)
+            if not (skip_policy.skip_unknown if is_unknown else skip_policy.skip_bad):
+                raise _make_bad_event_error(source.name, fold, entry, error) from None
+            fold.skip_event(unknown=is_unknown)
         if fold.is_done:
             break
     return has_entries
 
 
-def _unusable(name: str, fold: Fold, seen: Foreign, error: ValueError) -> BadDataError:
+def _make_bad_event_error(name: str, fold: LogFold, entry: RawUpstreamEvent, error: ValueError) -> BadDataError:
     index = fold.state.index + 1
-    details: dict[str, object] = {"path": name, "record": index, "byte": seen.offset}
-    reason = first_problem(error) if isinstance(error, ValidationError) else str(error).splitlines()[0]
+    details: dict[str, object] = {"path": name, "record": index, "byte": entry.offset}
+    reason = format_validation_error(error) if isinstance(error, ValidationError) else str(error).splitlines()[0]
     return BadDataError(
-        f"{name}: record {index} (byte {seen.offset}) is invalid: {reason}",
+        f"{name}: record {index} (byte {entry.offset}) is invalid: {reason}",
         f"exo replay --{'skip-unknown' if isinstance(error, UnknownKindError) else 'skip-bad'} {shlex.quote(name)}",
         details=details,
     )
 
 
-def _pass(fold: Fold, seen: Seen) -> None:
-    match seen:
-        case Torn():
-            fold.tear(seen.path, seen.offset, seen.bytes)
-        case Skipped():
-            fold.skip(unknown=seen.unknown)
-        case Entry():
-            fold.feed(seen.line, seen.size)
+def _feed_scan_result(fold: LogFold, entry: ScanItem) -> None:
+    match entry:
+        case TornTail():
+            fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
+        case SkippedLine():
+            fold.skip_line(unknown=entry.unknown)
+        case ScannedLine():
+            fold.feed(entry.line, entry.size)
         case _:
-            assert_never(seen)
+            assert_never(entry)
 
 
-def _damaged(seen: Entry, error: BadLineError) -> BadDataError:
-    details: dict[str, object] = {"path": seen.path, "line": seen.number, "byte": seen.offset}
-    location = f"{seen.path}: line {seen.number}, byte {seen.offset}"
-    return BadDataError(f"{location} is invalid: {error}", f"exo replay --skip-bad {shown(seen.path)}", details=details)
+def _make_bad_line_error(entry: ScannedLine, error: BadLineError) -> BadDataError:
+    details: dict[str, object] = {"path": entry.path, "line": entry.number, "byte": entry.offset}
+    location = f"{entry.path}: line {entry.number}, byte {entry.offset}"
+    return BadDataError(
+        f"{location} is invalid: {error}", f"exo replay --skip-bad {quote_path(entry.path)}", details=details
+    )

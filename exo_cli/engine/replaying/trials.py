@@ -2,5 +2,5 @@
 
 from exo_cli.engine.replay import experiments
 
-EVENT = experiments.EVENT
-at_of = experiments.at_of
+EVENT = experiments.EVENT_ADAPTER
+at_of = experiments.parse_timestamp

@@ -4,7 +4,7 @@ Reads are served from the committed state. Writes become commands, each with an 
 has a deadline. `methods` builds the dispatch table, and `context` declares what handlers require of the node.
 """
 
-TELLING = frozenset(
+STREAMING_METHODS = frozenset(
     {
         "chat",
         "convert_model",
@@ -22,5 +22,5 @@ TELLING = frozenset(
     }
 )
 """Methods that emit events before their result."""
-HERE = frozenset({"invite"})
+LOCAL_ONLY_METHODS = frozenset({"invite"})
 """Methods that remote clients may not call: inviting a machine requires local access to the node."""

@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
     from exo_cli.engine.core.events import Record
     from exo_cli.engine.core.protocol.commands import Submission
-    from exo_cli.engine.core.protocol.messages import Answer, Envelope, Message
+    from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
     from exo_cli.engine.core.protocol.secret import Secret
     from exo_cli.engine.core.protocol.views import Item
     from exo_cli.engine.core.state import State
-    from exo_cli.engine.dataplane.requests import Chats
+    from exo_cli.engine.dataplane.requests import RequestManager
     from exo_cli.engine.options import NodeOptions
     from exo_cli.engine.ports import EventLog
     from exo_cli.engine.runner.protocol import Memory
@@ -97,7 +97,7 @@ class PeerClient(ClusterView, Protocol):
 class CommandSubmitter(ClusterView, ModelHost, Protocol):
     """Command submission, with the local defaults that commands are built from."""
 
-    async def submit(self, submission: "Submission") -> "Answer":
+    async def submit(self, submission: "Submission") -> "CommandResult":
         """Submit a command to the master and wait for its result."""
         ...
 
@@ -110,7 +110,7 @@ class RequestHost(PeerClient, CommandSubmitter, Protocol):
     """Access to generation requests."""
 
     @property
-    def requests(self) -> "Chats":
+    def requests(self) -> "RequestManager":
         """The data plane, which admits, streams and cancels requests."""
         ...
 

@@ -3,45 +3,50 @@
 import trio
 
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.handlers.cluster import Draining, Joining, Ruling
-from exo_cli.engine.rpc.handlers.cluster_models import Everywhere
-from exo_cli.engine.rpc.handlers.generate import Talks
-from exo_cli.engine.rpc.handlers.instances import Wishes
-from exo_cli.engine.rpc.handlers.logs import Logs
-from exo_cli.engine.rpc.handlers.models import of_models
-from exo_cli.engine.rpc.handlers.secret_rotation import Rotating
-from exo_cli.engine.rpc.handlers.status import OfLog, Reads
-from exo_cli.engine.rpc.handlers.tasks import Tasks
-from exo_cli.engine.rpc.handlers.watch import Watching
-from exo_cli.engine.rpc.server import Method
+from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
+from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
+from exo_cli.engine.rpc.handlers.models import model_methods
+from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
+from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
+from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
+from exo_cli.engine.rpc.handlers.watch import WatchHandlers
+from exo_cli.engine.rpc.server import RpcMethod
 
 
-def methods(node: RpcContext, nursery: trio.Nursery) -> dict[str, Method]:
+def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, RpcMethod]:
     """Map each RPC method name to its handler. Work that outlives a client runs in `nursery`."""
-    status, instances, generation, tasks = Reads(node), Wishes(node), Talks(node), Tasks(node)
+    status, instances, generation, tasks = (
+        StatusHandlers(node),
+        InstanceHandlers(node),
+        GenerationHandlers(node),
+        TaskHandlers(node),
+    )
     return {
         "status": status.status,
         "nodes": status.nodes,
-        "node": status.node_item,
+        "node": status.show_node,
         "runners": status.runners,
         "instances": status.instances,
-        "why": status.why,
+        "why": status.explain,
         "complete": status.complete,
-        **OfLog(node).methods(),
-        **Logs(node).methods(),
-        **of_models(node),
-        **Everywhere(node).methods(),
+        **EventLogHandlers(node).methods(),
+        **LogFileHandlers(node).methods(),
+        **model_methods(node),
+        **ClusterModelHandlers(node).methods(),
         **tasks.methods(),
-        **Watching(node, tasks.everywhere).methods(),
-        **Draining(node, instances).methods(),
-        **Ruling(node, instances).methods(),
+        **WatchHandlers(node, tasks.list_all).methods(),
+        **DrainHandlers(node, instances).methods(),
+        **LeadershipHandlers(node, instances).methods(),
         "place": instances.place,
         "delete": instances.delete,
-        "forget": instances.forget,
-        "keep": instances.keep,
+        "forget": instances.forget_runner,
+        "keep": instances.set_keep_alive,
         "restart": instances.restart,
         "chat": generation.chat,
         "image": generation.image,
-        **Joining(node, nursery, instances).methods(),
-        **Rotating(node, nursery).methods(),
+        **MembershipHandlers(node, nursery, instances).methods(),
+        **SecretRotationHandlers(node, nursery).methods(),
     }

@@ -6,10 +6,10 @@ from typing import cast
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.rpc.server import Params
-from exo_cli.engine.store.catalogue import repository_of
+from exo_cli.engine.store.catalogue import resolve_short_name
 
 
-def text(params: Params, key: str) -> str | None:
+def str_param(params: Params, key: str) -> str | None:
     """Return an optional string parameter. Raises UsageError for any other type."""
     value = params.get(key)
     if value is not None and not isinstance(value, str):
@@ -17,9 +17,9 @@ def text(params: Params, key: str) -> str | None:
     return value
 
 
-def base64_text(params: Params, key: str) -> str | None:
+def base64_param(params: Params, key: str) -> str | None:
     """Return an optional base64 parameter, still encoded. Raises UsageError if it is invalid."""
-    value = text(params, key)
+    value = str_param(params, key)
     try:
         base64.b64decode(value or "", validate=True)
     except ValueError:
@@ -27,14 +27,14 @@ def base64_text(params: Params, key: str) -> str | None:
     return value
 
 
-def seconds(params: Params, default: float) -> float:
+def timeout_param(params: Params, default: float) -> float:
     """Return the `timeout_seconds` parameter, or `default` if it is not a number."""
     value = params.get("timeout_seconds")
     return float(value) if isinstance(value, int | float) else default
 
 
-def chosen(
-    wanted: str, items: list[Item], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
+def resolve_item(
+    query: str, items: list[Item], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
 ) -> Item:
     """Return the item whose value for one of `keys` equals `query` or uniquely starts with it.
 
@@ -45,36 +45,36 @@ def chosen(
         NotFoundError: nothing matches.
         UsageError: the query is ambiguous.
     """
-    exact_matches = ([item for item in items if item[key] == wanted] for key in keys)
-    prefix_matches = [item for item in items if wanted and any(str(item[key]).startswith(wanted) for key in keys)]
+    exact_matches = ([item for item in items if item[key] == query] for key in keys)
+    prefix_matches = [item for item in items if query and any(str(item[key]).startswith(query) for key in keys)]
     matches = next(filter(None, exact_matches), prefix_matches)
     if not matches:
-        raise NotFoundError(f"{kind} {wanted!a} not found", hint)
+        raise NotFoundError(f"{kind} {query!a} not found", hint)
     candidates = list(dict.fromkeys(str(item[identity or keys[0]]) for item in matches))
     if len(candidates) > 1:
         lines = "".join(f"\n  {candidate}" for candidate in candidates)
         details: dict[str, object] = {"candidates": candidates}
-        raise UsageError(f"{kind} {wanted!a} is ambiguous{lines}", hint, code="ambiguous", details=details)
+        raise UsageError(f"{kind} {query!a} is ambiguous{lines}", hint, code="ambiguous", details=details)
     return matches[0]
 
 
-def chosen_node(wanted: str, items: list[Item]) -> Item:
+def resolve_node(query: str, items: list[Item]) -> Item:
     """Resolve a node by ID, name or a prefix of either. Raises like `resolve_item`."""
-    return chosen(wanted, items, ("node_id", "name"), "node", "exo node list")
+    return resolve_item(query, items, ("node_id", "name"), "node", "exo node list")
 
 
-def chosen_instance(wanted: str, items: list[Item]) -> Item:
+def resolve_instance(query: str, items: list[Item]) -> Item:
     """Resolve an instance by ID or ID prefix, else by full model name. Raises like `resolve_item`."""
     try:
-        return chosen(wanted, items, ("instance_id",), "instance", "exo runners")
+        return resolve_item(query, items, ("instance_id",), "instance", "exo runners")
     except NotFoundError:
-        repository = repository_of(wanted)
+        repository = resolve_short_name(query)
         model_instances = [
-            item for item in items if "model" in item and repository_of(str(item["model"])) == repository
+            item for item in items if "model" in item and resolve_short_name(str(item["model"])) == repository
         ]
         if not model_instances:
             raise
-    candidates = [{"name": wanted, "instance_id": item["instance_id"], "item": item} for item in model_instances]
+    candidates = [{"name": query, "instance_id": item["instance_id"], "item": item} for item in model_instances]
     return cast(
-        "Item", chosen(wanted, candidates, ("name",), "instance", "exo runners", identity="instance_id")["item"]
+        "Item", resolve_item(query, candidates, ("name",), "instance", "exo runners", identity="instance_id")["item"]
     )

@@ -6,16 +6,16 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.errors import ExoError, UnavailableError, error_for
-from exo_cli.engine.core.protocol.messages import Control, ControlReply, ForeignMessageError, Refusal
+from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
+from exo_cli.engine.core.protocol.messages import ControlRequest, ControlResponse, ErrorResponse, InvalidMessageError
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.rpc.context import PeerClient, StateReader
-from exo_cli.engine.rpc.server import Method, Params, tell_nobody
+from exo_cli.engine.rpc.server import Params, RpcMethod, discard_event
 
-ASK_SECONDS = 5.0
+PEER_TIMEOUT_SECONDS = 5.0
 
 
-def address_of(node: StateReader, node_id: str) -> str:
+def peer_address(node: StateReader, node_id: str) -> str:
     """Return a peer's address. Raises UnavailableError if it is unknown, e.g. because the node was lost."""
     peer = node.state.nodes.get(node_id)
     if peer is None or not peer.facts.addresses:
@@ -23,7 +23,7 @@ def address_of(node: StateReader, node_id: str) -> str:
     return peer.facts.addresses[0]
 
 
-async def answer_of(node: PeerClient, address: str, method: str, params: Params) -> Item:
+async def call_peer(node: PeerClient, address: str, method: str, params: Params) -> Item:
     """Call an RPC method on the node at `address` and return its result.
 
     Raises:
@@ -31,20 +31,25 @@ async def answer_of(node: PeerClient, address: str, method: str, params: Params)
         ExoError: the peer rejected the call.
     """
     try:
-        reply = await node.request_peer(address, Control(method=method, params=params), ASK_SECONDS)
-    except (trio.BrokenResourceError, trio.TooSlowError, ForeignMessageError) as error:
+        reply = await node.request_peer(address, ControlRequest(method=method, params=params), PEER_TIMEOUT_SECONDS)
+    except (trio.BrokenResourceError, trio.TooSlowError, InvalidMessageError) as error:
         raise UnavailableError(str(error) or "no response", "exo node list") from None
     match reply.body:
-        case ControlReply(result=dict(result)):
+        case ControlResponse(result=dict(result)):
             return result
-        case Refusal():
-            raise error_for(reply.body)
+        case ErrorResponse():
+            raise rejection_to_error(reply.body)
         case _:
             raise UnavailableError("unexpected response", "exo node list")
 
 
-async def told_by_all(
-    node: PeerClient, nodes: list[Item], method: str, params: Params, own: Method, kinds: Mapping[str, type]
+async def gather_items(
+    node: PeerClient,
+    nodes: list[Item],
+    method: str,
+    params: Params,
+    local_handler: RpcMethod,
+    field_types: Mapping[str, type],
 ) -> dict[str, list[Item]]:
     """Call a listing method on all `nodes` concurrently and return their items by node ID.
 
@@ -53,27 +58,33 @@ async def told_by_all(
     """
     items_by_node = dict[str, list[Item]]()
 
-    async def ask(node_id: str, address: str) -> None:
+    async def query_peer(node_id: str, address: str) -> None:
         with suppress(ExoError):
-            items = (await answer_of(node, address, method, params)).get("items")
+            items = (await call_peer(node, address, method, params)).get("items")
             if isinstance(items, list):
-                items_by_node[node_id] = list(_judged_items(cast("list[object]", items), kinds))
+                items_by_node[node_id] = list(_sanitize_items(cast("list[object]", items), field_types))
 
     if any(member["node_id"] == node.node_id for member in nodes):  # a nursery would wrap its errors in a group
-        items_by_node[node.node_id] = cast("list[Item]", (await own(params, tell_nobody))["items"])
+        items_by_node[node.node_id] = cast("list[Item]", (await local_handler(params, discard_event))["items"])
     async with trio.open_nursery() as nursery:
         for member in nodes:
             if member["node_id"] != node.node_id and (addresses := cast("list[str]", member["addresses"])):
-                nursery.start_soon(ask, str(member["node_id"]), addresses[0])
+                nursery.start_soon(query_peer, str(member["node_id"]), addresses[0])
     return items_by_node
 
 
-def _judged_items(items: list[object], kinds: Mapping[str, type]) -> Iterator[Item]:
+def _sanitize_items(items: list[object], field_types: Mapping[str, type]) -> Iterator[Item]:
     for raw_item in items:
-        if isinstance(raw_item, dict) and (item := judged(cast("Item", raw_item), kinds))[next(iter(kinds))]:
+        if (
+            isinstance(raw_item, dict)
+            and (item := sanitize_item(cast("Item", raw_item), field_types))[next(iter(field_types))]
+        ):
             yield item
 
 
-def judged(item: Item, kinds: Mapping[str, type]) -> Item:
+def sanitize_item(item: Item, field_types: Mapping[str, type]) -> Item:
     """Keep only the expected fields of a peer's item, replacing missing or mistyped values with None."""
-    return {key: value if isinstance(value := item.get(key), field_type) else None for key, field_type in kinds.items()}
+    return {
+        key: value if isinstance(value := item.get(key), field_type) else None
+        for key, field_type in field_types.items()
+    }

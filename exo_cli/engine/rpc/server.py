@@ -21,25 +21,31 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import ExitCode, ExoError, InternalError, UsageError
-from exo_cli.engine.core.lib.json_values import SURROGATE, paired
-from exo_cli.engine.core.protocol.messages import HINT_CHARACTERS, Control, ControlReply, Message, Refusal
-from exo_cli.engine.rpc import HERE, TELLING
-from exo_cli.engine.system.random_ids import fresh_id
+from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, replace_lone_surrogates
+from exo_cli.engine.core.protocol.messages import (
+    MAX_HINT_CHARS,
+    ControlRequest,
+    ControlResponse,
+    ErrorResponse,
+    Message,
+)
+from exo_cli.engine.rpc import LOCAL_ONLY_METHODS, STREAMING_METHODS
+from exo_cli.engine.system.random_ids import random_id
 
 Params = dict[str, object]
-Tell = Callable[[dict[str, object]], Awaitable[None]]
-Method = Callable[[Params, Tell], Awaitable[dict[str, object]]]
+Emit = Callable[[dict[str, object]], Awaitable[None]]
+RpcMethod = Callable[[Params, Emit], Awaitable[dict[str, object]]]
 LINE_LIMIT_BYTES = limits.MAX_REQUEST_BYTES
-SEND_SECONDS = 60.0
+CLIENT_STALL_SECONDS = 60.0
 _LEADING_ID = re.compile(rb'\s*\{\s*"id"\s*:\s*([0-9]{1,18})\s*,')
 _LOG = logging.getLogger(__name__)
 
 
-class GoneError(trio.BrokenResourceError):
+class ClientGoneError(trio.BrokenResourceError):
     """The client disconnected or stopped reading."""
 
 
-async def tell_nobody(_event: dict[str, object]) -> None:
+async def discard_event(_event: dict[str, object]) -> None:
     """Ignore an event; the `emit` callback for callers that need only the result."""
 
 
@@ -54,17 +60,17 @@ def error_frame(error: ExoError) -> dict[str, object]:
     }
 
 
-async def answer(method: Method, params: Params, tell: Tell) -> dict[str, object]:
+async def invoke_method(method: RpcMethod, params: Params, emit: Emit) -> dict[str, object]:
     """Run a method and return its final frame: `{"result": ...}` or `{"error": ...}`.
 
     Every exception except ClientGoneError becomes an error frame.
     """
     try:
         limits.check_structure(params)
-        return {"result": await method(params, tell)}
+        return {"result": await method(params, emit)}
     except ExoError as error:
         return {"error": error_frame(error)}
-    except GoneError:
+    except ClientGoneError:
         raise
     except ValidationError as error:
         first_error = error.errors(include_url=False)[0]
@@ -87,13 +93,13 @@ class ControlServer:
     `connections` drops to zero.
     """
 
-    def __init__(self, path: Path, hello: Callable[[], dict[str, object]], methods: dict[str, Method]) -> None:
+    def __init__(self, path: Path, hello: Callable[[], dict[str, object]], methods: dict[str, RpcMethod]) -> None:
         """The parent of `path` must be an existing private directory."""
         self.path = path
         self._hello, self._methods = hello, methods
         self.connections = 0
-        self.first_came = trio.Event()
-        self.all_gone = trio.Event()
+        self.first_connected = trio.Event()
+        self.all_disconnected = trio.Event()
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept clients until cancelled, then remove the socket file."""
@@ -107,14 +113,14 @@ class ControlServer:
             listener.listen(128)
             task_status.started()
             async with trio.open_nursery() as nursery:
-                await trio.serve_listeners(self._client, [trio.SocketListener(listener)], handler_nursery=nursery)
+                await trio.serve_listeners(self._serve_client, [trio.SocketListener(listener)], handler_nursery=nursery)
         finally:
             listener.close()
             self.path.unlink(missing_ok=True)
 
-    async def _client(self, stream: trio.SocketStream) -> None:
+    async def _serve_client(self, stream: trio.SocketStream) -> None:
         self.connections += 1
-        self.first_came.set()
+        self.first_connected.set()
         try:
             async with stream:
                 await _Connection(stream, self._methods).run(self._hello())
@@ -125,17 +131,17 @@ class ControlServer:
         finally:
             self.connections -= 1
             if self.connections == 0:
-                self.all_gone.set()
+                self.all_disconnected.set()
 
 
 class _Connection:
     """A client connection that multiplexes concurrent requests by ID."""
 
-    def __init__(self, stream: trio.SocketStream, methods: dict[str, Method]) -> None:
+    def __init__(self, stream: trio.SocketStream, methods: dict[str, RpcMethod]) -> None:
         self._stream, self._methods = stream, methods
-        self._sending = trio.Lock()
-        self._unsent = bytearray()
-        self._running: dict[int, trio.CancelScope] = {}
+        self._send_lock = trio.Lock()
+        self._send_buffer = bytearray()
+        self._cancel_scopes: dict[int, trio.CancelScope] = {}
 
     async def run(self, hello: dict[str, object]) -> None:
         """Send the hello frame, then dispatch requests until the client disconnects."""
@@ -145,7 +151,7 @@ class _Connection:
             while chunk := await self._stream.receive_some(65536):
                 *line_ends, rest = chunk.split(b"\n")
                 for line_end in line_ends:
-                    self._obey(bytes(buffer) + line_end, nursery)
+                    self._dispatch_line(bytes(buffer) + line_end, nursery)
                     buffer.clear()
                 # Discard the rest of an oversized line, so that the client can finish sending and read the error.
                 if len(buffer) <= LINE_LIMIT_BYTES:
@@ -154,15 +160,15 @@ class _Connection:
                     break
             nursery.cancel_scope.cancel()
 
-    def _obey(self, line: bytes, nursery: trio.Nursery) -> None:
+    def _dispatch_line(self, line: bytes, nursery: trio.Nursery) -> None:
         if len(line) > LINE_LIMIT_BYTES:
             self._reject(line, limits.TOO_LARGE, nursery)
             return
         try:
             text = line.decode()
             frame = json.loads(text)
-            if SURROGATE.search(text):
-                frame = paired(frame)
+            if SURROGATE_ESCAPE.search(text):
+                frame = replace_lone_surrogates(frame)
         except (json.JSONDecodeError, UnicodeDecodeError):
             nursery.cancel_scope.cancel()
             return
@@ -178,12 +184,12 @@ class _Connection:
         if not isinstance(request_id, int):
             nursery.cancel_scope.cancel()
         elif fields.get("cancel") is True:
-            if (scope := self._running.get(request_id)) is not None:
+            if (scope := self._cancel_scopes.get(request_id)) is not None:
                 scope.cancel()
-        elif request_id not in self._running:
+        elif request_id not in self._cancel_scopes:
             # Register before the task starts: the same chunk may contain its cancellation.
-            scope = self._running[request_id] = trio.CancelScope()
-            nursery.start_soon(self._answer, request_id, fields, scope)
+            scope = self._cancel_scopes[request_id] = trio.CancelScope()
+            nursery.start_soon(self._handle_request, request_id, fields, scope)
 
     def _reject(self, line: bytes, violation: str, nursery: trio.Nursery) -> None:
         """Fail a request that cannot be parsed within the limits. Without a leading id, close the connection."""
@@ -193,22 +199,24 @@ class _Connection:
         else:
             nursery.cancel_scope.cancel()
 
-    async def _answer(self, number: int, fields: Params, scope: trio.CancelScope) -> None:
-        async def tell(event: dict[str, object]) -> None:
-            await self._send({"id": number, "event": event})
+    async def _handle_request(self, request_id: int, fields: Params, scope: trio.CancelScope) -> None:
+        async def emit(event: dict[str, object]) -> None:
+            await self._send({"id": request_id, "event": event})
 
         params = fields.get("params")
         try:
             with scope:
                 method = self._methods.get(str(fields.get("method")), _unknown_method)
-                final_frame = await answer(method, cast("Params", params) if isinstance(params, dict) else {}, tell)
-                await self._send({"id": number, **final_frame})
+                final_frame = await invoke_method(
+                    method, cast("Params", params) if isinstance(params, dict) else {}, emit
+                )
+                await self._send({"id": request_id, **final_frame})
         except (ValueError, TypeError, RecursionError) as error:
             _LOG.exception("cannot encode a control response")
             failure = InternalError(f"cannot encode the response: {error}", "exo node logs")
-            await self._send({"id": number, "error": error_frame(failure)})
+            await self._send({"id": request_id, "error": error_frame(failure)})
         finally:
-            self._running.pop(number, None)
+            self._cancel_scopes.pop(request_id, None)
 
     async def _send(self, frame: dict[str, object]) -> None:
         """Send one frame. Raises ClientGoneError if the client disconnects or stalls.
@@ -216,148 +224,148 @@ class _Connection:
         If the sender is cancelled mid-line, the remainder stays buffered and precedes the next frame.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        self._unsent += json.dumps(frame, separators=(",", ":"), default=str).encode() + b"\n"
+        self._send_buffer += json.dumps(frame, separators=(",", ":"), default=str).encode() + b"\n"
         try:
             # The frame nearly always fits in the socket buffer, and an await would double the per-token overhead.
-            self._write()
-            if self._unsent:
+            self._write_nowait()
+            if self._send_buffer:
                 await self._flush()
         except OSError as error:
-            raise GoneError("the client disconnected") from error
+            raise ClientGoneError("the client disconnected") from error
 
     async def _flush(self) -> None:
-        async with self._sending:
-            with trio.move_on_after(SEND_SECONDS) as timeout_scope:
-                while self._unsent:
+        async with self._send_lock:
+            with trio.move_on_after(CLIENT_STALL_SECONDS) as timeout_scope:
+                while self._send_buffer:
                     await trio.lowlevel.wait_writable(self._stream.socket)
-                    self._write()
+                    self._write_nowait()
             if timeout_scope.cancelled_caught:
-                raise GoneError("the client stopped reading")
+                raise ClientGoneError("the client stopped reading")
 
-    def _write(self) -> None:
+    def _write_nowait(self) -> None:
         """Write as many buffered bytes as the socket accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
-            del self._unsent[: os.write(self._stream.socket.fileno(), self._unsent)]
+            del self._send_buffer[: os.write(self._stream.socket.fileno(), self._send_buffer)]
 
 
-async def _unknown_method(_params: Params, _tell: Tell) -> dict[str, object]:
+async def _unknown_method(_params: Params, _emit: Emit) -> dict[str, object]:
     raise UsageError("unknown method: the node runs a different version", "exo node show")
 
 
-FRAMES_MAX = 1024
+MAX_BUFFERED_FRAMES = 1024
 # An image is as large as thousands of other frames, and the whole buffer must fit in one message.
-IMAGES_MAX = 1
+MAX_BUFFERED_IMAGES = 1
 
 Frame = dict[str, object]
 
 
 @dataclass(slots=True)
-class _Open:
+class _RelayedStream:
     scope: trio.CancelScope
     frames: deque[Frame] = field(default_factory=deque[Frame])
-    first: int = 0
-    is_over: bool = False
-    asked_at: float = field(default_factory=trio.current_time)
-    news: trio.Event = field(default_factory=trio.Event)
-    room: trio.Event = field(default_factory=trio.Event)
+    first_sequence: int = 0
+    is_finished: bool = False
+    polled_at: float = field(default_factory=trio.current_time)
+    updated: trio.Event = field(default_factory=trio.Event)
+    drained: trio.Event = field(default_factory=trio.Event)
 
-    def wake(self) -> None:
-        self.news.set()
-        self.news = trio.Event()
+    def notify(self) -> None:
+        self.updated.set()
+        self.updated = trio.Event()
 
 
-class Relay:
+class RpcRelay:
     """Serves RPC methods to remote clients over the peer transport.
 
     A streaming method buffers its frames until the client polls with `Next`. Idle streams get the same timeout as
     stalled local clients, because a suspended CLI process does not poll.
     """
 
-    def __init__(self, nursery: trio.Nursery, methods: dict[str, Method]) -> None:
+    def __init__(self, nursery: trio.Nursery, methods: dict[str, RpcMethod]) -> None:
         self._nursery, self._methods = nursery, methods
-        self._open: dict[str, _Open] = {}
+        self._streams: dict[str, _RelayedStream] = {}
 
-    async def answer(self, control: Control) -> Message:
+    async def handle_request(self, control: ControlRequest) -> Message:
         """Return the result of a unary method, or start a streaming method and return its stream ID."""
         if control.method == "cancel":
-            if (stream := self._open.get(str(control.params.get("stream_id")))) is not None:
+            if (stream := self._streams.get(str(control.params.get("stream_id")))) is not None:
                 stream.scope.cancel()
-            return ControlReply(result={})
-        if control.method in HERE:
+            return ControlResponse(result={})
+        if control.method in LOCAL_ONLY_METHODS:
             reason = "join codes can only be created on the node's own machine"
-            return Refusal(code="auth", reason=reason, hint="exo cluster invite", exit_code=ExitCode.AUTH)
+            return ErrorResponse(code="auth", reason=reason, hint="exo cluster invite", exit_code=ExitCode.AUTH)
         method = self._methods.get(control.method)
         if method is None:
-            return Refusal(
+            return ErrorResponse(
                 code="usage", reason=f"this node does not support the method {control.method!a}", exit_code=2
             )
-        if control.method not in TELLING:
-            final_frame = await answer(method, control.params, tell_nobody)
+        if control.method not in STREAMING_METHODS:
+            final_frame = await invoke_method(method, control.params, discard_event)
             return (
-                ControlReply(result=_plain(final_frame["result"]))
+                ControlResponse(result=_as_frame(final_frame["result"]))
                 if "result" in final_frame
-                else _refusal(_plain(final_frame["error"]))
+                else _to_rejection(_as_frame(final_frame["error"]))
             )
-        stream_id = fresh_id("s")
-        stream = self._open[stream_id] = _Open(trio.CancelScope())
-        self._nursery.start_soon(self._run, stream_id, stream, method, control.params)
-        return ControlReply(stream_id=stream_id)
+        stream_id = random_id("s")
+        stream = self._streams[stream_id] = _RelayedStream(trio.CancelScope())
+        self._nursery.start_soon(self._run_stream, stream_id, stream, method, control.params)
+        return ControlResponse(stream_id=stream_id)
 
-    async def _run(self, stream_id: str, opened: _Open, method: Method, params: Params) -> None:
-        async def tell(event: Frame) -> None:
-            while len(opened.frames) >= (IMAGES_MAX if event.get("type") == "image" else FRAMES_MAX):
-                opened.room = trio.Event()
-                await opened.room.wait()
-            opened.frames.append({"event": event})
-            opened.wake()
+    async def _run_stream(self, stream_id: str, stream: _RelayedStream, method: RpcMethod, params: Params) -> None:
+        async def emit(event: Frame) -> None:
+            while len(stream.frames) >= (MAX_BUFFERED_IMAGES if event.get("type") == "image" else MAX_BUFFERED_FRAMES):
+                stream.drained = trio.Event()
+                await stream.drained.wait()
+            stream.frames.append({"event": event})
+            stream.notify()
 
         try:
-            with opened.scope:
-                opened.frames.append(await answer(method, params, tell))
+            with stream.scope:
+                stream.frames.append(await invoke_method(method, params, emit))
         finally:
-            opened.is_over = True
-            opened.wake()
-            if opened.scope.cancelled_caught:
-                self._open.pop(stream_id, None)
+            stream.is_finished = True
+            stream.notify()
+            if stream.scope.cancelled_caught:
+                self._streams.pop(stream_id, None)
 
-    def knows(self, stream_id: str) -> bool:
-        return stream_id in self._open
+    def has_stream(self, stream_id: str) -> bool:
+        return stream_id in self._streams
 
-    async def take(self, stream_id: str, after: int, wait_seconds: float) -> tuple[Frame, ...]:
+    async def poll(self, stream_id: str, after: int, wait_seconds: float) -> tuple[Frame, ...]:
         """Discard frames up to sequence number `after` and return the rest, waiting if there are none yet."""
-        stream = self._open[stream_id]
-        stream.asked_at = trio.current_time()
-        while stream.frames and stream.first <= after:
+        stream = self._streams[stream_id]
+        stream.polled_at = trio.current_time()
+        while stream.frames and stream.first_sequence <= after:
             stream.frames.popleft()
-            stream.first += 1
-        stream.room.set()
-        if not stream.frames and not stream.is_over:
+            stream.first_sequence += 1
+        stream.drained.set()
+        if not stream.frames and not stream.is_finished:
             with trio.move_on_after(wait_seconds):
-                await stream.news.wait()
+                await stream.updated.wait()
         return tuple(stream.frames)
 
-    def drop_left(self) -> None:
+    def expire_idle_streams(self) -> None:
         """Cancel streams that were not polled recently, and remove them once finished."""
-        for stream_id, stream in list(self._open.items()):
-            if trio.current_time() - stream.asked_at > SEND_SECONDS:
+        for stream_id, stream in list(self._streams.items()):
+            if trio.current_time() - stream.polled_at > CLIENT_STALL_SECONDS:
                 stream.scope.cancel()
-                if stream.is_over:
-                    del self._open[stream_id]
+                if stream.is_finished:
+                    del self._streams[stream_id]
 
 
-def _plain(value: object) -> Frame:
+def _as_frame(value: object) -> Frame:
     assert isinstance(value, dict), "results and errors are objects"
     return value
 
 
-def _refusal(error: Frame) -> Refusal:
+def _to_rejection(error: Frame) -> ErrorResponse:
     hints = error.get("hints")
-    hint = str(hints[0])[:HINT_CHARACTERS] if isinstance(hints, list) and hints else None
+    hint = str(hints[0])[:MAX_HINT_CHARS] if isinstance(hints, list) and hints else None
     exit_code = error.get("exit")
-    return Refusal(
+    return ErrorResponse(
         code=str(error.get("code"))[:64],
         reason=str(error.get("message"))[:2000],
         hint=hint,
         exit_code=exit_code if isinstance(exit_code, int) else 1,
-        details=_plain(error.get("details") or {}),
+        details=_as_frame(error.get("details") or {}),
     )

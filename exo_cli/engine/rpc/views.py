@@ -6,45 +6,47 @@ from collections.abc import Iterator
 
 import trio
 
-from exo_cli.engine.core.errors import ExoError, UnavailableError, error_for
+from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.protocol.views import Item, instance_items
-from exo_cli.engine.core.scheduler.decider import waiting
-from exo_cli.engine.core.scheduler.drainer import on_node
+from exo_cli.engine.core.scheduler.decider import reject_no_quorum
+from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.log.reader import size_bytes
+from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.rpc.context import ClusterView, NodeInfo
 
 
-def link_item(node: ClusterView) -> Item:
+def master_link_item(node: ClusterView) -> Item:
     """Describe the node's link to the master. `tried` maps addresses to errors; `unmet` lists uncontacted seeds."""
     link = node.replica.follower.link
     is_master = node.replica.is_master
     return {
         "phase": "leaving" if node.fatal_error else "master" if is_master else link.phase,
         "master_address": node.replica.address if is_master else link.master_address or None,
-        "tried": dict(link.tried),
-        "unmet": [seed for seed in link.seeds if seed not in {node.replica.address, *link.met, *link.tried}],
+        "tried": dict(link.peer_errors),
+        "unmet": [
+            seed for seed in link.seeds if seed not in {node.replica.address, *link.contacted, *link.peer_errors}
+        ],
     }
 
 
-def no_majority(node: ClusterView) -> ExoError | None:
+def no_quorum_error(node: ClusterView) -> ExoError | None:
     """Return an error if the cluster is strict and lacks a quorum, else None."""
-    missing_voters = node.replica.waits_for(trio.current_time()) if node.state.is_strict else None
-    return error_for(waiting(missing_voters)) if missing_voters else None
+    missing_voters = node.replica.blocking_voters(trio.current_time()) if node.state.is_strict else None
+    return rejection_to_error(reject_no_quorum(missing_voters)) if missing_voters else None
 
 
-def no_master(node: ClusterView) -> ExoError | None:
+def no_master_error(node: ClusterView) -> ExoError | None:
     """Return an error if the node lacks a quorum or is still looking for a master, else None."""
-    if (error := no_majority(node)) is not None:
+    if (error := no_quorum_error(node)) is not None:
         return error
     link = node.replica.follower.link
     if node.replica.is_master or link.phase != "seeking":
         return None
-    attempts = "".join(f"\n  {address}: {reason}" for address, reason in link.tried.items())
+    attempts = "".join(f"\n  {address}: {reason}" for address, reason in link.peer_errors.items())
     message = f"this node has not found a master yet{attempts or ': no peer has responded'}"
-    return UnavailableError(message, "exo node show", code="no_master", details={"tried": dict(link.tried)})
+    return UnavailableError(message, "exo node show", code="no_master", details={"tried": dict(link.peer_errors)})
 
 
 def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
@@ -53,9 +55,9 @@ def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
     now, membership = trio.current_time(), node.replica.membership
     items: list[Item] = []
     for node_id, member in state.nodes.items():
-        heartbeat = membership.heard.get(node_id)
+        heartbeat = membership.peers.get(node_id)
         suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
-        item = _item(state, node_id, member.facts, "suspect" if suspect else "alive")
+        item = _node_item(state, node_id, member.facts, "suspect" if suspect else "alive")
         items.append(
             item
             | (
@@ -64,17 +66,17 @@ def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
                 else {}
             )
         )
-    return items or [_item(state, node.node_id, node.replica.facts, node.replica.follower.link.phase)]
+    return items or [_node_item(state, node.node_id, node.replica.facts, node.replica.follower.link.phase)]
 
 
-def _item(state: State, node_id: str, facts: NodeFacts, standing: str) -> Item:
+def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> Item:
     return {
         "node_id": node_id,
         "name": facts.name,
         "master": node_id == state.master,
         "voter": node_id in state.voters,
-        "state": standing,
-        "cordon": _cordon(state, node_id),
+        "state": liveness,
+        "cordon": _cordon_status(state, node_id),
         "addresses": list(facts.addresses),
         "memory_bytes": facts.memory_bytes,
         "memory_available_bytes": facts.memory_available_bytes,
@@ -85,19 +87,19 @@ def _item(state: State, node_id: str, facts: NodeFacts, standing: str) -> Item:
     }
 
 
-def _cordon(state: State, node_id: str) -> str | None:
+def _cordon_status(state: State, node_id: str) -> str | None:
     """Return "draining" or "drained" for a cordoned node, else None."""
     if node_id not in state.cordons:
         return None
-    return "draining" if on_node(state, node_id) else "drained"
+    return "draining" if instances_on_node(state, node_id) else "drained"
 
 
-def own_item(node: NodeInfo) -> Item:
+def local_node_item(node: NodeInfo) -> Item:
     """Describe the local node in detail, for `exo node show`."""
-    link = link_item(node)
+    link = master_link_item(node)
     member_item = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
     return {
-        **(member_item or _item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
+        **(member_item or _node_item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
         "listen": None if node.options.solo else node.address,
         "endpoint": f"unix:{node.paths.control_socket}",
         "socket": str(node.paths.control_socket),
@@ -113,18 +115,18 @@ def own_item(node: NodeInfo) -> Item:
     }
 
 
-_UNDER_WAY = {DownloadKind.PENDING, DownloadKind.ONGOING}
+_ACTIVE_DOWNLOAD_KINDS = {DownloadKind.PENDING, DownloadKind.ONGOING}
 
 
-def cluster_item(node: NodeInfo) -> Item:
+def cluster_status_item(node: NodeInfo) -> Item:
     """Summarize the cluster for `exo status`.
 
     `health` is `failed` if a problem needs intervention, `pending` if all problems may resolve on their own, else `ok`.
     """
-    state, link = node.state, link_item(node)
+    state, link = node.state, master_link_item(node)
     nodes, instances = node_items(node), instance_items(state)
-    problems = [*_node_faults(node, link, nodes), *_instance_faults(instances)]
-    heartbeats = node.replica.membership.heard
+    problems = [*_node_problems(node, link, nodes), *_instance_problems(instances)]
+    heartbeats = node.replica.membership.peers
     return {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
         "faults": problems,
@@ -132,14 +134,14 @@ def cluster_item(node: NodeInfo) -> Item:
         "master": state.master,
         "term": state.term,
         "index": state.index,
-        "log_bytes": 0 if node.options.solo else size_bytes(node.paths.log),
+        "log_bytes": 0 if node.options.solo else log_size_bytes(node.paths.log),
         "voters": list(state.voters),
         "strict": state.is_strict,
         "nodes": len(state.nodes),
         "node_states": dict(Counter(str(entry["state"]) for entry in nodes)),
         "instances": len(state.instances),
         "instance_states": dict(Counter(str(entry["status"]) for entry in instances)),
-        "downloads": _downloads(node),
+        "downloads": _active_download_items(node),
         "chats": node.open_streams
         + sum(heartbeats[entry].open_streams for entry in state.nodes if entry in heartbeats),
         "open_streams": node.open_streams,
@@ -148,7 +150,7 @@ def cluster_item(node: NodeInfo) -> Item:
     }
 
 
-def _downloads(node: ClusterView) -> list[Item]:
+def _active_download_items(node: ClusterView) -> list[Item]:
     return [
         {
             "model": download.model_id,
@@ -158,28 +160,28 @@ def _downloads(node: ClusterView) -> list[Item]:
         }
         for node_id, models in node.state.downloads.items()
         for download in models.values()
-        if download.kind in _UNDER_WAY
+        if download.kind in _ACTIVE_DOWNLOAD_KINDS
     ]
 
 
-def _node_faults(node: ClusterView, link: Item, nodes: list[Item]) -> Iterator[Item]:
+def _node_problems(node: ClusterView, link: Item, nodes: list[Item]) -> Iterator[Item]:
     if node.log_write_error:
-        yield _fault(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
-    if (quorum_error := no_majority(node)) is not None:
-        yield _fault(node.node_id, f"cannot commit changes: {quorum_error.message}")
+        yield _problem_item(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
+    if (quorum_error := no_quorum_error(node)) is not None:
+        yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif link["phase"] not in {"master", "following"}:
-        yield _fault(node.node_id, f"has no master ({link['phase']})")
+        yield _problem_item(node.node_id, f"has no master ({link['phase']})")
     for member in nodes:
         if member["state"] == "suspect":
-            yield _fault(str(member["node_id"]), f"({member['name']}) is not responding")
+            yield _problem_item(str(member["node_id"]), f"({member['name']}) is not responding")
 
 
-def _instance_faults(instances: list[Item]) -> Iterator[Item]:
+def _instance_problems(instances: list[Item]) -> Iterator[Item]:
     for instance in instances:
         if instance["status"] != "ready":
             message = f"({instance['model']}) is {instance['status']}: {instance['progress']}"
-            yield _fault(str(instance["instance_id"]), message, fatal=instance["status"] == "failed")
+            yield _problem_item(str(instance["instance_id"]), message, fatal=instance["status"] == "failed")
 
 
-def _fault(name: str, what: str, *, fatal: bool = False) -> Item:
-    return {"id": name, "what": what, "fatal": fatal}
+def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> Item:
+    return {"id": subject_id, "what": message, "fatal": fatal}

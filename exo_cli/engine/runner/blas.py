@@ -14,12 +14,12 @@ from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
-from exo_cli.engine.system.files import made_once
+from exo_cli.engine.system.files import create_once
 
 _PREFIX = "scipy_"
 _PACKAGE = "scipy_openblas32"
-_RENAME_SECONDS = 60
-_RENAMED = (
+_PATCHELF_TIMEOUT_SECONDS = 60
+_RENAMED_SYMBOLS = (
     *(f"cblas_{kind}{routine}" for kind in "sdcz" for routine in ("gemm", "gemv", "axpy", "scal", "copy")),
     *(f"cblas_{kind}{routine}" for kind in "sd" for routine in ("dot", "ger", "nrm2")),
     "openblas_get_config",
@@ -30,7 +30,7 @@ _RENAMED = (
 
 def blas_environment(cache_folder: Path, threads: int) -> dict[str, str]:
     """Return the environment variables that preload OpenBLAS into a runner; empty if it is unavailable."""
-    library = openblas(cache_folder)
+    library = find_openblas(cache_folder)
     if library is None:
         return {}
     existing = os.environ.get("LD_PRELOAD")
@@ -38,40 +38,50 @@ def blas_environment(cache_folder: Path, threads: int) -> dict[str, str]:
     return {"LD_PRELOAD": preload, "OPENBLAS_NUM_THREADS": str(threads)}
 
 
-def openblas(cache_folder: Path) -> Path | None:
+def find_openblas(cache_folder: Path) -> Path | None:
     """Return an OpenBLAS library to preload, patching one into `cache_folder` if needed, or None."""
     if sys.platform != "linux":
         return None
     try:
-        return _from_wheel(cache_folder) or _from_system()
+        return _patched_wheel_library(cache_folder) or _find_system_library()
     except (OSError, subprocess.SubprocessError):
         # An unusable wheel only costs speed, so it is not an error.
-        return _from_system()
+        return _find_system_library()
 
 
-def _from_wheel(cache_folder: Path) -> Path | None:
-    source, patchelf = _wheel_library(), _patchelf()
+def _patched_wheel_library(cache_folder: Path) -> Path | None:
+    source, patchelf = _find_wheel_library(), _find_patchelf()
     if source is None or patchelf is None:
         return None
     stat = source.stat()
     target = cache_folder / f"openblas-{version(_PACKAGE)}-{stat.st_size}-{int(stat.st_mtime)}" / "libopenblas.so"
-    return made_once(target.parent, lambda staging: _rename(source, staging, target.name, patchelf)) / target.name
+    return (
+        create_once(
+            target.parent, lambda staging: _copy_with_unprefixed_symbols(source, staging, target.name, patchelf)
+        )
+        / target.name
+    )
 
 
-def _rename(source: Path, draft: Path, name: str, tool: Path) -> None:
-    draft.mkdir()
-    copy, names = draft / name, draft / "names"
+def _copy_with_unprefixed_symbols(source: Path, staging: Path, name: str, patchelf: Path) -> None:
+    staging.mkdir()
+    copy, names = staging / name, staging / "names"
     shutil.copyfile(source, copy)
-    names.write_text("".join(f"{_PREFIX}{symbol} {symbol}\n" for symbol in _RENAMED))
+    names.write_text("".join(f"{_PREFIX}{symbol} {symbol}\n" for symbol in _RENAMED_SYMBOLS))
     subprocess.run(
-        [tool, "--rename-dynamic-symbols", names, copy], check=True, capture_output=True, timeout=_RENAME_SECONDS
+        [patchelf, "--rename-dynamic-symbols", names, copy],
+        check=True,
+        capture_output=True,
+        timeout=_PATCHELF_TIMEOUT_SECONDS,
     )
     # Change the soname, or the loader would treat the copy and the original as one library.
-    subprocess.run([tool, "--set-soname", name, copy], check=True, capture_output=True, timeout=_RENAME_SECONDS)
+    subprocess.run(
+        [patchelf, "--set-soname", name, copy], check=True, capture_output=True, timeout=_PATCHELF_TIMEOUT_SECONDS
+    )
     copy.chmod(0o755)
 
 
-def _wheel_library() -> Path | None:
+def _find_wheel_library() -> Path | None:
     try:
         spec = find_spec(_PACKAGE)
         version(_PACKAGE)
@@ -83,13 +93,13 @@ def _wheel_library() -> Path | None:
     return libraries[0] if libraries else None
 
 
-def _patchelf() -> Path | None:
+def _find_patchelf() -> Path | None:
     bundled = Path(sysconfig.get_path("scripts")) / "patchelf"
     path = str(bundled) if bundled.is_file() else shutil.which("patchelf")
     return Path(path) if path else None
 
 
-def _from_system() -> Path | None:
+def _find_system_library() -> Path | None:
     """Return the soname of the system OpenBLAS, whose symbols need no renaming, or None."""
     name = ctypes.util.find_library("openblas")
     return Path(name) if name else None

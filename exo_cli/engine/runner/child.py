@@ -20,7 +20,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from exo_cli.engine.core.models.weight_files import TRUST
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.runners import (
     RunnerConnected,
     RunnerConnecting,
@@ -35,174 +35,185 @@ from exo_cli.engine.core.runners import (
     RunnerStatus,
     RunnerWarmingUp,
 )
-from exo_cli.engine.inference import CalledOffError, Engine, GroupLostError, Own, Setting, engine_for
-from exo_cli.engine.options import CPU_DTYPE, CPU_DTYPES, PREFIXES
+from exo_cli.engine.inference import (
+    Engine,
+    EngineConfig,
+    GroupLostError,
+    OperationCancelledError,
+    RunnerOptions,
+    create_engine,
+)
+from exo_cli.engine.options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate, Load, Memory, StatusReport, Stop, Warmup
 from exo_cli.engine.runner.worker import (
-    Entry,
     Inbox,
-    OrderError,
-    Outgoing,
-    Refusal,
-    Unreadable,
-    Work,
-    own_pipes,
-    sentence,
+    InboxEntry,
+    MalformedCommand,
+    ReportWriter,
+    RunnerCommandError,
+    SkippedTask,
+    Worker,
+    detach_stdio_pipes,
+    format_exception,
 )
 
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 
 
-class Child:
+class RunnerLoop:
     """The main loop and status state machine of a runner process."""
 
-    def __init__(self, inbox: Inbox, outgoing: Outgoing, own: Own) -> None:
+    def __init__(self, inbox: Inbox, writer: ReportWriter, options: RunnerOptions) -> None:
         """Start idle, without an engine. Remote code trust comes from `options`; no command can change it."""
-        self._inbox, self._outgoing, self._own = inbox, outgoing, own
+        self._inbox, self._writer, self._options = inbox, writer, options
         self._status: RunnerStatus = RunnerIdle()
-        self._setting: Setting | None = None
-        self._held: Engine | None = None
-        self._work: Work | None = None
+        self._setting: EngineConfig | None = None
+        self._assigned_engine: Engine | None = None
+        self._worker: Worker | None = None
         self._model_bytes = 0
         self._note: str | None = None
 
     def run(self) -> int:
         """Execute commands until Stop or a fatal error, and return the exit code."""
-        self._report(RunnerIdle())
+        self._report_status(RunnerIdle())
         try:
-            while not isinstance(entry := self._next(), Stop):
+            while not isinstance(entry := self._step_until_command(), Stop):
                 try:
-                    self._obey(entry)
-                except CalledOffError:
+                    self._dispatch(entry)
+                except OperationCancelledError:
                     # A Stop is queued, possibly behind commands that it cancels.
                     continue
-            self._end()
+            self._shut_down()
         except Exception as error:
             if isinstance(error, GroupLostError):
-                oneshot.print_stack(error)
+                oneshot.print_redacted_traceback(error)
             else:
                 traceback.print_exc()
-            self._outgoing.send(
-                StatusReport(status=RunnerFailed(error_message=sentence(error), phase=self._status.type, exit_code=1))
+            self._writer.send(
+                StatusReport(
+                    status=RunnerFailed(error_message=format_exception(error), phase=self._status.type, exit_code=1)
+                )
             )
             return 1
         return 0
 
-    def _next(self) -> Entry:
+    def _step_until_command(self) -> InboxEntry:
         """Step the engine until the next command can run, and return that command.
 
         A request can join the running batch; other commands wait until the batch is empty.
         """
-        while self._work is not None and self._work.count:
-            if self._work.has_room and self._inbox.has_request():
+        while self._worker is not None and self._worker.n_running:
+            if self._worker.has_capacity and self._inbox.has_request():
                 break
-            self._work.go_on()
+            self._worker.step()
             self._report_if_idle()
         return self._inbox.next()
 
-    def _obey(self, entry: Entry) -> None:
+    def _dispatch(self, entry: InboxEntry) -> None:
         match entry:
             case Generate():
-                self._take_up(entry)
-            case Refusal():
-                if self._work is not None and self._place.shard.rank == 0:
+                self._start_request(entry)
+            case SkippedTask():
+                if self._worker is not None and self._assigned_setting.shard.rank == 0:
                     self._engine.skip()
                     self._report_if_idle()
-            case Unreadable(error):
-                raise OrderError(f"malformed command: {error}")
-            case _ if self._inbox.stopping():
+            case MalformedCommand(error):
+                raise RunnerCommandError(f"malformed command: {error}")
+            case _ if self._inbox.is_stopping():
                 return
             case Assign():
-                self._assign(entry)
+                self._assign_shard(entry)
             case Connect(ring=ring):
-                self._expect(entry, "RunnerIdle")
-                self._report(RunnerConnecting())
-                self._engine.connect(ring, self._place.shard.rank)
-                self._report(RunnerConnected())
+                self._require_status(entry, "RunnerIdle")
+                self._report_status(RunnerConnecting())
+                self._engine.connect(ring, self._assigned_setting.shard.rank)
+                self._report_status(RunnerConnected())
             case Load(model_path=model_path):
-                self._expect(entry, *(["RunnerIdle"] if self._place.shard.world_size == 1 else []), "RunnerConnected")
-                self._load(Path(model_path))
+                self._require_status(
+                    entry, *(["RunnerIdle"] if self._assigned_setting.shard.world_size == 1 else []), "RunnerConnected"
+                )
+                self._load_model(Path(model_path))
             case Warmup():
-                self._expect(entry, "RunnerLoaded")
-                self._report(RunnerWarmingUp())
-                self._engine.warmup(self._inbox.stopping)
-                self._work = Work(self._engine, self._place.shard.rank, self._inbox, self._outgoing)
-                self._report(RunnerReady())
+                self._require_status(entry, "RunnerLoaded")
+                self._report_status(RunnerWarmingUp())
+                self._engine.warmup(self._inbox.is_stopping)
+                self._worker = Worker(self._engine, self._assigned_setting.shard.rank, self._inbox, self._writer)
+                self._report_status(RunnerReady())
                 self._report_memory()
             case _:
-                raise OrderError(f"unexpected queued command {entry.type}")
+                raise RunnerCommandError(f"unexpected queued command {entry.type}")
 
-    def _assign(self, order: Assign) -> None:
-        shard = order.instance.shard_of(order.runner_id)
+    def _assign_shard(self, command: Assign) -> None:
+        shard = command.instance.shard_for_runner(command.runner_id)
         if shard is None or self._setting is not None:
-            raise OrderError(f"{order.runner_id} has no shard in this instance, or is already assigned")
-        self._inbox.may_refuse = shard.rank == 0
-        self._setting = Setting(order.instance, shard, order.threads, order.precision, *self._own)
-        self._held = engine_for(self._setting)
+            raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
+        self._inbox.may_reject = shard.rank == 0
+        self._setting = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
+        self._assigned_engine = create_engine(self._setting)
 
-    def _load(self, model_path: Path) -> None:
-        total = len(self._place.shard.layers)
-        self._report(RunnerLoading(layers_loaded=0, total_layers=total))
+    def _load_model(self, model_path: Path) -> None:
+        total = len(self._assigned_setting.shard.layers)
+        self._report_status(RunnerLoading(layers_loaded=0, total_layers=total))
         reported_layers = 0
 
         def progress(loaded: int, total: int) -> None:
             nonlocal reported_layers
             if loaded > reported_layers:
                 reported_layers = loaded
-                self._report(RunnerLoading(layers_loaded=loaded, total_layers=total))
+                self._report_status(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
-        loaded = self._engine.load(model_path, progress, self._inbox.stopping)
+        loaded = self._engine.load(model_path, progress, self._inbox.is_stopping)
         self._model_bytes = loaded.model_bytes
-        self._report(RunnerLoaded())
+        self._report_status(RunnerLoaded())
         self._note = loaded.note
         self._report_memory()
 
-    def _take_up(self, order: Generate) -> None:
-        if self._work is None:
-            self._inbox.finish(order.task_id)
+    def _start_request(self, command: Generate) -> None:
+        if self._worker is None:
+            self._inbox.finish(command.task_id)
             error = f"the runner is {self._status.type}, not ready"
-            self._outgoing.send(Done(task_id=order.task_id, reason="error", code="not_ready", error=error))
+            self._writer.send(Done(task_id=command.task_id, reason="error", code="not_ready", error=error))
             return
         if self._status.type == "RunnerReady":
-            self._report(RunnerRunning())
-        self._work.take_up(order)
+            self._report_status(RunnerRunning())
+        self._worker.add_request(command)
         self._report_if_idle()
 
     def _report_if_idle(self) -> None:
         if self._status.type == "RunnerRunning" and self._inbox.is_idle():
-            self._report(RunnerReady())
+            self._report_status(RunnerReady())
             self._report_memory()
 
-    def _end(self) -> None:
-        self._report(RunnerShuttingDown())
-        if self._held is not None:
-            self._held.close()
-        self._report(RunnerShutdown())
+    def _shut_down(self) -> None:
+        self._report_status(RunnerShuttingDown())
+        if self._assigned_engine is not None:
+            self._assigned_engine.close()
+        self._report_status(RunnerShutdown())
 
     @property
     def _engine(self) -> Engine:
-        if self._held is None:
-            raise OrderError("command received before Assign")
-        return self._held
+        if self._assigned_engine is None:
+            raise RunnerCommandError("command received before Assign")
+        return self._assigned_engine
 
     @property
-    def _place(self) -> Setting:
+    def _assigned_setting(self) -> EngineConfig:
         if self._setting is None:
-            raise OrderError("command received before Assign")
+            raise RunnerCommandError("command received before Assign")
         return self._setting
 
-    def _expect(self, order: Connect | Load | Warmup, *statuses: str) -> None:
+    def _require_status(self, command: Connect | Load | Warmup, *statuses: str) -> None:
         if self._status.type not in statuses:
-            raise OrderError(f"{order.type} in status {self._status.type} (expected {' or '.join(statuses)})")
+            raise RunnerCommandError(f"{command.type} in status {self._status.type} (expected {' or '.join(statuses)})")
 
-    def _report(self, status: RunnerStatus) -> None:
+    def _report_status(self, status: RunnerStatus) -> None:
         self._status = status
-        self._outgoing.send(StatusReport(status=status))
+        self._writer.send(StatusReport(status=status))
 
     def _report_memory(self) -> None:
-        worker = self._work
-        self._outgoing.send(
+        worker = self._worker
+        self._writer.send(
             Memory(
                 resident_bytes=oneshot.resident_bytes(),
                 model_bytes=self._model_bytes,
@@ -214,17 +225,17 @@ class Child:
         )
 
 
-def _live(own: Own) -> int:
+def _run_runner(options: RunnerOptions) -> int:
     # Ctrl-C reaches the whole process group, but only the node decides when a runner stops.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # Subprocesses must not inherit the preloaded library.
     os.environ.pop("LD_PRELOAD", None)
-    command_fd, report_fd = own_pipes()
-    writer = Outgoing(report_fd)
+    command_fd, report_fd = detach_stdio_pipes()
+    writer = ReportWriter(report_fd)
     inbox = Inbox(command_fd, writer.send)
     inbox.start()
-    return Child(inbox, writer, own).run()
+    return RunnerLoop(inbox, writer, options).run()
 
 
 def _default_cache() -> Path:
@@ -237,19 +248,21 @@ def _default_cache() -> Path:
 
 def main(arguments: list[str]) -> int:
     """Run a one-shot job if the first argument names one, else the runner loop. Return the exit code."""
-    if arguments and (job := oneshot.ERRANDS.get(arguments[0])):
+    if arguments and (job := oneshot.JOBS.get(arguments[0])):
         return job(*arguments[1:])
     parser = argparse.ArgumentParser(prog="exo_cli.engine.runner.child", description="Runner process for a node.")
     parser.add_argument("--cache", type=Path, metavar="DIR", help="cache directory for converted models")
-    parser.add_argument(TRUST, action="store_true", dest="trusts_code", help="allow a model's remote code")
     parser.add_argument(
-        PREFIXES, nargs=2, metavar=("DIR", "BYTES"), help="persist the prefix cache in DIR, up to BYTES"
+        TRUST_REMOTE_CODE_FLAG, action="store_true", dest="trusts_code", help="allow a model's remote code"
     )
-    parser.add_argument(CPU_DTYPE, choices=CPU_DTYPES, help="weight dtype on a CPU")
+    parser.add_argument(
+        PREFIX_CACHE_FLAG, nargs=2, metavar=("DIR", "BYTES"), help="persist the prefix cache in DIR, up to BYTES"
+    )
+    parser.add_argument(CPU_DTYPE_FLAG, choices=CPU_DTYPES, help="weight dtype on a CPU")
     args = parser.parse_args(arguments)
     folder, size = args.prefixes or (None, 0)
     prefix_cache = (folder and Path(folder), int(size))
-    return _live(Own(args.cache or _default_cache(), args.trusts_code, *prefix_cache, args.cpu_dtype))
+    return _run_runner(RunnerOptions(args.cache or _default_cache(), args.trusts_code, *prefix_cache, args.cpu_dtype))
 
 
 if __name__ == "__main__":

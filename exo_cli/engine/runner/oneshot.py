@@ -16,12 +16,12 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.inference import EngineError
 
 
-def probe() -> int:
+def run_probe() -> int:
     """Print the available backends and engines as one JSON line, or print the error and return 1."""
-    from exo_cli.engine.inference.capabilities import facts
+    from exo_cli.engine.inference.capabilities import probe_capabilities
 
     try:
-        result = facts()
+        result = probe_capabilities()
     except EngineError as error:
         sys.stdout.write(f"{error}\n")
         return 1
@@ -29,49 +29,49 @@ def probe() -> int:
     return 0
 
 
-def convert(source: str, target: str) -> int:
+def run_convert(source: str, target: str) -> int:
     """Convert a GGUF file to the mlx-lm directory `target` and return the exit code. Errors go to stderr."""
-    from exo_cli.engine.inference.mlx.gguf import converted
+    from exo_cli.engine.inference.mlx.gguf import convert_gguf
 
-    return _made(lambda: converted(Path(source), Path(target)))
+    return _run_model_job(lambda: convert_gguf(Path(source), Path(target)))
 
 
-def pack(source: str, target: str, bits: str) -> int:
+def run_quantize(source: str, target: str, bits: str) -> int:
     """Quantize the model in `source` into `target` and return the exit code. Errors go to stderr."""
-    from exo_cli.engine.inference.mlx.device import backends
+    from exo_cli.engine.inference.mlx.device import detect_backends
 
     try:
-        backends()
+        detect_backends()
     except EngineError as error:
         sys.stderr.write(f"{error}\n")
         return ExitCode.UNAVAILABLE
-    from exo_cli.engine.inference.mlx.quantize import packed
+    from exo_cli.engine.inference.mlx.quantize import quantize_model
 
-    return _made(lambda: packed(Path(source), Path(target), int(bits)))
+    return _run_model_job(lambda: quantize_model(Path(source), Path(target), int(bits)))
 
 
-def _made(make: Callable[[], Path]) -> int:
-    threading.Thread(target=_end_with_parent, args=(os.getppid(),), daemon=True).start()
+def _run_model_job(job: Callable[[], Path]) -> int:
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     try:
-        make()
+        job()
     except (EngineError, OSError) as error:
         sys.stderr.write(f"{error}\n")
         return 1
     return 0
 
 
-def _end_with_parent(parent: int) -> None:
+def _exit_with_parent(parent_pid: int) -> None:
     """Poll the parent process and exit when it dies."""
-    while os.getppid() == parent:
+    while os.getppid() == parent_pid:
         time.sleep(1.0)
     os._exit(1)
 
 
-ERRANDS: Mapping[str, Callable[..., int]] = {"--probe": probe, "--convert": convert, "--pack": pack}
+JOBS: Mapping[str, Callable[..., int]] = {"--probe": run_probe, "--convert": run_convert, "--pack": run_quantize}
 """Jobs by their first command-line argument. The remaining arguments are passed to the job."""
 
 
-def print_stack(error: BaseException) -> None:
+def print_redacted_traceback(error: BaseException) -> None:
     """Print the tracebacks of an error and its causes to stderr, omitting messages that may quote a request."""
     cause: BaseException | None = error
     while cause is not None:

@@ -10,96 +10,96 @@ from typing import Annotated, Literal
 
 from pydantic import Field, TypeAdapter
 
-from exo_cli.engine.core.chunks import Chosen, FinishReason, TextKind, Usage
-from exo_cli.engine.core.ids import AnId
+from exo_cli.engine.core.chunks import FinishReason, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
-from exo_cli.engine.core.runners import RunnerStatus, Value
+from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 
 
-class Assign(Value):
+class Assign(FrozenModel):
     """Assign a shard to the runner. Always the first command."""
 
     type: Literal["Assign"] = "Assign"
     instance: Instance
-    runner_id: AnId
+    runner_id: Identifier
     threads: int = Field(ge=1)
     precision: Literal["auto", "stored", "float32"] = "auto"
 
 
-class Connect(Value):
+class Connect(FrozenModel):
     """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order."""
 
     type: Literal["Connect"] = "Connect"
     ring: tuple[str, ...]
 
 
-class Load(Value):
+class Load(FrozenModel):
     """Load the shard's weights from `model_path`, a local directory or GGUF file."""
 
     type: Literal["Load"] = "Load"
     model_path: str
 
 
-class Warmup(Value):
+class Warmup(FrozenModel):
     """Warm up the engine by running the request path once."""
 
     type: Literal["Warmup"] = "Warmup"
 
 
-class Generate(Value):
+class Generate(FrozenModel):
     """Start a task. Only rank 0 receives `params`; the other ranks follow it over the ring."""
 
     type: Literal["Generate"] = "Generate"
-    task_id: AnId
+    task_id: Identifier
     params: GenerationParams | None = None
 
 
-class Cancel(Value):
+class Cancel(FrozenModel):
     """Stop a task within a step or a prefill chunk. Unknown ids are ignored."""
 
     type: Literal["Cancel"] = "Cancel"
-    task_id: AnId
+    task_id: Identifier
 
 
-class Stop(Value):
+class Stop(FrozenModel):
     """Free the model, report RunnerShutdown and exit with code 0."""
 
     type: Literal["Stop"] = "Stop"
 
 
-Order = Annotated[Assign | Connect | Load | Warmup | Generate | Cancel | Stop, Field(discriminator="type")]
+RunnerCommand = Annotated[Assign | Connect | Load | Warmup | Generate | Cancel | Stop, Field(discriminator="type")]
 
 
-class StatusReport(Value):
+class StatusReport(FrozenModel):
     """A runner status change. The process exits after reporting RunnerFailed."""
 
     type: Literal["StatusReport"] = "StatusReport"
     status: RunnerStatus
 
 
-class StepText(Value):
+class StepText(FrozenModel):
     """One task's text output in a step. `tokens` is 0 for prefill progress or a flush of buffered text."""
 
-    task_id: AnId
+    task_id: Identifier
     text: str = ""
     tokens: int = 0
     kind: TextKind = "text"
-    logprobs: tuple[Chosen, ...] = ()
+    logprobs: tuple[SampledTokenLogprob, ...] = ()
     call: ToolCall | None = None
 
 
-class StepImage(Value):
+class StepImage(FrozenModel):
     """An image that one task produced in a step."""
 
-    task_id: AnId
+    task_id: Identifier
     image: Image
 
 
-class Step(Value):
+class Step(FrozenModel):
     """The ordered outputs of all tasks in one engine step. Only rank 0 sends it."""
 
     type: Literal["Step"] = "Step"
@@ -107,11 +107,11 @@ class Step(Value):
     images: tuple[StepImage, ...] = ()
 
 
-class Done(Value):
+class Done(FrozenModel):
     """The final result of a task. Every Generate gets exactly one, even on failure."""
 
     type: Literal["Done"] = "Done"
-    task_id: AnId
+    task_id: Identifier
     reason: FinishReason
     error: str | None = None
     code: str | None = None
@@ -121,7 +121,7 @@ class Done(Value):
     stopped_by: str | None = None
 
 
-class Memory(Value):
+class Memory(FrozenModel):
     """Memory usage of the process, its weights and its KV caches, with prefix cache counters.
 
     `cached_tokens` counts the cache hits among all `prompt_tokens` so far. `note` describes how the weights are held.
@@ -138,26 +138,26 @@ class Memory(Value):
 
 Report = Annotated[StatusReport | Step | Done | Memory, Field(discriminator="type")]
 
-ORDERS: TypeAdapter[Order] = TypeAdapter(Order)
-REPORTS: TypeAdapter[Report] = TypeAdapter(Report)
-LIMIT_BYTES = 16 * 1024 * 1024
-ORDER_LIMIT_BYTES = 4 * MAX_REQUEST_BYTES
+COMMAND_ADAPTER: TypeAdapter[RunnerCommand] = TypeAdapter(RunnerCommand)
+REPORT_ADAPTER: TypeAdapter[Report] = TypeAdapter(Report)
+MAX_REPORT_BYTES = 16 * 1024 * 1024
+MAX_COMMAND_BYTES = 4 * MAX_REQUEST_BYTES
 """A conversation of many short turns can nearly triple in size when the client's request is re-encoded."""
 
 
-def encode(frame: Value) -> bytes:
+def encode(frame: FrozenModel) -> bytes:
     """Encode a frame as one newline-terminated JSON line."""
     return frame.model_dump_json().encode() + b"\n"
 
 
-def encode_order(order: Order) -> bytes:
+def encode_command(command: RunnerCommand) -> bytes:
     """Encode a command, replacing a request that cannot be sent with one that the runner rejects as `bad_request`.
 
     The request cannot simply be dropped: the other ranks already count it, and rank 0 must tell them to skip it.
     """
-    if not isinstance(order, Generate):
-        return encode(order)
+    if not isinstance(command, Generate):
+        return encode(command)
     with suppress(ValueError):
-        if len(line := encode(order)) <= ORDER_LIMIT_BYTES:
+        if len(line := encode(command)) <= MAX_COMMAND_BYTES:
             return line
-    return json.dumps({"type": order.type, "task_id": order.task_id, "params": "unencodable"}).encode() + b"\n"
+    return json.dumps({"type": command.type, "task_id": command.task_id, "params": "unencodable"}).encode() + b"\n"

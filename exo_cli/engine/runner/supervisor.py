@@ -25,8 +25,17 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
-from exo_cli.engine.runner.protocol import LIMIT_BYTES, REPORTS, Assign, Order, Report, StatusReport, Stop, encode_order
-from exo_cli.engine.runner.watchdog import Patience, Watch
+from exo_cli.engine.runner.protocol import (
+    MAX_REPORT_BYTES,
+    REPORT_ADAPTER,
+    Assign,
+    Report,
+    RunnerCommand,
+    StatusReport,
+    Stop,
+    encode_command,
+)
+from exo_cli.engine.runner.watchdog import StallTimeouts, Watchdog
 from exo_cli.engine.system.installation import backend_install_command
 from exo_cli.engine.system.log_files import RotatingFile
 
@@ -44,7 +53,7 @@ class OverlongLineError(ValueError):
     """A line exceeded the size limit."""
 
 
-class Intake:
+class PipeReader:
     """The read end of a child's pipe.
 
     EOF may never come if a grandchild holds the pipe open. Once the child exits, all its output is already buffered, so
@@ -54,33 +63,33 @@ class Intake:
     def __init__(self, stream: trio.lowlevel.FdStream) -> None:
         """Take ownership of `stream`."""
         self._stream = stream
-        self._waiting = trio.CancelScope()
-        self._left_bytes: int | None = None
+        self._receive_scope = trio.CancelScope()
+        self._remaining_bytes: int | None = None
 
     async def receive(self) -> bytes:
         """Return the next chunk, or empty bytes at the end of the output."""
-        if self._left_bytes is None:
-            with trio.CancelScope() as self._waiting:
+        if self._remaining_bytes is None:
+            with trio.CancelScope() as self._receive_scope:
                 return await self._stream.receive_some(CHUNK_BYTES)
-        return self._rest()
+        return self._read_remaining()
 
-    def child_died(self) -> None:
+    def on_child_exit(self) -> None:
         """Limit further reads to the bytes now buffered in the pipe."""
-        self._left_bytes = _readable_bytes(self._stream.fileno())
-        self._waiting.cancel()
+        self._remaining_bytes = _readable_bytes(self._stream.fileno())
+        self._receive_scope.cancel()
 
     def close(self) -> None:
         """Close the pipe."""
         self._stream.close()
 
-    def _rest(self) -> bytes:
-        if not self._left_bytes:
+    def _read_remaining(self) -> bytes:
+        if not self._remaining_bytes:
             return b""
         try:
-            rest = os.read(self._stream.fileno(), min(self._left_bytes, CHUNK_BYTES))
+            rest = os.read(self._stream.fileno(), min(self._remaining_bytes, CHUNK_BYTES))
         except BlockingIOError:
             rest = b""
-        self._left_bytes = self._left_bytes - len(rest) if rest else 0
+        self._remaining_bytes = self._remaining_bytes - len(rest) if rest else 0
         return rest
 
 
@@ -89,13 +98,13 @@ def _readable_bytes(fd: int) -> int:
     return int.from_bytes(result, sys.byteorder)
 
 
-class Lines:
+class LineBuffer:
     """A buffer that splits a byte stream into lines."""
 
     def __init__(self, limit_bytes: int) -> None:
         """Limit an unterminated line to `limit_bytes`."""
         self._limit_bytes = limit_bytes
-        self._held = bytearray()
+        self._buffer = bytearray()
 
     def feed(self, chunk: bytes) -> "Iterator[bytes]":
         """Append `chunk` and yield the completed lines.
@@ -103,53 +112,53 @@ class Lines:
         Raises:
             OverlongLineError: the unterminated line exceeds the limit.
         """
-        scan_start = len(self._held)
-        self._held += chunk
+        scan_start = len(self._buffer)
+        self._buffer += chunk
         start = 0
-        while (end := self._held.find(b"\n", max(start, scan_start))) >= 0:
-            yield bytes(self._held[start:end])
+        while (end := self._buffer.find(b"\n", max(start, scan_start))) >= 0:
+            yield bytes(self._buffer[start:end])
             start = end + 1
-        del self._held[:start]
-        if len(self._held) > self._limit_bytes:
+        del self._buffer[:start]
+        if len(self._buffer) > self._limit_bytes:
             raise OverlongLineError(f"line exceeds {self._limit_bytes} bytes")
 
 
-class Tail:
+class OutputTail:
     """The last lines of a byte stream, truncated and with control characters replaced for display."""
 
     def __init__(self) -> None:
         """Create an empty tail."""
         self._lines: deque[str] = deque(maxlen=TAIL_LINES)
-        self._open = b""
+        self._partial_line = b""
 
     def feed(self, chunk: bytes) -> None:
         """Append a chunk of output."""
-        *lines, self._open = (self._open + chunk).replace(b"\r", b"\n").split(b"\n")
-        self._open = self._open[-4 * TAIL_LINE_CHARACTERS :]
-        self._lines.extend(line for line in map(_shown, lines[-4 * TAIL_LINES :]) if line)
+        *lines, self._partial_line = (self._partial_line + chunk).replace(b"\r", b"\n").split(b"\n")
+        self._partial_line = self._partial_line[-4 * TAIL_LINE_CHARACTERS :]
+        self._lines.extend(line for line in map(_sanitize_line, lines[-4 * TAIL_LINES :]) if line)
 
     @property
     def text(self) -> str:
         """The retained lines, oldest first."""
-        lines = [*self._lines, *([last] if (last := _shown(self._open)) else [])]
+        lines = [*self._lines, *([last] if (last := _sanitize_line(self._partial_line)) else [])]
         return "\n".join(lines[-TAIL_LINES:])
 
 
-def _shown(line: bytes) -> str:
+def _sanitize_line(line: bytes) -> str:
     text = line.decode("utf-8", "replace").expandtabs().rstrip()[:TAIL_LINE_CHARACTERS]
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
 # -P keeps the working directory off the child's import path.
-CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
+RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
-_MESSAGE_CHARACTERS = 4000
-WATCH_SECONDS = 0.5
-_FROM_OUTSIDE = {signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
+_MAX_MESSAGE_CHARACTERS = 4000
+WATCHDOG_INTERVAL_SECONDS = 0.5
+_EXTERNAL_SIGNALS = {signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
 
 
 @dataclass(frozen=True, slots=True)
-class Ladder:
+class ShutdownTimeouts:
     """How long to wait for a runner to exit after Stop, after SIGTERM and after SIGKILL."""
 
     stop_seconds: float = 3.0
@@ -165,19 +174,22 @@ class ProcessHost:
         log_dir: Path,
         *,
         environment: "Mapping[str, str] | None" = None,
-        command: "Sequence[str]" = CHILD,
-        ladder: Ladder | None = None,
-        patience: Patience | None = None,
+        command: "Sequence[str]" = RUNNER_ARGV,
+        shutdown_timeouts: ShutdownTimeouts | None = None,
+        stall_timeouts: StallTimeouts | None = None,
     ) -> None:
         """Runners write `<runner id>.log` into `log_dir`; `environment` is added to this process's own."""
         self._log_dir = log_dir
         self._environment = dict(environment or {})
         self._command = tuple(command)
-        self._ladder = ladder or Ladder()
-        self._patience = patience or Patience.of()
+        self._shutdown_timeouts = shutdown_timeouts or ShutdownTimeouts()
+        self._stall_timeouts = stall_timeouts or StallTimeouts.from_environment()
 
     async def run(
-        self, assign: Assign, on_start: "Callable[[Runner], None]", on_report: "Callable[[Report], Awaitable[None]]"
+        self,
+        assign: Assign,
+        on_start: "Callable[[RunnerSupervisor], None]",
+        on_report: "Callable[[Report], Awaitable[None]]",
     ) -> None:
         """Spawn a runner, forward its reports until it is reaped, then report its final status."""
         try:
@@ -187,9 +199,9 @@ class ProcessHost:
             await on_report(StatusReport(status=RunnerFailed(error_message=reason)))
             return
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
-        runner = Runner(process, log, self._ladder, Watch(self._patience))
-        await runner.live(assign, on_start, on_report)
-        await on_report(StatusReport(status=runner.ending()))
+        runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
+        await runner.supervise(assign, on_start, on_report)
+        await on_report(StatusReport(status=runner.final_status()))
 
     async def _spawn(self, threads: int) -> trio.Process:
         # BLAS threads busy-wait, so the assigned count overrides the environment.
@@ -210,170 +222,179 @@ def log_path(log_dir: Path, runner_id: str) -> Path:
     return log_dir / f"{runner_id}.log"
 
 
-class Runner:
+class RunnerSupervisor:
     """The supervisor of one runner process. Implements `ports.RunnerHandle`."""
 
-    def __init__(self, process: trio.Process, log: RotatingFile, ladder: Ladder, watch: Watch) -> None:
+    def __init__(
+        self, process: trio.Process, log: RotatingFile, shutdown_timeouts: ShutdownTimeouts, watchdog: Watchdog
+    ) -> None:
         """Take ownership of a started process. Call `supervise` next."""
         self.pid = process.pid
         self._process = process
-        self._ladder, self._watch = ladder, watch
+        self._shutdown_timeouts, self._watchdog = shutdown_timeouts, watchdog
         self._log = log
         self._stdin, stdout, stderr = process.stdin, process.stdout, process.stderr
         assert isinstance(stdout, trio.lowlevel.FdStream), "started with pipes"
         assert isinstance(stderr, trio.lowlevel.FdStream), "started with pipes"
-        self._reports, self._errors = Intake(stdout), Intake(stderr)
-        self._tail = Tail()
-        self._outbox, self._orders = trio.open_memory_channel[Order](16)
+        self._reports, self._stderr = PipeReader(stdout), PipeReader(stderr)
+        self._tail = OutputTail()
+        self._outbox, self._commands = trio.open_memory_channel[RunnerCommand](16)
         self._phase: str | None = None
-        self._verdict: RunnerStatus | None = None
-        self._is_behind = False
-        self._ends = trio.Event()
-        self._dead = trio.Event()
+        self._final_status: RunnerStatus | None = None
+        self._is_handling_reports = False
+        self._stopping = trio.Event()
+        self._exited = trio.Event()
 
-    async def send(self, order: Order) -> None:
+    async def send(self, command: RunnerCommand) -> None:
         """Queue a command, which is never partially written. Stop begins the shutdown without waiting for it."""
-        if isinstance(order, Stop):
-            self._ask_to_end()
+        if isinstance(command, Stop):
+            self._request_stop()
         else:
-            await self._outbox.send(order)
+            await self._outbox.send(command)
 
     async def stop(self) -> None:
         """Send Stop, then SIGTERM, then SIGKILL, until the process is reaped. Idempotent."""
-        self._ask_to_end()
-        await self._dead.wait()
+        self._request_stop()
+        await self._exited.wait()
 
-    async def live(
-        self, assign: Assign, on_start: "Callable[[Runner], None]", on_report: "Callable[[Report], Awaitable[None]]"
+    async def supervise(
+        self,
+        assign: Assign,
+        on_start: "Callable[[RunnerSupervisor], None]",
+        on_report: "Callable[[Report], Awaitable[None]]",
     ) -> None:
         """Send `assign`, then forward commands and reports until the process is reaped."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._see_out)
-                nursery.start_soon(self._hear_errors)
+                nursery.start_soon(self._wait_for_exit)
+                nursery.start_soon(self._read_stderr)
                 self._outbox.send_nowait(assign)
                 on_start(self)
-                await self._hear_reports(on_report)
+                await self._read_reports(on_report)
         finally:
             await self._clean_up()
 
-    def ending(self) -> RunnerStatus:
+    def final_status(self) -> RunnerStatus:
         """Return the terminal status. The first known cause wins: a stop request, a reported failure or the exit."""
         code = self._process.returncode
-        status = self._verdict or RunnerFailed(error_message=_death(code, self._tail.text))
+        status = self._final_status or RunnerFailed(error_message=_describe_exit(code, self._tail.text))
         if not isinstance(status, RunnerFailed):
             return status
         exit_fields = {"signal": -code} if code is not None and code < 0 else {"exit_code": code}
         return status.model_copy(update={"phase": status.phase or self._phase, **exit_fields})
 
-    def _ask_to_end(self) -> None:
-        self._verdict = self._verdict or RunnerShutdown()
-        self._ends.set()
+    def _request_stop(self) -> None:
+        self._final_status = self._final_status or RunnerShutdown()
+        self._stopping.set()
 
-    async def _see_out(self) -> None:
+    async def _wait_for_exit(self) -> None:
         """Run the command writer, watchdog and shutdown escalation until the process exits."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._write_orders)
-            nursery.start_soon(self._climb, nursery.cancel_scope)
-            nursery.start_soon(self._watch_over)
+            nursery.start_soon(self._write_commands)
+            nursery.start_soon(self._escalate_shutdown, nursery.cancel_scope)
+            nursery.start_soon(self._run_watchdog)
             await self._process.wait()
             nursery.cancel_scope.cancel()
-        self._reports.child_died()
-        self._errors.child_died()
-        self._dead.set()
+        self._reports.on_child_exit()
+        self._stderr.on_child_exit()
+        self._exited.set()
 
-    async def _write_orders(self) -> None:
+    async def _write_commands(self) -> None:
         assert self._stdin is not None, "started with pipes"
-        with self._orders:
+        with self._commands:
             try:
-                async for command in self._orders:
-                    self._watch.ordered(command)
-                    await self._stdin.send_all(encode_order(command))
+                async for command in self._commands:
+                    self._watchdog.on_command(command)
+                    await self._stdin.send_all(encode_command(command))
             except trio.BrokenResourceError:
                 return  # The runner closed stdin. Its exit status explains why, and later sends fail.
 
-    async def _watch_over(self) -> None:
+    async def _run_watchdog(self) -> None:
         """Kill the runner if it stalls; a stalled runner would not react to Stop."""
         error: str | None = None
         while error is None:
-            await trio.sleep(WATCH_SECONDS)
+            await trio.sleep(WATCHDOG_INTERVAL_SECONDS)
             # Unread reports may show progress, so do not count time while the node is behind.
-            is_paused = self._is_behind or self._ends.is_set()
-            is_stopped = self._watch.follows and _is_stopped(self.pid)
-            error = None if is_paused else self._watch.passed(WATCH_SECONDS, is_stopped=is_stopped)
-        self._verdict = self._verdict or RunnerFailed(error_message=error)
-        self._ends.set()
-        self._kill()
+            is_paused = self._is_handling_reports or self._stopping.is_set()
+            is_stopped = self._watchdog.is_following and _is_stopped(self.pid)
+            error = None if is_paused else self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS, is_stopped=is_stopped)
+        self._final_status = self._final_status or RunnerFailed(error_message=error)
+        self._stopping.set()
+        self._kill_process_group()
 
-    async def _climb(self, waiting: trio.CancelScope) -> None:
-        await self._ends.wait()
-        with trio.move_on_after(self._ladder.stop_seconds):
-            if isinstance(self._verdict, RunnerShutdown):
-                await self._offer_stop()
+    async def _escalate_shutdown(self, wait_scope: trio.CancelScope) -> None:
+        await self._stopping.wait()
+        with trio.move_on_after(self._shutdown_timeouts.stop_seconds):
+            if isinstance(self._final_status, RunnerShutdown):
+                await self._try_send_stop()
             await trio.sleep_forever()
-        self._verdict = self._verdict or RunnerFailed(
+        self._final_status = self._final_status or RunnerFailed(
             error_message="the runner closed its report pipe but did not exit"
         )
         self._process.terminate()
-        await trio.sleep(self._ladder.terminate_seconds)
-        self._kill()
-        await trio.sleep(self._ladder.kill_seconds)
-        waiting.cancel()  # The process is stuck in the kernel. Release the waiters anyway.
+        await trio.sleep(self._shutdown_timeouts.terminate_seconds)
+        self._kill_process_group()
+        await trio.sleep(self._shutdown_timeouts.kill_seconds)
+        wait_scope.cancel()  # The process is stuck in the kernel. Release the waiters anyway.
 
-    async def _offer_stop(self) -> None:
+    async def _try_send_stop(self) -> None:
         try:
             await self._outbox.send(Stop())
         except trio.BrokenResourceError:
             return
 
-    async def _hear_reports(self, on_report: "Callable[[Report], Awaitable[None]]") -> None:
-        lines = Lines(LIMIT_BYTES)
+    async def _read_reports(self, on_report: "Callable[[Report], Awaitable[None]]") -> None:
+        lines = LineBuffer(MAX_REPORT_BYTES)
         while chunk := await self._reports.receive():
-            self._is_behind = True
+            self._is_handling_reports = True
             try:
                 for line in lines.feed(chunk):
-                    await self._hear(REPORTS.validate_json(line), on_report)
+                    await self._handle_report(REPORT_ADAPTER.validate_json(line), on_report)
             except (ValidationError, OverlongLineError) as error:
-                self._verdict = self._verdict or RunnerFailed(error_message=f"invalid report: {_fault(error)}")
-                self._ends.set()
-                self._kill()
+                self._final_status = self._final_status or RunnerFailed(
+                    error_message=f"invalid report: {_describe_invalid_report(error)}"
+                )
+                self._stopping.set()
+                self._kill_process_group()
                 return
-            self._is_behind = False
+            self._is_handling_reports = False
         # Discard any line truncated by the exit. A runner that closed its pipe but is still alive must be stopped.
-        self._ends.set()
+        self._stopping.set()
 
-    async def _hear(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
+    async def _handle_report(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
         """Forward a report, deferring a terminal status until the process has exited."""
-        self._watch.heard(report)
+        self._watchdog.on_report(report)
         if not isinstance(report, StatusReport):
             await on_report(report)
         elif isinstance(report.status, RunnerFailed | RunnerShutdown):
             unexpected = RunnerFailed(error_message="the runner shut down unexpectedly")
-            self._verdict = self._verdict or (report.status if isinstance(report.status, RunnerFailed) else unexpected)
-            self._ends.set()
+            self._final_status = self._final_status or (
+                report.status if isinstance(report.status, RunnerFailed) else unexpected
+            )
+            self._stopping.set()
         else:
             self._phase = report.status.type
             await on_report(report)
 
-    async def _hear_errors(self) -> None:
-        while chunk := await self._errors.receive():
+    async def _read_stderr(self) -> None:
+        while chunk := await self._stderr.receive():
             self._tail.feed(chunk)
             self._log.write(chunk)
 
-    def _kill(self) -> None:
+    def _kill_process_group(self) -> None:
         # The PID cannot be reused before it is reaped. Kill the whole group to avoid orphans.
         if self._process.poll() is None:
             os.killpg(self.pid, signal.SIGKILL)
 
     async def _clean_up(self) -> None:
-        self._kill()
-        with trio.move_on_after(self._ladder.kill_seconds, shield=True):
+        self._kill_process_group()
+        with trio.move_on_after(self._shutdown_timeouts.kill_seconds, shield=True):
             await self._process.wait()
-        self._dead.set()
-        self._orders.close()
+        self._exited.set()
+        self._commands.close()
         self._log.close()
         self._reports.close()
-        self._errors.close()
+        self._stderr.close()
         if self._stdin is not None:
             with trio.CancelScope(shield=True):
                 await trio.aclose_forcefully(self._stdin)
@@ -385,14 +406,14 @@ def _is_stopped(pid: int) -> bool:
     return False
 
 
-def _death(code: int | None, last_words: str) -> str:
+def _describe_exit(code: int | None, stderr_tail: str) -> str:
     """Describe an unexpected exit, with the tail of stderr unless an external signal caused it."""
     if code is None:
         return "killed, but the process has not exited"
     cause = f"exited with code {code}" if code >= 0 else f"killed by signal {-code} ({_signal_name(-code)})"
-    if not last_words or -code in _FROM_OUTSIDE:
+    if not stderr_tail or -code in _EXTERNAL_SIGNALS:
         return cause
-    return f"{cause}; last output:\n{last_words[-_MESSAGE_CHARACTERS:]}"
+    return f"{cause}; last output:\n{stderr_tail[-_MAX_MESSAGE_CHARACTERS:]}"
 
 
 def _signal_name(number: int) -> str:
@@ -402,21 +423,21 @@ def _signal_name(number: int) -> str:
         return "unknown"
 
 
-def _fault(error: ValidationError | OverlongLineError) -> str:
+def _describe_invalid_report(error: ValidationError | OverlongLineError) -> str:
     """Describe a parse error without quoting the line, which may contain a prompt or generated text."""
     if isinstance(error, OverlongLineError):
         return str(error)
     return error.errors(include_url=False, include_context=False, include_input=False)[0]["msg"][:200]
 
 
-async def run(*arguments: str | Path) -> None:
+async def run_oneshot(*arguments: str | Path) -> None:
     """Run a one-shot job of the runner program and wait for it. Cancellation terminates the process.
 
     Raises:
         BadDataError: the model is unsupported or MLX is unavailable.
         FailedError: the process died without an error message, usually from running out of memory.
     """
-    command = [*CHILD, *map(str, arguments)]
+    command = [*RUNNER_ARGV, *map(str, arguments)]
     process = await trio.run_process(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, capture_stderr=True, check=False,
         start_new_session=True,

@@ -15,16 +15,16 @@ from exo_cli.engine.runner.protocol import (
     Done,
     Generate,
     Load,
-    Order,
     Report,
+    RunnerCommand,
     StatusReport,
     Step,
     Warmup,
 )
 
-VARIABLE = "EXO_STALL_SECONDS"
+STALL_VARIABLE = "EXO_STALL_SECONDS"
 # For each setup command: the status that completes it and the name of the phase.
-_SETUP: dict[type[Order], tuple[type[RunnerStatus], str]] = {
+_SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str]] = {
     Assign: (RunnerIdle, "starting"),
     Connect: (RunnerConnected, "connecting to its group"),
     Load: (RunnerLoaded, "loading"),
@@ -33,7 +33,7 @@ _SETUP: dict[type[Order], tuple[type[RunnerStatus], str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class StallTimeouts:
     """Seconds without progress after which a runner is killed, by phase.
 
     The limits are generous to spare healthy runners: a prefill chunk can take minutes on a slow CPU, and loading may
@@ -46,68 +46,68 @@ class Patience:
     warming_up: float = 900.0
     prefill: float = 600.0
     decoding: float = 180.0
-    taking_up: float = 60.0
+    accepting: float = 60.0
 
     @classmethod
-    def of(cls, environ: Mapping[str, str] = os.environ) -> "Patience":
+    def from_environment(cls, environ: Mapping[str, str] = os.environ) -> "StallTimeouts":
         """Use EXO_STALL_SECONDS for every phase if it is positive (`inf` disables timeouts), else the defaults."""
         try:
-            seconds = float(environ.get(VARIABLE, ""))
+            seconds = float(environ.get(STALL_VARIABLE, ""))
         except ValueError:
             return cls()
         return cls(*([seconds] * len(cls.__slots__))) if seconds > 0 else cls()
 
 
-class Watch:
+class Watchdog:
     """A tracker of one runner's outstanding work and the time since its last progress."""
 
-    def __init__(self, patience: Patience) -> None:
+    def __init__(self, timeouts: StallTimeouts) -> None:
         """Start with no outstanding work."""
-        self._patience = patience
-        self._setup: type[Order] | None = None
+        self._timeouts = timeouts
+        self._pending_setup: type[RunnerCommand] | None = None
         self._tasks: dict[str, None] = {}
-        self._writing: set[str] = set()
-        self._is_ready = self._takes_up = False
-        self._follows = False
+        self._decoding: set[str] = set()
+        self._is_ready = self._awaiting_accept = False
+        self._is_follower = False
         self._silent_seconds = 0.0
 
-    def ordered(self, order: Order) -> None:
+    def on_command(self, command: RunnerCommand) -> None:
         """Record a command sent to the runner."""
-        if isinstance(order, Assign):
-            shard = order.instance.shard_of(order.runner_id)
+        if isinstance(command, Assign):
+            shard = command.instance.shard_for_runner(command.runner_id)
             # Other ranks report no steps. If one of them stalls, rank 0 stalls too.
-            self._follows = shard is not None and shard.rank > 0
-        if type(order) in _SETUP:
-            self._setup = type(order)
-        elif isinstance(order, Generate):
+            self._is_follower = shard is not None and shard.rank > 0
+        if type(command) in _SETUP_PHASES:
+            self._pending_setup = type(command)
+        elif isinstance(command, Generate):
             # Every ready rank reports RunnerRunning at once, which exposes one that was suspended while idle.
-            self._takes_up = self._takes_up or (self._is_ready and not self._tasks)
-            self._tasks[order.task_id] = None
+            self._awaiting_accept = self._awaiting_accept or (self._is_ready and not self._tasks)
+            self._tasks[command.task_id] = None
 
-    def heard(self, report: Report) -> None:
+    def on_report(self, report: Report) -> None:
         """Record a report as progress, except a Done for any task but the oldest, which may only have been queued."""
         if isinstance(report, Done):
             is_first = report.task_id == next(iter(self._tasks), None)
             self._tasks.pop(report.task_id, None)
-            self._writing.discard(report.task_id)
+            self._decoding.discard(report.task_id)
             if not is_first:
                 return
         self._silent_seconds = 0.0
         if isinstance(report, Step):
-            self._writing.update(text.task_id for text in report.texts if text.tokens)
+            self._decoding.update(text.task_id for text in report.texts if text.tokens)
         elif isinstance(report, StatusReport):
-            self._is_ready, self._takes_up = isinstance(report.status, RunnerReady), False
-            if self._setup and isinstance(report.status, _SETUP[self._setup][0]):
-                self._setup = None
+            self._is_ready, self._awaiting_accept = isinstance(report.status, RunnerReady), False
+            if self._pending_setup and isinstance(report.status, _SETUP_PHASES[self._pending_setup][0]):
+                self._pending_setup = None
 
     @property
-    def follows(self) -> bool:
+    def is_following(self) -> bool:
         """Whether the runner has a task on a nonzero rank, where it reports no steps."""
-        return self._follows and bool(self._tasks)
+        return self._is_follower and bool(self._tasks)
 
-    def passed(self, seconds: float, *, is_stopped: bool = False) -> str | None:
+    def tick(self, seconds: float, *, is_stopped: bool = False) -> str | None:
         """Advance the timer and return an error message on timeout. `is_stopped` means suspended by a signal."""
-        phase, limit = self._owed(is_stopped=is_stopped)
+        phase, limit = self._phase_and_timeout(is_stopped=is_stopped)
         if phase is None:
             self._silent_seconds = 0.0
             return None
@@ -116,23 +116,23 @@ class Watch:
             return None
         return f"no progress for {self._silent_seconds:.0f} s while {phase}"
 
-    def _owed(self, *, is_stopped: bool) -> tuple[str | None, float]:
-        if self._setup is not None:
-            phase = _SETUP[self._setup][1]
+    def _phase_and_timeout(self, *, is_stopped: bool) -> tuple[str | None, float]:
+        if self._pending_setup is not None:
+            phase = _SETUP_PHASES[self._pending_setup][1]
             limits = {
-                Assign: self._patience.starting,
-                Connect: self._patience.connecting,
-                Load: self._patience.loading,
-                Warmup: self._patience.warming_up,
+                Assign: self._timeouts.starting,
+                Connect: self._timeouts.connecting,
+                Load: self._timeouts.loading,
+                Warmup: self._timeouts.warming_up,
             }
-            return phase, limits[self._setup]
-        if self._tasks and self._takes_up:
-            return "accepting a request", self._patience.taking_up
-        if self.follows and is_stopped:
+            return phase, limits[self._pending_setup]
+        if self._tasks and self._awaiting_accept:
+            return "accepting a request", self._timeouts.accepting
+        if self.is_following and is_stopped:
             # Time out before rank 0, which is waiting for this rank, gets the blame.
-            return "stopped by a signal", self._patience.decoding / 2
-        if self.follows or not self._tasks:
+            return "stopped by a signal", self._timeouts.decoding / 2
+        if self.is_following or not self._tasks:
             return None, 0.0
-        if self._tasks.keys() <= self._writing:
-            return "decoding", self._patience.decoding
-        return "prefilling", self._patience.prefill
+        if self._tasks.keys() <= self._decoding:
+            return "decoding", self._timeouts.decoding
+        return "prefilling", self._timeouts.prefill

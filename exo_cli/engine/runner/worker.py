@@ -12,21 +12,21 @@ from typing import cast
 
 from pydantic import TypeAdapter, ValidationError
 
-from exo_cli.engine.core.ids import AnId
+from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.inference import Engine, EngineError, GroupLostError, Made, Piece, Result
+from exo_cli.engine.inference import Engine, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.protocol import (
-    ORDER_LIMIT_BYTES,
-    ORDERS,
+    COMMAND_ADAPTER,
+    MAX_COMMAND_BYTES,
     Cancel,
     Done,
     Generate,
-    Order,
+    RunnerCommand,
     Step,
     StepImage,
     StepText,
@@ -34,13 +34,13 @@ from exo_cli.engine.runner.protocol import (
     encode,
 )
 
-WAITING_TASKS = 64
+MAX_WAITING_TASKS = 64
 _CHUNK_BYTES = 1 << 16
-_TASK_ID: TypeAdapter[str] = TypeAdapter(AnId)
+_TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class SkippedTask:
     """The queue slot of a rejected or cancelled task whose Done has already been sent.
 
     All ranks receive tasks in the same order, so rank 0 keeps the slot to tell the others to skip the task.
@@ -50,13 +50,13 @@ class Refusal:
 
 
 @dataclass(frozen=True, slots=True)
-class Unreadable:
+class MalformedCommand:
     """An input line that could not be parsed as a command."""
 
-    fault: str
+    error: str
 
 
-Entry = Order | Refusal | Unreadable
+InboxEntry = RunnerCommand | SkippedTask | MalformedCommand
 
 
 class Inbox:
@@ -66,79 +66,79 @@ class Inbox:
     process). Only rank 0 rejects requests when the queue is full.
     """
 
-    def __init__(self, descriptor: int, answer: Callable[[Done], None]) -> None:
+    def __init__(self, descriptor: int, send_done: Callable[[Done], None]) -> None:
         """Read commands from `descriptor`. The reader thread calls `send_done` for rejected or cancelled requests."""
         self._descriptor = descriptor
-        self._answer = answer
-        self._entries: queue.SimpleQueue[Entry] = queue.SimpleQueue()
-        self._ahead: Entry | None = None
-        self._open: dict[str, bool] = {}
+        self._send_done = send_done
+        self._entries: queue.SimpleQueue[InboxEntry] = queue.SimpleQueue()
+        self._peeked: InboxEntry | None = None
+        self._cancel_flags: dict[str, bool] = {}
         self._waiting: set[str] = set()
         self._lock = threading.Lock()
         self._stopping = threading.Event()
-        self.may_refuse = True
+        self.may_reject = True
 
     def start(self) -> None:
         """Start the daemon reader thread."""
-        threading.Thread(target=self._read, name="commands", daemon=True).start()
+        threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
 
-    def next(self) -> Entry:
+    def next(self) -> InboxEntry:
         """Block for the next entry. A request cancelled while queued is returned as a `SkippedTask`."""
-        entry, self._ahead = self._ahead or self._entries.get(), None
+        entry, self._peeked = self._peeked or self._entries.get(), None
         if not isinstance(entry, Generate):
             return entry
         with self._lock:
             self._waiting.discard(entry.task_id)
-            return entry if entry.task_id in self._open else Refusal(entry.task_id)
+            return entry if entry.task_id in self._cancel_flags else SkippedTask(entry.task_id)
 
     def has_request(self) -> bool:
         """Return whether the next entry is a request or a skipped task, without blocking."""
-        if self._ahead is None:
+        if self._peeked is None:
             with suppress(queue.Empty):
-                self._ahead = self._entries.get_nowait()
-        return isinstance(self._ahead, Generate | Refusal)
+                self._peeked = self._entries.get_nowait()
+        return isinstance(self._peeked, Generate | SkippedTask)
 
     def is_idle(self) -> bool:
         """Return whether no task is running or queued."""
-        return not self._open
+        return not self._cancel_flags
 
-    def stopping(self) -> bool:
+    def is_stopping(self) -> bool:
         """Return whether Stop has arrived, cancelling all earlier commands."""
         return self._stopping.is_set()
 
-    def cancelled(self, task_id: str) -> bool:
+    def is_cancelled(self, task_id: str) -> bool:
         """Return whether a task was cancelled or the runner is stopping."""
-        return self._stopping.is_set() or self._open.get(task_id, False)
+        return self._stopping.is_set() or self._cancel_flags.get(task_id, False)
 
     def finish(self, task_id: str) -> None:
         """Remove a task from the open tasks."""
         with self._lock:
-            self._open.pop(task_id, None)
+            self._cancel_flags.pop(task_id, None)
 
-    def _read(self) -> None:
+    def _read_commands(self) -> None:
         buffer = bytearray()
         while chunk := os.read(self._descriptor, _CHUNK_BYTES):
             buffer += chunk
             if b"\n" in chunk:
                 *lines, buffer = buffer.split(b"\n")
                 for line in lines:
-                    self._take(bytes(line))
-            if len(buffer) > ORDER_LIMIT_BYTES:
-                self._entries.put(Unreadable(f"command exceeds {ORDER_LIMIT_BYTES} bytes"))
+                    self._handle_line(bytes(line))
+            if len(buffer) > MAX_COMMAND_BYTES:
+                self._entries.put(MalformedCommand(f"command exceeds {MAX_COMMAND_BYTES} bytes"))
                 buffer = bytearray()
         os._exit(0)
 
-    def _take(self, line: bytes) -> None:
+    def _handle_line(self, line: bytes) -> None:
         try:
-            command = ORDERS.validate_json(line)
+            command = COMMAND_ADAPTER.validate_json(line)
         except ValidationError as error:
-            self._take_unreadable(line, error)
+            self._handle_malformed_line(line, error)
             return
         match command:
             case Cancel():
                 self._cancel(command.task_id)
             case Generate():
-                self._admit(command)
+                self._admit_request(command)
             case Stop():
                 self._stopping.set()
                 self._entries.put(command)
@@ -148,47 +148,49 @@ class Inbox:
     def _cancel(self, task_id: str) -> None:
         """Cancel a queued task immediately, or flag a running task to stop at its next step."""
         with self._lock:
-            is_waiting = self.may_refuse and task_id in self._waiting
+            is_waiting = self.may_reject and task_id in self._waiting
             if is_waiting:
-                del self._open[task_id]
+                del self._cancel_flags[task_id]
                 self._waiting.remove(task_id)
-            elif task_id in self._open:
-                self._open[task_id] = True
+            elif task_id in self._cancel_flags:
+                self._cancel_flags[task_id] = True
         if is_waiting:
-            self._answer(Done(task_id=task_id, reason="cancelled"))
+            self._send_done(Done(task_id=task_id, reason="cancelled"))
 
-    def _admit(self, order: Generate) -> None:
+    def _admit_request(self, command: Generate) -> None:
         with self._lock:
-            if order.task_id in self._open:
+            if command.task_id in self._cancel_flags:
                 return
-            busy = self.may_refuse and len(self._waiting) >= WAITING_TASKS
+            busy = self.may_reject and len(self._waiting) >= MAX_WAITING_TASKS
             if not busy:
-                self._open[order.task_id] = False
-                self._waiting.add(order.task_id)
+                self._cancel_flags[command.task_id] = False
+                self._waiting.add(command.task_id)
         if busy:
-            self._refuse(order.task_id, "busy", f"the runner's queue is full ({WAITING_TASKS} tasks waiting)")
+            self._reject_request(
+                command.task_id, "busy", f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting)"
+            )
         else:
-            self._entries.put(order)
+            self._entries.put(command)
 
-    def _refuse(self, task_id: str, code: str, error: str) -> None:
-        self._answer(Done(task_id=task_id, reason="error", code=code, error=error))
-        self._entries.put(Refusal(task_id))
+    def _reject_request(self, task_id: str, code: str, error: str) -> None:
+        self._send_done(Done(task_id=task_id, reason="error", code=code, error=error))
+        self._entries.put(SkippedTask(task_id))
 
-    def _take_unreadable(self, line: bytes, error: ValidationError) -> None:
+    def _handle_malformed_line(self, line: bytes, error: ValidationError) -> None:
         """Reject a malformed request. Any other malformed command is a bug in the node and fails the runner."""
         first = error.errors(include_url=False, include_input=False)[0]
         message = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
         try:
             fields = cast("dict[str, object]", json.loads(line))
             if fields["type"] == "Generate":
-                self._refuse(_TASK_ID.validate_python(fields["task_id"]), "bad_request", message)
+                self._reject_request(_TASK_ID.validate_python(fields["task_id"]), "bad_request", message)
                 return
         except (ValueError, KeyError, TypeError, RecursionError):
             pass
-        self._entries.put(Unreadable(message))
+        self._entries.put(MalformedCommand(message))
 
 
-def own_pipes() -> tuple[int, int]:
+def detach_stdio_pipes() -> tuple[int, int]:
     """Move the command and report pipes off fds 0 and 1, and return their new non-inheritable descriptors.
 
     Library output then goes to stderr and stdin is empty, so neither can corrupt the protocol.
@@ -201,7 +203,7 @@ def own_pipes() -> tuple[int, int]:
     return command_fd, report_fd
 
 
-class Outgoing:
+class ReportWriter:
     """A thread-safe frame writer. It exits the process if the node closes the pipe."""
 
     def __init__(self, descriptor: int) -> None:
@@ -209,7 +211,7 @@ class Outgoing:
         self._descriptor = descriptor
         self._lock = threading.Lock()
 
-    def send(self, frame: Value) -> None:
+    def send(self, frame: FrozenModel) -> None:
         """Write one frame."""
         line = memoryview(encode(frame))
         with self._lock:
@@ -220,59 +222,59 @@ class Outgoing:
                 os._exit(0)
 
 
-UNNAMED_CODE = "generation_failed"
+DEFAULT_ERROR_CODE = "generation_failed"
 
 
-class OrderError(Exception):
+class RunnerCommandError(Exception):
     """A command that is malformed or invalid in the runner's current status."""
 
 
-class Work:
+class Worker:
     """Runs tasks on an engine and sends exactly one Done for each.
 
     A task error fails only that task. The loss of a rank fails all tasks and is re-raised.
     """
 
-    def __init__(self, engine: Engine, rank: int, inbox: Inbox, outgoing: Outgoing) -> None:
+    def __init__(self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter) -> None:
         """Start with no running tasks."""
         self._engine, self._rank = engine, rank
-        self._inbox, self._outgoing = inbox, outgoing
+        self._inbox, self._writer = inbox, writer
         self._digests: dict[str, str] = {}
         self.prompt_tokens = self.cached_tokens = 0
 
     @property
-    def count(self) -> int:
+    def n_running(self) -> int:
         """The number of running tasks."""
         return len(self._digests)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the engine can accept another request."""
-        return self.count < self._engine.seats
+        return self.n_running < self._engine.seats
 
-    def take_up(self, order: Generate) -> None:
+    def add_request(self, command: Generate) -> None:
         """Start a task. On a nonzero rank, block until it finishes.
 
         Raises:
             GroupLostError: a rank was lost; the task's Done has been sent.
         """
-        self._digests[order.task_id] = ""
+        self._digests[command.task_id] = ""
         try:
-            if order.params is None:
-                self._follow()
-                self._end(order.task_id, Result("stop"))
+            if command.params is None:
+                self._follow_rank0()
+                self._finish_task(command.task_id, GenerationResult("stop"))
                 return
-            self._digests[order.task_id] = _digest(order.params)
+            self._digests[command.task_id] = _prompt_digest(command.params)
             if self._rank != 0:
                 raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
             with convert_panics():
-                self._engine.begin(order.task_id, order.params, lambda: self._is_cancelled(order.task_id))
+                self._engine.begin(command.task_id, command.params, lambda: self._is_cancelled(command.task_id))
         except Exception as error:
-            self._end(order.task_id, error)
+            self._finish_task(command.task_id, error)
             if isinstance(error, GroupLostError):
                 raise
 
-    def go_on(self) -> None:
+    def step(self) -> None:
         """Run one engine step and send the outputs of all tasks as one frame.
 
         Raises:
@@ -280,74 +282,74 @@ class Work:
         """
         try:
             with convert_panics():
-                self._hand_out(list(self._engine.step()))
+                self._send_outputs(list(self._engine.step()))
         except Exception as error:
             # The error is not specific to one task, so fail them all.
             for task_id in list(self._digests):
-                self._end(task_id, error)
+                self._finish_task(task_id, error)
             if isinstance(error, GroupLostError):
                 raise
 
     def _is_cancelled(self, task_id: str) -> bool:
         # After a failed step the engine may still hold tasks that have already been reported as failed.
-        return task_id not in self._digests or self._inbox.cancelled(task_id)
+        return task_id not in self._digests or self._inbox.is_cancelled(task_id)
 
-    def _follow(self) -> None:
+    def _follow_rank0(self) -> None:
         if self._rank == 0:
             raise EngineError("rank 0 received a request without parameters", "wrong_rank")
         self._engine.follow()
 
-    def _hand_out(self, made: list[tuple[str, Made]]) -> None:
-        pieces = [(task_id, output) for task_id, output in made if isinstance(output, Piece | ToolCall)]
-        images = [StepImage(task_id=task_id, image=output) for task_id, output in made if isinstance(output, Image)]
+    def _send_outputs(self, outputs: list[tuple[str, EngineOutput]]) -> None:
+        pieces = [(task_id, output) for task_id, output in outputs if isinstance(output, TextDelta | ToolCall)]
+        images = [StepImage(task_id=task_id, image=output) for task_id, output in outputs if isinstance(output, Image)]
         if pieces or images:
-            texts = tuple(_said(task_id, output) for task_id, output in pieces)
-            self._outgoing.send(Step(texts=texts, images=tuple(images)))
-        for task_id, output in made:
+            texts = tuple(_to_step_text(task_id, output) for task_id, output in pieces)
+            self._writer.send(Step(texts=texts, images=tuple(images)))
+        for task_id, output in outputs:
             # A step that fails after a task has finished reports that task twice.
-            if isinstance(output, Result | Exception) and task_id in self._digests:
-                self._end(task_id, output)
+            if isinstance(output, GenerationResult | Exception) and task_id in self._digests:
+                self._finish_task(task_id, output)
 
-    def _end(self, task_id: str, ending: Result | Exception) -> None:
+    def _finish_task(self, task_id: str, result: GenerationResult | Exception) -> None:
         """Update the usage counters and send the task's Done."""
-        if isinstance(ending, Exception):
-            oneshot.print_stack(ending)
-            code = ending.code if isinstance(ending, EngineError) else UNNAMED_CODE
-            ending = Result("error", error=sentence(ending), code=code)
-        self.prompt_tokens += ending.usage.prompt_tokens
-        self.cached_tokens += ending.usage.cached_tokens
+        if isinstance(result, Exception):
+            oneshot.print_redacted_traceback(result)
+            code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE
+            result = GenerationResult("error", error=format_exception(result), code=code)
+        self.prompt_tokens += result.usage.prompt_tokens
+        self.cached_tokens += result.usage.cached_tokens
         digest = self._digests.pop(task_id)
         self._inbox.finish(task_id)
-        self._outgoing.send(
+        self._writer.send(
             Done(
                 task_id=task_id,
-                reason=ending.reason,
+                reason=result.reason,
                 # A message may quote a lone surrogate, which cannot be encoded.
-                error=ending.error and ending.error.encode(errors="replace").decode(),
-                code=ending.code or (UNNAMED_CODE if ending.reason == "error" else None),
-                usage=ending.usage,
-                seed=ending.seed,
+                error=result.error and result.error.encode(errors="replace").decode(),
+                code=result.code or (DEFAULT_ERROR_CODE if result.reason == "error" else None),
+                usage=result.usage,
+                seed=result.seed,
                 digest=digest or None,
-                stopped_by=ending.stopped_by,
+                stopped_by=result.stopped_by,
             )
         )
 
 
-def _said(task_id: str, said: Piece | ToolCall) -> StepText:
-    if isinstance(said, ToolCall):
-        return StepText(task_id=task_id, call=said)
-    return StepText(task_id=task_id, text=said.text, tokens=said.tokens, kind=said.kind, logprobs=said.logprobs)
+def _to_step_text(task_id: str, output: TextDelta | ToolCall) -> StepText:
+    if isinstance(output, ToolCall):
+        return StepText(task_id=task_id, call=output)
+    return StepText(task_id=task_id, text=output.text, tokens=output.tokens, kind=output.kind, logprobs=output.logprobs)
 
 
-def sentence(error: BaseException) -> str:
+def format_exception(error: BaseException) -> str:
     """Format an exception as one line, prefixed with its class unless it is an engine or command error."""
     text = " ".join(str(error).split())[:2000]
-    if isinstance(error, EngineError | OrderError):
+    if isinstance(error, EngineError | RunnerCommandError):
         return text
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
-def _digest(params: GenerationParams) -> str:
+def _prompt_digest(params: GenerationParams) -> str:
     if isinstance(params, ChatParams):
         content: object = params.model_dump(include={"messages", "tools"}, exclude_defaults=True)
     else:

@@ -14,7 +14,7 @@ from exo_cli.engine.core.cards import ModelCard, card_from_config
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class CatalogEntry:
     """A repository with its short name, its card and the config that the card was built from."""
 
     name: str
@@ -27,7 +27,7 @@ class Entry:
         return self.card.model_id
 
     @property
-    def active_share(self) -> float:
+    def active_fraction(self) -> float:
         """The fraction of a layer's weights used per token; below 1 for a mixture of experts."""
         match self.config:
             case {
@@ -42,22 +42,24 @@ class Entry:
 
 
 @lru_cache(maxsize=1)
-def catalogue() -> Mapping[str, Entry]:
+def load_catalog() -> Mapping[str, CatalogEntry]:
     """Return all entries by short name, in file order."""
     rows = json.loads((files(__package__) / "catalogue.json").read_bytes())
     return {
-        row["name"]: Entry(row["name"], card_from_config(row["repository"], row["config"], row["bytes"]), row["config"])
+        row["name"]: CatalogEntry(
+            row["name"], card_from_config(row["repository"], row["config"], row["bytes"]), row["config"]
+        )
         for row in rows
     }
 
 
 def short_names(name: str) -> list[str]:
     """Return the catalog's short names for a repository."""
-    return [short for short, entry in catalogue().items() if entry.repository == name]
+    return [short for short, entry in load_catalog().items() if entry.repository == name]
 
 
-def repository_of(name: str) -> str:
+def resolve_short_name(name: str) -> str:
     """Expand a short name to its repository ID, keeping any revision. Other names are returned unchanged."""
     short, at, revision = name.partition("@")
-    entry = catalogue().get(short)
+    entry = load_catalog().get(short)
     return f"{entry.repository}{at}{revision}" if entry else name

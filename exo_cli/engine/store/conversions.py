@@ -9,8 +9,8 @@ from pathlib import Path
 from exo_cli.engine.store.files import CONFIG, gguf_parts
 from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.store.inventory import StoredModel
-from exo_cli.engine.store.locations import Place
-from exo_cli.engine.store.manifest import size_of
+from exo_cli.engine.store.locations import ModelLocation
+from exo_cli.engine.store.manifest import file_size
 
 
 def conversion_names(model: Path | None) -> list[str]:
@@ -32,10 +32,10 @@ class ConversionCache:
         """Return all conversions, or the one called `name`."""
         if self._root is None:
             return []
-        location, entries = Place(self._root, "cache", "flat"), list[StoredModel]()
+        location, entries = ModelLocation(self._root, "cache", "flat"), list[StoredModel]()
         for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
             if name in (None, folder.name) and not folder.is_symlink():
-                size = sum(map(size_of, folder.glob("*")))
+                size = sum(map(file_size, folder.glob("*")))
                 entries.append(StoredModel(folder.name, folder, location, None, size, size, ()))
         return entries
 

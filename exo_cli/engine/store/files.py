@@ -11,41 +11,43 @@ from functools import lru_cache
 from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError, FailedError
-from exo_cli.engine.core.models.weight_files import Need, has_own_code, is_code
-from exo_cli.engine.system.files import made_once, parsed_json, read_json
+from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
+from exo_cli.engine.system.files import create_once, parse_json_object, read_json
 
 CONFIG = "config.json"
 TOKENIZER = "tokenizer_config.json"
 INDEX = "model.safetensors.index.json"
 MANIFEST = ".exo-files.json"
 # A model needs one of these. Other programs' caches may hold weights without a vocabulary.
-_VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
-_BESIDE_WEIGHTS = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
+_VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
+_AUXILIARY_FILE = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
 _SHARD = re.compile(r"model-([0-9]+)-of-([0-9]+)\.safetensors")
-_HEADER_BYTES = 1 << 27
-EVERYTHING = Need()
+_MAX_HEADER_BYTES = 1 << 27
+FULL_MODEL = FileSelection()
 
 
-def missing_files(folder: Path, need: Need = EVERYTHING) -> list[str]:
+def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[str]:
     """Return the required files that are absent or incomplete in a model directory.
 
     Downloaded models are checked against their manifest, others against the weight index and safetensors headers.
     """
     try:
         if (folder / MANIFEST).is_file():
-            return _missing_of(folder, read_json(folder / MANIFEST), need)
+            return _missing_manifest_files(folder, read_json(folder / MANIFEST), selection)
         weights = weight_files(folder)
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
     missing = [] if (folder / CONFIG).is_file() else [CONFIG]
-    if not any((folder / name).is_file() for name in _VOCABULARIES):
-        missing.append(_VOCABULARIES[0])
+    if not any((folder / name).is_file() for name in _VOCAB_FILES):
+        missing.append(_VOCAB_FILES[0])
     return (
-        [*missing, *(file.name for file in weights if not _is_whole(file))] if weights else [*missing, "*.safetensors"]
+        [*missing, *(file.name for file in weights if not _is_complete_safetensors(file))]
+        if weights
+        else [*missing, "*.safetensors"]
     )
 
 
-def _missing_of(folder: Path, manifest: Mapping[str, object], need: Need) -> list[str]:
+def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:
     match manifest:
         case {"files": dict(sizes), "layers": dict(layers)} if sizes:
             pass
@@ -53,8 +55,8 @@ def _missing_of(folder: Path, manifest: Mapping[str, object], need: Need) -> lis
             layers = dict[str, list[int]]()
         case _:
             return [MANIFEST]
-    needed = (str(name) for name in sizes if need.has(str(name), layers.get(name)))
-    return [name for name in needed if _size(folder / name) != sizes[name]]
+    needed = (str(name) for name in sizes if selection.includes(str(name), layers.get(name)))
+    return [name for name in needed if _file_size_or_none(folder / name) != sizes[name]]
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -72,10 +74,10 @@ def weight_files(folder: Path) -> list[Path]:
         and isinstance(listed := read_json(folder / MANIFEST).get("files"), dict)
     ):
         names.update(listed)
-    return [folder / name for name in weights_among(names, index)]
+    return [folder / name for name in select_weight_files(names, index)]
 
 
-def weights_among(names: Collection[str], index: Mapping[str, object] | None) -> list[str]:
+def select_weight_files(names: Collection[str], index: Mapping[str, object] | None) -> list[str]:
     """Select the weight files from a model's file names. Downloads, checks and loading all use this rule.
 
     Use the index if there is one, else `model.safetensors`, else `model*.safetensors`. Like mlx-lm, ignore a stale
@@ -104,45 +106,45 @@ def weights_among(names: Collection[str], index: Mapping[str, object] | None) ->
 
 def _complete_weight_set(names: Collection[str]) -> list[str]:
     """Return `model.safetensors`, or the `model-I-of-N.safetensors` files if all N are present, or nothing."""
-    files = weights_among(names, None)
+    files = select_weight_files(names, None)
     if files == ["model.safetensors"]:
         return files
     shards = [(int(match[1]), int(match[2])) for name in files if (match := _SHARD.fullmatch(name))]
     return files if shards and sorted(shards) == [(i + 1, len(shards)) for i in range(len(shards))] else []
 
 
-def is_beside_weights(name: str) -> bool:
+def is_auxiliary_file(name: str) -> bool:
     """Return whether a file is a config, tokenizer or template file that a runner may need. Code is excluded."""
-    return _BESIDE_WEIGHTS.fullmatch(name) is not None
+    return _AUXILIARY_FILE.fullmatch(name) is not None
 
 
-def brings_code(folder: Path, config: Mapping[str, object]) -> bool:
+def folder_has_remote_code(folder: Path, config: Mapping[str, object]) -> bool:
     """Return whether the model in `folder` requires running its own code.
 
     Raises:
         OSError, ValueError: the tokenizer config cannot be read.
     """
-    return has_own_code(config, read_json(folder / TOKENIZER) if (folder / TOKENIZER).is_file() else {})
+    return requires_remote_code(config, read_json(folder / TOKENIZER) if (folder / TOKENIZER).is_file() else {})
 
 
-def _size(file: Path) -> int | None:
+def _file_size_or_none(file: Path) -> int | None:
     try:
         return file.stat().st_size
     except OSError:
         return None
 
 
-def _is_whole(file: Path) -> bool:
+def _is_complete_safetensors(file: Path) -> bool:
     """Return whether a safetensors file has the size that its header implies."""
     try:
         stat = file.stat()
-        return _said_bytes(file, stat.st_size, stat.st_mtime_ns) == stat.st_size
+        return _expected_safetensors_size(file, stat.st_size, stat.st_mtime_ns) == stat.st_size
     except (OSError, ValueError, LookupError, TypeError):
         return False
 
 
 @lru_cache(maxsize=1024)
-def _said_bytes(file: Path, _size_bytes: int, _changed_at: int) -> int:
+def _expected_safetensors_size(file: Path, _size_bytes: int, _mtime_ns: int) -> int:
     """Compute the file size from the header. The unused arguments are part of the cache key."""
     header_bytes, tensors = read_safetensors_header(file)
     ends = [
@@ -155,9 +157,9 @@ def read_safetensors_header(file: Path) -> tuple[int, dict[str, object]]:
     """Return the length and content of a safetensors header. Raises OSError or ValueError."""
     with file.open("rb") as stream:
         header_bytes = int.from_bytes(stream.read(8), "little")
-        if header_bytes > min(file.stat().st_size, _HEADER_BYTES):
+        if header_bytes > min(file.stat().st_size, _MAX_HEADER_BYTES):
             raise ValueError(f"{file.name} has an invalid header length")
-        return header_bytes, parsed_json(stream.read(header_bytes), file.name)
+        return header_bytes, parse_json_object(stream.read(header_bytes), file.name)
 
 
 def gguf_parts(file: Path) -> list[Path]:
@@ -168,10 +170,12 @@ def gguf_parts(file: Path) -> list[Path]:
     return [file.with_name(f"{match[1]}-{i + 1:05}-of-{match[2]}.gguf") for i in range(int(match[2]))] or [file]
 
 
-_PIECE_BYTES = 1 << 24
+_CHUNK_BYTES = 1 << 24
 
 
-def taken_over(source: Path, target: Path, on_progress: Callable[[int, int], None], need: Need = EVERYTHING) -> None:
+def import_model_files(
+    source: Path, target: Path, on_progress: Callable[[int, int], None], selection: FileSelection = FULL_MODEL
+) -> None:
     """Atomically create `target` from the selected files of a complete model, leaving `source` unchanged.
 
     If `source` is a GGUF file, all of its parts are imported. `on_progress(copied, total)` may raise to abort.
@@ -181,43 +185,43 @@ def taken_over(source: Path, target: Path, on_progress: Callable[[int, int], Non
         FailedError: a file cannot be read or written.
     """
 
-    def make(draft: Path) -> None:
-        draft.mkdir()
+    def populate(staging: Path) -> None:
+        staging.mkdir()
         if is_gguf := source.is_file():
             files = gguf_parts(source)
         else:
-            auxiliary = (file for file in source.iterdir() if is_beside_weights(file.name) or is_code(file.name))
-            files = [*weight_files(source), *(file for file in auxiliary if need.has(file.name))]
+            auxiliary = (file for file in source.iterdir() if is_auxiliary_file(file.name) or is_code_file(file.name))
+            files = [*weight_files(source), *(file for file in auxiliary if selection.includes(file.name))]
         copied_bytes, total = 0, sum(file.stat().st_size for file in files)
         for file in files:
             # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
-            for size in _brought(file.resolve(), draft / file.name):
+            for size in _link_or_copy(file.resolve(), staging / file.name):
                 copied_bytes += size
                 on_progress(copied_bytes, total)
-        if not is_gguf and (missing := missing_files(draft)):
+        if not is_gguf and (missing := missing_files(staging)):
             raise BadDataError(
                 f"{source} changed while it was copied: {missing[0]}", f"ls -l {shlex.quote(str(source))}"
             )
 
     try:
-        made_once(target, make)
+        create_once(target, populate)
     except OSError as error:
         raise FailedError(
             f"cannot create {target}: {error.strerror}", f"df -h {shlex.quote(str(target.parent))}"
         ) from None
 
 
-def _brought(source: Path, target: Path) -> Iterable[int]:
+def _link_or_copy(source: Path, target: Path) -> Iterable[int]:
     """Hard-link a file, falling back to a copy, and yield progress increments in bytes."""
     try:
         target.hardlink_to(source)
     except OSError:
-        return _copied(source, target)
+        return _copy_chunks(source, target)
     return [source.stat().st_size]
 
 
-def _copied(source: Path, target: Path) -> Iterator[int]:
+def _copy_chunks(source: Path, target: Path) -> Iterator[int]:
     with source.open("rb") as reader, target.open("xb") as writer:
-        while chunk := reader.read(_PIECE_BYTES):
+        while chunk := reader.read(_CHUNK_BYTES):
             writer.write(chunk)
             yield len(chunk)

@@ -60,10 +60,10 @@ def read_header(file: Path, arrays: Collection[str] = ()) -> Header:
 
 def _cached_header(file: Path) -> Header:
     stat = file.stat()
-    return _header_of_version(file, stat.st_size, stat.st_mtime_ns)
+    return _read_header_memoized(file, stat.st_size, stat.st_mtime_ns)
 
 
 @lru_cache(maxsize=128)
-def _header_of_version(file: Path, _size_bytes: int, _mtime_ns: int) -> Header:
+def _read_header_memoized(file: Path, _size_bytes: int, _mtime_ns: int) -> Header:
     # Cached because skipping over the vocabulary takes about 0.1 s.
     return read_header(file)

@@ -12,7 +12,7 @@ from shutil import disk_usage
 from typing import Literal
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.ids import model_name_fault
+from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.store.files import CONFIG, MANIFEST, gguf_parts
 from exo_cli.engine.store.manifest import is_commit, read_manifest
 
@@ -20,7 +20,7 @@ READ_ONLY = "read-only"
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ModelLocation:
     """A directory of models. `kind` names the program that owns it.
 
     The `flat` layout uses `org--name`, `nested` uses `org/name`, and `cache` has one snapshot per commit.
@@ -29,47 +29,47 @@ class Place:
     root: Path
     kind: str
     layout: Literal["flat", "nested", "cache"]
-    is_ours: bool = False
+    is_writable: bool = False
 
     def folder(self, name: str, commit: str | None = None) -> Path | None:
         """Return the expected directory of `org/name[@revision]`, or None if it cannot be in this location."""
         repository, _, revision = name.partition("@")
         if self.layout == "cache":
             repo = self.root / f"models--{repository.replace('/', '--')}"
-            snapshot = commit or _commit_in(repo / "refs" / (revision or "main")) or revision
+            snapshot = commit or _read_ref(repo / "refs" / (revision or "main")) or revision
             return repo / "snapshots" / snapshot if is_commit(snapshot) else None
-        if revision and not self.is_ours:
+        if revision and not self.is_writable:
             return None
         return self.root / (repository if self.layout == "nested" else name.replace("/", "--"))
 
-    def file(self, name: str) -> Path | None:
+    def gguf_file(self, name: str) -> Path | None:
         """Return the imported or read-only GGUF file called `name`, if any."""
         stem = name.replace("/", "--")
         if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
             return file
-        return _imported_gguf(self.root / stem) if self.is_ours or self.kind == READ_ONLY else None
+        return _imported_gguf(self.root / stem) if self.is_writable or self.kind == READ_ONLY else None
 
     def models(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and path of each directory or GGUF file that may be a model."""
         pattern = {"flat": "*", "nested": "*/*", "cache": "models--*/snapshots/*"}[self.layout]
         for path in sorted(self.root.glob(pattern)):
-            name = self._name_of(path)
+            name = self._model_name(path)
             if (
-                not model_name_fault(name)
+                not validate_model_name(name)
                 and not path.name.startswith(".")
-                and (path.is_dir() or path == self.file(name))
+                and (path.is_dir() or path == self.gguf_file(name))
             ):
-                file = self.file(name)
+                file = self.gguf_file(name)
                 yield name, file if file and file.parent == path else path
 
-    def _name_of(self, folder: Path) -> str:
+    def _model_name(self, folder: Path) -> str:
         if self.layout == "nested":
             return f"{folder.parent.name}/{folder.name}"
         if self.layout == "flat":
             return (folder.name if folder.is_dir() else folder.stem).replace("--", "/", 1)
         repo = folder.parent.parent
         name = repo.name.removeprefix("models--").replace("--", "/", 1)
-        return name if _commit_in(repo / "refs" / "main") == folder.name else f"{name}@{folder.name}"
+        return name if _read_ref(repo / "refs" / "main") == folder.name else f"{name}@{folder.name}"
 
 
 def _imported_gguf(folder: Path) -> Path | None:
@@ -83,7 +83,7 @@ def _imported_gguf(folder: Path) -> Path | None:
     return files[0] if set(files) <= set(gguf_parts(files[0])) else None
 
 
-def places(models: Path, environment: Mapping[str, str]) -> tuple[Place, ...]:
+def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[ModelLocation, ...]:
     """Return all locations in search order, starting with `models`.
 
     Raises:
@@ -97,39 +97,39 @@ def places(models: Path, environment: Mapping[str, str]) -> tuple[Place, ...]:
         else Path(environment.get("XDG_DATA_HOME") or home / ".local/share") / "exo"
     )
     hub = environment.get("HF_HUB_CACHE") or Path(environment.get("HF_HOME") or cache / "huggingface") / "hub"
-    read_only = _listed(environment, "EXO_MODELS_READ_ONLY_DIRS")
-    extra_roots = [root for root in _listed(environment, "EXO_MODELS_DIRS") if root not in read_only]
-    by_root = dict[Path, Place]()
+    read_only = _parse_path_list(environment, "EXO_MODELS_READ_ONLY_DIRS")
+    extra_roots = [root for root in _parse_path_list(environment, "EXO_MODELS_DIRS") if root not in read_only]
+    by_root = dict[Path, ModelLocation]()
     for location in (
-        *(Place(root, "exo-cli", "flat", is_ours=True) for root in (models, *extra_roots)),
-        *(Place(root, READ_ONLY, "flat") for root in read_only),
-        Place(Path(hub).expanduser(), "huggingface", "cache"),
-        Place(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or data / "models"), "exo", "flat"),
-        Place(home / ".lmstudio" / "models", "lmstudio", "nested"),
-        Place(cache / "lm-studio" / "models", "lmstudio", "nested"),
+        *(ModelLocation(root, "exo-cli", "flat", is_writable=True) for root in (models, *extra_roots)),
+        *(ModelLocation(root, READ_ONLY, "flat") for root in read_only),
+        ModelLocation(Path(hub).expanduser(), "huggingface", "cache"),
+        ModelLocation(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or data / "models"), "exo", "flat"),
+        ModelLocation(home / ".lmstudio" / "models", "lmstudio", "nested"),
+        ModelLocation(cache / "lm-studio" / "models", "lmstudio", "nested"),
     ):
         by_root.setdefault(location.root, location)
     return tuple(by_root.values())
 
 
-def folders_of(places: Sequence[Place], name: str, commit: str | None = None) -> Iterator[Path]:
+def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: str | None = None) -> Iterator[Path]:
     """Yield a model's existing directories, complete or not, in search order."""
-    return (folder for location in places if (folder := location.folder(name, commit)) and folder.is_dir())
+    return (folder for location in locations if (folder := location.folder(name, commit)) and folder.is_dir())
 
 
-def file_of(places: Sequence[Place], name: str) -> Path | None:
+def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
     """Return the first GGUF file called `name` in search order."""
-    return next((file for location in places if (file := location.file(name))), None)
+    return next((file for location in locations if (file := location.gguf_file(name))), None)
 
 
-def own_folders(places: Sequence[Place], name: str) -> list[Path]:
+def writable_folders(locations: Sequence[ModelLocation], name: str) -> list[Path]:
     """Return a model's directory in each writable location, whether or not it exists."""
-    return [folder for location in places if location.is_ours and (folder := location.folder(name))]
+    return [folder for location in locations if location.is_writable and (folder := location.folder(name))]
 
 
-def target(places: Sequence[Place], name: str, needed_bytes: int) -> Path:
+def choose_download_folder(locations: Sequence[ModelLocation], name: str, needed_bytes: int) -> Path:
     """Choose an existing directory of the model, else the first with enough free space, else the default."""
-    folders = own_folders(places, name)
+    folders = writable_folders(locations, name)
     existing = (folder for folder in folders if folder.is_dir())
     with_space = (folder for folder in folders if _free_bytes(folder) > needed_bytes)
     return next(existing, None) or next(with_space, folders[0])
@@ -140,14 +140,14 @@ def _free_bytes(folder: Path) -> int:
     return disk_usage(next(path for path in (folder, *folder.parents) if path.is_dir())).free
 
 
-def commit_of(folder: Path) -> str | None:
+def read_commit(folder: Path) -> str | None:
     """Return a directory's commit from its manifest or Hugging Face snapshot path, or None if unknown."""
     if (manifest := read_manifest(folder)) is not None:
         return manifest.commit
     return folder.name if folder.parent.name == "snapshots" and is_commit(folder.name) else None
 
 
-def _listed(environment: Mapping[str, str], variable: str) -> list[Path]:
+def _parse_path_list(environment: Mapping[str, str], variable: str) -> list[Path]:
     """Parse a colon-separated list of absolute paths from an environment variable."""
     paths = [Path(part) for part in environment.get(variable, "").split(":") if part]
     for path in paths:
@@ -157,7 +157,7 @@ def _listed(environment: Mapping[str, str], variable: str) -> list[Path]:
     return paths
 
 
-def _commit_in(ref: Path) -> str:
+def _read_ref(ref: Path) -> str:
     """Return the commit of a branch or tag in the Hugging Face cache; empty if the ref is missing."""
     try:
         with ref.open("rb") as file:

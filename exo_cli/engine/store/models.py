@@ -15,21 +15,33 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UnavailableError, UsageError
-from exo_cli.engine.core.ids import model_name_fault
-from exo_cli.engine.core.models.weight_files import TRUST, Need, Runs, own_code_refused
+from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.models.weight_files import (
+    TRUST_REMOTE_CODE_FLAG,
+    FileSelection,
+    LayerRanges,
+    format_remote_code_error,
+)
 from exo_cli.engine.store import inventory
-from exo_cli.engine.store.catalogue import catalogue, repository_of
+from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.inventory import StoredModel, Verification
-from exo_cli.engine.store.locations import commit_of, file_of, folders_of, own_folders, places, target
-from exo_cli.engine.store.manifest import bytes_here, layers_in, read_manifest, weight_bytes
-from exo_cli.engine.store.peer_transfer import Parts
-from exo_cli.engine.store.presets import Presets
+from exo_cli.engine.store.locations import (
+    choose_download_folder,
+    find_gguf_file,
+    find_model_folders,
+    model_locations,
+    read_commit,
+    writable_folders,
+)
+from exo_cli.engine.store.manifest import count_downloaded_bytes, read_manifest, runnable_layers, total_weight_bytes
+from exo_cli.engine.store.peer_transfer import TransferSource
+from exo_cli.engine.store.presets import PresetStore
 
 OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
-_PATH_LENGTH = 4096
+_MAX_PATH_LENGTH = 4096
 _PERMANENT: dict[str, object] = {"permanent": True}
 
 
@@ -53,88 +65,96 @@ class ModelStore:
             UsageError: a search path variable contains a relative path.
         """
         self._environment, self._trusts_code = os.environ if environment is None else environment, trusts_code
-        self._places = places(models, self._environment)
-        self.presets = Presets(models / ".presets")
+        self._locations = model_locations(models, self._environment)
+        self.presets = PresetStore(models / ".presets")
         self.conversions = ConversionCache(conversions)
 
     # Store interface
 
     async def resolve(self, name: str) -> ModelCard:
         """Return a model's card from its local files, falling back to the hub."""
-        card = await self._card(name)
-        self._refuse_code(card)
+        card = await self._load_card(name)
+        self._check_remote_code(card)
         return card
 
-    async def _card(self, name: str) -> ModelCard:
-        name = await trio.to_thread.run_sync(self._meant, name)
+    async def _load_card(self, name: str) -> ModelCard:
+        name = await trio.to_thread.run_sync(self._resolve_preset, name)
         if _is_path(name):
-            return await trio.to_thread.run_sync(inventory.card_of_path, Path(name))
-        self._judge(name)
-        if file := await trio.to_thread.run_sync(file_of, self._places, name):
-            return await trio.to_thread.run_sync(inventory.card_of_file, file, name)
+            return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
+        self._check_name(name)
+        if file := await trio.to_thread.run_sync(find_gguf_file, self._locations, name):
+            return await trio.to_thread.run_sync(inventory.card_from_gguf_file, file, name)
         # Catalogs may differ between nodes, so the cluster always uses the full repository name.
-        name = repository_of(name)
+        name = resolve_short_name(name)
         if card := await trio.to_thread.run_sync(self._local_card, name):
             return card
         if "/" not in name:
-            raise await trio.to_thread.run_sync(self._unknown, name)
-        self._refuse_offline(name)
-        return inventory.card_of_facts(await client.ask("config", repository_of(name), self._environment), name)
+            raise await trio.to_thread.run_sync(self._unknown_model_error, name)
+        self._require_online(name)
+        return inventory.card_from_hub_metadata(
+            await client.call_hub("config", resolve_short_name(name), self._environment), name
+        )
 
     def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
         """Return the path with all files needed for `layers` (default: all), or None. Blocks on disk I/O."""
         if card.source == "hub":
-            paths, selection = self._folders(card.model_id, card.commit), need_of(card, layers)
+            paths, selection = self._find_folders(card.model_id, card.commit), file_selection(card, layers)
             return next(
                 (
                     candidate
                     for candidate in paths
-                    if not missing_files(candidate, selection) and _is_of(candidate, card)
+                    if not missing_files(candidate, selection) and _folder_matches_card(candidate, card)
                 ),
                 None,
             )
         path = Path(card.path) if card.path else None
         if card.source == "gguf":
             # The card may come from a node that has the same file at a different path.
-            files = (path if path and path.is_absolute() else None, file_of(self._places, card.model_id))
-            return next((file for file in files if file and inventory.is_the_one(file, card)), None)
+            files = (path if path and path.is_absolute() else None, find_gguf_file(self._locations, card.model_id))
+            return next((file for file in files if file and inventory.gguf_matches_card(file, card)), None)
         return None if path is None or not path.is_absolute() or missing_files(path) else path
 
-    def layers(self, card: ModelCard) -> Runs | None:
+    def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of a partial download, or None for a complete model. Blocks on disk I/O."""
-        return layers_in(self.folder_for(card)) if card.source == "hub" and self.find(card) is None else None
+        return runnable_layers(self.download_folder(card)) if card.source == "hub" and self.find(card) is None else None
 
-    def here(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
+    def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
         """Return the downloaded and total bytes of the files needed for `layers`. Blocks on disk I/O."""
         complete = self.find(card, layers)
-        folder = complete or (target(self._places, repository_of(card.model_id), 0) if card.source == "hub" else None)
+        folder = complete or (
+            choose_download_folder(self._locations, resolve_short_name(card.model_id), 0)
+            if card.source == "hub"
+            else None
+        )
         if folder and (manifest := read_manifest(folder)) and manifest.commit == card.commit:
-            required = manifest.part(need_of(card, layers))
-            return bytes_here(folder, required), required.total_bytes
+            required = manifest.select(file_selection(card, layers))
+            return count_downloaded_bytes(folder, required), required.total_bytes
         return (card.storage_bytes, card.storage_bytes) if complete else (0, 0)
 
     async def fetch(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
         """Download the files needed for `layers`, resuming any partial download, and return the model path."""
-        self._refuse_code(card)
+        self._check_remote_code(card)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
-            on_progress(*await trio.to_thread.run_sync(self.here, card, layers))
+            on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
             return path
         if card.source == "hub":
-            name = repository_of(card.model_id)
+            name = resolve_short_name(card.model_id)
             if card.commit is None and "/" not in name:
                 message = f"{name} is a local model of another machine"
                 raise NotFoundError(
                     message, f"exo models import PATH {name}  # on this machine too", details=_PERMANENT
                 )
-            self._refuse_offline(card.model_id)
-            folder = self.folder_for(card)
-            copies = [candidate for candidate in self._folders(card.model_id, card.commit) if candidate != folder]
+            self._require_online(card.model_id)
+            folder = self.download_folder(card)
+            copies = [candidate for candidate in self._find_folders(card.model_id, card.commit) if candidate != folder]
             if card.commit:
                 name = f"{name.partition('@')[0]}@{card.commit}"
-            arguments: list[str | Path] = [need_of(card, layers).word, folder, *copies]
-            await client.ask("files", name, self._environment, *arguments, on_progress=client.rising(on_progress))
+            arguments: list[str | Path] = [file_selection(card, layers).argument, folder, *copies]
+            await client.call_hub(
+                "files", name, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
+            )
             if not await trio.to_thread.run_sync(self.find, card, layers):
                 # Possible only for a card without a commit, built from another program's copy.
                 message = f"the hub's weights for {card.model_id} differ from the copy that was placed"
@@ -143,20 +163,22 @@ class ModelStore:
 
     # Peer transfer (blocking)
 
-    def parts(self, name: str, commit: str) -> Parts | None:
+    def transfer_source(self, name: str, commit: str) -> TransferSource | None:
         """Return a reader that serves a model's files to peers, or None if no download of `commit` was started."""
-        folders = (folder for folder in own_folders(self._places, repository_of(name)) if not folder.is_symlink())
-        sources = (Parts(folder, manifest) for folder in folders if (manifest := read_manifest(folder)))
+        folders = (
+            folder for folder in writable_folders(self._locations, resolve_short_name(name)) if not folder.is_symlink()
+        )
+        sources = (TransferSource(folder, manifest) for folder in folders if (manifest := read_manifest(folder)))
         return next((source for source in sources if source.manifest.commit == commit), None)
 
-    def folder_for(self, card: ModelCard) -> Path:
+    def download_folder(self, card: ModelCard) -> Path:
         """Return the directory that a model is downloaded to."""
-        return target(self._places, repository_of(card.model_id), card.storage_bytes)
+        return choose_download_folder(self._locations, resolve_short_name(card.model_id), card.storage_bytes)
 
     @property
     def is_offline(self) -> bool:
         """Whether hub access is disabled."""
-        return self._offline_switch() is not None
+        return self._offline_variable() is not None
 
     # Model management (blocking)
 
@@ -169,7 +191,7 @@ class ModelStore:
         if path := self.find(card, layers):
             return path
         if card.source == "hub":
-            location, hint = self._looked_in(), f"exo place {card.model_id}  # downloads it"
+            location, hint = self._format_search_paths(), f"exo place {card.model_id}  # downloads it"
         else:
             location, hint = str(card.path), "copy it to the same path on each machine that runs a shard"
             if card.source == "gguf":
@@ -178,34 +200,34 @@ class ModelStore:
 
     def models(self, name: str | None = None) -> list[StoredModel]:
         """List the local copies of a model in order of precedence, or all models if `name` is None."""
-        requested, name = name, name and self._meant(name)
+        requested, name = name, name and self._resolve_preset(name)
         # Inspect only paths from presets, which were validated as models; callers must not probe arbitrary paths.
         if name and name != requested and _is_path(name):
-            return [inventory.model_at(Path(name))] if Path(name).exists() else []
-        stored = inventory.stored_models(self._places)
-        paths = None if name is None else {file_of(self._places, name), *self._folders(name)}
+            return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
+        stored = inventory.scan_models(self._locations)
+        paths = None if name is None else {find_gguf_file(self._locations, name), *self._find_folders(name)}
         matches = (model for model in stored if paths is None or model.folder in paths)
-        return list(matches) if name is None else sorted(matches, key=inventory.order_of_use)
+        return list(matches) if name is None else sorted(matches, key=inventory.precedence_key)
 
     def names(self) -> set[str]:
         """Return the names of all catalog entries, presets and local models."""
         return {
-            *catalogue(),
+            *load_catalog(),
             *self.presets.names(),
-            *(name for location in self._places for name, _ in location.models()),
+            *(name for location in self._locations for name, _ in location.models()),
         }
 
-    async def search(self, words: str) -> list[Mapping[str, object]]:
+    async def search(self, query: str) -> list[Mapping[str, object]]:
         """Search the hub for MLX models. Each result has `repository`, `bytes`, `downloads` and `gated`.
 
         Raises:
             ExoError: the node is offline or the request failed.
         """
-        if variable := self._offline_switch():
+        if variable := self._offline_variable():
             raise UnavailableError("offline", f"unset {variable}", details=_PERMANENT)
-        result = await client.ask("search", words, self._environment)
+        result = await client.call_hub("search", query, self._environment)
         models = cast("list[Mapping[str, object]]", result["models"])
-        return [candidate for candidate in models if not model_name_fault(str(candidate["repository"]))]
+        return [candidate for candidate in models if not validate_model_name(str(candidate["repository"]))]
 
     def verify(self, name: str, on_progress: Callable[[int, int], None]) -> Verification:
         """Verify the checksums of a local model, calling `on_progress(read_bytes, total_bytes)`.
@@ -214,27 +236,27 @@ class ModelStore:
             NotFoundError: the model is not on this machine.
         """
         if not (copies := self.models(name)):
-            raise inventory.not_here(name)
-        return inventory.verified(copies[0], on_progress)
+            raise inventory.not_stored_error(name)
+        return inventory.verify_checksums(copies[0], on_progress)
 
     def new_folder(self, name: str, needed_bytes: int) -> Path:
         """Return the directory for a newly imported or converted model. Raises as `check_name_available`."""
-        self.check_new(name)
-        return target(self._places, name, needed_bytes)
+        self.check_name_available(name)
+        return choose_download_folder(self._locations, name, needed_bytes)
 
-    def check_new(self, name: str) -> None:
+    def check_name_available(self, name: str) -> None:
         """Check that `name` can be given to a new model or preset.
 
         Raises:
             UsageError: the name is invalid or is a catalog short name.
             ConflictError: the name is taken.
         """
-        self._judge(name)
+        self._check_name(name)
         if preset := self.presets.get(name):
             raise ConflictError(f"{name} is a preset for {preset.model}", f"exo models rm {name}", details=_PERMANENT)
-        if (repository := repository_of(name)) != name:
+        if (repository := resolve_short_name(name)) != name:
             raise UsageError(f"{name} is the short name of {repository}", "exo models search", details=_PERMANENT)
-        if existing := file_of(self._places, name) or next(self._folders(name), None):
+        if existing := find_gguf_file(self._locations, name) or next(self._find_folders(name), None):
             raise ConflictError(f"{name} already exists in {existing}", f"exo models rm {name}", details=_PERMANENT)
 
     def remove(self, name: str) -> list[Path]:
@@ -248,32 +270,32 @@ class ModelStore:
         """
         if deleted := self.conversions.remove(name):
             return deleted
-        self._judge(name)
+        self._check_name(name)
         cached = conversion_names(
-            file_of([location for location in self._places if location.is_ours], repository_of(name))
+            find_gguf_file([location for location in self._locations if location.is_writable], resolve_short_name(name))
         )
-        if deleted := inventory.remove(self._places, repository_of(name)):
+        if deleted := inventory.remove_model(self._locations, resolve_short_name(name)):
             return deleted + [folder for conversion in cached for folder in self.conversions.remove(conversion)]
-        raise inventory.not_here(name, self.models(name))
+        raise inventory.not_stored_error(name, self.models(name))
 
     # Helpers
 
-    def _meant(self, name: str) -> str:
+    def _resolve_preset(self, name: str) -> str:
         """Return the model of the preset called `name`, or `name` itself if it is not a preset."""
         preset = self.presets.get(name)
         return preset.model if preset else name
 
-    def _judge(self, name: str) -> None:
+    def _check_name(self, name: str) -> None:
         """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
-        if error := model_name_fault(name):
-            aliases = [candidate.name for candidate in catalogue().values()]
+        if error := validate_model_name(name):
+            aliases = [candidate.name for candidate in load_catalog().values()]
             suggestions = get_close_matches(name.replace(":", "-"), aliases, n=1)
-            hint = f"exo place {name}/" if name in {".", ".."} else inventory.NAMES
+            hint = f"exo place {name}/" if name in {".", ".."} else inventory.MODEL_NAME_HINT
             raise UsageError(
                 error, *[f"exo place {candidate}" for candidate in suggestions] or [hint], details=_PERMANENT
             )
 
-    def _unknown(self, name: str) -> NotFoundError:
+    def _unknown_model_error(self, name: str) -> NotFoundError:
         """Build the error for an unknown name without an organization, which therefore cannot be on the hub."""
         suggestions = [
             f"exo place {candidate}" for candidate in get_close_matches(name, sorted(self.names() - {name}), n=2)
@@ -282,53 +304,59 @@ class ModelStore:
             f"unknown model {name!a}", *suggestions or [f"exo models search {name}"], details=_PERMANENT
         )
 
-    def _refuse_code(self, card: ModelCard) -> None:
+    def _check_remote_code(self, card: ModelCard) -> None:
         """Reject remote code unless the node trusts it: it would give the model's author control of this machine."""
         if card.own_code and not self._trusts_code:
-            raise UsageError(own_code_refused(card.model_id), f"exo node start {TRUST}", details=_PERMANENT)
+            raise UsageError(
+                format_remote_code_error(card.model_id), f"exo node start {TRUST_REMOTE_CODE_FLAG}", details=_PERMANENT
+            )
 
-    def _folders(self, name: str, commit: str | None = None) -> Iterator[Path]:
-        self._judge(name)
-        return folders_of(self._places, repository_of(name), commit)
+    def _find_folders(self, name: str, commit: str | None = None) -> Iterator[Path]:
+        self._check_name(name)
+        return find_model_folders(self._locations, resolve_short_name(name), commit)
 
     def _local_card(self, name: str) -> ModelCard | None:
         """Build a card from a complete local copy, else from a partial one whose layers can be placed offline."""
-        paths = list(self._folders(name))
+        paths = list(self._find_folders(name))
         complete = (folder for folder in paths if not missing_files(folder))
-        folder = next(complete, None) or next(filter(layers_in, paths), None)
-        return inventory.card_of_folder(folder, name, "hub") if folder else None
+        folder = next(complete, None) or next(filter(runnable_layers, paths), None)
+        return inventory.card_from_folder(folder, name, "hub") if folder else None
 
-    def _looked_in(self) -> str:
-        return ", ".join(str(location.root) for location in self._places if location.is_ours or location.root.is_dir())
+    def _format_search_paths(self) -> str:
+        return ", ".join(
+            str(location.root) for location in self._locations if location.is_writable or location.root.is_dir()
+        )
 
-    def _offline_switch(self) -> str | None:
+    def _offline_variable(self) -> str | None:
         """Return the environment variable that enables offline mode, if any."""
-        return next((variable for variable in OFFLINE_VARIABLES if _is_on(self._environment.get(variable))), None)
+        return next((variable for variable in OFFLINE_VARIABLES if _is_truthy(self._environment.get(variable))), None)
 
-    def _refuse_offline(self, name: str) -> None:
-        if (variable := self._offline_switch()) is None:
+    def _require_online(self, name: str) -> None:
+        if (variable := self._offline_variable()) is None:
             return
-        folder = target(self._places, repository_of(name), 0)
+        folder = choose_download_folder(self._locations, resolve_short_name(name), 0)
         missing = ", ".join(missing_files(folder)[:3])
-        reason = f"{folder} is missing {missing}" if folder.is_dir() else f"{name} is not in {self._looked_in()}"
+        reason = (
+            f"{folder} is missing {missing}" if folder.is_dir() else f"{name} is not in {self._format_search_paths()}"
+        )
         raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=_PERMANENT)
 
 
-def need_of(card: ModelCard, layers: range | None = None) -> Need:
+def file_selection(card: ModelCard, layers: range | None = None) -> FileSelection:
     """Return the selection of files needed to run `layers` of a model (default: all)."""
-    return Need(layers, code=bool(card.own_code))
+    return FileSelection(layers, code=bool(card.own_code))
 
 
-def _is_of(folder: Path, card: ModelCard) -> bool:
+def _folder_matches_card(folder: Path, card: ModelCard) -> bool:
     """Return whether a directory has the card's commit, comparing weight sizes if either commit is unknown."""
-    if card.commit and (commit := commit_of(folder)):
+    if card.commit and (commit := read_commit(folder)):
         return commit == card.commit
-    return weight_bytes(folder) == card.storage_bytes
+    return total_weight_bytes(folder) == card.storage_bytes
 
 
 def _is_path(name: str) -> bool:
-    return name.startswith(("/", "./")) and name.isprintable() and len(name) <= _PATH_LENGTH
+    return name.startswith(("/", "./")) and name.isprintable() and len(name) <= _MAX_PATH_LENGTH
 
 
-def _is_on(value: str | None) -> bool:
+def _is_truthy(value: str | None) -> bool:
     return (value or "").strip().lower() in ("1", "true", "yes", "on")

@@ -6,14 +6,14 @@ import stat
 from pathlib import Path
 
 from exo_cli.engine.core.errors import AuthError, BadDataError
-from exo_cli.engine.core.protocol.secret import BYTES, Secret, parse_secret
-from exo_cli.engine.system.paths import Paths, made_folder, unusable
+from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret, parse_secret
+from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
 # The log, vote and peer addresses are valid in one cluster only. The node ID and models outlive membership.
-_KEPT = ("log", "vote", "peers")
+_CLUSTER_FILES = ("log", "vote", "peers")
 
 
-def put_aside(paths: Paths, name: str) -> Path | None:
+def archive_cluster_files(paths: Paths, name: str) -> Path | None:
     """Move the cluster files to `left/NAME` and delete the secret, so the node next starts without a cluster.
 
     Returns the archived log directory, or None if there is no log. The caller must hold the `HomeLock`. Safe to retry
@@ -21,22 +21,22 @@ def put_aside(paths: Paths, name: str) -> Path | None:
     """
     target = paths.data / "left" / name
     try:
-        for source in (paths.data / filename for filename in _KEPT):
+        for source in (paths.data / filename for filename in _CLUSTER_FILES):
             if source.exists():
-                shutil.move(source, made_folder(target) / source.name)
+                shutil.move(source, ensure_dir(target) / source.name)
         paths.next_secret.unlink(missing_ok=True)
         paths.secret.unlink(missing_ok=True)
     except OSError as error:
-        raise unusable(target, error, "cannot move the log to") from None
+        raise path_error(target, error, "cannot move the log to") from None
     return target / "log" if (target / "log").exists() else None
 
 
-_BYTES_READ = 1024
+_MAX_SECRET_FILE_BYTES = 1024
 
 
-def fresh_secret() -> Secret:
+def generate_secret() -> Secret:
     """Generate a random cluster secret."""
-    return Secret(os.urandom(BYTES))
+    return Secret(os.urandom(SECRET_BYTES))
 
 
 def read_secret(file: Path) -> Secret | None:
@@ -49,11 +49,11 @@ def read_secret(file: Path) -> Secret | None:
     try:
         with file.open("rb") as stream:
             file_stat = os.fstat(stream.fileno())
-            content = stream.read(_BYTES_READ)
+            content = stream.read(_MAX_SECRET_FILE_BYTES)
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise unusable(file, error, "cannot read") from None
+        raise path_error(file, error, "cannot read") from None
     if file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise AuthError(f"secret file {file} is accessible to other users", f"chmod 600 {file}")
     try:
@@ -62,12 +62,12 @@ def read_secret(file: Path) -> Secret | None:
         raise BadDataError(f"{file}: {error}", f"ls -l {file}") from None
 
 
-def keep_secret(file: Path, secret: Secret) -> None:
+def write_secret(file: Path, secret: Secret) -> None:
     """Atomically write the cluster secret to an owner-only file. Raises ExoError."""
     from exo_cli.engine.system.files import atomic_write
 
-    made_folder(file.parent)
+    ensure_dir(file.parent)
     try:
         atomic_write(file, f"{secret.text}\n".encode(), mode=0o600, fsync=True)
     except OSError as error:
-        raise unusable(file, error, "cannot write") from None
+        raise path_error(file, error, "cannot write") from None

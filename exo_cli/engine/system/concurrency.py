@@ -4,10 +4,10 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-Work = Callable[[], Awaitable[object]]
+AsyncTask = Callable[[], Awaitable[object]]
 
 
-async def beside(work: Work, talk: Work) -> None:
+async def run_with_background(main: AsyncTask, background: AsyncTask) -> None:
     """Run `main` and `background` concurrently until either finishes, then cancel the other.
 
     The first exception is re-raised unwrapped, because callers do not handle exception groups.
@@ -15,15 +15,15 @@ async def beside(work: Work, talk: Work) -> None:
     first_error: Exception | None = None
     async with trio.open_nursery() as nursery:
 
-        async def until_it_ends(one: Work) -> None:
+        async def run_then_cancel(task: AsyncTask) -> None:
             nonlocal first_error
             try:
-                await one()
+                await task()
             except Exception as error:
                 first_error = first_error or error
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(until_it_ends, talk)
-        await until_it_ends(work)
+        nursery.start_soon(run_then_cancel, background)
+        await run_then_cancel(main)
     if first_error is not None:
         raise first_error

@@ -45,14 +45,14 @@ def atomic_write(
 ) -> None:
     """Write a file through `atomic_path`, by default via `NAME.tmp`. Raises OSError."""
     temporary = temporary or path.with_name(f"{path.name}.tmp")
-    with atomic_path(path, temporary, overwrite=overwrite), _create(temporary, mode) as file:
+    with atomic_path(path, temporary, overwrite=overwrite), _create_exclusive(temporary, mode) as file:
         file.write(data)
         if fsync:
             file.flush()
             os.fsync(file.fileno())
 
 
-def _create(path: Path, mode: int) -> BinaryIO:
+def _create_exclusive(path: Path, mode: int) -> BinaryIO:
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
 
 
@@ -67,7 +67,7 @@ def exclusive_lock(path: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def made_once(target: Path, make: Callable[[Path], None]) -> Path:
+def create_once(target: Path, create: Callable[[Path], None]) -> Path:
     """Return `target`, first building it with `create(temporary_path)` if it does not exist.
 
     Concurrent processes serialize on a lock, and the target appears only when it is complete.
@@ -75,27 +75,27 @@ def made_once(target: Path, make: Callable[[Path], None]) -> Path:
     if target.exists():
         return target
     target.parent.mkdir(parents=True, exist_ok=True)
-    with _locked(target, "w", fcntl.LOCK_EX):
+    with _lock_target(target, "w", fcntl.LOCK_EX):
         if target.exists():
             return target
-        _clear(target)
+        _remove_staging_dirs(target)
         staging_dir = Path(tempfile.mkdtemp(prefix=f".{target.name}.draft-", dir=target.parent))
         try:
-            make(staging_dir / target.name)
+            create(staging_dir / target.name)
             (staging_dir / target.name).rename(target)
         finally:
             shutil.rmtree(staging_dir, ignore_errors=True)
     return target
 
 
-def cleared(target: Path) -> None:
+def clean_up_partial(target: Path) -> None:
     """Remove the leftovers of a killed `create_once`, unless another process is building `target` now."""
-    with suppress(OSError), _locked(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
-        _clear(target)
+    with suppress(OSError), _lock_target(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
+        _remove_staging_dirs(target)
 
 
 @contextmanager
-def _locked(target: Path, mode: str, how: int) -> Iterator[None]:
+def _lock_target(target: Path, mode: str, flock_flags: int) -> Iterator[None]:
     """Lock `target` with a lock file that is deleted on release.
 
     A waiter may acquire a file that was just unlinked, which excludes no one. It then retries with the current file.
@@ -103,8 +103,8 @@ def _locked(target: Path, mode: str, how: int) -> Iterator[None]:
     path = target.parent / f".{target.name}.lock"
     while True:
         with path.open(mode) as lock:
-            fcntl.flock(lock, how)
-            if not _is_named(lock.fileno(), path):
+            fcntl.flock(lock, flock_flags)
+            if not _is_same_file(lock.fileno(), path):
                 continue
             try:
                 yield
@@ -113,32 +113,32 @@ def _locked(target: Path, mode: str, how: int) -> Iterator[None]:
             return
 
 
-def _is_named(number: int, path: Path) -> bool:
+def _is_same_file(fd: int, path: Path) -> bool:
     try:
-        return os.path.samestat(os.fstat(number), path.stat())
+        return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:
         return False
 
 
-def _clear(target: Path) -> None:
+def _remove_staging_dirs(target: Path) -> None:
     """Remove the staging directories of `target`. The caller holds its lock, so all of them are stale."""
     for stale in target.parent.glob(f".{target.name}.draft-*"):
         shutil.rmtree(stale, ignore_errors=True)
 
 
-_JSON_BYTES = 1 << 26
+_MAX_JSON_BYTES = 1 << 26
 
 
 def read_json(file: Path) -> dict[str, object]:
     """Read a JSON object from a file. Raises ValueError if the file is invalid or too large."""
     with file.open("rb") as stream:
-        text = stream.read(_JSON_BYTES + 1)
-    if len(text) > _JSON_BYTES:
-        raise ValueError(f"{file.name} is larger than {_JSON_BYTES} bytes")
-    return parsed_json(text, file.name)
+        text = stream.read(_MAX_JSON_BYTES + 1)
+    if len(text) > _MAX_JSON_BYTES:
+        raise ValueError(f"{file.name} is larger than {_MAX_JSON_BYTES} bytes")
+    return parse_json_object(text, file.name)
 
 
-def parsed_json(text: bytes, name: str) -> dict[str, object]:
+def parse_json_object(text: bytes, name: str) -> dict[str, object]:
     """Parse a JSON object. Raises ValueError, prefixed with `name`, for any other input."""
     try:
         value: object = json.loads(text)
@@ -151,27 +151,27 @@ def parsed_json(text: bytes, name: str) -> dict[str, object]:
     return value
 
 
-def refuse_existing(path: Path, hint: str, why: str = "") -> None:
+def check_new_file(path: Path, hint: str, detail: str = "") -> None:
     """Raise UsageError if `path` exists, or FailedError if its parent directory does not."""
     if os.path.lexists(path):
-        raise UsageError(f"{shown(path)} already exists{why}; not overwriting it", hint)
+        raise UsageError(f"{quote_path(path)} already exists{detail}; not overwriting it", hint)
     if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - Path.is_dir raises PermissionError
-        raise unwritable(path, "no such directory")
+        raise write_error(path, "no such directory")
 
 
-def shown(path: Path | str) -> str:
+def quote_path(path: Path | str) -> str:
     """Shell-quote a path for use in messages and hints."""
     return shlex.quote(str(path))
 
 
-def unwritable(path: Path, why: str) -> FailedError:
+def write_error(path: Path, reason: str) -> FailedError:
     """Build the error for a file that cannot be written."""
     directory = shlex.quote(str(path.absolute().parent))
-    return FailedError(f"cannot write {shown(path)}: {why}", f"ls -ld {directory}", f"df {directory}")
+    return FailedError(f"cannot write {quote_path(path)}: {reason}", f"ls -ld {directory}", f"df {directory}")
 
 
 @contextmanager
-def whole_file(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
+def open_atomic(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
     """Open an owner-only file for writing that appears at `path` only if the block succeeds.
 
     With `replace`, follow symlinks and overwrite an existing file.
@@ -184,11 +184,11 @@ def whole_file(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
     temporary = path.parent / f".{secrets.token_hex(8)}.draft"
     try:
         with atomic_path(path, temporary):
-            with _create(temporary, 0o600) as file:
+            with _create_exclusive(temporary, 0o600) as file:
                 yield file
             if not replace:
-                refuse_existing(path, f"ls -l {shown(path)}")
+                check_new_file(path, f"ls -l {quote_path(path)}")
             elif path.exists() and not path.is_file():
-                raise unwritable(path, "not a regular file")
+                raise write_error(path, "not a regular file")
     except OSError as error:
-        raise unwritable(path, error.strerror or str(error)) from None
+        raise write_error(path, error.strerror or str(error)) from None

@@ -18,7 +18,7 @@ _BACKEND_EXTRAS = {"cpu", "cuda"}
 
 def install_command(extra: str) -> str:
     """Return the command that adds an extra, such as `serve`, to this installation."""
-    return _command({extra})
+    return _build_install_command({extra})
 
 
 def backend_install_command() -> str:
@@ -30,7 +30,7 @@ def backend_install_command() -> str:
 
 def reinstall_command() -> str:
     """Return the command that reinstalls exo-cli from its source."""
-    return _command(set(), reinstall=True)
+    return _build_install_command(set(), reinstall=True)
 
 
 def upgrade_command() -> str:
@@ -59,7 +59,7 @@ def resolve_install_hint(hint: str) -> str:
     return f"{command}  # then restart the node"
 
 
-def _command(extras: set[str], *, reinstall: bool = False) -> str:
+def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
     options: list[str] = []
     if reinstall:
         options += ["--reinstall-package", PACKAGE] if _installed_by_uv() else ["--force-reinstall"]
@@ -71,20 +71,22 @@ def _command(extras: set[str], *, reinstall: bool = False) -> str:
             # Both backends ship the same library file, so one replaces the other.
             extras = extras | (previous - _BACKEND_EXTRAS if extras & _BACKEND_EXTRAS else previous)
         else:
-            plugin = _source(name, previous) or [name + _brackets(previous) + requirement.get("specifier", "")]
+            plugin = _source_arguments(name, previous) or [
+                name + _format_extras(previous) + requirement.get("specifier", "")
+            ]
             options += ["--with-editable" if plugin[0] == "--editable" else "--with", plugin[-1]]
-    source = _source(PACKAGE, extras)
-    options += source or [f".{_brackets(extras)}"]
+    source = _source_arguments(PACKAGE, extras)
+    options += source or [f".{_format_extras(extras)}"]
     command = shlex.join(["uv", "tool", "install", *options]) if tool_requirements else pip_command("install", *options)
     return command if source else f"cd PATH/TO/{PACKAGE} && {command}"
 
 
-def _source(package: str, extras: Collection[str]) -> list[str] | None:
+def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None:
     """Return installer arguments for the path or URL a package came from, or None if it is unknown or deleted."""
     from urllib.parse import unquote, urlsplit
 
     try:
-        origin = json.loads(_metadata(package, "direct_url.json"))
+        origin = json.loads(_read_package_metadata(package, "direct_url.json"))
         url = origin["url"]
     except (ValueError, KeyError, TypeError):
         return None
@@ -95,11 +97,11 @@ def _source(package: str, extras: Collection[str]) -> list[str] | None:
     elif url.startswith("file:"):
         path = Path(unquote(urlsplit(url).path), subdirectory)
         editable = ["--editable"] if origin.get("dir_info", {}).get("editable") else []
-        return [*editable, f"{path}{_brackets(extras)}"] if path.exists() else None
-    return [f"{package}{_brackets(extras)} @ {url}" + (f"#subdirectory={subdirectory}" if subdirectory else "")]
+        return [*editable, f"{path}{_format_extras(extras)}"] if path.exists() else None
+    return [f"{package}{_format_extras(extras)} @ {url}" + (f"#subdirectory={subdirectory}" if subdirectory else "")]
 
 
-def _brackets(extras: Collection[str]) -> str:
+def _format_extras(extras: Collection[str]) -> str:
     return f"[{','.join(sorted(extras))}]" if extras else ""
 
 
@@ -113,10 +115,10 @@ def _uv_tool_requirements() -> list[dict[str, Any]]:
 
 
 def _installed_by_uv() -> bool:
-    return _metadata(PACKAGE, "INSTALLER").strip() == "uv"
+    return _read_package_metadata(PACKAGE, "INSTALLER").strip() == "uv"
 
 
-def _metadata(package: str, filename: str) -> str:
+def _read_package_metadata(package: str, filename: str) -> str:
     from importlib.metadata import PackageNotFoundError, distribution
 
     try:

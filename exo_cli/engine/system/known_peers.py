@@ -5,12 +5,12 @@ from pathlib import Path
 from pydantic import Field, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths
 
-KEPT = 32
-_BYTES_READ = 1 << 16
+MAX_KNOWN_PEERS = 32
+_MAX_FILE_BYTES = 1 << 16
 
 
 def peers_file(paths: Paths) -> Path:
@@ -18,15 +18,15 @@ def peers_file(paths: Paths) -> Path:
     return paths.data / "peers"
 
 
-class Peers(Value):
+class KnownPeers(FrozenModel):
     """The addresses and names of a cluster's nodes, by node ID, with the master first."""
 
     cluster_id: str = Field(default="", max_length=128)
-    addresses: dict[str, str] = Field(default_factory=dict, max_length=KEPT)
-    names: dict[str, str] = Field(default_factory=dict, max_length=KEPT)
+    addresses: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
+    names: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
 
 
-def read_peers(file: Path) -> Peers:
+def read_peers(file: Path) -> KnownPeers:
     """Read the known-peers file. A missing file means no peers.
 
     Raises:
@@ -34,15 +34,15 @@ def read_peers(file: Path) -> Peers:
     """
     try:
         with file.open("rb") as stream:
-            return Peers.model_validate_json(stream.read(_BYTES_READ))
+            return KnownPeers.model_validate_json(stream.read(_MAX_FILE_BYTES))
     except FileNotFoundError:
-        return Peers()
+        return KnownPeers()
     except ValidationError:
         raise BadDataError(f"{file} is not a valid peers file", f"rm {file}") from None
     except OSError as error:
         raise BadDataError(f"cannot read {file}: {error.strerror}", f"ls -l {file}") from None
 
 
-def keep_peers(file: Path, peers: Peers) -> None:
+def write_peers(file: Path, peers: KnownPeers) -> None:
     """Atomically replace the known-peers file. Raises OSError."""
     atomic_write(file, peers.model_dump_json().encode() + b"\n", fsync=True)

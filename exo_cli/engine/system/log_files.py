@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO
 
-READ_BYTES = 1 << 20
-_LINE_BYTES = 1 << 16
+MAX_READ_BYTES = 1 << 20
+_MAX_PARTIAL_LINE_BYTES = 1 << 16
 
 
-class Place(NamedTuple):
+class LogCursor(NamedTuple):
     """A read position in a log file. `inode` detects rotation.
 
     The cursor is the reader's only state and can be sent to another machine. Resuming from it neither skips nor repeats
@@ -23,12 +23,14 @@ class Place(NamedTuple):
     offset: int
 
 
-def older(path: Path) -> Path:
+def rotated_path(path: Path) -> Path:
     """Return the path that a log file is renamed to on rotation."""
     return path.with_name(f"{path.name}.1")
 
 
-def lines_behind(path: Path, place: Place | None, *, whole: bool = False) -> tuple[list[str], Place | None]:
+def read_lines_after(
+    path: Path, cursor: LogCursor | None, *, include_partial: bool = False
+) -> tuple[list[str], LogCursor | None]:
     """Return the lines after `cursor` (if None, in the last megabyte) and the next cursor.
 
     An unterminated last line is withheld unless `include_partial` is set. A missing file has no lines. Raises OSError.
@@ -36,40 +38,44 @@ def lines_behind(path: Path, place: Place | None, *, whole: bool = False) -> tup
     try:
         with path.open("rb") as file:
             inode, size = os.fstat(file.fileno()).st_ino, os.fstat(file.fileno()).st_size
-            if place is None:
-                lines, place = _read(file, Place(inode, max(0, size - READ_BYTES)), whole=whole)
-                return lines, place
-            if place.inode != inode:
-                return _rest(path, place), Place(inode, 0)
-            return _read(file, place if place.offset <= size else Place(inode, 0), whole=whole)
+            if cursor is None:
+                lines, cursor = _read_lines(
+                    file, LogCursor(inode, max(0, size - MAX_READ_BYTES)), include_partial=include_partial
+                )
+                return lines, cursor
+            if cursor.inode != inode:
+                return _read_rotated_tail(path, cursor), LogCursor(inode, 0)
+            return _read_lines(
+                file, cursor if cursor.offset <= size else LogCursor(inode, 0), include_partial=include_partial
+            )
     except FileNotFoundError:
-        return [], place  # not created yet, or being rotated
+        return [], cursor  # not created yet, or being rotated
 
 
-def _rest(path: Path, place: Place) -> list[str]:
+def _read_rotated_tail(path: Path, cursor: LogCursor) -> list[str]:
     """Return the unread lines of a file that was rotated since `cursor` was taken."""
     try:
-        with older(path).open("rb") as file:
-            is_same_file = os.fstat(file.fileno()).st_ino == place.inode
-            return _read(file, place, whole=True)[0] if is_same_file else []
+        with rotated_path(path).open("rb") as file:
+            is_same_file = os.fstat(file.fileno()).st_ino == cursor.inode
+            return _read_lines(file, cursor, include_partial=True)[0] if is_same_file else []
     except FileNotFoundError:
         return []
 
 
-def _read(file: BinaryIO, place: Place, *, whole: bool) -> tuple[list[str], Place]:
-    file.seek(place.offset)
-    data = file.read(READ_BYTES)
-    if not whole and (end := data.rfind(b"\n") + 1) + _LINE_BYTES > len(data):
+def _read_lines(file: BinaryIO, cursor: LogCursor, *, include_partial: bool) -> tuple[list[str], LogCursor]:
+    file.seek(cursor.offset)
+    data = file.read(MAX_READ_BYTES)
+    if not include_partial and (end := data.rfind(b"\n") + 1) + _MAX_PARTIAL_LINE_BYTES > len(data):
         data = data[:end]
-    return data.decode(errors="replace").splitlines(), Place(place.inode, place.offset + len(data))
+    return data.decode(errors="replace").splitlines(), LogCursor(cursor.inode, cursor.offset + len(data))
 
 
-LIMIT_BYTES = 8 << 20
+MAX_NODE_LOG_BYTES = 8 << 20
 _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-_PRINTED = (1, 2)
+_STDIO_FDS = (1, 2)
 
 
-def _handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
+def _create_handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
     """Create a logging handler that prefixes each line with a UTC timestamp."""
     handler, formatter = logging.StreamHandler(stream), logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
     formatter.converter = time.gmtime
@@ -77,36 +83,36 @@ def _handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
     return handler
 
 
-class Output:
+class NodeLogFile:
     """The node's log file, which `exo node logs` reads.
 
     It holds all output of a background node, or the log records of a foreground node. Rotation renames it to `NAME.1`
     and keeps the descriptor numbers. Disk errors lose lines but never stop the node.
     """
 
-    def __init__(self, path: Path, limit_bytes: int = LIMIT_BYTES) -> None:
+    def __init__(self, path: Path, limit_bytes: int = MAX_NODE_LOG_BYTES) -> None:
         """Log to stderr, and also to `path` unless stdout or stderr is already redirected there."""
-        logging.basicConfig(level=logging.INFO, handlers=[_handler(sys.stderr)])
+        logging.basicConfig(level=logging.INFO, handlers=[_create_handler(sys.stderr)])
         self.path, self._limit_bytes = path, limit_bytes
         self._handler: logging.StreamHandler[TextIO] | None = None
-        self._descriptors = tuple(fd for fd in _PRINTED if _is_open_on(fd, path))
+        self._descriptors = tuple(fd for fd in _STDIO_FDS if _is_same_file(fd, path))
         if not self._descriptors:
             with suppress(OSError):
-                self._log_there()
+                self._add_file_handler()
 
-    def _log_there(self) -> None:
-        descriptor = _opened(self.path)
+    def _add_file_handler(self) -> None:
+        descriptor = _open_for_append(self.path)
         self._descriptors = (descriptor,)
-        self._handler = _handler(os.fdopen(descriptor, "w", errors="backslashreplace"))
+        self._handler = _create_handler(os.fdopen(descriptor, "w", errors="backslashreplace"))
         logging.getLogger().addHandler(self._handler)
 
-    def tidy(self) -> None:
+    def rotate_if_full(self) -> None:
         """Rotate the file if it exceeds its size limit."""
         with suppress(OSError):
             if self._descriptors and os.fstat(self._descriptors[0]).st_size > self._limit_bytes:
-                new_fd = _rotate(self.path, older(self.path))
+                new_fd = _rotate(self.path, rotated_path(self.path))
                 for fd in self._descriptors:
-                    os.dup2(new_fd, fd, inheritable=fd in _PRINTED)
+                    os.dup2(new_fd, fd, inheritable=fd in _STDIO_FDS)
                 os.close(new_fd)
 
     def close(self) -> None:
@@ -123,7 +129,7 @@ class RotatingFile:
 
     def __init__(self, path: Path, limit_bytes: int, *, backup: Path | None = None, whole_lines: bool = False) -> None:
         """The first write opens the file. With `whole_lines`, it first terminates a line that a crash truncated."""
-        self._path, self._backup = path, backup or older(path)
+        self._path, self._backup = path, backup or rotated_path(path)
         self._limit_bytes, self._whole_lines = limit_bytes, whole_lines
         self._fd: int | None = None
         self._size_bytes = 0
@@ -153,7 +159,7 @@ class RotatingFile:
 
     def _open(self) -> int:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fd = self._fd = _opened(self._path)
+        fd = self._fd = _open_for_append(self._path)
         self._size_bytes = os.fstat(fd).st_size
         if self._whole_lines and self._size_bytes and os.pread(fd, 1, self._size_bytes - 1) != b"\n":
             self._size_bytes += os.write(fd, b"\n")
@@ -163,15 +169,15 @@ class RotatingFile:
 def _rotate(path: Path, backup: Path) -> int:
     """Rename a log to `backup` and return the descriptor of its empty replacement."""
     path.replace(backup)
-    return _opened(path)
+    return _open_for_append(path)
 
 
-def _opened(path: Path) -> int:
+def _open_for_append(path: Path) -> int:
     # Owner-only: runner output may contain parts of a prompt.
     return os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def _is_open_on(descriptor: int, path: Path) -> bool:
+def _is_same_file(descriptor: int, path: Path) -> bool:
     with suppress(OSError):
         return os.path.samestat(os.fstat(descriptor), path.stat())
     return False

@@ -19,24 +19,24 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
 
 
-_OWN_HOME = "export EXO_HOME=$HOME/exo"
+_SET_HOME_HINT = "export EXO_HOME=$HOME/exo"
 
 
-def unusable(path: Path, error: OSError, what: str = "cannot use") -> "ExoError":
+def path_error(path: Path, error: OSError, prefix: str = "cannot use") -> "ExoError":
     """Convert an OSError on `path` to UsageError (wrong file type), AuthError (access denied) or FailedError."""
     from exo_cli.engine.core.errors import AuthError, FailedError, UsageError
 
-    message = f"{what} {path}: {error.strerror}"
+    message = f"{prefix} {path}: {error.strerror}"
     if isinstance(error, NotADirectoryError | FileExistsError | IsADirectoryError):
         return UsageError(message, f"ls -ld {path}")
     # Pseudo file systems such as /proc reject mkdir with ENOENT.
     if isinstance(error, PermissionError | FileNotFoundError) or error.errno == errno.EROFS:
         nearest_existing = next(candidate for candidate in (path, *path.parents) if os.access(candidate, os.F_OK))
-        return AuthError(message, f"ls -ld {nearest_existing}", _OWN_HOME)
+        return AuthError(message, f"ls -ld {nearest_existing}", _SET_HOME_HINT)
     return FailedError(message, f"df {path.parent}")
 
 
-def made_folder(folder: Path) -> Path:
+def ensure_dir(directory: Path) -> Path:
     """Create a directory with mode 0700 if it is missing, and check that it is writable.
 
     Raises:
@@ -44,16 +44,16 @@ def made_folder(folder: Path) -> Path:
         AuthError: the directory cannot be created or written to.
     """
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not os.access(folder, os.W_OK | os.X_OK):
-            error_code = errno.EROFS if os.statvfs(folder).f_flag & os.ST_RDONLY else errno.EACCES
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not os.access(directory, os.W_OK | os.X_OK):
+            error_code = errno.EROFS if os.statvfs(directory).f_flag & os.ST_RDONLY else errno.EACCES
             raise OSError(error_code, os.strerror(error_code))
     except OSError as error:
-        raise unusable(folder, error, "cannot write to directory") from None
-    return folder
+        raise path_error(directory, error, "cannot write to directory") from None
+    return directory
 
 
-def private_folder(folder: Path) -> Path:
+def ensure_private_dir(directory: Path) -> Path:
     """Create or validate a directory that only the current user can access (mode 0700).
 
     Raises:
@@ -61,29 +61,31 @@ def private_folder(folder: Path) -> Path:
     """
     from exo_cli.engine.core.errors import AuthError
 
-    hint = _OWN_HOME
+    hint = _SET_HOME_HINT
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        dir_stat = folder.lstat()
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        dir_stat = directory.lstat()
     except OSError as error:
-        raise AuthError(f"cannot create directory {folder}: {error.strerror}", hint) from None
+        raise AuthError(f"cannot create directory {directory}: {error.strerror}", hint) from None
     if not stat.S_ISDIR(dir_stat.st_mode):
         raise AuthError(
-            f"{folder} is a symlink; expected a directory owned by the current user", f"ls -ld {folder}", hint
+            f"{directory} is a symlink; expected a directory owned by the current user", f"ls -ld {directory}", hint
         )
     if dir_stat.st_uid != os.getuid():
-        raise AuthError(f"{folder} is owned by user {dir_stat.st_uid}, not {os.getuid()}", f"ls -ld {folder}", hint)
+        raise AuthError(
+            f"{directory} is owned by user {dir_stat.st_uid}, not {os.getuid()}", f"ls -ld {directory}", hint
+        )
     if dir_stat.st_mode & 0o022:
-        raise AuthError(f"{folder} is writable by other users", f"chmod 700 {folder}", hint)
+        raise AuthError(f"{directory} is writable by other users", f"chmod 700 {directory}", hint)
     if dir_stat.st_mode & 0o077:
-        folder.chmod(0o700)
-    return folder
+        directory.chmod(0o700)
+    return directory
 
 
-_NODE_ID = re.compile(r"n-[a-z2-7]{12}")
+_NODE_ID_PATTERN = re.compile(r"n-[a-z2-7]{12}")
 
 
-def node_id(paths: "Paths") -> str:
+def load_or_create_node_id(paths: "Paths") -> str:
     """Return this node's persistent ID (`n-` and 12 characters, 60 bits), generating it on first use.
 
     Raises:
@@ -95,28 +97,28 @@ def node_id(paths: "Paths") -> str:
     path = paths.node_id
     try:
         if not path.exists():
-            _keep_new_id(path)
+            _write_new_node_id(path)
         stored_id = path.read_bytes()[:64].decode(errors="replace").strip()
     except OSError as error:
-        raise unusable(path, error, "cannot store the node ID in") from None
-    if not _NODE_ID.fullmatch(stored_id):
+        raise path_error(path, error, "cannot store the node ID in") from None
+    if not _NODE_ID_PATTERN.fullmatch(stored_id):
         raise BadDataError(f"{path}: invalid node ID {stored_id[:40]!a}", f"rm {path}  # to become a new node")
     return stored_id
 
 
-def _keep_new_id(path: Path) -> None:
+def _write_new_node_id(path: Path) -> None:
     from exo_cli.engine.system.files import atomic_write
-    from exo_cli.engine.system.random_ids import fresh_id
+    from exo_cli.engine.system.random_ids import random_id
 
-    new_id = fresh_id("n")
+    new_id = random_id("n")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.{os.getpid()}")
     atomic_write(path, f"{new_id}\n".encode(), temporary=temporary, fsync=True, overwrite=False)
 
 
-NAME = "exo-cli"
+APP_NAME = "exo-cli"
 # Socket paths are limited to 108 bytes on Linux and 104 on macOS, including the terminating NUL.
-_SOCKET_PATH_BYTES = 100
+_MAX_SOCKET_PATH_BYTES = 100
 
 
 class Paths:
@@ -209,12 +211,12 @@ class Paths:
         With a non-default data directory (e.g. another HOME) and a shared runtime directory, the name is a hash of the
         data path. A path over the kernel's limit is replaced by a hashed name in a per-user temporary directory.
         """
-        preferred = self.runtime / (_hashed(self.data) if self.shares_runtime else "control.sock")
-        if len(os.fsencode(preferred)) <= _SOCKET_PATH_BYTES:
+        preferred = self.runtime / (_hashed_socket_name(self.data) if self.shares_runtime else "control.sock")
+        if len(os.fsencode(preferred)) <= _MAX_SOCKET_PATH_BYTES:
             return preferred
-        name = _hashed(preferred)
-        short = self.temporary / f"{NAME}-{os.getuid()}" / name
-        if len(os.fsencode(short)) <= _SOCKET_PATH_BYTES:
+        name = _hashed_socket_name(preferred)
+        short = self.temporary / f"{APP_NAME}-{os.getuid()}" / name
+        if len(os.fsencode(short)) <= _MAX_SOCKET_PATH_BYTES:
             return short
         return Path("/tmp") / short.parent.name / name
 
@@ -251,23 +253,23 @@ def find_paths(environment: Mapping[str, str] | None = None) -> Paths:
     )
 
 
-def _hashed(path: Path) -> str:
+def _hashed_socket_name(path: Path) -> str:
     import hashlib
 
     return f"{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}.sock"
 
 
-def _is_usual(data: Path) -> bool:
+def _is_default_data_dir(data: Path) -> bool:
     """Return whether `data` is this user's default data directory, ignoring HOME."""
     return (
         data
-        == Path(_registered_home())
+        == Path(_passwd_home())
         / (".local/share" if sys.platform == "linux" else "Library/Application Support")
-        / NAME
+        / APP_NAME
     )
 
 
-def _registered_home() -> str:
+def _passwd_home() -> str:
     """Return this user's home directory from the password database, or "" if there is no entry."""
     import pwd
 
@@ -280,40 +282,40 @@ def _registered_home() -> str:
 def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
     """Resolve XDG directories like platformdirs, whose 40 ms import would slow down shell completion."""
 
-    def folder(variable: str, default: str) -> Path:
+    def xdg_dir(variable: str, default: str) -> Path:
         base = environment.get(variable, "")
         # The XDG specification says to ignore relative paths.
         return (
-            Path(base if base.startswith("/") else f"{environment.get('HOME') or _registered_home()}/{default}") / NAME
+            Path(base if base.startswith("/") else f"{environment.get('HOME') or _passwd_home()}/{default}") / APP_NAME
         )
 
     session = environment.get("XDG_RUNTIME_DIR", "")
     session = session if session.startswith("/") else f"/run/user/{os.getuid()}"
     has_session = os.access(session, os.W_OK)
-    data = folder("XDG_DATA_HOME", ".local/share")
+    data = xdg_dir("XDG_DATA_HOME", ".local/share")
     return Paths(
         data=data,
-        cache=folder("XDG_CACHE_HOME", ".cache"),
-        config=folder("XDG_CONFIG_HOME", ".config"),
-        state=folder("XDG_STATE_HOME", ".local/state"),
-        runtime=Path(session) / NAME if has_session else temporary / f"{NAME}-{os.getuid()}",
+        cache=xdg_dir("XDG_CACHE_HOME", ".cache"),
+        config=xdg_dir("XDG_CONFIG_HOME", ".config"),
+        state=xdg_dir("XDG_STATE_HOME", ".local/state"),
+        runtime=Path(session) / APP_NAME if has_session else temporary / f"{APP_NAME}-{os.getuid()}",
         models=data / "models",
         home=None,
         temporary=temporary,
-        shares_runtime=not _is_usual(data),
+        shares_runtime=not _is_default_data_dir(data),
     )
 
 
 def _platform_paths(temporary: Path) -> Paths:
     from platformdirs import PlatformDirs
 
-    dirs = PlatformDirs(NAME, appauthor=False)
+    dirs = PlatformDirs(APP_NAME, appauthor=False)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         runtime = dirs.user_runtime_path
     if runtime.parent.name.startswith("runtime-"):
         # No session directory exists, and any user could own the parent of platformdirs' fallback.
-        runtime = temporary / f"{NAME}-{os.getuid()}"
+        runtime = temporary / f"{APP_NAME}-{os.getuid()}"
     return Paths(
         data=dirs.user_data_path,
         cache=dirs.user_cache_path,
@@ -323,11 +325,11 @@ def _platform_paths(temporary: Path) -> Paths:
         models=dirs.user_data_path / "models",
         home=None,
         temporary=temporary,
-        shares_runtime=not _is_usual(dirs.user_data_path),
+        shares_runtime=not _is_default_data_dir(dirs.user_data_path),
     )
 
 
-class Lock:
+class PidLock:
     """An exclusive lock file that contains the holder's PID. The kernel releases it when the process exits."""
 
     def __init__(self, path: Path, subject: str, *hints: str) -> None:
@@ -340,10 +342,10 @@ class Lock:
         from exo_cli.engine.core.errors import ConflictError, FailedError
 
         try:
-            made_folder(path.parent)
+            ensure_dir(path.parent)
             self._fd: int | None = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
-            raise unusable(path, error, "cannot lock") from None
+            raise path_error(path, error, "cannot lock") from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(self._fd, 0)
@@ -364,7 +366,7 @@ class Lock:
             os.close(self._fd)
             self._fd = None
 
-    def __enter__(self) -> "Lock":
+    def __enter__(self) -> "PidLock":
         """Return the lock, which is already held."""
         return self
 
@@ -373,12 +375,12 @@ class Lock:
         self.release()
 
 
-class HomeLock(Lock):
+class HomeLock(PidLock):
     """The lock that prevents two nodes from using the same directories."""
 
     def __init__(self, paths: Paths) -> None:
         """Create the node's directories, to fail early, and acquire the lock. Raises ConflictError if it is held."""
         for directory in (paths.data, paths.state, paths.cache):
-            made_folder(directory)
+            ensure_dir(directory)
         subject = f"directory {paths.data}" if paths.home is None else f"EXO_HOME {paths.home}"
         super().__init__(paths.lock, subject, "exo node stop")

@@ -4,11 +4,11 @@ import base64
 import os
 
 
-def fresh_id(prefix: str) -> str:
+def random_id(prefix: str) -> str:
     """Return `prefix-` followed by 12 base32 characters (60 random bits)."""
     return f"{prefix}-{base64.b32encode(os.urandom(10))[:12].decode().lower()}"
 
 
-def fresh_seed() -> int:
+def random_seed() -> int:
     """Return a random 32-bit seed."""
     return int.from_bytes(os.urandom(4), "big")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path("/")
 # (limit file, usage file, reclaimable counters in memory.stat) for cgroup v2 and v1.
-_GROUP_FILES = (
+_CGROUP_MEMORY_FILES = (
     ("memory.max", "memory.current", ("active_file", "inactive_file", "slab_reclaimable")),
     ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
 )
@@ -19,25 +19,25 @@ _GROUP_FILES = (
 
 def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
     """Return (total, available) memory of the host, capped by the tightest cgroup limit."""
-    total, available = _machine_bytes(root)
-    for limit, used in _memory_limits(root):
+    total, available = _host_memory_bytes(root)
+    for limit, used in _cgroup_memory_limits(root):
         if limit < total:
             total = limit
         available = min(available, max(0, limit - used))
     return total, available
 
 
-def cores(root: Path = ROOT) -> int:
+def usable_cpu_count(root: Path = ROOT) -> int:
     """Return the number of whole CPUs allowed by this process's affinity mask and cgroup quotas."""
     if sys.platform == "linux":
         allowed = len(os.sched_getaffinity(0))
     else:
         allowed = os.cpu_count() or 1
-    return max(1, min([allowed, *(int(quota) for quota in _core_quotas(root))]))
+    return max(1, min([allowed, *(int(quota) for quota in _cgroup_cpu_quotas(root))]))
 
 
-def _machine_bytes(root: Path) -> tuple[int, int]:
-    meminfo = _lines(root / "proc/meminfo")
+def _host_memory_bytes(root: Path) -> tuple[int, int]:
+    meminfo = _read_stat_file(root / "proc/meminfo")
     if "MemTotal:" in meminfo and "MemAvailable:" in meminfo:
         return meminfo["MemTotal:"] << 10, meminfo["MemAvailable:"] << 10
     import psutil  # slow to import, and only needed without /proc
@@ -46,27 +46,27 @@ def _machine_bytes(root: Path) -> tuple[int, int]:
     return int(memory.total), int(memory.available)
 
 
-def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
+def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield (limit, used) bytes for each cgroup that has a memory limit."""
-    for directory in _groups(root, "memory"):
-        for limit_name, used_name, cached_names in _GROUP_FILES:
-            limit, used = _number(directory / limit_name), _number(directory / used_name)
+    for directory in _cgroup_dirs(root, "memory"):
+        for limit_name, used_name, cached_names in _CGROUP_MEMORY_FILES:
+            limit, used = _read_int(directory / limit_name), _read_int(directory / used_name)
             if limit is not None:
-                cached = _lines(directory / "memory.stat")
+                cached = _read_stat_file(directory / "memory.stat")
                 yield limit, max(0, (used or 0) - sum(cached.get(name, 0) for name in cached_names))
 
 
-def _core_quotas(root: Path) -> Iterator[float]:
-    for directory in _groups(root, "cpu"):
+def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
+    for directory in _cgroup_dirs(root, "cpu"):
         with suppress(OSError, ValueError, ZeroDivisionError):
             quota, period = (directory / "cpu.max").read_text().split()
             yield int(quota) / int(period)
-        quota_us, period_us = _number(directory / "cpu.cfs_quota_us"), _number(directory / "cpu.cfs_period_us")
+        quota_us, period_us = _read_int(directory / "cpu.cfs_quota_us"), _read_int(directory / "cpu.cfs_period_us")
         if quota_us and period_us:
             yield quota_us / period_us
 
 
-def _groups(root: Path, controller: str) -> Iterator[Path]:
+def _cgroup_dirs(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's v1 and v2 cgroups and their visible ancestors."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
@@ -85,7 +85,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
         yield mount
 
 
-def _number(file: Path) -> int | None:
+def _read_int(file: Path) -> int | None:
     try:
         text = file.read_text().strip()
     except OSError:
@@ -93,7 +93,7 @@ def _number(file: Path) -> int | None:
     return int(text) if text.isdecimal() else None
 
 
-def _lines(file: Path) -> dict[str, int]:
+def _read_stat_file(file: Path) -> dict[str, int]:
     """Parse a file of `NAME NUMBER` lines. An unreadable file counts as empty."""
     values: dict[str, int] = {}
     with suppress(OSError):

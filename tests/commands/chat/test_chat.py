@@ -12,7 +12,7 @@ import pytest
 from exo_cli.api import PRODUCT
 from exo_cli.commands.chat import session
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, NotFoundError, UsageError, WaitTimeoutError
-from exo_cli.engine.core.tasks import PLAIN
+from exo_cli.engine.core.tasks import DEFAULT_SAMPLING
 from tests.support.fake_rpc_server import ACTING, ANSWER, HELLO, STARTED, answers, chunks, error, result, script
 
 
@@ -428,7 +428,7 @@ IN_USE = InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x", details={"in
 
 
 def test_a_model_waits_its_turn_while_another_is_in_use(exo, node, monkeypatch):
-    monkeypatch.setattr(session, "TURN_SECONDS", 0.01)
+    monkeypatch.setattr(session, "PLACEMENT_RETRY_SECONDS", 0.01)
     fake = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
     fake.methods["place"] = refusing(IN_USE, IN_USE, then=fake.methods["place"])
     ended = exo("chat", "hi", "-m", "smollm2")
@@ -477,9 +477,9 @@ def test_a_last_model_that_cannot_be_kept_or_read_is_in_nobodys_way(exo, node, h
     assert exo("chat", "hi").code == 0
 
 
-@pytest.mark.parametrize("name", PLAIN.model_dump(exclude_none=True))
+@pytest.mark.parametrize("name", DEFAULT_SAMPLING.model_dump(exclude_none=True))
 def test_the_help_tells_what_the_node_takes_where_nothing_is_said(exo, name):
-    option, default = f"--{name.replace('_', '-')} ", getattr(PLAIN, name)
+    option, default = f"--{name.replace('_', '-')} ", getattr(DEFAULT_SAMPLING, name)
     said = " ".join(exo("chat", "--help").out.partition(option)[2].split()).partition("[default: (")[2]
     assert re.match(rf"(the model's, else )?{re.escape(str(default))}[,)]", said)
 

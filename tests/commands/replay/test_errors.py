@@ -9,7 +9,7 @@ import pytest
 import zstandard
 
 from exo_cli.engine.core.events import InstanceCreated
-from exo_cli.engine.core.protocol.log_format import Header, encode_header, encode_record, sealed
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, append_crc, encode_header, encode_record
 from exo_cli.engine.core.state import State
 from tests.support.builders import a_record, an_instance
 
@@ -102,7 +102,7 @@ def test_it_is_refused_in_one_line(exo, there, words, code, said):
 
 def test_a_log_with_a_name_that_no_model_has_is_bad_data(exo, tmp_path):
     state = State()
-    header = Header(
+    header = SegmentHeader(
         version="1",
         cluster_id="c",
         node_id="a",
@@ -113,7 +113,7 @@ def test_a_log_with_a_name_that_no_model_has_is_bad_data(exo, tmp_path):
     )
     line = encode_record(a_record(InstanceCreated(instance=an_instance())))
     body = line.partition(b',"crc":')[0].replace(b'"tiny"', b'"../../etc"') + b"}"
-    (tmp_path / "log").write_bytes(encode_header(header) + sealed(body) + line)
+    (tmp_path / "log").write_bytes(encode_header(header) + append_crc(body) + line)
     ended = exo("replay", str(tmp_path / "log"))
     assert (ended.code, ended.out) == (12, "")
     assert [each.partition(":")[0] for each in ended.err.splitlines()] == ["error", "hint"]

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress, NodeJoined
-from exo_cli.ui.replay import story_lines
+from exo_cli.ui.replay import format_event_trace
 from tests.engine.replay.test_query import a_log, status
 from tests.support.builders import a_download, a_node, an_instance
 
@@ -27,7 +27,7 @@ def lines_of(*whats, resumes_at=None):
         "findings": [],
         "output": [],
     }
-    return [each.strip() for each in story_lines(story)[:-2]]
+    return [each.strip() for each in format_event_trace(story)[:-2]]
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.ui.console import visible
-from exo_cli.ui.replay_timeline import MARK, page
+from exo_cli.ui.console import sanitize
+from exo_cli.ui.replay_timeline import PAGE_MARKER, render_html_timeline
 from tests.commands.replay.test_report import CLEAN, LOST, STALE
 from tests.commands.replay.test_timeline import a_lane, a_span, lanes
 
@@ -62,7 +62,7 @@ def a_page(name="a log", why="w", lane="r", error=None):
     span = {**a_span("Ready", 0), "from_at": None, "to_at": None, "row": row, "error": error or why}
     finding = {"kind": "k", "id": lane, "since_index": 1, "until_index": None, "why": why, "remedy": why}
     span["findings"] = [finding]
-    return page(name, lanes(a_lane(span, name=lane, of=lane, refused=[1])), [finding])
+    return render_html_timeline(name, lanes(a_lane(span, name=lane, of=lane, refused=[1])), [finding])
 
 
 PLAIN = [tag for tag, _ in Parsed(a_page()).elements]
@@ -78,8 +78,8 @@ def test_nothing_breaks_out(text):
     data, script = parsed.text("script")
     assert script == Parsed(a_page()).text("script")[1]
     [lane] = json.loads(data)["lanes"]
-    assert lane["id"] == lane["of"] == lane["stretches"][0]["row"]["what"] == visible(text)
-    assert parsed.text("title")[0] == parsed.text("h1")[0] == visible(text)
+    assert lane["id"] == lane["of"] == lane["stretches"][0]["row"]["what"] == sanitize(text)
+    assert parsed.text("title")[0] == parsed.text("h1")[0] == sanitize(text)
 
 
 def test_no_attribute_of_the_page_is_from_the_log():
@@ -100,7 +100,7 @@ def test_the_policy_names_what_is_in_the_page():
 
 def test_the_page_asks_for_nothing_and_makes_no_markup():
     written = a_page()
-    assert written.encode().startswith(MARK)
+    assert written.encode().startswith(PAGE_MARKER)
     assert not {attrs.get(name) for _, attrs in Parsed(written).elements for name in ("src", "href", "style")} - {None}
     _, script = Parsed(written).text("script")
     for word in ("innerHTML", "outerHTML", "insertAdjacent", "document.write", "eval(", "fetch(", "import(", ".style"):
@@ -138,10 +138,12 @@ def test_a_link_to_a_page_stays_a_link(exo, tmp_path):
     (tmp_path / "link.html").symlink_to(tmp_path / "page.html")
     assert exo("replay", CLEAN, "--html", str(tmp_path / "link.html")).code == 0
     assert (tmp_path / "link.html").is_symlink()
-    assert (tmp_path / "page.html").read_bytes().startswith(MARK)
+    assert (tmp_path / "page.html").read_bytes().startswith(PAGE_MARKER)
 
 
-@pytest.mark.parametrize("there", [b"", b"<!doctype html>", MARK[:-1], b"\x00" * 100, b"my notes\n" + MARK])
+@pytest.mark.parametrize(
+    "there", [b"", b"<!doctype html>", PAGE_MARKER[:-1], b"\x00" * 100, b"my notes\n" + PAGE_MARKER]
+)
 def test_what_is_no_page_of_ours_is_left_as_it_is(exo, tmp_path, there):
     file = tmp_path / "notes"
     file.write_bytes(there)
@@ -184,15 +186,15 @@ def test_where_it_cannot_be_written_is_one_line(exo, tmp_path, file, code, why):
 
 def test_a_full_disk_leaves_what_was_there(tmp_path):
     file = tmp_path / "page.html"
-    file.write_bytes(MARK + b" the old one")
+    file.write_bytes(PAGE_MARKER + b" the old one")
     limited = (
         "import resource, signal, sys\nfrom exo_cli.commands.replay import timeline\n"
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\nresource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))\n"
-        "timeline.keep('x' * 5000, sys.argv[1], ())\n"
+        "timeline.save_html('x' * 5000, sys.argv[1], ())\n"
     )
     done = subprocess.run([sys.executable, "-c", limited, file], capture_output=True, text=True, check=False)
     assert f"FailedError: {file} cannot be written: {os.strerror(errno.EFBIG)}" in done.stderr
-    assert file.read_bytes() == MARK + b" the old one"
+    assert file.read_bytes() == PAGE_MARKER + b" the old one"
     assert [each.name for each in tmp_path.iterdir()] == ["page.html"]
 
 

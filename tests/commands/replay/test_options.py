@@ -6,7 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.commands.replay.options import BELONGING, COMPARING, TELLING, WAYS, Asked, ReplayFormat, way_of
+from exo_cli.commands.replay.options import (
+    COMPARE_MODE,
+    DEPENDENT_OPTIONS,
+    MODES,
+    REPORT_MODE,
+    ReplayArgs,
+    ReplayFormat,
+    select_mode,
+)
 from exo_cli.engine.core.errors import UsageError
 
 HOST = SimpleNamespace()
@@ -19,37 +27,37 @@ GIVEN = {
     "output": ReplayFormat.JSON,
     **dict.fromkeys(("at", "show", "explain", "why", "node", "shrink", "bisect", "reducer", "export", "html"), "x"),
 }
-NAMES = [each.name for each in fields(Asked) if each.name not in {"host", "logs", "untyped"}]
+NAMES = [each.name for each in fields(ReplayArgs) if each.name not in {"host", "logs", "implicit_options"}]
 
 
 def asked(*names, logs=("a",)):
-    return Asked(HOST, logs, **{name: GIVEN.get(name, True) for name in names})
+    return ReplayArgs(HOST, logs, **{name: GIVEN.get(name, True) for name in names})
 
 
 def test_every_option_is_known_to_some_way():
-    known = {name for way in (*WAYS, TELLING, COMPARING) for name in (*way.chosen_by, *way.takes)}
+    known = {name for way in (*MODES, REPORT_MODE, COMPARE_MODE) for name in (*way.selected_by, *way.accepts)}
     assert known == set(NAMES)
 
 
 @pytest.mark.parametrize(("one", "other"), list(combinations(NAMES, 2)))
 def test_a_pair_is_taken_by_the_way_or_refused(one, other):
-    choosers = [way for way in WAYS if {one, other} & {*way.chosen_by}] or [TELLING]
-    alone = choosers == [TELLING] and any(
-        each in BELONGING and not {one, other} & {*BELONGING[each][0]} for each in (one, other)
+    choosers = [way for way in MODES if {one, other} & {*way.selected_by}] or [REPORT_MODE]
+    alone = choosers == [REPORT_MODE] and any(
+        each in DEPENDENT_OPTIONS and not {one, other} & {*DEPENDENT_OPTIONS[each][0]} for each in (one, other)
     )
-    if not alone and any({one, other} <= {*way.chosen_by, *way.takes} for way in choosers):
-        way = way_of(asked(one, other))
-        assert {one, other} <= {*way.chosen_by, *way.takes}
+    if not alone and any({one, other} <= {*way.selected_by, *way.accepts} for way in choosers):
+        way = select_mode(asked(one, other))
+        assert {one, other} <= {*way.selected_by, *way.accepts}
     else:
         with pytest.raises(UsageError):
-            way_of(asked(one, other))
+            select_mode(asked(one, other))
 
 
 @pytest.mark.parametrize(
-    ("names", "way"), [((), COMPARING), (("check",), COMPARING), (("explain", "check"), COMPARING)]
+    ("names", "way"), [((), COMPARE_MODE), (("check",), COMPARE_MODE), (("explain", "check"), COMPARE_MODE)]
 )
 def test_several_logs_are_compared(names, way):
-    assert way_of(asked(*names, logs=("a", "b"))) is way
+    assert select_mode(asked(*names, logs=("a", "b"))) is way
 
 
 @pytest.mark.parametrize(
@@ -66,4 +74,4 @@ def test_several_logs_are_compared(names, way):
 )
 def test_what_does_not_go_together_is_named(names, said):
     with pytest.raises(UsageError, match=said):
-        way_of(asked(*names))
+        select_mode(asked(*names))

@@ -8,23 +8,25 @@ import time
 
 import pytest
 
-from bench.synthetic_logs import events_of, write
-from exo_cli.commands.replay import progress_line
-from exo_cli.engine.log.segment import Limits
+from bench.synthetic_logs import generate_events, write_segments
+from exo_cli.commands.replay import format_progress
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.source import Source
+from exo_cli.engine.replay.source import LogSource
 
 
 @pytest.fixture(scope="module")
 def log(tmp_path_factory):
     """Packed segments and plain ones."""
-    return write(tmp_path_factory.mktemp("log") / "log", events_of(30_000), Limits(segment_bytes=1 << 20))
+    return write_segments(
+        tmp_path_factory.mktemp("log") / "log", generate_events(30_000), LogLimits(segment_bytes=1 << 20)
+    )
 
 
 @pytest.mark.long
 def test_the_parts_of_a_log_grow(log, monkeypatch):
     told = []
-    monkeypatch.setattr(Source, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
+    monkeypatch.setattr(LogSource, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
     replay(str(log))
     assert len(list(log.glob("*.zst"))) > 1
     assert told == sorted(told)
@@ -36,7 +38,7 @@ def test_the_parts_of_a_log_grow(log, monkeypatch):
 @pytest.mark.parametrize("name", ["late-status.bin", "node-lost.bin.zst"])
 def test_of_a_stream_only_the_records_are_known(name, monkeypatch):
     told = []
-    monkeypatch.setattr(Source, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
+    monkeypatch.setattr(LogSource, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
     replay(f"tests/data/recordings/{name}")
     assert told == [(0, None if name.endswith(".zst") else 0.0)]
 
@@ -50,12 +52,12 @@ def test_of_a_stream_only_the_records_are_known(name, monkeypatch):
     ],
 )
 def test_the_line(lines, part, text):
-    assert progress_line(lines, part) == text
+    assert format_progress(lines, part) == text
 
 
 @pytest.mark.long
 def test_a_person_sees_it_and_a_pipe_does_not(program_path, tmp_path):
-    long = write(tmp_path / "long", events_of(150_000), Limits(segment_bytes=8 << 20))
+    long = write_segments(tmp_path / "long", generate_events(150_000), LogLimits(segment_bytes=8 << 20))
     words = [program_path, "replay", str(long), "--check"]
     ours, theirs = pty.openpty()
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=theirs, env={**os.environ, "TERM": "xterm"}) as seen:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from exo_cli.engine.core.events import By, NodeTimedOut, Record
-from exo_cli.engine.core.protocol.log_format import Header, encode_header, encode_record
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_header, encode_record
 from exo_cli.engine.core.state import State
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -23,7 +23,7 @@ def log(tmp_path):
     """A log of three records, as the pieces that a test puts together."""
     state = State()
     header = encode_header(
-        Header(
+        SegmentHeader(
             version="0.1.0",
             cluster_id="c-a",
             node_id="n-a",

@@ -146,7 +146,7 @@ def test_a_newer_one_asks_for_a_newer_program(exo, recording, lines):
 
 
 def test_a_line_without_end_is_not_read_to_its_end(exo, recording, lines, monkeypatch):
-    monkeypatch.setattr("exo_cli.engine.replay.experiments.LIMIT_BYTES", 50_000)
+    monkeypatch.setattr("exo_cli.engine.replay.experiments.MAX_RECORDING_LINE_BYTES", 50_000)
     ended = exo("replay", recording(*lines[:2], b"[" * 60_000), "--rerun")
     assert (ended.code, ended.out) == (12, "")
     assert "longer than 50000 bytes" in ended.err

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from exo_cli.ui import replay_timeline
-from exo_cli.ui.replay_timeline import drawn_findings, stretches
+from exo_cli.ui.replay_timeline import select_visible_findings, split_lane
 from tests.commands.replay.test_report import LOST, STALE
 
 STALE_SINCE_4 = {"kind": "stale_runner", "id": "r", "since_index": 4, "until_index": None, "why": "w", "remedy": "x"}
@@ -45,7 +45,7 @@ def held(since, until=None, kind="stale_runner"):
     ],
 )  # fmt: skip
 def test_spans_are_cut_where_a_finding_begins_or_ends(span, cut):
-    assert [(each.begin, each.end, each.stale) for each in stretches(lanes(), a_lane(span))] == cut
+    assert [(each.begin, each.end, each.finding_kinds) for each in split_lane(lanes(), a_lane(span))] == cut
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_spans_are_cut_where_a_finding_begins_or_ends(span, cut):
 )
 def test_rows(lane, row):
     name = "node r" if lane["sort"] == "node" else "r"
-    first, *_ = replay_timeline.timeline(lanes(lane), (), width=len(name) + 22, color=False)
+    first, *_ = replay_timeline.render_text_timeline(lanes(lane), (), width=len(name) + 22, color=False)
     assert first == f"{name}  {row}"
 
 
@@ -74,19 +74,21 @@ def test_rows(lane, row):
     ],
 )
 def test_of_what_shares_a_column_the_most_is_seen_and_what_is_wrong_never_hidden(spans, letter):
-    first, *_ = replay_timeline.timeline(lanes(a_lane(*spans), last=1999), (), width=23, color=False)
+    first, *_ = replay_timeline.render_text_timeline(lanes(a_lane(*spans), last=1999), (), width=23, color=False)
     assert first[3] == letter
 
 
 def test_runners_stand_indented_below_their_instance_and_names_are_harmless():
     drawn = lanes(a_lane(sort="instance", name="i"), a_lane(name="\x1b[2J\u202er", of="i"))
-    lines = list(replay_timeline.timeline(drawn, (), width=60, color=False))
+    lines = list(replay_timeline.render_text_timeline(drawn, (), width=60, color=False))
     assert lines[:2] == ["i", "  \\x1b[2J\\u202er"]
 
 
 def test_only_color_makes_escapes():
     drawn = lanes(a_lane(a_span("Ready", 0, None, held(5))))
-    plain, colored = ("\n".join(replay_timeline.timeline(drawn, (), width=40, color=color)) for color in (False, True))
+    plain, colored = (
+        "\n".join(replay_timeline.render_text_timeline(drawn, (), width=40, color=color)) for color in (False, True)
+    )
     assert "\x1b" not in plain
     assert "\x1b[32mrrr" in colored
     assert "\x1b[7;31m!\x1b[0m\x1b[32mr" in colored
@@ -99,7 +101,7 @@ def test_axis_legend_findings_and_what_is_left_out():
     drawn = lanes(
         a_lane(a_span("Ready", 0, None, held(4))), left_out=3, first_at="2026-01-01T00:00:00Z", last_at="then"
     )
-    lines = list(replay_timeline.timeline(drawn, [STALE_SINCE_4, over, past], width=40, color=False))
+    lines = list(replay_timeline.render_text_timeline(drawn, [STALE_SINCE_4, over, past], width=40, color=False))
     assert lines[2] == "   0" + " " * 35 + "9"
     assert lines[3].split() == ["2026-01-01T00:00:00Z", "then"]
     assert "r Ready  ! stale" in lines
@@ -114,14 +116,14 @@ def test_axis_legend_findings_and_what_is_left_out():
     ("since", "until", "is_drawn"), [(0, 2, False), (0, 6, True), (9, None, True), (10, None, False), (5, 5, True)]
 )
 def test_findings_of_what_is_drawn(since, until, is_drawn):
-    assert bool(drawn_findings(lanes(first=5), [held(since, until)])) is is_drawn
+    assert bool(select_visible_findings(lanes(first=5), [held(since, until)])) is is_drawn
 
 
 def test_no_line_of_a_drawing_is_wider_than_asked():
-    every = [a_span(name, index, index + 1) for index, name in enumerate(replay_timeline.INKS)]
+    every = [a_span(name, index, index + 1) for index, name in enumerate(replay_timeline.STATUS_GLYPHS)]
     drawn = lanes(*(a_lane(*every, name="n" * size) for size in (3, 300)), last=11)
     for width in (20, 40, 80, 100, 200):
-        lines = list(replay_timeline.timeline(drawn, (), width=width, color=False))
+        lines = list(replay_timeline.render_text_timeline(drawn, (), width=width, color=False))
         assert max(map(len, lines)) <= width
 
 

@@ -24,7 +24,7 @@ def client(path: Path) -> AsyncClient:
 
 async def test_events_come_in_order_and_then_the_result(path, client):
     with FakeNode(path, {"chat": answers("a", "b")}) as node:
-        async with client.asking("chat", model="m") as events:
+        async with client.stream("chat", model="m") as events:
             assert [event["type"] async for event in events] == ["waiting", "started", "chunk", "chunk"]
             assert events.result["item"]["finish_reason"] == "stop"
         assert node.asked == [{"id": 1, "method": "chat", "params": {"model": "m"}}]
@@ -33,7 +33,7 @@ async def test_events_come_in_order_and_then_the_result(path, client):
 async def test_an_answer_that_nobody_reads_holds_up_no_other(path, client):
     flood = script(*({"text": "x" * 10_000} for _ in range(1000)), ends={})
     with FakeNode(path, {"flood": flood, "status": result({"revision": 3})}):
-        async with client.asking("flood") as events:
+        async with client.stream("flood") as events:
             await anext(events)
             assert await client.call("status") == {"revision": 3}
 
@@ -70,7 +70,7 @@ async def test_a_node_that_has_much_to_do_is_waited_for(path, client, nursery, a
 
 async def test_leaving_closes_the_connection(path, client):
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node:
-        async with client.asking("chat") as events:
+        async with client.stream("chat") as events:
             await anext(events)
         await trio.to_thread.run_sync(node.wait_left)
 
@@ -90,7 +90,7 @@ async def test_nobody_there(client):
 
 async def test_a_node_that_goes_away(path, client):
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node:
-        async with client.asking("chat") as events:
+        async with client.stream("chat") as events:
             await anext(events)
             node.close()
             with pytest.raises(UnavailableError) as caught:

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine import client as engine_client
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Endpoint, error_of, local_endpoint
+from exo_cli.engine.client.endpoint import Endpoint, decode_error, local_endpoint
 from exo_cli.engine.core.errors import (
     BadStateError,
     ConflictError,
@@ -68,9 +68,9 @@ def test_a_node_that_has_no_master_says_so_also_to_who_has_a_deadline(path: Path
 
 
 def test_errors_are_of_the_class_of_their_code() -> None:
-    assert isinstance(error_of({"exit": 3, "message": "x"}), NotFoundError)
-    assert isinstance(error_of({"exit": 7, "message": "x"}), BadStateError)
-    assert error_of({"exit": 99}).exit_code is ExitCode.FAILED
+    assert isinstance(decode_error({"exit": 3, "message": "x"}), NotFoundError)
+    assert isinstance(decode_error({"exit": 7, "message": "x"}), BadStateError)
+    assert decode_error({"exit": 99}).exit_code is ExitCode.FAILED
 
 
 def test_nobody_there_names_the_endpoint_and_who_chose_it(path: Path) -> None:
@@ -95,7 +95,7 @@ def test_a_path_too_long_for_a_socket_is_nobody(tmp_path: Path) -> None:
 
 
 def test_a_node_that_does_not_greet_is_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine_client, "CONNECT_SECONDS", 0.1)
+    monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
     with FakeNode(path, {}, hello=None), pytest.raises(UnavailableError) as caught:
         _client(path)
     assert _reason(caught) == "hung"
@@ -133,23 +133,23 @@ def test_a_node_that_ends_in_the_middle_is_lost(path: Path) -> None:
 
 
 def test_silence_is_no_failure_while_the_node_greets(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine_client, "SILENCE_SECONDS", 0.05)
+    monkeypatch.setattr(engine_client, "IDLE_PROBE_SECONDS", 0.05)
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node, _client(path) as client:
         stream = client.stream("chat")
         next(stream)
-        monkeypatch.setattr(engine_client, "CONNECT_SECONDS", 0.1)
+        monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
         before = node.connections
         node.hello = HELLO
 
         def stop_greeting(_self: object) -> None:
             node.hello = None
 
-        original = engine_client.LocalLink.close
+        original = engine_client.LocalConnection.close
         # The first probe is greeted, the second is not: the silence then ends as a hung node.
-        monkeypatch.setattr(engine_client.LocalLink, "close", lambda link: (original(link), stop_greeting(link)))
+        monkeypatch.setattr(engine_client.LocalConnection, "close", lambda link: (original(link), stop_greeting(link)))
         with pytest.raises(UnavailableError) as caught:
             next(stream)
-        monkeypatch.setattr(engine_client.LocalLink, "close", original)
+        monkeypatch.setattr(engine_client.LocalConnection, "close", original)
         assert node.connections - before == 2
     assert _reason(caught) == "hung"
 
@@ -166,7 +166,7 @@ def test_a_stream_closed_early_is_cancelled_and_its_rest_passed_over(path: Path)
 
 def test_renewing_opens_before_it_closes(path: Path) -> None:
     with FakeNode(path, {"status": result({})}) as node, _client(path) as client:
-        client.renew()
+        client.reconnect()
         assert client.call("status") == {}
         assert node.connections == 2
 

@@ -37,7 +37,7 @@ def interrupted(log, place):
 
     sys.settrace(trace)
     try:
-        with suppress(KeyboardInterrupt), daemon.started(log):
+        with suppress(KeyboardInterrupt), daemon.spawn_node(log):
             sys.settrace(None)
             return False
     finally:

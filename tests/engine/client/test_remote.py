@@ -29,7 +29,7 @@ def answers(monkeypatch):
             now[0] += seconds
             if isinstance(answer, Exception):
                 raise answer
-            return messages.pack(messages.Envelope(source="n-a", version="1", body=answer))
+            return messages.encode_envelope(messages.Envelope(source="n-a", version="1", body=answer))
 
         def close(self):
             pass
@@ -39,13 +39,13 @@ def answers(monkeypatch):
     return steps.extend
 
 
-OPENED = [(0, messages.ControlReply(result={"item": {}})), (0, messages.ControlReply(stream_id="s"))]
-ENDED = messages.Frames(control={"s": ({"event": {"n": 1}}, {"result": {"n": 2}})})
+OPENED = [(0, messages.ControlResponse(result={"item": {}})), (0, messages.ControlResponse(stream_id="s"))]
+ENDED = messages.PollResponse(control={"s": ({"event": {"n": 1}}, {"result": {"n": 2}})})
 LOST = ConnectionError("lost")
 
 
 def test_one_that_said_nothing_for_long_is_followed_on_like_any_other(answers):
-    answers([*OPENED, (remote.NEXT_SECONDS + 0.1, LOST), (0.5, LOST), (0.5, ENDED)])
+    answers([*OPENED, (remote.LONG_POLL_SECONDS + 0.1, LOST), (0.5, LOST), (0.5, ENDED)])
     assert list(Client(Endpoint("h:7101", "a test")).stream("chat")) == [{"n": 1}]
 
 

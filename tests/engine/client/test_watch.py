@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_cli.engine.client.watch import Changing, Keeping
+from exo_cli.engine.client.watch import ListTracker, ReconnectingClient
 from exo_cli.engine.core.errors import UnavailableError
 from tests.support.fake_rpc_server import HELLO, FakeNode, error, script
 
@@ -52,7 +52,7 @@ def followed(path, clock, method, seconds=60, **params):
     """Every event; the node is gone after the first of them."""
     said, events = [], []
     with Client(Endpoint(f"unix:{path}")) as client:
-        stream = Keeping(client, said.append, seconds, clock).stream(method, **params)
+        stream = ReconnectingClient(client, said.append, seconds, clock).stream(method, **params)
         try:
             while True:
                 events.append(next(stream))
@@ -131,10 +131,10 @@ LISTS = st.dictionaries(st.sampled_from("abc"), st.integers(0, 2), max_size=3)
 
 @given(st.lists(st.tuples(LISTS, st.booleans()), min_size=1, max_size=8))
 def test_deltas_add_up_to_the_list_whatever_was_lost(lists):
-    changing, have, synced = Changing("id"), {}, 0
+    changing, have, synced = ListTracker("id"), {}, 0
     for revision, (wanted, gap) in enumerate(lists):
         items = [{"id": name, "value": value, "tokens": revision} for name, value in wanted.items()]
-        for delta in changing.take({"revision": revision, "gap": gap, "items": items}):
+        for delta in changing.update({"revision": revision, "gap": gap, "items": items}):
             assert delta.revision == revision
             name = delta.object and delta.object["id"]
             match delta.type:

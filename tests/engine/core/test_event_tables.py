@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated
-from exo_cli.engine.core.history import Placed
-from exo_cli.engine.core.invariants.checker import LEAVING, is_routine
-from exo_cli.engine.core.invariants.convergence import LINKING, RULES, Links
+from exo_cli.engine.core.history import IndexedEvent
+from exo_cli.engine.core.invariants.checker import REMOVED_ENTITIES, is_routine_status_update
+from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES, INDEX_UPDATERS, ReverseIndex
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.replay import timeline
-from exo_cli.engine.core.replay.timeline import Lanes
+from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.state import State
-from exo_cli.ui.replay_timeline import INKS
+from exo_cli.ui.replay_timeline import STATUS_GLYPHS
 from tests.engine.core.replay.test_redaction import EXAMPLES
 from tests.support.builders import a_state, a_status, an_instance
 
@@ -42,14 +42,17 @@ def test_what_no_table_has_does_nothing_there(event):
         later = state.copy()
         fold_event(later, event, 0, None)
         gone = names_in(state) - names_in(later)
-        assert gone <= {name for _, name in LEAVING.get(type(event), lambda *_: ())(state, event)}
-        if type(event) not in LINKING:
-            before, after = Links(state), Links(later)
-            assert (after.runners_on, after.tasks_of) == (before.runners_on, before.tasks_of)
-        if type(event) not in timeline._TELLING:
-            drawn = Lanes()
-            drawn.see(state, Placed(0, event))
-            told = drawn.item((), (), state)["lanes"]
+        assert gone <= {name for _, name in REMOVED_ENTITIES.get(type(event), lambda *_: ())(state, event)}
+        if type(event) not in INDEX_UPDATERS:
+            before, after = ReverseIndex(state), ReverseIndex(later)
+            assert (after.runners_by_node, after.tasks_by_instance) == (
+                before.runners_by_node,
+                before.tasks_by_instance,
+            )
+        if type(event) not in timeline._TIMELINE_EVENTS:
+            drawn = TimelineBuilder()
+            drawn.observe(state, IndexedEvent(0, event))
+            told = drawn.to_dict((), (), state)["lanes"]
             assert all(span["row"] is None for lane in told for span in lane["spans"])
 
 
@@ -57,15 +60,18 @@ def test_a_routine_status_is_none_of_any_rule():
     for earlier, later in product(TRANSITIONS, repeat=2):
         state = a_state(instances=[an_instance()], runners={"i-0": earlier.removeprefix("Runner")})
         event = RunnerStatusUpdated(runner_id="i-0", runner_status=a_status(later.removeprefix("Runner")))
-        if is_routine(state, event):
-            assert not any(rule.touched.get(type(event), lambda *_: ())(Links(state), state, event) for rule in RULES)
-            assert LEAVING[type(event)](state, event) == ()
+        if is_routine_status_update(state, event):
+            assert not any(
+                rule.affected_ids.get(type(event), lambda *_: ())(ReverseIndex(state), state, event)
+                for rule in CONVERGENCE_RULES
+            )
+            assert REMOVED_ENTITIES[type(event)](state, event) == ()
 
 
 def test_each_status_has_its_ink_and_its_colour_in_one_order():
     css, js = (Path(f"exo_cli/pages/replay.{name}").read_text() for name in ("css", "js"))
     statuses = [name.removeprefix("Runner") for name in TRANSITIONS if name != "RunnerShutdown"]
-    drawn = [*(name for name in INKS if name not in statuses), *statuses]
+    drawn = [*(name for name in STATUS_GLYPHS if name not in statuses), *statuses]
     [order] = re.findall(r"const order = (\[.*?\]);", js)
-    assert json.loads(order) == drawn == list(INKS)
+    assert json.loads(order) == drawn == list(STATUS_GLYPHS)
     assert set(re.findall(r'\[data-status="(\w+)"\] \{ fill', css)) == set(drawn)

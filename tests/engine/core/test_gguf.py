@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.gguf import ShortHeaderError, card_from_headers, facts_from_gguf, parse_header
+from exo_cli.engine.core.gguf import ShortHeaderError, card_from_headers, parse_gguf_metadata, parse_header
 
 UINT32, STRING, ARRAY, UINT64 = 4, 8, 9, 10
 
@@ -173,12 +173,12 @@ def test_arrays_are_told_whole_to_who_asks_for_them():
     kinds = struct.pack("<IQ3I", UINT32, 3, 1, 1, 3)
     file = a_file(facts(tokenizer__ggml__token_type=(ARRAY, kinds)))
     names = ("tokenizer.ggml.tokens", "tokenizer.ggml.token_type")
-    said = facts_from_gguf(file, len(file), names)
+    said = parse_gguf_metadata(file, len(file), names)
     assert [said[name] for name in names] == [["a", "b", "c"], [1, 1, 3]]
     assert said["llama.block_count"] == 2
-    assert facts_from_gguf(file, len(file), ())[names[0]] == (3, None)
+    assert parse_gguf_metadata(file, len(file), ())[names[0]] == (3, None)
     long = a_file(facts(tokenizer__ggml__tokens=(ARRAY, strings("a", "b" * (1 << 17)))))
-    assert facts_from_gguf(long, len(long), names)[names[0]] == ["a", ""]
+    assert parse_gguf_metadata(long, len(long), names)[names[0]] == ["a", ""]
     endless = struct.pack("<IQ", UINT32, 1 << 60)
     with pytest.raises(ValueError, match="more than the file has"):
-        facts_from_gguf(a_file(facts(x=(ARRAY, endless))), len(file), ("x",))
+        parse_gguf_metadata(a_file(facts(x=(ARRAY, endless))), len(file), ("x",))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.ids import ids_in
+from exo_cli.engine.core.ids import extract_ids
 
 
 @pytest.mark.parametrize(
@@ -21,4 +21,4 @@ from exo_cli.engine.core.ids import ids_in
     ],
 )
 def test_an_id_is_a_word(name, text, is_there):
-    assert (name in ids_in(text)) == is_there
+    assert (name in extract_ids(text)) == is_there

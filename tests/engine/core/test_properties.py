@@ -5,8 +5,8 @@ from dataclasses import fields
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.consensus.reconciler import Tending
-from exo_cli.engine.core.errors import Refused
+from exo_cli.engine.core.consensus.reconciler import Reconciler
+from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import (
     InstanceCreated,
     InstanceDeleted,
@@ -19,12 +19,12 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.protocol import commands as protocol_commands
 from exo_cli.engine.core.protocol.log_format import decode_line, encode_record
-from exo_cli.engine.core.reducer import applied, apply
-from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, may_follow
+from exo_cli.engine.core.reducer import apply, apply_to_copy
+from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, is_valid_transition
 from exo_cli.engine.core.scheduler.decider import decide
-from exo_cli.engine.core.scheduler.planner import plan
+from exo_cli.engine.core.scheduler.planner import plan_next_action
 from exo_cli.engine.core.state import State, load
-from exo_cli.engine.core.tasks import OPEN
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from tests.support.builders import a_card, a_download, a_local, a_node, a_record, a_state, a_wish, at
 from tests.support.hypothesis_strategies import (
     EVENTS,
@@ -51,16 +51,16 @@ COMMANDS = st.one_of(
         nodes=st.sampled_from([(), (), ("a",), ("c", "b")]),
     ),
     st.builds(protocol_commands.DeleteInstance, instance_id=INSTANCE),
-    st.builds(protocol_commands.KeepInstance, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
+    st.builds(protocol_commands.SetKeepAlive, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
     st.builds(protocol_commands.UnloadInstance, instance_id=INSTANCE, at=st.just(at(2000))),
     st.builds(protocol_commands.CordonNode, node_id=NODE, ends_after_seconds=st.sampled_from([None, 30.0])),
     st.builds(protocol_commands.UncordonNode, node_id=NODE),
-    st.builds(protocol_commands.MoveInstance, instance_id=INSTANCE, at=st.sampled_from([at(0), at(2000)])),
+    st.builds(protocol_commands.MigrateInstance, instance_id=INSTANCE, at=st.sampled_from([at(0), at(2000)])),
     st.builds(protocol_commands.PromoteNode, node_id=NODE),
     st.builds(protocol_commands.RestartInstance, instance_id=INSTANCE),
     st.builds(protocol_commands.ForgetRunner, runner_id=RUNNER),
     st.builds(protocol_commands.ReportNode, node_id=NODE, incarnation=st.integers(0, 3), facts=FACTS),
-    st.builds(protocol_commands.ReportSilence, node_id=NODE),
+    st.builds(protocol_commands.ReportNodeLost, node_id=NODE),
     st.builds(protocol_commands.ReportRunner, node_id=NODE, runner_id=RUNNER, attempt=st.integers(0, 3), status=STATUS),
     st.builds(protocol_commands.ReportDownload, progress=PROGRESS),
     st.builds(protocol_commands.ReportTask, task=TASK, begins=st.booleans(), ends=st.booleans()),
@@ -133,7 +133,7 @@ def test_applied_leaves_its_input_alone(records):
     state = State()
     for record in records:
         before, copied = state.dump(), state.copy()
-        after = applied(state, record)
+        after = apply_to_copy(state, record)
         assert state.dump() == before
         apply(copied, record)
         assert same(copied, after)
@@ -144,8 +144,8 @@ def test_applied_leaves_its_input_alone(records):
 @given(LOGS, EVENTS)
 def test_an_event_twice_changes_nothing_more(records, event):
     """What an event says is so, not how it changed. Failures alone count, which the sequencer never lets in twice."""
-    once = applied(fold(records), a_record(event, 100))
-    twice = applied(once, a_record(event, 100))
+    once = apply_to_copy(fold(records), a_record(event, 100))
+    twice = apply_to_copy(once, a_record(event, 100))
     is_failure = isinstance(event, RunnerStatusUpdated) and isinstance(event.runner_status, RunnerFailed)
     if not is_failure:
         assert same(once, twice)
@@ -169,7 +169,7 @@ def test_deciding_is_a_function_and_leaves_the_state_alone(records, command, pic
     first = decide(state, command, "c")
     assert first == decide(load(state.dump()), command, "c")
     assert state.dump() == before
-    if isinstance(first, Refused):
+    if isinstance(first, Rejection):
         assert first.reason
         assert first.code
 
@@ -184,18 +184,18 @@ def test_what_is_decided_never_makes_stale_state(commands):
     terminal: dict[str, int] = {}
     for number, (command, pick) in enumerate(commands):
         decision = decide(state, resolved(state, command, pick), f"c{number}")
-        for event in () if isinstance(decision, Refused) else decision:
+        for event in () if isinstance(decision, Rejection) else decision:
             _is_legal(state, event)
-            if isinstance(event, TaskStatusUpdated) and event.task_status not in OPEN:
+            if isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
                 terminal[event.task_id] = terminal.get(event.task_id, 0) + 1
             if isinstance(event, TaskCreated):
                 terminal[event.task_id] = 0
-            state = applied(state, a_record(event, state.index + 1))
+            state = apply_to_copy(state, a_record(event, state.index + 1))
         assert all(count <= 1 for count in terminal.values())
         assert all(set(each.node_ids) <= state.nodes.keys() for each in state.instances.values())
         assert state.failures.keys() <= state.instances.keys()
         assert state.downloads.keys() <= state.nodes.keys()
-        open_tasks = [each for each in state.tasks.values() if each.task_status in OPEN]
+        open_tasks = [each for each in state.tasks.values() if each.task_status in ACTIVE_TASK_STATUSES]
         assert all(each.instance_id in state.instances for each in open_tasks)
 
 
@@ -208,7 +208,7 @@ def _is_legal(state: State, event: object) -> None:
                 return
             assert state.instance_of_runner(event.runner_id) is not None
             if known is not None and known.attempt == event.attempt:
-                assert may_follow(known.status.type, event.runner_status.type)
+                assert is_valid_transition(known.status.type, event.runner_status.type)
             elif known is not None and known.attempt is not None and event.attempt is not None:
                 assert event.attempt > known.attempt
         case InstanceCreated():
@@ -235,16 +235,16 @@ def test_a_report_that_is_in_the_log_is_no_news(records, command, pick):
         protocol_commands.PlaceInstance
         | protocol_commands.ReportTask
         | protocol_commands.RestartInstance
-        | protocol_commands.MoveInstance,
+        | protocol_commands.MigrateInstance,
     ):
         return  # these are remembered by their id
     decision = decide(state, command, "c")
-    if isinstance(decision, Refused):
+    if isinstance(decision, Rejection):
         return
     for event in decision:
-        state = applied(state, a_record(event, state.index + 1))
+        state = apply_to_copy(state, a_record(event, state.index + 1))
     again = decide(state, command, "c")
-    assert isinstance(again, Refused) or again == ()
+    assert isinstance(again, Rejection) or again == ()
 
 
 # Planning ------------------------------------------------------------------------------------------------------------
@@ -255,12 +255,12 @@ def test_a_report_that_is_in_the_log_is_no_news(records, command, pick):
 def test_the_planner_comes_to_rest_on_any_state(records, node_id, now):
     """Whatever the state, a step asks for finitely many actions, each once, and leaves the state alone."""
     state = fold(records)
-    before, tending = state.dump(), Tending(node_id)
+    before, tending = state.dump(), Reconciler(node_id)
     actions = []
-    for action in tending.actions(state, now):
+    for action in tending.plan_actions(state, now):
         actions.append(action)
         assert len(actions) < 20
-    assert list(tending.actions(state, now)) == []
+    assert list(tending.plan_actions(state, now)) == []
     assert state.dump() == before
     assert all(each.type == "CreateRunner" for each in actions)
 
@@ -274,5 +274,5 @@ def test_the_planner_is_idle_when_all_is_ready(instances):
         downloads=[a_download(node_id, model_id) for node_id in NODES for model_id in MODELS],
     )
     for node_id in NODES:
-        mine = [shard.runner_id for each in instances if (shard := each.shard_on(node_id))]
-        assert plan(a_local(node_id, state, dict.fromkeys(mine, "Ready")), state, {}, 0.0) is None
+        mine = [shard.runner_id for each in instances if (shard := each.shard_on_node(node_id))]
+        assert plan_next_action(a_local(node_id, state, dict.fromkeys(mine, "Ready")), state, {}, 0.0) is None

@@ -22,9 +22,9 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
     VotersChanged,
 )
-from exo_cli.engine.core.reducer import _FOLDS, FAILURES_MAX, applied, apply
-from exo_cli.engine.core.runners import TRANSITIONS, changed
-from exo_cli.engine.core.state import ENDINGS_KEPT, OUTCOMES_KEPT, State, load
+from exo_cli.engine.core.reducer import _EVENT_HANDLERS, FAILURES_MAX, apply, apply_to_copy
+from exo_cli.engine.core.runners import TRANSITIONS, copy_with
+from exo_cli.engine.core.state import MAX_OUTCOMES, MAX_TOMBSTONES, State, load
 from exo_cli.engine.core.tasks import CreateRunner, TaskStatus
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import a_download, a_node, a_record, a_state, a_status, a_task, an_instance
@@ -157,23 +157,23 @@ def test_instances_come_and_go():
 
 def test_past_instances_are_bounded():
     state = State()
-    for number in range(OUTCOMES_KEPT + 5):
+    for number in range(MAX_OUTCOMES + 5):
         fold(state, InstanceDeleted(instance_id=f"i{number}"))
-    assert len(state.past_instances) == OUTCOMES_KEPT
+    assert len(state.past_instances) == MAX_OUTCOMES
     assert "i0" not in state.past_instances
 
 
 def test_why_and_how_a_model_was_placed_before_is_kept_for_a_while():
     state = State()
-    for number in range(ENDINGS_KEPT + 5):
+    for number in range(MAX_TOMBSTONES + 5):
         placed = an_instance(f"i{number}", keep_alive_seconds=number + 1)
         fold(state, InstanceCreated(instance=placed), InstanceDeleted(instance_id=f"i{number}", reason="idle"))
-    assert len(state.endings) == ENDINGS_KEPT
-    assert state.last_ending(placed.model_card.model_id).keep_alive_seconds == ENDINGS_KEPT + 5
-    assert state.last_ending("other") is None
-    assert (state.ended_unasked(placed.instance_id), state.ended_unasked("i0")) == (True, False)
+    assert len(state.endings) == MAX_TOMBSTONES
+    assert state.latest_tombstone(placed.model_card.model_id).keep_alive_seconds == MAX_TOMBSTONES + 5
+    assert state.latest_tombstone("other") is None
+    assert (state.was_deleted_automatically(placed.instance_id), state.was_deleted_automatically("i0")) == (True, False)
     fold(state, InstanceCreated(instance=placed), InstanceDeleted(instance_id=placed.instance_id))
-    assert not state.ended_unasked(placed.instance_id)
+    assert not state.was_deleted_automatically(placed.instance_id)
 
 
 def test_a9_a10_downloads_keep_their_order():
@@ -259,27 +259,27 @@ def test_a_command_is_remembered_with_what_it_did():
 
 def test_outcomes_are_bounded():
     state = State()
-    for number in range(OUTCOMES_KEPT + 3):
+    for number in range(MAX_OUTCOMES + 3):
         fold(state, TaskDeleted(task_id="t"), command_id=f"c{number}")
-    assert len(state.outcomes) == OUTCOMES_KEPT
+    assert len(state.outcomes) == MAX_OUTCOMES
     assert "c2" not in state.outcomes
 
 
 def test_applied_leaves_its_input_alone():
     state = a_state(instances=[an_instance()], runners={"i-0": "Ready"}, downloads=[a_download("a")])
     before = state.dump()
-    after = applied(state, a_record(status("Shutdown"), 101))
+    after = apply_to_copy(state, a_record(status("Shutdown"), 101))
     assert state.dump() == before
     assert (after.index, after.runners) == (101, {})
 
 
 def test_the_table_has_every_event():
-    assert set(_FOLDS) == set(get_args(get_args(Event)[0]))
+    assert set(_EVENT_HANDLERS) == set(get_args(get_args(Event)[0]))
 
 
 def test_a_changed_value_is_what_pydantic_makes_of_it():
     task, told = a_task("t"), {"tokens": 3, "task_status": TaskStatus.COMPLETE}
-    ours, theirs = changed(task, told), task.model_copy(update=told)
+    ours, theirs = copy_with(task, told), task.model_copy(update=told)
     assert ours == theirs
     assert (ours.model_fields_set, repr(ours)) == (theirs.model_fields_set, repr(theirs))
     assert ours.model_dump_json() == theirs.model_dump_json()

@@ -4,7 +4,7 @@ from typing import get_args
 
 import pytest
 
-from exo_cli.engine.core.runners import REACHABLE, SERVING, TRANSITIONS, RunnerStatus, may_follow
+from exo_cli.engine.core.runners import REACHABLE, SERVING, TRANSITIONS, RunnerStatus, is_valid_transition
 
 NAMES = [each.__name__ for each in get_args(get_args(RunnerStatus)[0])]
 ENDS = {"RunnerShutdown"}
@@ -32,15 +32,15 @@ def test_tags_are_the_names_of_the_classes():
 def test_forwards_only_and_steps_may_be_missing(earlier, later):
     one, other = f"Runner{WAY_UP[earlier]}", f"Runner{WAY_UP[later]}"
     to_and_fro = {one, other} <= SERVING
-    assert may_follow(one, other) == (later > earlier or to_and_fro or one == other == "RunnerLoading")
+    assert is_valid_transition(one, other) == (later > earlier or to_and_fro or one == other == "RunnerLoading")
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_any_living_runner_can_fail_or_end(name):
     for end in ("RunnerFailed", "RunnerShuttingDown", "RunnerShutdown"):
         if name not in {"RunnerShutdown", "RunnerFailed", end}:
-            assert may_follow(name, end)
-        assert not may_follow("RunnerShutdown", name)
+            assert is_valid_transition(name, end)
+        assert not is_valid_transition("RunnerShutdown", name)
 
 
 def test_a_failed_runner_does_not_come_back():

@@ -7,28 +7,28 @@ import trio
 
 from exo_cli.engine.core.consensus.effects import TaskCancelled
 from exo_cli.engine.core.errors import FailedError, UnavailableError
-from exo_cli.engine.core.protocol.messages import Fine, Next, Refusal
-from exo_cli.engine.dataplane.requests import Chats
+from exo_cli.engine.core.protocol.messages import Ack, ErrorResponse, PollRequest
+from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.dataplane.streams import (
-    CALLED_OFF_SECONDS,
-    CHARACTER_BYTES,
-    KEPT_SECONDS,
-    LEFT_SECONDS,
-    LIMIT_BYTES,
+    CANCEL_GRACE_SECONDS,
+    MAX_BUFFERED_BYTES,
+    MAX_JSON_BYTES_PER_CHAR,
+    READER_TIMEOUT_SECONDS,
+    RETENTION_SECONDS,
 )
 from tests.support.builders import a_state, a_task, an_instance
 
 
 async def test_who_reads_slowly_gets_the_rest_of_what_was_over_long_ago():
     """Between two pieces the client holds up its reader for longer than a finished stream is kept."""
-    chats = Chats("a", feed=None, ask=None, state=None, nursery=None)
+    chats = RequestManager("a", submit_input=None, send_request=None, state=None, nursery=None)
     stream = chats.streams.open("t", "i")
     stream.put_text("so")
-    read = chats.read("t", None)
+    read = chats.read_frames("t", None)
     said = [await anext(read)]
     stream.put_text("much")
     stream.finish(trio.current_time(), "stop")
-    chats.streams.forget_old(trio.current_time() + 2 * KEPT_SECONDS)
+    chats.streams.remove_expired(trio.current_time() + 2 * RETENTION_SECONDS)
     said += [frame async for frame in read]
     assert [frame.type for frame in said] == ["TokenChunk", "TokenChunk", "Finish"]
 
@@ -37,23 +37,23 @@ class Two:
     """Two nodes: `far` answers, and whoever reads is at `near`."""
 
     def __init__(self, nursery):
-        self.far = Chats("a", feed=self.feed, ask=None, state=None, nursery=nursery)
-        self.near = Chats("b", feed=None, ask=self.ask, state=None, nursery=nursery)
+        self.far = RequestManager("a", submit_input=self.feed, send_request=None, state=None, nursery=nursery)
+        self.near = RequestManager("b", submit_input=None, send_request=self.ask, state=None, nursery=nursery)
         self.stream, self.is_there, self.asked = self.far.streams.open("t", "i"), True, 0
-        self.stream.asked_at = trio.current_time()
+        self.stream.polled_at = trio.current_time()
 
     async def feed(self, _event):
         raise AssertionError("nothing is cancelled")
 
     async def ask(self, _address, message, _seconds):
-        assert isinstance(message, Next)
+        assert isinstance(message, PollRequest)
         self.asked += 1
         if not self.is_there:
             raise trio.BrokenResourceError
-        return await self.far.answer(message)
+        return await self.far.handle_peer_request(message)
 
     def read(self):
-        return self.near.read("t", "far")
+        return self.near.read_frames("t", "far")
 
 
 async def test_who_stops_reading_what_another_node_says_gets_the_rest(autojump_clock, nursery):
@@ -63,11 +63,11 @@ async def test_who_stops_reading_what_another_node_says_gets_the_rest(autojump_c
         said = [await anext(read)]
         for word in ("much", " more"):
             two.stream.put_text(word)
-            await trio.sleep(2 * LEFT_SECONDS)
-            assert two.far.streams.left_ids(trio.current_time()) == []
+            await trio.sleep(2 * READER_TIMEOUT_SECONDS)
+            assert two.far.streams.abandoned_ids(trio.current_time()) == []
         two.stream.finish(trio.current_time(), "stop")
-        await trio.sleep(2 * KEPT_SECONDS)
-        two.far.streams.forget_old(trio.current_time())
+        await trio.sleep(2 * RETENTION_SECONDS)
+        two.far.streams.remove_expired(trio.current_time())
         said += [frame async for frame in read]
     assert "".join(frame.text for frame in said[:-1]) == "somuch more"
     assert said[-1].type == "Finish"
@@ -79,18 +79,18 @@ async def test_nobody_waits_for_a_runner_that_does_not_hear_of_a_cancel(autojump
     async def feed(given):
         fed.append(given)
 
-    chats = Chats("a", feed=feed, ask=None, state=None, nursery=nursery)
+    chats = RequestManager("a", submit_input=feed, send_request=None, state=None, nursery=nursery)
     stream = chats.streams.open("t", "i")
     chats._tasks["t"] = a_task("t", "i")
-    stream.count(3, trio.current_time())
+    stream.count_tokens(3, trio.current_time())
     await chats.cancel("t")
-    await chats.tidy()
+    await chats.clean_up()
     assert stream.is_open, "its runner may be about to say how far it came"
-    await trio.sleep(CALLED_OFF_SECONDS + 0.1)
-    await chats.tidy()
-    (end,) = stream.ready(-1)
+    await trio.sleep(CANCEL_GRACE_SECONDS + 0.1)
+    await chats.clean_up()
+    (end,) = stream.read_nowait(-1)
     assert (end.reason, end.usage.tokens) == ("cancelled", 3)
-    assert [task.task_id for task, _ in chats.open] == ["t"], "it is still at work"
+    assert [task.task_id for task, _ in chats.running] == ["t"], "it is still at work"
     assert fed == [TaskCancelled("t")]
 
 
@@ -110,14 +110,14 @@ async def test_nobody_asks_for_what_nobody_reads_any_more(autojump_clock, nurser
     async with aclosing(two.read()) as read:
         await anext(read)
     asked = two.asked
-    await trio.sleep(2 * LEFT_SECONDS)
+    await trio.sleep(2 * READER_TIMEOUT_SECONDS)
     assert two.asked == asked
-    assert two.far.streams.left_ids(trio.current_time()) == ["t"]
+    assert two.far.streams.abandoned_ids(trio.current_time()) == ["t"]
 
 
 async def test_what_nobody_reads_of_another_node_is_bounded(autojump_clock, nursery):
     two = Two(nursery)
-    two.stream.put_text("x" * (LIMIT_BYTES // CHARACTER_BYTES + 1))
+    two.stream.put_text("x" * (MAX_BUFFERED_BYTES // MAX_JSON_BYTES_PER_CHAR + 1))
     async with aclosing(two.read()) as read:
         await anext(read)
         with pytest.raises(FailedError, match="the rest is lost"):
@@ -127,9 +127,9 @@ async def test_what_nobody_reads_of_another_node_is_bounded(autojump_clock, nurs
 @pytest.mark.parametrize(
     ("said", "faults"),
     [
-        (Fine(), []),
+        (Ack(), []),
         (trio.TooSlowError(), ["node b cannot be reached, while reading its prompt"]),
-        (Refusal(code="other_cluster", reason="no"), ["node b refused: no, while reading its prompt"]),
+        (ErrorResponse(code="other_cluster", reason="no"), ["node b refused: no, while reading its prompt"]),
     ],
 )
 async def test_a_task_ends_that_another_rank_takes_no_part_in(said, faults):
@@ -138,7 +138,7 @@ async def test_a_task_ends_that_another_rank_takes_no_part_in(said, faults):
             raise said
         return said
 
-    chats = Chats("a", feed=None, ask=ask, state=lambda: a_state(nodes="ab"), nursery=None)
+    chats = RequestManager("a", submit_input=None, send_request=ask, state=lambda: a_state(nodes="ab"), nursery=None)
     stream = chats.streams.open("t", "i")
-    assert await chats.tell_other_ranks(a_task(), an_instance(node_ids="ab")) is (not faults)
-    assert [frame.error for frame in stream.ready(-1)] == faults
+    assert await chats.notify_worker_ranks(a_task(), an_instance(node_ids="ab")) is (not faults)
+    assert [frame.error for frame in stream.read_nowait(-1)] == faults

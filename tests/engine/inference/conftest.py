@@ -8,5 +8,5 @@ from exo_cli.engine.inference.mlx.cpu import ops
 @pytest.fixture(autouse=True, scope="session")
 def unhurried():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ops, "hasten", lambda: None)
+        patch.setattr(ops, "install_cpu_ops", lambda: None)
         yield

@@ -2,7 +2,7 @@
 
 from contextlib import nullcontext
 
-from exo_cli.engine.inference.mlx.model_runner import Alone
+from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.ring import Op
 
 
@@ -14,9 +14,9 @@ class Link:
         self._incoming, self._outgoing = incoming, outgoing
         self.said = []
 
-    def send(self, header, hidden=None, *, waits=True):
+    def send(self, header, hidden=None, *, blocking=True):
         assert (hidden is not None) == (header.op is Op.COMPUTE)
-        assert waits == (self.rank < self.size - 1)
+        assert blocking == (self.rank < self.size - 1)
         self.said.append(header)
         self._outgoing.put((header, hidden))
 
@@ -24,7 +24,7 @@ class Link:
         header, self._hidden = self._incoming.get(timeout=10)
         return header
 
-    def together(self):
+    def guard_communication(self):
         return nullcontext()
 
     def receive_hidden(self, _header, _hidden_size):
@@ -42,12 +42,12 @@ class Layers:
     def new_cache(self):
         return []
 
-    def cached(self, _cache):
+    def cache_arrays(self, _cache):
         return []
 
-    counted = cached
+    counted = cache_arrays
 
-    def from_tokens(self, tokens, _cache):
+    def forward_tokens(self, tokens, _cache):
         return tokens[..., None]
 
     def from_hidden(self, hidden, _cache):
@@ -56,21 +56,24 @@ class Layers:
             raise MemoryError("no room")
         return hidden + 1
 
-    def logits(self, hidden):
+    def compute_logits(self, hidden):
         return hidden
 
 
-class Several(Alone):
+class Several(LocalModelRunner):
     """With two batches that have steps under way, as ranks of a pipeline have. None may be changed meanwhile."""
 
-    lazy = False
-    batches = 2
+    is_lazy = False
+    num_microbatches = 2
 
     def __init__(self, stage):
         super().__init__(stage)
         self.under_way = set()
-        self.clear = lambda: self.under_way.clear() or self.rows.clear()
-        self.join, self.leave = self._changed(self.rows.join), self._changed(self.rows.leave)
+        self.clear = lambda: self.under_way.clear() or self.kv_caches.clear()
+        self.add_to_batch, self.remove_from_batch = (
+            self._changed(self.kv_caches.add_to_batch),
+            self._changed(self.kv_caches.remove_from_batch),
+        )
 
     def _changed(self, change):
         def changed(row, number, batch):
@@ -79,8 +82,8 @@ class Several(Alone):
 
         return changed
 
-    def step(self, tokens, batch):
+    def decode(self, tokens, batch):
         assert batch not in self.under_way
         self.under_way.add(batch)
-        answer = super().step(tokens, batch)
+        answer = super().decode(tokens, batch)
         return lambda: self.under_way.remove(batch) or answer()

@@ -5,7 +5,7 @@ import sys
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.parallel.ring import Header, Op, Ring
+from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op, Ring
 
 GIVEN, ROWS, HIDDEN_SIZE = 3, 4, 1 << 20
 
@@ -16,16 +16,16 @@ def main(_strategy: str, number: str, addresses: str) -> None:
     ring = Ring(addresses.split(","), rank)
     if rank == 0:
         for _ in range(GIVEN):
-            ring.send(Header(Op.COMPUTE, rows=ROWS, positions=1), mx.zeros((ROWS, 1, HIDDEN_SIZE)))
+            ring.send(FrameHeader(Op.COMPUTE, rows=ROWS, positions=1), mx.zeros((ROWS, 1, HIDDEN_SIZE)))
     answers = []
     for _ in range(GIVEN):
         answers.append(ring.receive_hidden(ring.receive(), HIDDEN_SIZE))
         if rank == 1:
-            ring.send(Header(Op.COMPUTE, rows=ROWS, positions=1), answers[-1] + 1, waits=False)
+            ring.send(FrameHeader(Op.COMPUTE, rows=ROWS, positions=1), answers[-1] + 1, blocking=False)
     if rank == 0:
         assert all(mx.all(answer == 1) for answer in answers)
         sys.stdout.write(json.dumps(["heard", [len(answers), answers[0].shape]]) + "\n")
-        ring.send(Header(Op.END))
+        ring.send(FrameHeader(Op.END))
     else:
         assert ring.receive().op is Op.END
 

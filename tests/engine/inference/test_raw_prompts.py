@@ -8,10 +8,10 @@ from tokenizers import Tokenizer
 from tokenizers.processors import TemplateProcessing
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.inference import EngineError, Piece, Setting
+from exo_cli.engine.inference import EngineConfig, EngineError, TextDelta
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.mlx.request import Request
-from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 from tests.engine.runner.child_harness import an_instance
 
@@ -26,7 +26,7 @@ def vocabulary(tmp_path, request):
     settings = json.loads((tmp_path / "tokenizer_config.json").read_text())
     more = {"bos_token": "<end>", "chat_template": settings["chat_template"] + "{# it may write </think> #}"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings | more))
-    return open_vocabulary(tmp_path, {**CONFIGS["llama"], "model_type": request.param})
+    return load_tokenizer(tmp_path, {**CONFIGS["llama"], "model_type": request.param})
 
 
 def asking(text):
@@ -42,14 +42,14 @@ def test_it_gets_one_mark_before_it_and_nothing_else(vocabulary):
 
 def test_what_follows_is_told_as_it_is(vocabulary):
     request, said = Request("t", asking("<think>"), lambda: False, vocabulary, 100), "a<think>b</think>c"
-    made = [each for token in vocabulary.encode(said) for each in request.take(token)]
-    assert "".join(piece.text for piece in [*made, *request.close("stop")] if isinstance(piece, Piece)) == said
+    made = [each for token in vocabulary.encode(said) for each in request.append_token(token)]
+    assert "".join(piece.text for piece in [*made, *request.finish("stop")] if isinstance(piece, TextDelta)) == said
     assert {piece.kind for piece in made} == {"text"}
 
 
 def test_where_a_template_cannot_be_left_out_it_is_refused():
     instance = an_instance("llamacpp", context=100)
-    engine = LlamaCppEngine(Setting(instance, instance.shards[0], 1, "auto", Path()), "")
+    engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
     with pytest.raises(EngineError, match="takes no raw text: place it with --engine mlx") as refused:
         engine.begin("t", asking("hi"), lambda: False)
     assert refused.value.code == "unsupported"

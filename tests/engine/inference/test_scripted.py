@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.scripted import Directive, read_script
+from exo_cli.engine.inference.scripted import Directive, parse_script
 
 
 def test_sections_and_phases():
@@ -18,17 +18,20 @@ def test_sections_and_phases():
         always:
         token b
     """
-    first, second = (read_script(text.splitlines(), rank) for rank in (0, 1))
-    assert [directive.text for directive in first.body(1)] == ["a", "b"]
-    assert [directive.verb for directive in first.body(2)] == ["raise"]
+    first, second = (parse_script(text.splitlines(), rank) for rank in (0, 1))
+    assert [directive.text for directive in first.request_directives(1)] == ["a", "b"]
+    assert [directive.verb for directive in first.request_directives(2)] == ["raise"]
     assert [directive.verb for directive in first.phases["load"]] == ["sleep"]
     assert [directive.verb for directive in second.phases["load"]] == ["sleep", "abort"]
 
 
 def test_nesting_and_text():
-    script = read_script(['repeat forever repeat 2 token " a\\n"', "block hard"], 0)
+    script = parse_script(['repeat forever repeat 2 token " a\\n"', "block hard"], 0)
     inner = Directive("repeat", count=2, inner=Directive("token", text=" a\n"))
-    assert script.body(1) == [Directive("repeat", count=None, inner=inner), Directive("block", text="hard")]
+    assert script.request_directives(1) == [
+        Directive("repeat", count=None, inner=inner),
+        Directive("block", text="hard"),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -41,4 +44,4 @@ def test_nesting_and_text():
 )  # fmt: skip
 def test_a_wrong_line_is_named(line):
     with pytest.raises(EngineError, match="script line 2: "):
-        read_script(["token fine", line], 0)
+        parse_script(["token fine", line], 0)

@@ -7,8 +7,8 @@ from random import Random
 import jsonschema_rs
 import pytest
 
-from exo_cli.engine.inference.mlx.loader import open_folder
-from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.runner.protocol import Generate
 from tests.engine.inference.llamacpp_env import with_llamacpp
 from tests.engine.inference.mlx.test_scheduler import Table
@@ -25,15 +25,15 @@ SCHEMAS, AT_ONCE, MAX_TOKENS = 200, 16, 400
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     folder = write_model(tmp_path_factory.mktemp("models") / "llama", "llama")
-    return load(folder), open_vocabulary(folder, open_folder(folder, folder).config)
+    return load(folder), load_tokenizer(folder, open_model_directory(folder, folder).config)
 
 
 def test_whatever_ends_by_itself_is_valid(model):
     """What is cut at its length is half a value, and says so; these schemas are small enough to end before that."""
     schemas = {f"t-{number}": random_schema(Random(number)) for number in range(SCHEMAS)}
     table, waiting = Table(model, endless=False), list(schemas)
-    while waiting or table.batch.working:
-        while waiting and len(table.batch._writing) + len(table.batch._reading) < AT_ONCE:
+    while waiting or table.batch.has_unfinished_requests:
+        while waiting and len(table.batch._decoding) + len(table.batch._prefill_queue) < AT_ONCE:
             task_id = waiting.pop()
             # Cold, it would write one digit forever where nothing bounds a number.
             sampling = {"temperature": 2, "top_p": 0.95, "repetition_penalty": 1.2, "max_tokens": MAX_TOKENS}

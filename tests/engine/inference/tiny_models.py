@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.inference.mlx_lm_imports import new_model
+from exo_cli.engine.inference.mlx_lm_imports import build_model
 
 LAYERS = 6
 CONTEXT = 512
@@ -133,7 +133,7 @@ def write_model(
     config = {**CONFIGS[family], "torch_dtype": dtype, **other}
     folder.mkdir(parents=True)
     mx.random.seed(len(family))
-    model = new_model(config)
+    model = build_model(config)
     if config["model_type"].startswith("gemma3"):
         text = getattr(model, "language_model", model)
         text.sanitize({})  # Ties the head to the embedding, as weights without a head do.

@@ -19,22 +19,22 @@ from hypothesis import strategies as st
 from exo_cli.engine.core.errors import BadDataError, ConflictError, ExitCode, NotFoundError
 from exo_cli.engine.core.events import By, Record, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.log_format import (
-    Closing,
-    Header,
-    encode_closing,
+    SegmentFooter,
+    SegmentHeader,
+    append_crc,
+    encode_footer,
     encode_header,
     encode_record,
-    sealed,
 )
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.log.reader import Entry, Skipped, Torn, scan, segments_of
+from exo_cli.engine.log.reader import ScannedLine, SkippedLine, TornTail, list_segments, scan_log
 
 FIRST = f"{0:020}.log"
 
 
-def a_header(base_index: int = -1, base_term: int = 0) -> Header:
-    return Header(
+def a_header(base_index: int = -1, base_term: int = 0) -> SegmentHeader:
+    return SegmentHeader(
         version="1.0",
         cluster_id="c-1",
         node_id="n-1",
@@ -66,7 +66,7 @@ def write(folder: Path, data: bytes, first: int = 0) -> Path:
 
 
 def indexes(seen: list) -> list[int]:
-    return [each.line.index for each in seen if isinstance(each, Entry) and isinstance(each.line, Record)]
+    return [each.line.index for each in seen if isinstance(each, ScannedLine) and isinstance(each.line, Record)]
 
 
 def reopen(folder: Path) -> DiskLog:
@@ -76,7 +76,7 @@ def reopen(folder: Path) -> DiskLog:
 def refuses(path: Path, *, record: int | None = None, byte: int | None = None) -> None:
     """Readers and the writer refuse it, say where, and leave it as it is."""
     before = path.read_bytes()
-    for read in (lambda: list(scan(path)), lambda: list(scan(path.parent)), lambda: reopen(path.parent)):
+    for read in (lambda: list(scan_log(path)), lambda: list(scan_log(path.parent)), lambda: reopen(path.parent)):
         with pytest.raises(BadDataError) as caught:
             read()
         assert caught.value.exit_code == ExitCode.BAD_DATA == 12
@@ -95,10 +95,10 @@ def cuts_back(path: Path, kept: list[int], torn_at: int) -> None:
     """Readers report the torn tail and change nothing; the writer cuts it, says so, and goes on."""
     before = path.read_bytes()
     for source in (path, path.parent, io.BytesIO(before)):
-        seen = list(scan(source))
+        seen = list(scan_log(source))
         assert indexes(seen) == kept
-        assert [each.offset for each in seen if isinstance(each, Torn)] == [torn_at]
-        assert isinstance(seen[-1], Torn)
+        assert [each.offset for each in seen if isinstance(each, TornTail)] == [torn_at]
+        assert isinstance(seen[-1], TornTail)
     assert path.read_bytes() == before
     log = reopen(path.parent)
     assert len(log.warnings) == 1
@@ -108,9 +108,9 @@ def cuts_back(path: Path, kept: list[int], torn_at: int) -> None:
     log.append([a_record(following)])
     assert [record.index for record in log.read(0)] == [*kept, following]
     log.close()
-    seen = list(scan(path.parent))
+    seen = list(scan_log(path.parent))
     assert indexes(seen) == [*kept, following]
-    assert not [each for each in seen if isinstance(each, Torn)]
+    assert not [each for each in seen if isinstance(each, TornTail)]
 
 
 class TestTornTails:
@@ -121,13 +121,13 @@ class TestTornTails:
             folder = tmp_path / str(cut)
             path = write(folder, good[:cut])
             whole = [n for n, end in enumerate(ends) if end - 1 <= cut]  # a record is whole without its newline
-            torn = [each for each in scan(path) if isinstance(each, Torn)]
+            torn = [each for each in scan_log(path) if isinstance(each, TornTail)]
             if cut in ends:
                 assert not torn
-                assert indexes(list(scan(path))) == whole
+                assert indexes(list(scan_log(path))) == whole
             else:
                 at = cut if cut + 1 in ends else max(end for end in ends if end <= cut)
-                assert torn == [Torn(str(path), at, cut - at)]
+                assert torn == [TornTail(str(path), at, cut - at)]
                 cuts_back(path, whole, at)
 
     def test_a_missing_newline_costs_no_record(self, tmp_path):
@@ -179,15 +179,15 @@ class TestTornTails:
             folder = tmp_path / str(cut)
             write(folder, b"".join(lines_of(3)))
             newest = write(folder, lines_of(0, first=3)[0][:cut], first=3)
-            seen = list(scan(folder))
+            seen = list(scan_log(folder))
             assert indexes(seen) == [0, 1, 2]
-            assert seen[-1] == Torn(str(newest), 0, cut)
+            assert seen[-1] == TornTail(str(newest), 0, cut)
             log = reopen(folder)
             assert log.warnings == [str(seen[-1])]
             log.append([a_record(3)])
             assert [record.index for record in log.read(0)] == [0, 1, 2, 3]
             log.close()
-            assert segments_of(folder) == [folder / FIRST]
+            assert list_segments(folder) == [folder / FIRST]
 
 
 class TestDamage:
@@ -230,13 +230,13 @@ class TestDamage:
         path = write(tmp_path, b"".join(lines_of(3))[:-20])
         write(tmp_path, b"".join(lines_of(2, first=3)), first=3)
         with pytest.raises(BadDataError, match="record 2 "):
-            list(scan(tmp_path))
+            list(scan_log(tmp_path))
         log = reopen(tmp_path)
         with pytest.raises(BadDataError, match="record 2 "):
             log.read(0)
         assert [record.index for record in log.read(3)] == [3, 4]
         log.close()
-        assert indexes(list(scan(path))) == [0, 1]
+        assert indexes(list(scan_log(path))) == [0, 1]
 
     @pytest.mark.parametrize("text", [b"hello", b"hello\n", b"\x89PNG\r\n\x1a\n", b"{}\n", b"\n", b'{"index":0'])
     def test_what_is_no_log_at_all(self, tmp_path, text):
@@ -249,7 +249,7 @@ class TestDamage:
     def test_a_record_that_is_missing_stops_the_writer_and_not_the_reader(self, tmp_path):
         lines = lines_of(4)
         path = write(tmp_path, b"".join(lines[:2] + lines[3:]))
-        assert indexes(list(scan(path))) == [0, 2, 3]
+        assert indexes(list(scan_log(path))) == [0, 2, 3]
         with pytest.raises(BadDataError, match="record 2 where 1 belongs"):
             reopen(tmp_path)
 
@@ -263,16 +263,16 @@ class TestDamage:
         lines[2] = lines[2].replace(b"RunnerFailed", b"RunnerFazled")
         lines[5] = lines[5][:-30]
         path = write(tmp_path, b"".join(lines))
-        seen = list(scan(path, skip_bad=True))
+        seen = list(scan_log(path, skip_bad=True))
         assert indexes(seen) == [0, 2, 3]
-        [skipped] = [each for each in seen if isinstance(each, Skipped)]
+        [skipped] = [each for each in seen if isinstance(each, SkippedLine)]
         assert (skipped.number, skipped.offset, skipped.unknown) == (3, len(lines[0] + lines[1]), False)
-        assert isinstance(seen[-1], Torn)
+        assert isinstance(seen[-1], TornTail)
 
     def test_a_bad_header_can_be_passed_over(self, tmp_path):
         lines = lines_of(2)
         path = write(tmp_path, b"rubbish\n" + b"".join(lines[1:]))
-        assert indexes(list(scan(path, skip_bad=True))) == [0, 1]
+        assert indexes(list(scan_log(path, skip_bad=True))) == [0, 1]
 
     def test_damage_that_came_after_opening_is_seen_by_a_read(self, tmp_path):
         log = reopen(tmp_path)
@@ -311,7 +311,7 @@ def test_several_lines_at_once_are_seen_as_one_after_another(tmp_path_factory, d
     for source in (path, io.BytesIO(path.read_bytes())):
         told.append(seen := [])
         try:
-            for each in scan(source, str(path), skip_bad=skip_bad):
+            for each in scan_log(source, str(path), skip_bad=skip_bad):
                 seen.append(each)  # noqa: PERF402 - what came before an error counts
         except BadDataError as error:
             seen.append((error.message, error.details))
@@ -322,36 +322,36 @@ class TestNewerLogs:
     def test_an_unknown_event(self, tmp_path):
         lines = lines_of(3)
         head = lines[2].partition(b',"crc":"')[0]
-        lines[2] = sealed(head.replace(b"RunnerStatusUpdated", b"CoffeeMade") + b"}")
+        lines[2] = append_crc(head.replace(b"RunnerStatusUpdated", b"CoffeeMade") + b"}")
         path = write(tmp_path, b"".join(lines))
         with pytest.raises(BadDataError, match=r"record 1 .*'CoffeeMade'") as caught:
-            list(scan(path))
+            list(scan_log(path))
         assert "--skip-unknown" in caught.value.hints[0]
         with pytest.raises(BadDataError):
-            list(scan(path, skip_bad=True))
+            list(scan_log(path, skip_bad=True))
         with pytest.raises(BadDataError):
             reopen(tmp_path)
-        seen = list(scan(path, skip_unknown=True))
+        seen = list(scan_log(path, skip_unknown=True))
         assert indexes(seen) == [0, 2]
-        assert [each.unknown for each in seen if isinstance(each, Skipped)] == [True]
+        assert [each.unknown for each in seen if isinstance(each, SkippedLine)] == [True]
 
     def test_a_newer_format(self, tmp_path):
-        path = write(tmp_path, sealed(b'{"kind":"exo-log","format":99}') + b"".join(lines_of(2)[1:]))
+        path = write(tmp_path, append_crc(b'{"kind":"exo-log","format":99}') + b"".join(lines_of(2)[1:]))
         refuses(path)
         with pytest.raises(BadDataError, match="format 99") as caught:
-            list(scan(path, skip_bad=True, skip_unknown=True))
+            list(scan_log(path, skip_bad=True, skip_unknown=True))
         assert "upgrade" in caught.value.hints[0]
 
 
 class TestSegments:
     def test_a_folder_of_several_reads_as_one(self, tmp_path):
         for first, count in ((0, 100), (100, 1), (101, 200)):
-            closing = Closing(index=first + count - 1, term=1, state_hash="0" * 64)
-            write(tmp_path, b"".join(lines_of(count, first)) + encode_closing(closing), first)
+            closing = SegmentFooter(index=first + count - 1, term=1, state_hash="0" * 64)
+            write(tmp_path, b"".join(lines_of(count, first)) + encode_footer(closing), first)
         (tmp_path / "notes.log").write_text("none of ours")
-        seen = list(scan(tmp_path))
+        seen = list(scan_log(tmp_path))
         assert indexes(seen) == list(range(301))
-        assert len([each for each in seen if isinstance(each.line, Header)]) == 3
+        assert len([each for each in seen if isinstance(each.line, SegmentHeader)]) == 3
         log = reopen(tmp_path)
         assert (log.first_index, log.last_index) == (0, 300)
         for first in (0, 63, 64, 99, 100, 101, 165, 300):
@@ -369,15 +369,15 @@ class TestSegments:
 
     def test_segments_one_after_another_in_a_stream(self, tmp_path):
         both = b"".join(lines_of(2)) + b"".join(lines_of(2, first=2))
-        assert indexes(list(scan(io.BytesIO(both)))) == [0, 1, 2, 3]
+        assert indexes(list(scan_log(io.BytesIO(both)))) == [0, 1, 2, 3]
 
     def test_records_go_on_after_a_closing(self, tmp_path):
         log = reopen(tmp_path)
         log.append([a_record(0)])
-        log.close(Closing(index=0, term=1, state_hash="ab" * 32))
+        log.close(SegmentFooter(index=0, term=1, state_hash="ab" * 32))
         seen = []
         log = DiskLog.open_or_create(tmp_path, a_header, visit=seen.append)
-        assert [type(line).__name__ for line in seen] == ["Header", "Record", "Closing"]
+        assert [type(line).__name__ for line in seen] == ["SegmentHeader", "Record", "SegmentFooter"]
         log.append([a_record(n) for n in range(1, 200)])
         assert [record.index for record in log.read(0)] == list(range(200))
         log.close()
@@ -396,9 +396,9 @@ class TestSegments:
 
     def test_no_log(self, tmp_path):
         with pytest.raises(NotFoundError):
-            list(scan(tmp_path))
+            list(scan_log(tmp_path))
         with pytest.raises(NotFoundError):
-            list(scan(tmp_path / "none.log"))
+            list(scan_log(tmp_path / "none.log"))
 
 
 class TestRestarts:
@@ -410,12 +410,12 @@ class TestRestarts:
         log.append([a_record(3).model_copy(update={"term": 7})])
         log.restart(a_header(9, 8))
         log.close()
-        assert [path.name for path in segments_of(tmp_path)] == [f"{10:020}.log"]
+        assert [path.name for path in list_segments(tmp_path)] == [f"{10:020}.log"]
         older, newer = sorted((tmp_path / "abandoned").iterdir())
         assert {older.name.split("-", 1)[1], newer.name.split("-", 1)[1]} == {"1-4", "7-3"}
         first = next(path for path in (older, newer) if path.name.endswith("-1-4"))
-        assert indexes(list(scan(first))) == [0, 1, 2, 3, 4]
-        assert indexes(list(scan(tmp_path))) == []
+        assert indexes(list(scan_log(first))) == [0, 1, 2, 3, 4]
+        assert indexes(list(scan_log(tmp_path))) == []
 
     @pytest.mark.parametrize("moved", [True, False])
     def test_a_crash_in_the_middle_of_one_is_made_good(self, tmp_path, moved):
@@ -426,7 +426,7 @@ class TestRestarts:
         assert (log.last_index, log.last_term) == (1, 7)
         assert len(log.warnings) == 1
         log.close()
-        assert [path.name for path in segments_of(tmp_path)] == [f"{2:020}.log"]
+        assert [path.name for path in list_segments(tmp_path)] == [f"{2:020}.log"]
         assert len(list((tmp_path / "abandoned").rglob("*.log"))) == (0 if moved else 1)
 
     def test_a_crash_before_it_began_is_nothing(self, tmp_path):
@@ -467,7 +467,7 @@ class TestProcesses:
             with pytest.raises(ConflictError, match=f"in use by pid {process.pid}") as caught:
                 reopen(tmp_path)
             assert caught.value.details["pid"] == process.pid
-            assert indexes(list(scan(tmp_path))) == []  # readers need no lock
+            assert indexes(list(scan_log(tmp_path))) == []  # readers need no lock
             process.kill()
         reopen(tmp_path).close()
 
@@ -488,13 +488,13 @@ while True:
                 process.send_signal(signal.SIGKILL)
                 for line in process.stdout:
                     acknowledged = int(line)
-            seen = list(scan(tmp_path))
+            seen = list(scan_log(tmp_path))
             assert indexes(seen) == list(range(len(indexes(seen))))
             assert indexes(seen)[-1] >= acknowledged
         log = reopen(tmp_path)
         log.append([a_record(log.last_index + 1)])
         log.close()
-        assert not [each for each in scan(tmp_path) if not isinstance(each, Entry)]
+        assert not [each for each in scan_log(tmp_path) if not isinstance(each, ScannedLine)]
 
     def test_a_full_disk_costs_the_batch_and_no_more(self, tmp_path):
         # The limit is as a full disk: the write comes back short, the next one fails.
@@ -515,24 +515,24 @@ print([record.index for record in log.read(0)])
         with a_process(tmp_path, script) as process:
             told = process.stdout.read().splitlines()
         assert told == [f"27 {tmp_path / FIRST} 0 0"] * 3 + ["[0, 1, 2, 3]"]
-        assert indexes(list(scan(tmp_path))) == [0, 1, 2, 3]
+        assert indexes(list(scan_log(tmp_path))) == [0, 1, 2, 3]
 
     @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
     def test_what_cannot_be_cut_back_is_not_written_to_again(self, tmp_path):
         log = reopen(tmp_path)
         log.append([a_record(0)])
-        good = os.dup(log._pen._fd)
+        good = os.dup(log._writer._fd)
         full = os.open("/dev/full", os.O_RDWR)
-        os.dup2(full, log._pen._fd)  # its writes fail, and it cannot be cut
+        os.dup2(full, log._writer._fd)  # its writes fail, and it cannot be cut
         with pytest.raises(OSError, match="No space left"):
             log.append([a_record(1)])
-        os.dup2(good, log._pen._fd)
+        os.dup2(good, log._writer._fd)
         with pytest.raises(OSError, match="until it is opened again"):
             log.append([a_record(1)])
         os.close(good)
         os.close(full)
         assert [record.index for record in log.read(0)] == [0]
-        log.close(Closing(index=0, term=1, state_hash="0" * 64))
+        log.close(SegmentFooter(index=0, term=1, state_hash="0" * 64))
         log = reopen(tmp_path)
         log.append([a_record(1)])
         log.close()

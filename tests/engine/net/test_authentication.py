@@ -16,16 +16,16 @@ import trio
 from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import (
-    advertised_address,
-    bound_host,
-    first_free_block,
+    choose_bind_host,
+    default_route_ip,
+    find_free_base_port,
     is_loopback,
-    outward_host,
+    parse_advertised_address,
+    peer_requires_tls,
     split_address,
-    wants_secret,
 )
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
-from exo_cli.engine.net.nng import Limits
+from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
 
 ECDHE_PSK_WITH_CHACHA20_POLY1305_SHA256 = b"\xcc\xac"
@@ -54,7 +54,7 @@ KDvL7QIgFOuDNDCZNVkrA1f7I0k8Hmq93JTjKQxA2yWDU/SG4wQ=
 
 
 def free_port() -> int:
-    return first_free_block(starts=tuple(itertools.islice(_starts, 40)))
+    return find_free_base_port(candidates=tuple(itertools.islice(_starts, 40)))
 
 
 def open_files() -> int:
@@ -66,7 +66,7 @@ async def echo(question: bytes) -> bytes:
 
 
 @asynccontextmanager
-async def serving(secret: Secret | None, **options: Limits) -> AsyncIterator[NngTransport]:
+async def serving(secret: Secret | None, **options: TransportLimits) -> AsyncIterator[NngTransport]:
     node = await NngTransport.listen("127.0.0.1", free_port(), secret=secret, **options)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
@@ -95,7 +95,7 @@ async def test_nodes_without_the_same_secret_stay_apart(
     theirs: Secret | None, ours: Secret | None, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(ours) as node, serving(ours) as friend, serving(theirs) as stranger:
-        stranger.follow(node.address, "events")
+        stranger.subscribe(node.address, "events")
         for data in (False, True):
             with pytest.raises(trio.BrokenResourceError, match=why):
                 await stranger.request(node.address, b"x", timeout_seconds=0.5, data=data)
@@ -103,10 +103,10 @@ async def test_nodes_without_the_same_secret_stay_apart(
         for _ in range(20):
             node.publish("events", b"for friends")
             with trio.move_on_after(0.01):
-                pytest.fail(f"heard {await stranger.hear()}")
-        assert sum(node.refused.values()) > 1
-        assert (ours is None) == ("wrong_secret" not in node.refused)
-        assert friend.refused == {}
+                pytest.fail(f"heard {await stranger.receive()}")
+        assert sum(node.rejection_counts.values()) > 1
+        assert (ours is None) == ("wrong_secret" not in node.rejection_counts)
+        assert friend.rejection_counts == {}
     for secret in (OURS, THEIRS):
         assert secret.key.hex() not in caplog.text
         assert secret.text not in caplog.text
@@ -153,7 +153,7 @@ async def test_a_certificate_does_not_stand_in_for_the_secret(in_between: socket
                 connection.do_handshake()
 
     async with serving(OURS) as node:
-        node.follow(f"127.0.0.1:{in_between.getsockname()[1] - 1}", "events")
+        node.subscribe(f"127.0.0.1:{in_between.getsockname()[1] - 1}", "events")
         await trio.to_thread.run_sync(accept)
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -165,7 +165,7 @@ async def test_a_certificate_does_not_stand_in_for_the_secret(in_between: socket
                 context.wrap_socket(connection)
 
         await trio.to_thread.run_sync(connect)
-        await until(lambda: node.refused.get("wrong_secret", 0) >= 1)
+        await until(lambda: node.rejection_counts.get("wrong_secret", 0) >= 1)
 
 
 @pytest.mark.long
@@ -183,16 +183,16 @@ async def test_three_hundred_silent_connections_disturb_nobody(secret: Secret | 
                     assert await asker.request(node.address, b"x", timeout_seconds=1) == b"x"
             # The 300 of this side are left, and none of the node's.
             await until(lambda: open_files() < before + 350)
-            assert node.refused["silent"] > 0
+            assert node.rejection_counts["silent"] > 0
             assert await late.request(node.address, b"x", timeout_seconds=1) == b"x"
 
 
 @pytest.mark.parametrize("secret", [None, OURS])
 async def test_a_request_over_the_limit_is_refused_and_counted(secret: Secret | None) -> None:
-    async with serving(secret, limits=Limits(message_bytes=1000)) as node, serving(secret) as asker:
+    async with serving(secret, limits=TransportLimits(message_bytes=1000)) as node, serving(secret) as asker:
         with pytest.raises(trio.BrokenResourceError):
             await asker.request(node.address, bytes(1001), timeout_seconds=5)
-        assert node.refused == {"too_large": 1}
+        assert node.rejection_counts == {"too_large": 1}
         with pytest.raises(trio.BrokenResourceError):  # so much is not even read
             await asker.request(node.address, bytes(2_000_000), timeout_seconds=5)
         assert await asker.request(node.address, bytes(1000), timeout_seconds=5) == bytes(1000)
@@ -201,12 +201,12 @@ async def test_a_request_over_the_limit_is_refused_and_counted(secret: Secret | 
 async def test_on_all_interfaces_others_are_told_one_address() -> None:
     port = free_port()
     node = await NngTransport.listen("0.0.0.0", port, secret=OURS)
-    assert node.note is None
-    assert node.address == f"{outward_host()}:{port}"
+    assert node.warning is None
+    assert node.address == f"{default_route_ip()}:{port}"
     await node.aclose()
-    assert node.refused == {}
+    assert node.rejection_counts == {}
     node = await NngTransport.listen("::", port, secret=OURS, advertised="desk.example:7101")
-    assert (node.note, node.address) == (None, "desk.example:7101")
+    assert (node.warning, node.address) == (None, "desk.example:7101")
     await node.aclose()
 
 
@@ -262,19 +262,19 @@ def test_what_others_are_told() -> None:
         "[::1]": "[::1]:7101",
         "[::1]:7201": "[::1]:7201",
     }
-    assert {given: advertised_address(given, 7101) for given in told} == told
+    assert {given: parse_advertised_address(given, 7101) for given in told} == told
     for bad in ("", "a b", "desk:0", "desk:x", "tcp://desk", "::1"):
         with pytest.raises(UsageError, match="--advertise"):
-            advertised_address(bad, 7101)
+            parse_advertised_address(bad, 7101)
 
 
 def test_only_an_address_of_this_machine_is_bound() -> None:
     every = {"127.0.0.1": "127.0.0.1", "203.0.113.7": "0.0.0.0", "desk.local": "0.0.0.0", "2001:db8::7": "::"}
-    assert {host: bound_host(host) for host in every} == every
-    assert bound_host(outward_host()) == outward_host()
-    assert not is_loopback(outward_host()) or outward_host() == "127.0.0.1"
+    assert {host: choose_bind_host(host) for host in every} == every
+    assert choose_bind_host(default_route_ip()) == default_route_ip()
+    assert not is_loopback(default_route_ip()) or default_route_ip() == "127.0.0.1"
 
 
 def test_what_says_nothing_wants_no_secret() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert not wants_secret("127.0.0.1", silent.getsockname()[1], 0.1)
+        assert not peer_requires_tls("127.0.0.1", silent.getsockname()[1], 0.1)

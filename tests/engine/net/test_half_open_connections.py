@@ -5,7 +5,7 @@ from contextlib import suppress
 import trio
 
 from exo_cli.engine.net import transport
-from exo_cli.engine.net.addresses import PUBLISHED, first_free_block, join_address
+from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, find_free_base_port, join_address
 from tests.engine.net.test_nng import _STARTS, echo
 
 HELLO = b"\x00SP\x00\x00\x20\x00\x00"
@@ -13,8 +13,8 @@ PULSE = b"gossip|pulse"
 
 
 async def test_who_is_there_again_is_heard_again(nursery, monkeypatch):
-    monkeypatch.setattr(transport, "_SILENCE_SECONDS", 0.2)
-    port, calls = first_free_block(starts=_STARTS), []
+    monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 0.2)
+    port, calls = find_free_base_port(candidates=_STARTS), []
 
     async def publish(stream):
         calls.append(stream)
@@ -26,12 +26,14 @@ async def test_who_is_there_again_is_heard_again(nursery, monkeypatch):
                 await stream.send_all(len(PULSE).to_bytes(8, "big") + PULSE)
                 await trio.sleep(0.02)
 
-    await nursery.start(trio.serve_tcp, publish, port + PUBLISHED)
-    node = await transport.NngTransport.listen("127.0.0.1", first_free_block(starts=_STARTS[_STARTS.index(port) + 1 :]))
+    await nursery.start(trio.serve_tcp, publish, port + PUBLISH_PORT_OFFSET)
+    node = await transport.NngTransport.listen(
+        "127.0.0.1", find_free_base_port(candidates=_STARTS[_STARTS.index(port) + 1 :])
+    )
     await nursery.start(node.serve, echo, echo)
-    node.follow(join_address("127.0.0.1", port), "gossip")
+    node.subscribe(join_address("127.0.0.1", port), "gossip")
     with trio.fail_after(10):
-        assert ("gossip", b"pulse") in await node.hear()
+        assert ("gossip", b"pulse") in await node.receive()
     await trio.sleep(1)
     assert len(calls) == 2, "who says something is left in peace"
     nursery.cancel_scope.cancel()  # first: who serves is told that the node was closed

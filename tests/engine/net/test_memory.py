@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from exo_cli.engine.core.errors import ConflictError
-from exo_cli.engine.net.faults import Faults
+from exo_cli.engine.net.faults import NetworkFaults
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 
 
@@ -35,14 +35,14 @@ async def heard(transport: MemoryTransport) -> list[int]:
     numbers: list[int] = []
     with trio.move_on_after(60):
         while True:
-            numbers += [int(payload) for _, payload in await transport.hear()]
+            numbers += [int(payload) for _, payload in await transport.receive()]
     return numbers
 
 
 async def lossy(seed: int) -> list[int]:
-    network = MemoryNetwork(seed=seed, faults=Faults(drop=0.3))
+    network = MemoryNetwork(seed=seed, faults=NetworkFaults(drop=0.3))
     a, b = MemoryTransport(network, "a"), MemoryTransport(network, "b")
-    b.follow("a", "events")
+    b.subscribe("a", "events")
     for number in range(1000):
         a.publish("events", b"%d" % number)
     return await heard(b)
@@ -58,12 +58,12 @@ async def test_drops_are_rolled_from_the_seed(autojump_clock: MockClock) -> None
 
 async def test_delays_take_the_time_they_take_and_keep_the_order(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
-    nodes.network.faults = Faults(delay_seconds=(1.0, 3.0))
-    b.follow("a", "events")
+    nodes.network.faults = NetworkFaults(delay_seconds=(1.0, 3.0))
+    b.subscribe("a", "events")
     for number in range(50):
         a.publish("events", b"%d" % number)
     before = trio.current_time()
-    first = await b.hear()
+    first = await b.receive()
     assert 1 <= trio.current_time() - before <= 3
     assert [int(payload) for _, payload in first] + await heard(b) == list(range(50))
 
@@ -77,7 +77,7 @@ async def test_delays_take_the_time_they_take_and_keep_the_order(nodes: Nodes, a
 async def test_a_partition_is_silence_until_it_heals(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b, c = await nodes.add("a"), await nodes.add("b"), await nodes.add("c")
     for follower in (b, c):
-        follower.follow("a", "gossip")
+        follower.subscribe("a", "gossip")
     nodes.network.partition({"a", "b"}, {"c"})
     a.publish("gossip", b"1")
     assert await heard(b) == [1]
@@ -96,8 +96,8 @@ async def test_a_partition_is_silence_until_it_heals(nodes: Nodes, autojump_cloc
 
 async def test_a_cut_goes_one_way(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
-    a.follow("b", "events")
-    b.follow("a", "events")
+    a.subscribe("b", "events")
+    b.subscribe("a", "events")
     nodes.network.cut("a", "b")
     a.publish("events", b"1")
     b.publish("events", b"2")
@@ -113,10 +113,10 @@ async def test_a_cut_goes_one_way(nodes: Nodes, autojump_clock: MockClock) -> No
 async def test_a_lost_answer_is_not_a_lost_request(nodes: Nodes, autojump_clock: MockClock) -> None:
     a = await nodes.add("a")
     await nodes.add("b")
-    nodes.network.faults = Faults(lose_request=1.0)
+    nodes.network.faults = NetworkFaults(lose_request=1.0)
     with pytest.raises(trio.BrokenResourceError):
         await a.request("b", b"1", timeout_seconds=5)
-    nodes.network.faults = Faults(lose_answer=1.0)
+    nodes.network.faults = NetworkFaults(lose_response=1.0)
     with pytest.raises(trio.BrokenResourceError):
         await a.request("b", b"2", timeout_seconds=5)
     assert nodes.asked == [b"2"]
@@ -124,7 +124,7 @@ async def test_a_lost_answer_is_not_a_lost_request(nodes: Nodes, autojump_clock:
 
 async def test_a_full_inbox_loses_the_oldest(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
-    b.follow("a", "events")
+    b.subscribe("a", "events")
     for number in range(9000):
         a.publish("events", b"%d" % number)
     assert await heard(b) == list(range(9000 - 8192, 9000))

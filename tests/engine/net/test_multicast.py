@@ -3,13 +3,13 @@
 import psutil
 import trio
 
-from exo_cli.engine.net.interfaces import interfaces, is_local
-from exo_cli.engine.net.multicast import Beacon, echo_faults
+from exo_cli.engine.net.interfaces import is_loopback_address, list_interfaces
+from exo_cli.engine.net.multicast import Beacon, check_multicast_echo
 from tests.e2e.cluster import free_port
 
 
 def own():
-    return [each for each in interfaces() if each.is_loopback]
+    return [each for each in list_interfaces() if each.is_loopback]
 
 
 def test_all_who_listen_hear_one_that_calls():
@@ -39,7 +39,7 @@ def test_all_who_listen_hear_one_that_calls():
 def test_its_echo_is_heard_where_it_works():
     async def main():
         beacon = await Beacon.open(free_port())
-        faults = await echo_faults(own(), beacon)
+        faults = await check_multicast_echo(own(), beacon)
         beacon.close()
         assert list(faults.values()) == [""]
 
@@ -48,8 +48,8 @@ def test_its_echo_is_heard_where_it_works():
 
 def test_interfaces_are_chosen_by_name_or_address():
     (loopback,) = own()
-    assert interfaces([loopback.name]) == interfaces(["127.0.0.1"]) == [loopback]
-    assert interfaces(["192.0.2.77"]) == []
+    assert list_interfaces([loopback.name]) == list_interfaces(["127.0.0.1"]) == [loopback]
+    assert list_interfaces(["192.0.2.77"]) == []
 
 
 def test_where_interfaces_are_a_secret_there_are_none(monkeypatch):
@@ -59,10 +59,10 @@ def test_where_interfaces_are_a_secret_there_are_none(monkeypatch):
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(psutil, "net_if_stats", refuse)
-    assert interfaces() == []
+    assert list_interfaces() == []
 
 
 def test_which_addresses_lead_nowhere_else():
-    assert [is_local(each) for each in ("127.0.0.1:1", "[::1]:1", "localhost:1", "10.0.0.1:1", "desk:1")] == [
+    assert [is_loopback_address(each) for each in ("127.0.0.1:1", "[::1]:1", "localhost:1", "10.0.0.1:1", "desk:1")] == [
         True, True, True, False, False,
     ]  # fmt: skip

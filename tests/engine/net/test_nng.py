@@ -16,15 +16,15 @@ import trio
 
 from exo_cli.engine.core.errors import ConflictError, UsageError
 from exo_cli.engine.net.addresses import (
-    FIRST_PORTS,
-    first_free_block,
-    held_port,
+    DEFAULT_BASE_PORTS,
+    find_free_base_port,
     join_address,
     port_holder,
+    reserve_port,
     split_address,
 )
 from exo_cli.engine.net.blocking import BlockingRequester
-from exo_cli.engine.net.nng import Limits
+from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.node.node import RING_PORTS
 
@@ -87,42 +87,42 @@ def test_hostile_addresses_are_refused(text: str) -> None:
 
 
 def test_the_first_free_block_steps_over_taken_ports() -> None:
-    assert FIRST_PORTS[:4] == (7101, 7104, 7107, 7130)
-    assert FIRST_PORTS[-1] == 7187
-    assert not {first + offset for first in FIRST_PORTS for offset in range(3)} & set(RING_PORTS)
-    start = first_free_block(starts=_STARTS)
+    assert DEFAULT_BASE_PORTS[:4] == (7101, 7104, 7107, 7130)
+    assert DEFAULT_BASE_PORTS[-1] == 7187
+    assert not {first + offset for first in DEFAULT_BASE_PORTS for offset in range(3)} & set(RING_PORTS)
+    start = find_free_base_port(candidates=_STARTS)
     with listener(start + 2):
-        after = first_free_block(starts=tuple(range(start, start + 300, 3)))
+        after = find_free_base_port(candidates=tuple(range(start, start + 300, 3)))
         assert after > start
         with pytest.raises(ConflictError, match="no three ports") as caught:
-            first_free_block(starts=(start,))
+            find_free_base_port(candidates=(start,))
         assert caught.value.hints
-    assert first_free_block("::1", starts=_STARTS) in _STARTS
+    assert find_free_base_port("::1", candidates=_STARTS) in _STARTS
 
 
 def test_a_port_is_held_for_one_also_when_it_was_used_just_now() -> None:
     with listener() as opened:
         port = opened.getsockname()[1]
-        assert held_port("127.0.0.1", [port]) is None, "somebody listens there"
+        assert reserve_port("127.0.0.1", [port]) is None, "somebody listens there"
         with socket.create_connection(opened.getsockname()) as near:
             opened.accept()[0].close()  # who ends it keeps the port in TIME_WAIT
             near.recv(1)
-    with held_port("127.0.0.1", [port]) as held, listener(port):
+    with reserve_port("127.0.0.1", [port]) as held, listener(port):
         assert held.getsockname()[1] == port
-        assert held_port("127.0.0.1", [port]) is None
-    with held_port("127.0.0.1", [port]):
+        assert reserve_port("127.0.0.1", [port]) is None
+    with reserve_port("127.0.0.1", [port]):
         pass
 
 
 def test_the_holder_of_a_port_is_named() -> None:
     with listener() as opened:
         assert is_a_holder(port_holder(opened.getsockname()[1]))
-    assert port_holder(first_free_block(starts=_STARTS)) is None
+    assert port_holder(find_free_base_port(candidates=_STARTS)) is None
 
 
 @pytest.mark.parametrize("offset", [0, 1, 2])
 async def test_a_taken_port_is_an_error_that_names_it_and_nothing_stays_open(offset: int) -> None:
-    port = first_free_block(starts=_STARTS)
+    port = find_free_base_port(candidates=_STARTS)
     with listener(port + offset):
         with pytest.raises(ConflictError) as caught:
             await NngTransport.listen("127.0.0.1", port)
@@ -148,20 +148,20 @@ async def test_ports_without_room_for_three_are_refused(port: int) -> None:
 
 @pytest.mark.parametrize("host", ["::1", "localhost"])
 async def test_other_ways_to_name_this_machine(host: str) -> None:
-    port = first_free_block("::1", tuple(p for p in _STARTS if p >= first_free_block(starts=_STARTS)))
+    port = find_free_base_port("::1", tuple(p for p in _STARTS if p >= find_free_base_port(candidates=_STARTS)))
     node = await NngTransport.listen(host, port)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         for address in {node.address, join_address(host, port)}:
             assert await node.request(address, b"x", timeout_seconds=5) == b"x"
-            node.follow(address, "events")
+            node.subscribe(address, "events")
             with trio.fail_after(5):
                 while True:
                     node.publish("events", b"x")
                     with trio.move_on_after(0.05):
-                        assert set(await node.hear()) == {("events", b"x")}
+                        assert set(await node.receive()) == {("events", b"x")}
                         break
-            node.unfollow(address, "events")
+            node.unsubscribe(address, "events")
         nursery.cancel_scope.cancel()
     await node.aclose()
 
@@ -172,7 +172,7 @@ async def hears(publisher: NngTransport, follower: NngTransport) -> list[tuple[s
         while not heard:
             publisher.publish("events", b"1")
             with trio.move_on_after(0.05):
-                heard += await follower.hear()
+                heard += await follower.receive()
     return heard
 
 
@@ -188,10 +188,10 @@ async def is_not_able(descriptor: int) -> None:
 async def test_where_descriptors_do_not_work_it_hears_all_the_same(
     wait_readable: Callable[[int], object], nursery: trio.Nursery
 ) -> None:
-    node = await NngTransport.listen("127.0.0.1", first_free_block(starts=_STARTS), wait_readable=wait_readable)
-    assert node.note
-    node.follow(node.address, "events")
-    node.follow(node.address, "gossip")
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS), wait_readable=wait_readable)
+    assert node.warning
+    node.subscribe(node.address, "events")
+    node.subscribe(node.address, "gossip")
     assert set(await hears(node, node)) == {("events", b"1")}
 
     heard: list[int] = []
@@ -205,12 +205,12 @@ async def test_where_descriptors_do_not_work_it_hears_all_the_same(
     with trio.fail_after(10):
         while len(heard) < 300:
             with trio.move_on_after(0.0005):
-                heard += [int(payload[:-1]) for _, payload in await node.hear() if payload.endswith(b"!")]
+                heard += [int(payload[:-1]) for _, payload in await node.receive() if payload.endswith(b"!")]
     assert sorted(heard) == list(range(300))
 
     async def hear() -> None:
         while True:
-            await node.hear()
+            await node.receive()
 
     async def hear_to_the_end() -> None:
         with pytest.raises(trio.ClosedResourceError):
@@ -225,15 +225,15 @@ async def test_where_descriptors_do_not_work_it_hears_all_the_same(
 
 async def test_the_self_test_passes_here_and_is_quick() -> None:
     before = trio.current_time()
-    node = await NngTransport.listen("127.0.0.1", first_free_block(starts=_STARTS))
-    assert node.note is None
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS))
+    assert node.warning is None
     assert trio.current_time() - before < 1
     await node.aclose()
 
 
 async def test_what_is_over_the_limit_is_refused_at_home(caplog: pytest.LogCaptureFixture) -> None:
-    limits = Limits(message_bytes=1000, published_bytes=1000)
-    node = await NngTransport.listen("127.0.0.1", first_free_block(starts=_STARTS), limits=limits)
+    limits = TransportLimits(message_bytes=1000, published_bytes=1000)
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS), limits=limits)
 
     async def grow(question: bytes) -> bytes:
         return question * 10
@@ -247,12 +247,12 @@ async def test_what_is_over_the_limit_is_refused_at_home(caplog: pytest.LogCaptu
         assert await node.request(node.address, bytes(900), timeout_seconds=5, data=True) == bytes(900)
         assert await node.request(node.address, b"x", timeout_seconds=5) == b"x" * 10
         nursery.cancel_scope.cancel()
-    node.follow(node.address, "events")
+    node.subscribe(node.address, "events")
     await hears(node, node)
     node.publish("events", bytes(1000))
     node.publish("events", bytes(980))
     with trio.fail_after(5):
-        while ("events", bytes(980)) not in await node.hear():
+        while ("events", bytes(980)) not in await node.receive():
             pass
     assert caplog.text.count("over the limit") == 2
     await node.aclose()
@@ -275,9 +275,9 @@ async def frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> None:
 
 
 async def test_requests_to_a_frozen_node_end_in_time_and_leak_nothing(nursery: trio.Nursery) -> None:
-    port = first_free_block(starts=_STARTS)
+    port = find_free_base_port(candidates=_STARTS)
     await nursery.start(frozen_node, port)
-    node = await NngTransport.listen("127.0.0.1", first_free_block(starts=tuple(p for p in _STARTS if p > port)))
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=tuple(p for p in _STARTS if p > port)))
     payload = bytes(2_000_000)
 
     async def ask(timeout_seconds: float) -> None:
@@ -296,7 +296,7 @@ async def test_requests_to_a_frozen_node_end_in_time_and_leak_nothing(nursery: t
 
 
 async def test_children_can_be_started_while_sockets_are_open() -> None:
-    node = await NngTransport.listen("127.0.0.1", first_free_block(starts=_STARTS))
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS))
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         done = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
@@ -346,7 +346,7 @@ class Served:
 
 @pytest.fixture
 def asker() -> Iterator[BlockingRequester]:
-    made = BlockingRequester(f"127.0.0.1:{first_free_block(starts=_STARTS)}")
+    made = BlockingRequester(f"127.0.0.1:{find_free_base_port(candidates=_STARTS)}")
     yield made
     made.close()
 

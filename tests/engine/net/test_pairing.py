@@ -8,14 +8,14 @@ from contextlib import closing, suppress
 import pytest
 import trio
 
-from exo_cli.engine.client.pairing import let_in
+from exo_cli.engine.client.pairing import redeem_join_code
 from exo_cli.engine.core.errors import AuthError, UnavailableError
-from exo_cli.engine.core.protocol.invitation import Code, Handover, Knock, Proof
-from exo_cli.engine.net.pairing import GUESTS, Door
-from exo_cli.engine.net.pake import Exchange
+from exo_cli.engine.core.protocol.invitation import ClusterCredentials, JoinCode, KeyConfirmation, PairingRequest
+from exo_cli.engine.net.pairing import MAX_IDLE_CONNECTIONS, PairingServer
+from exo_cli.engine.net.pake import KeyExchange
 
-CODE, WRONG, NEXT = Code("k7mr3xwt"), Code("k7mr3xww"), Code("bcdfghjk")
-GIVEN = Handover(secret="exo-secret-1-canary", cluster_id="c-a", port=7101, addresses=("10.0.0.2:7101",))
+CODE, WRONG, NEXT = JoinCode("k7mr3xwt"), JoinCode("k7mr3xww"), JoinCode("bcdfghjk")
+GIVEN = ClusterCredentials(secret="exo-secret-1-canary", cluster_id="c-a", port=7101, addresses=("10.0.0.2:7101",))
 HOST = "127.0.0.1"
 
 
@@ -26,14 +26,14 @@ def dropped():
 
 @pytest.fixture
 async def door(nursery, dropped):
-    door = Door(nursery, lambda: GIVEN, lambda why: dropped.update([why]))
+    door = PairingServer(nursery, lambda: GIVEN, lambda why: dropped.update([why]))
     await door.invite(HOST, lambda: CODE)
     return door
 
 
 async def come(door, code):
     """As a machine that is to join does it."""
-    return await trio.to_thread.run_sync(let_in, HOST, door.port, code)
+    return await trio.to_thread.run_sync(redeem_join_code, HOST, door.port, code)
 
 
 async def refused(door, code, says):
@@ -61,7 +61,7 @@ async def test_the_right_code_gets_what_a_node_needs_and_only_once(door, dropped
     assert await come(door, CODE) == GIVEN
     assert door.invitation is None
     await refused(door, CODE, "was used already")
-    assert (door.refused, dropped) == (1, {"used code at the door": 1})
+    assert (door.rejection_count, dropped) == (1, {"used code at the door": 1})
     told = [record.getMessage() for record in caplog.records]
     assert told == [
         "the machine at 127.0.0.1 was let into the cluster",
@@ -81,46 +81,46 @@ async def test_three_wrong_tries_close_the_door_for_the_right_code_too(door, dro
 async def test_an_older_code_is_told_from_a_wrong_one_and_costs_no_try(door):
     invitation = await door.invite(HOST, lambda: NEXT)
     await refused(door, CODE, "too old")
-    assert (invitation.tries, door.invitation) == (3, invitation)
+    assert (invitation.attempts_left, door.invitation) == (3, invitation)
     assert await come(door, NEXT) == GIVEN
 
 
 async def test_who_drops_the_connection_after_the_answer_has_tried(door):
-    (answer,) = await trio.to_thread.run_sync(lines_to, door, knocking(Exchange(WRONG, at_door=False)))
+    (answer,) = await trio.to_thread.run_sync(lines_to, door, knocking(KeyExchange(WRONG, is_server=False)))
     assert list(answer) == ["half"]
     with trio.fail_after(5):
-        while door.refused == 0:  # noqa: ASYNC110 - a counter has no event
+        while door.rejection_count == 0:  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
-    assert door.invitation.tries == 2
+    assert door.invitation.attempts_left == 2
 
 
 def knocking(exchange, code=CODE):
-    return Knock(invitation=code.name, half=exchange.half).model_dump_json().encode() + b"\n"
+    return PairingRequest(invitation=code.invitation_id, half=exchange.message).model_dump_json().encode() + b"\n"
 
 
 async def test_a_recorded_exchange_is_of_no_use(door, nursery):
-    exchange = Exchange(CODE, at_door=False)
+    exchange = KeyExchange(CODE, is_server=False)
     said = [knocking(exchange)]
 
     def join():
         with closing(socket.create_connection((HOST, door.port), 5)) as connection:
             connection.sendall(said[0])
-            key = exchange.key_with(json.loads(connection.recv(4096))["half"])
-            said.append(Proof(proof=key.proof).model_dump_json().encode() + b"\n")
+            key = exchange.finish(json.loads(connection.recv(4096))["half"])
+            said.append(KeyConfirmation(proof=key.proof).model_dump_json().encode() + b"\n")
             connection.sendall(said[1])
-            return key.unseal(json.loads(connection.recv(4096))["sealed"])
+            return key.decrypt(json.loads(connection.recv(4096))["sealed"])
 
-    assert Handover.model_validate_json(await trio.to_thread.run_sync(join)) == GIVEN
+    assert ClusterCredentials.model_validate_json(await trio.to_thread.run_sync(join)) == GIVEN
     assert await trio.to_thread.run_sync(lines_to, door, *said) == [{"closed": "used", "tries": 0}]
     # Not even where the same code is drawn again.
-    anew = Door(nursery, lambda: GIVEN, lambda _why: None)
+    anew = PairingServer(nursery, lambda: GIVEN, lambda _why: None)
     await anew.invite(HOST, lambda: CODE)
     half, closed = await trio.to_thread.run_sync(lines_to, anew, *said)
     assert (list(half), closed) == (["half"], {"closed": "wrong", "tries": 2})
 
 
 async def test_silent_connections_hold_up_nobody(door, dropped):
-    silent = [await trio.open_tcp_stream(HOST, door.port) for _ in range(3 * GUESTS)]
+    silent = [await trio.open_tcp_stream(HOST, door.port) for _ in range(3 * MAX_IDLE_CONNECTIONS)]
     try:
         with trio.fail_after(8):
             assert await come(door, CODE) == GIVEN
@@ -147,13 +147,13 @@ async def test_silent_connections_hold_up_nobody(door, dropped):
 )
 async def test_whoever_speaks_of_something_else_is_let_go_of(door, dropped, said):
     assert await trio.to_thread.run_sync(lines_to, door, said) == []
-    assert (door.invitation.tries, dropped) == (3, {"nonsense at the door": 1})
+    assert (door.invitation.attempts_left, dropped) == (3, {"nonsense at the door": 1})
     assert await come(door, CODE) == GIVEN
 
 
 async def test_a_half_that_is_none_is_a_try_and_no_more(door):
     for half in ("QUFB", "QQ==", "Qv" + "/" * 41 + "="):
-        line = json.dumps({"exo": 1, "invitation": CODE.name, "half": half}).encode() + b"\n"
+        line = json.dumps({"exo": 1, "invitation": CODE.invitation_id, "half": half}).encode() + b"\n"
         await trio.to_thread.run_sync(lines_to, door, line)
     await refused(door, CODE, "too many wrong codes")
 
@@ -162,7 +162,7 @@ async def test_nobody_there_is_something_else_than_a_wrong_code():
     with closing(socket.socket()) as taken:
         taken.bind((HOST, 0))
         with pytest.raises(UnavailableError, match="nobody lets machines in at") as raised:
-            let_in(HOST, taken.getsockname()[1], CODE)
+            redeem_join_code(HOST, taken.getsockname()[1], CODE)
     assert raised.value.exit_code == 5
 
 
@@ -171,8 +171,8 @@ async def test_a_false_door_that_takes_any_code_joins_nobody(nursery):
 
     async def pretend(stream):
         await stream.receive_some(4096)
-        exchange = Exchange(WRONG, at_door=True)
-        await stream.send_all(json.dumps({"half": exchange.half}).encode() + b"\n")
+        exchange = KeyExchange(WRONG, is_server=True)
+        await stream.send_all(json.dumps({"half": exchange.message}).encode() + b"\n")
         await stream.receive_some(4096)
         await stream.send_all(json.dumps({"sealed": "QUFB" * 40}).encode() + b"\n")
 
@@ -180,4 +180,4 @@ async def test_a_false_door_that_takes_any_code_joins_nobody(nursery):
     nursery.start_soon(trio.serve_listeners, pretend, [listener])
     port = listener.socket.getsockname()[1]
     with pytest.raises(AuthError, match="does not know the code"):
-        await trio.to_thread.run_sync(let_in, HOST, port, CODE)
+        await trio.to_thread.run_sync(redeem_join_code, HOST, port, CODE)

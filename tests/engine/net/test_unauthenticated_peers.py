@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from exo_cli.engine.net.transport import PATIENCE_SECONDS, Strangers
+from exo_cli.engine.net.transport import HANDSHAKE_TIMEOUT_SECONDS, HandshakeReaper
 
 
 @contextmanager
@@ -36,7 +36,7 @@ def test_who_takes_all_files_is_parted_from_too() -> None:
         listener.accept()[0] as accepted,
         no_file_left(accepted.fileno()),
     ):
-        strangers = Strangers([listener.getsockname()[1]])
-        assert strangers.part((), 0.0) == 0
-        assert strangers.part((), PATIENCE_SECONDS) == 1
+        strangers = HandshakeReaper([listener.getsockname()[1]])
+        assert strangers.reap((), 0.0) == 0
+        assert strangers.reap((), HANDSHAKE_TIMEOUT_SECONDS) == 1
         assert caller.recv(1) == b""

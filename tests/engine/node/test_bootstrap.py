@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.state import Node
-from exo_cli.engine.node.bootstrap import new_replica
+from exo_cli.engine.node.bootstrap import create_replica
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import a_node, a_state
 
@@ -18,4 +18,4 @@ def test_each_start_is_newer_than_the_last_one(kept, joined_with, expected):
     state = a_state(nodes={})
     state.nodes["a"] = Node(facts=a_node("a"), incarnation=joined_with)
     for number in (expected, expected + 1):
-        assert new_replica("a", "at_a", a_node("a"), state, (), paths).context.incarnation == number
+        assert create_replica("a", "at_a", a_node("a"), state, (), paths).context.incarnation == number

@@ -9,11 +9,11 @@ import trio
 
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.node.downloads import Downloads
+from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.hub import client
-from exo_cli.engine.store.hub.download import listing
-from exo_cli.engine.store.hub.http import Endpoint, Patience
+from exo_cli.engine.store.hub.download import fetch_manifest
+from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
 from tests.support.builders import an_instance
 from tests.support.fake_hub import CARD, CUT, CUT_CARD, LARGE, NEEDED, WEIGHTS, Hub, cut_files, running
 
@@ -24,10 +24,10 @@ class Odd:
     def __init__(self, fault, at):
         self.fault, self.at = fault, at
 
-    def here(self, card, layers):
+    def download_progress(self, card, layers):
         return 0, 0
 
-    def layers(self, card):
+    def local_layers(self, card):
         return None
 
     def find(self, card, layers):
@@ -44,7 +44,7 @@ class Odd:
 async def bring(downloads, instance):
     """A download from its begin to its end."""
     async with trio.open_nursery() as nursery:
-        downloads.begin(instance, nursery)
+        downloads.start(instance, nursery)
 
 
 @pytest.mark.parametrize("at", ["find", "fetch"])
@@ -64,14 +64,14 @@ async def test_no_surprise_leaves_a_download(at, fault, told, permanent):
     async def feed(said):
         heard.append(said.progress)
 
-    await bring(Downloads(Odd(fault, at), "n-a", feed), an_instance())
+    await bring(DownloadManager(Odd(fault, at), "n-a", feed), an_instance())
     last = heard[-1]
     assert (last.kind, last.error_message, last.permanent) == (DownloadKind.FAILED, told, permanent)
 
 
 async def test_no_surprise_leaves_a_second_look(nursery):
-    downloads = Downloads(Odd(PermissionError(13, "Permission denied"), "find"), "n-a", None)
-    assert await downloads.brought(an_instance(), nursery) is None
+    downloads = DownloadManager(Odd(PermissionError(13, "Permission denied"), "find"), "n-a", None)
+    assert await downloads.ensure_downloaded(an_instance(), nursery) is None
 
 
 class Steady(Odd):
@@ -92,7 +92,7 @@ async def test_progress_is_told_once_a_second_and_only_when_there_is_some(autoju
         heard.append((trio.current_time(), said.progress.kind, said.progress.downloaded_bytes))
 
     begun = trio.current_time()
-    await bring(Downloads(Steady(None, None), "n-a", feed), an_instance())
+    await bring(DownloadManager(Steady(None, None), "n-a", feed), an_instance())
     *moving, last = [(round(at - begun), kind, here) for at, kind, here in heard]
     assert [kind for _, kind, _ in moving] == [DownloadKind.ONGOING] * len(moving)
     assert [at for at, _, _ in moving] == [0, 1, 2, 4, 5]
@@ -103,14 +103,14 @@ async def test_progress_is_told_once_a_second_and_only_when_there_is_some(autoju
 def a_hub(monkeypatch, *lines):
     program = "import sys; sys.stdout.buffer.write(bytes.fromhex(sys.argv[1]))"
     said = b"".join(line + b"\n" for line in lines)
-    monkeypatch.setattr(client, "CHILD", (sys.executable, "-S", "-c", program, said.hex()))
+    monkeypatch.setattr(client, "HUB_COMMAND", (sys.executable, "-S", "-c", program, said.hex()))
 
 
 async def test_what_a_library_prints_is_passed_over(monkeypatch):
     moved = []
     noise = (b"Fetching: 10%", b"\xff\xfe", b"")
     a_hub(monkeypatch, *noise, b'{"progress": [1, 2]}', *noise, b'{"answer": {"folder": "/m"}}', *noise)
-    said = await client.ask("files", "org/m", {}, Path("/m"), on_progress=lambda *at: moved.append(at))
+    said = await client.call_hub("files", "org/m", {}, Path("/m"), on_progress=lambda *at: moved.append(at))
     assert (said, moved) == ({"folder": "/m"}, [(1, 2)])
 
 
@@ -118,7 +118,7 @@ async def test_what_a_library_prints_is_passed_over(monkeypatch):
 async def test_no_answer_is_an_error_of_ours(monkeypatch, lines):
     a_hub(monkeypatch, *lines)
     with pytest.raises(FailedError, match="ended with code 0") as caught:
-        await client.ask("files", "org/m", {}, Path("/m"))
+        await client.call_hub("files", "org/m", {}, Path("/m"))
     assert caught.value.details == {"permanent": False}
 
 
@@ -129,7 +129,7 @@ class Heard:
         environment = {"HOME": str(home), "PATH": os.environ["PATH"], "HF_ENDPOINT": hub.url} | more
         self.progress = []
         self.store = ModelStore(home / "models", environment)
-        self.downloads = Downloads(self.store, "n-a", self._feed)
+        self.downloads = DownloadManager(self.store, "n-a", self._feed)
         self.partial = home / "models" / "org--tiny" / f".{LARGE}.partial"
 
     async def _feed(self, said):
@@ -151,7 +151,7 @@ async def test_a_cancelled_download_keeps_what_has_come_and_the_next_goes_on(hub
     heard = Heard(hub, tmp_path)
     instance = an_instance("i", ("n-a",), CARD)
     async with trio.open_nursery() as nursery:
-        heard.downloads.begin(instance, nursery)
+        heard.downloads.start(instance, nursery)
         while hub.served_bytes < 500_000:  # noqa: ASYNC110 - a thread's count
             await trio.sleep(0.01)
         heard.downloads.cancel("org/tiny")
@@ -172,7 +172,7 @@ async def test_a_cancelled_download_keeps_what_has_come_and_the_next_goes_on(hub
 async def test_one_that_has_had_no_turn_yet_can_be_cancelled(hub, tmp_path):
     heard = Heard(hub, tmp_path)
     async with trio.open_nursery() as nursery:
-        heard.downloads.begin(an_instance("i", ("n-a",), CARD), nursery)
+        heard.downloads.start(an_instance("i", ("n-a",), CARD), nursery)
         heard.downloads.cancel("org/tiny")
     assert (heard.kinds, hub.asked) == (["Pending"], [])
 
@@ -182,7 +182,7 @@ async def test_who_needs_a_model_that_is_on_its_way_waits_for_it(hub, tmp_path):
     instance = an_instance("i", ("n-a",), CARD)
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            heard.downloads.begin(instance, nursery)
+            heard.downloads.start(instance, nursery)
     assert heard.kinds.count("Completed") == 1
     assert hub.served_bytes == len(WEIGHTS)
 
@@ -202,7 +202,7 @@ async def test_a_failure_after_a_restart_tells_what_is_here(hub, tmp_path):
     heard = Heard(hub, tmp_path)
     instance = an_instance("i", ("n-a",), CARD)
     heard.partial.parent.mkdir(parents=True)
-    listing(Endpoint(hub.url, None, Patience(), print), "org/tiny").write(heard.partial.parent)
+    fetch_manifest(HubEndpoint(hub.url, None, RetryPolicy(), print), "org/tiny").write(heard.partial.parent)
     heard.partial.write_bytes(WEIGHTS[:1000])
     offline = Heard(hub, tmp_path, HF_HUB_OFFLINE="1")
     hub.asked.clear()
@@ -229,16 +229,21 @@ async def test_a_node_tells_which_layers_it_has_and_brings_the_rest_when_it_need
     last = heard.progress[-1]
     assert (last.kind, last.layers) == (DownloadKind.COMPLETED, ((2, 4),))
     assert last.downloaded_bytes == last.total_bytes == sum(map(len, cut_files(2, 3).values()))
-    assert [last.serves(layers) for layers in (range(2, 4), range(3, 4), range(2), None)] == [True, True, False, False]
+    assert [last.has_layers(layers) for layers in (range(2, 4), range(3, 4), range(2), None)] == [
+        True,
+        True,
+        False,
+        False,
+    ]
 
     alone = an_instance("j", ("n-a",), CUT_CARD)
     assert await heard.downloads.find(alone) is None
     assert await heard.downloads.find(split) == tmp_path / "models" / "org--tiny"
     heard.progress.clear()
     await bring(heard.downloads, alone)
-    assert heard.progress[0].serves(range(2, 4)), "what was here still is, while more comes"
+    assert heard.progress[0].has_layers(range(2, 4)), "what was here still is, while more comes"
     assert heard.progress[-1].layers is None
-    assert heard.progress[-1].serves(None)
+    assert heard.progress[-1].has_layers(None)
 
 
 async def test_what_is_here_in_part_can_be_placed_in_parts_without_a_network(hub, tmp_path):
@@ -250,4 +255,4 @@ async def test_what_is_here_in_part_can_be_placed_in_parts_without_a_network(hub
     await bring(offline.downloads, an_instance("j", ("n-a",), CUT_CARD))
     last = offline.progress[-1]
     assert (last.kind, "lacks model-1.safetensors" in last.error_message) == (DownloadKind.FAILED, True)
-    assert last.serves(range(2, 4))
+    assert last.has_layers(range(2, 4))

@@ -7,14 +7,23 @@ import pytest
 import trio
 
 from exo_cli.engine.core.protocol import model_sharing as rules
-from exo_cli.engine.core.protocol.messages import Envelope, Fine, GetModel, GetPiece, ModelParts, Piece, pack, unpack
+from exo_cli.engine.core.protocol.messages import (
+    Ack,
+    Envelope,
+    FileChunk,
+    GetFileChunk,
+    GetModelInventory,
+    ModelInventory,
+    decode_envelope,
+    encode_envelope,
+)
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.node import model_sharing
 from exo_cli.engine.node.model_sharing import SharingStore
-from exo_cli.engine.store.hub.download import listing
-from exo_cli.engine.store.hub.http import Endpoint, Patience
-from exo_cli.engine.store.manifest import Manifest, held, partial_of, read_manifest
-from exo_cli.engine.store.peer_transfer import PIECE_BYTES
+from exo_cli.engine.store.hub.download import fetch_manifest
+from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
+from exo_cli.engine.store.manifest import Manifest, lock_model_folder, partial_path, read_manifest
+from exo_cli.engine.store.peer_transfer import TRANSFER_CHUNK_BYTES
 from tests.support.builders import a_node
 from tests.support.fake_hub import (
     CARD,
@@ -49,9 +58,9 @@ class Cluster:
 
         async def ask(address, message, _seconds):
             self.asked.append((node_id, address, message))
-            answer = self.answers.get(address) or self.nodes[address].answer
-            said = await answer(node_id, unpack(pack(Envelope(source=node_id, body=message))).body)
-            return unpack(pack(Envelope(source=address, body=said))).body
+            answer = self.answers.get(address) or self.nodes[address].handle_request
+            said = await answer(node_id, decode_envelope(encode_envelope(Envelope(source=node_id, body=message))).body)
+            return decode_envelope(encode_envelope(Envelope(source=address, body=said))).body
 
         more = (ask, lambda: self.state, variables | environment)
         self.nodes[node_id] = SharingStore(models, node_id, *more, trusts_code=trusts_code)
@@ -90,7 +99,7 @@ def hub():
 
 @pytest.fixture
 def cluster(hub, tmp_path, monkeypatch):
-    monkeypatch.setattr(model_sharing, "_ASKED_PER_SECOND", 100)
+    monkeypatch.setattr(model_sharing, "_QUERIES_PER_SECOND", 100)
     return Cluster(hub, tmp_path)
 
 
@@ -124,8 +133,8 @@ async def test_who_needs_a_model_that_this_node_brings_already_waits_for_it(clus
 async def test_parts_that_lie_about_are_put_together(cluster, hub):
     """One node has the end of it, another one only its beginning: the hub is asked for what nobody has."""
     small = {name: text for name, text in NEEDED.items() if name != LARGE}
-    partial_of(cluster.fill("a", small), LARGE).write_bytes(WEIGHTS[:700_000])
-    partial_of(cluster.fill("b", {}), LARGE).write_bytes(WEIGHTS[:300_000])
+    partial_path(cluster.fill("a", small), LARGE).write_bytes(WEIGHTS[:700_000])
+    partial_path(cluster.fill("b", {}), LARGE).write_bytes(WEIGHTS[:300_000])
     await cluster.fetch("b")
     assert [each.span for each in hub.asked] == ["bytes=700000-"]
 
@@ -169,18 +178,18 @@ async def test_shards_come_from_outside_once_and_the_rest_from_each_other(cluste
 async def test_who_fetches_other_layers_is_not_waited_for(cluster, hub):
     """It fetches for ever. That it has the small files, which all need, is why it is in nobody's way."""
     hub.files = CUT
-    listed = listing(Endpoint(hub.url, None, Patience(), print), "org/tiny")
+    listed = fetch_manifest(HubEndpoint(hub.url, None, RetryPolicy(), print), "org/tiny")
     here = {name: len(text) for name, text in cut_files().items()}
 
     async def answer(_source, body):
-        if isinstance(body, GetModel):
-            return ModelParts(doing="fetching", layers=(0, 1), manifest=asdict(listed), here=here)
-        return Piece(content=CUT[body.file][body.start :])
+        if isinstance(body, GetModelInventory):
+            return ModelInventory(doing="fetching", layers=(0, 1), manifest=asdict(listed), here=here)
+        return FileChunk(content=CUT[body.file][body.start :])
 
     cluster.join("b")
     cluster.join("a")
     cluster.answers["a"] = answer
-    with trio.fail_after(rules.STUCK_SECONDS * 3 / 4):
+    with trio.fail_after(rules.PEER_STALL_SECONDS * 3 / 4):
         await cluster.nodes["b"].fetch(CUT_CARD, lambda *_: None, range(2, 3))
     assert files_in(cluster.folder("b")) == cut_files(2)
 
@@ -190,7 +199,11 @@ def gives(content):
 
     async def answer(_source, body):
         here = {name: len(text) for name, text in NEEDED.items()}
-        return ModelParts(manifest=asdict(MANIFEST), here=here) if isinstance(body, GetModel) else content(body)
+        return (
+            ModelInventory(manifest=asdict(MANIFEST), here=here)
+            if isinstance(body, GetModelInventory)
+            else content(body)
+        )
 
     return answer
 
@@ -199,7 +212,7 @@ def says(**said):
     """A node that says this of what it has."""
 
     async def answer(_source, _body):
-        return ModelParts(**said)
+        return ModelInventory(**said)
 
     return answer
 
@@ -214,11 +227,11 @@ HERE = {**dict.fromkeys(NEEDED, 1 << 40), "../../../outside": 9, "": 9}
 @pytest.mark.parametrize(
     "answer",
     [
-        gives(lambda _: Piece()),
-        gives(lambda _: Piece(content=b"x")),
-        gives(lambda _: Piece(content=b"x" * PIECE_BYTES)),
-        gives(lambda body: Piece(content=bytes(len(NEEDED[body.file]) - body.start))),
-        gives(lambda _: Fine()),
+        gives(lambda _: FileChunk()),
+        gives(lambda _: FileChunk(content=b"x")),
+        gives(lambda _: FileChunk(content=b"x" * TRANSFER_CHUNK_BYTES)),
+        gives(lambda body: FileChunk(content=bytes(len(NEEDED[body.file]) - body.start))),
+        gives(lambda _: Ack()),
         says(),
         says(here=HERE),
         says(manifest={"repository": 1}, here=HERE),
@@ -242,7 +255,7 @@ async def test_who_gives_nothing_good_only_costs_time(cluster, hub, answer):
 
 
 async def test_a_node_that_fetches_and_gets_no_further_is_left(cluster, hub, monkeypatch):
-    monkeypatch.setattr(rules, "STUCK_SECONDS", 0.1)
+    monkeypatch.setattr(rules, "PEER_STALL_SECONDS", 0.1)
     cluster.join("b")
     cluster.join("a")
     cluster.answers["a"] = says(doing="fetching")
@@ -258,7 +271,7 @@ async def test_only_what_the_manifest_names_is_given(cluster, tmp_path):
 
     async def ask(file, start=0, **more):
         asked = {"model_id": "org/tiny", "commit": COMMIT} | more
-        return (await cluster.nodes["a"].answer("b", GetPiece(file=file, start=start, **asked))).content
+        return (await cluster.nodes["a"].handle_request("b", GetFileChunk(file=file, start=start, **asked))).content
 
     assert await ask("config.json") == NEEDED["config.json"]
     assert await ask("config.json", 5) == NEEDED["config.json"][5:]
@@ -272,22 +285,22 @@ async def test_only_what_the_manifest_names_is_given(cluster, tmp_path):
 
 async def test_the_last_byte_is_given_when_the_hash_is_proved(cluster):
     folder = cluster.fill("a")
-    (folder / LARGE).rename(partial_of(folder, LARGE))
-    question = GetPiece(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
-    assert (await cluster.nodes["a"].answer("b", question)).content == WEIGHTS[:-1]
-    said = await cluster.nodes["a"].answer("b", GetModel(model_id="org/tiny", commit=COMMIT))
+    (folder / LARGE).rename(partial_path(folder, LARGE))
+    question = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
+    assert (await cluster.nodes["a"].handle_request("b", question)).content == WEIGHTS[:-1]
+    said = await cluster.nodes["a"].handle_request("b", GetModelInventory(model_id="org/tiny", commit=COMMIT))
     assert said.here[LARGE] == len(WEIGHTS) - 1
 
 
 @pytest.mark.parametrize(("megabits", "least"), [(None, 0.1), (8, 2 * 4 / 3)])
 async def test_who_asks_for_more_rests_as_long_as_all_together_have_taken(cluster, monkeypatch, megabits, least):
-    monkeypatch.setattr(model_sharing, "GIVEN_BYTES_PER_SECOND", 20 * len(WEIGHTS))
+    monkeypatch.setattr(model_sharing, "MAX_UPLOAD_BYTES_PER_SECOND", 20 * len(WEIGHTS))
     cluster.fill("a")
     cluster.state.nodes["a"] = Node(facts=a_node("a", link_megabits=megabits))
-    question = GetPiece(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
+    question = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
     begun = trio.current_time()
     for number, node_id in enumerate("bc", 1):
-        said = await cluster.nodes["a"].answer(node_id, question)
+        said = await cluster.nodes["a"].handle_request(node_id, question)
         assert trio.current_time() + said.wait_seconds >= begun + number * least / 2
 
 
@@ -297,7 +310,7 @@ async def test_a_folder_that_somebody_else_fills_is_left_to_them(cluster, hub):
     folder.mkdir(parents=True)
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            with held(folder):
+            with lock_model_folder(folder):
                 nursery.start_soon(cluster.fetch, "b")
                 await trio.sleep(0.5)
                 assert files_in(folder) == {}
@@ -309,12 +322,12 @@ async def test_reading_what_is_there_can_be_cancelled(cluster):
     large = replace(MANIFEST, files=MANIFEST.files | {LARGE: size})
     folder = cluster.fill("b", {})
     large.write(folder)
-    with partial_of(folder, LARGE).open("wb") as file:
+    with partial_path(folder, LARGE).open("wb") as file:
         file.truncate(size - 1)
     cluster.join("a")
     cluster.answers["a"] = says(manifest=asdict(large), here={LARGE: size})
     with trio.move_on_after(0.5) as scope:
         await cluster.fetch("b")
     assert scope.cancelled_caught
-    with held(folder):
+    with lock_model_folder(folder):
         pass

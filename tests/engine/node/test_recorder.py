@@ -21,7 +21,7 @@ from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.scheduler import planner
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.recorder import Recorder
-from exo_cli.engine.replay.experiments import rerun
+from exo_cli.engine.replay.experiments import rerun_recording
 from tests.support.builders import a_node, a_wish, at
 
 ROOT = Path(__file__).parents[3]
@@ -78,7 +78,7 @@ def test_every_step_is_a_line_and_has_the_same_effects_again(file):
     assert [each["input"]["type"] for each in steps[:3]] == ["Start", "Appended", "Submitted"]
     assert [each["open_streams"] for each in steps if "open_streams" in each] == [1, 2, 3, 4]
     assert any(each["effects"].get("answer", [{}])[0].get("reply_to") == 0 for each in steps)
-    told = rerun(str(file))
+    told = rerun_recording(str(file))
     assert told["exit_code"] == ExitCode.OK
     assert told["item"]["inputs"] == len(steps)
     assert told["item"]["difference"] is None
@@ -110,7 +110,7 @@ def test_it_ends_at_its_limit_and_says_so_once(file, caplog):
     assert file.stat().st_size <= 6000
     assert [each.levelno for each in caplog.records] == [logging.WARNING]
     assert "ends here, the node goes on" in caplog.text
-    told = rerun(str(file))
+    told = rerun_recording(str(file))
     assert told["exit_code"] == ExitCode.OK
     assert 0 < told["item"]["inputs"] == len(lines_of(file)) - 1
     assert told["item"]["torn_tail"] is None
@@ -129,7 +129,7 @@ def test_a_disk_that_takes_no_more_ends_the_recording_only(file, caplog):
         signal.signal(signal.SIGXFSZ, before)
     assert len(caplog.records) == 1
     assert file.stat().st_size == 6000
-    told = rerun(str(file))
+    told = rerun_recording(str(file))
     assert told["exit_code"] == ExitCode.OK
     assert told["item"]["torn_tail"].startswith("line ")
 
@@ -154,8 +154,8 @@ def test_a_step_that_raises_is_the_last_line(file, monkeypatch):
             live(recorder)
         steps = lines_of(file)[1:]
         assert steps[-1]["effects"] == {"raised": "AssertionError: a rule is broken"}
-        assert rerun(str(file))["exit_code"] == ExitCode.OK
-    difference = rerun(str(file))["item"]["difference"]
+        assert rerun_recording(str(file))["exit_code"] == ExitCode.OK
+    difference = rerun_recording(str(file))["item"]["difference"]
     assert difference["input"] == len(steps)
     assert ("raised", "AssertionError: a rule is broken", None) in [
         (each["path"], each["recorded"], each["now"]) for each in difference["changes"]
@@ -175,4 +175,4 @@ with recorded(Path({str(file)!r})) as recorder:
     done = subprocess.run([sys.executable, "-c", script], check=False, cwd=ROOT)
     assert done.returncode == -signal.SIGKILL
     assert lines_of(file)[-1]["input"]["type"] in {"FactsChanged", "Appended"}
-    assert rerun(str(file))["exit_code"] == ExitCode.OK
+    assert rerun_recording(str(file))["exit_code"] == ExitCode.OK

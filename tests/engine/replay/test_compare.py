@@ -15,11 +15,11 @@ from exo_cli.engine.core.events import (
     NodeJoined,
     RunnerStatusUpdated,
 )
-from exo_cli.engine.core.protocol.log_format import Header, encode_header, encode_record
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_header, encode_record
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
-from exo_cli.engine.replay.compare import compare, explain
-from exo_cli.engine.replay.source import Lenient
+from exo_cli.engine.replay.compare import compare_logs, explain_across_logs
+from exo_cli.engine.replay.source import SkipPolicy
 from tests.support.builders import a_download, a_node, a_record, a_status, an_instance
 
 NAMES = "abc"
@@ -65,7 +65,7 @@ def _write(folder, name, records, base, adopted):
     state = State()
     for record in base:
         apply(state, record)
-    header = Header(
+    header = SegmentHeader(
         version="1", cluster_id="c", node_id=name, base_index=state.index, base_term=state.term,
         state_hash=state.hash(), state=state.dump(), adopted_from=adopted,
     )  # fmt: skip
@@ -74,7 +74,7 @@ def _write(folder, name, records, base, adopted):
 
 
 def aligned(*paths, check=False):
-    answer = compare(paths, check=check, lenient=Lenient(skip_bad=False, skip_unknown=False))
+    answer = compare_logs(paths, check=check, skip_policy=SkipPolicy(skip_bad=False, skip_unknown=False))
     return answer["item"], answer["exit_code"]
 
 
@@ -160,7 +160,7 @@ REFUSAL = {"kind": "refused", "code": "no_master", "reason": "runner i-0 cannot 
 
 
 def story(paths, name):
-    told = explain(paths, name, check=False, lenient=Lenient(skip_bad=False, skip_unknown=False))
+    told = explain_across_logs(paths, name, check=False, skip_policy=SkipPolicy(skip_bad=False, skip_unknown=False))
     return told["item"]["story"]
 
 
@@ -190,7 +190,7 @@ def test_what_the_log_has_is_not_told_as_if_it_had_not(home):
 
 
 def test_a_failure_in_a_part_that_is_left_out_may_have_been_told(home, monkeypatch):
-    monkeypatch.setattr(history, "MOMENTS_KEPT", 40)
+    monkeypatch.setattr(history, "MAX_HISTORY_ROWS", 40)
     records = records_of([*STORY, status("Failed"), *[status(each) for each in ("Running", "Ready")] * 50])
     later = {**KNEW, "index": len(records) - 1, "attempt": 2}
     told = story([home("a", records), home("c", records, journal=[KNEW, later])], "c")

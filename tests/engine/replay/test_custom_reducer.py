@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.errors import FailedError, UsageError
-from exo_cli.engine.replay.experiments import part
-from exo_cli.engine.replay.source import Lenient
+from exo_cli.engine.replay.experiments import compare_reducer
+from exo_cli.engine.replay.source import SkipPolicy
 
 STALE = "tests/data/recordings/stale-after-crash.bin"
-STRICT = Lenient(skip_bad=False, skip_unknown=False)
+STRICT = SkipPolicy(skip_bad=False, skip_unknown=False)
 MODULE = """
 from exo_cli.engine.core.reducer import apply
 
@@ -43,20 +43,20 @@ def here(tmp_path, monkeypatch):
 
 
 def test_ours_beside_itself(here):
-    told = part(here, "exo_cli.engine.core.reducer:apply", STRICT)
+    told = compare_reducer(here, "exo_cli.engine.core.reducer:apply", STRICT)
     assert (told["exit_code"], told["item"]["parts_at"]) == (0, None)
 
 
 def test_the_delete_that_left_a_runner_is_where_they_part(here):
     # README.md of the recordings: the instance of the stale runner was deleted at 74.
-    told = part(here, "some_reducer:Mine.tidy", STRICT)
+    told = compare_reducer(here, "some_reducer:Mine.tidy", STRICT)
     assert (told["exit_code"], told["item"]["parts_at"]["index"]) == (10, 74)
     assert "runners.runner-2217beaddbc496cb" in [each["path"] for each in told["item"]["at_end"]]
 
 
 def test_one_that_raises_is_told_with_the_record(here):
     with pytest.raises(FailedError, match="raised at record 7: KeyError") as caught:
-        part(here, "some_reducer:raises", STRICT)
+        compare_reducer(here, "some_reducer:raises", STRICT)
     assert caught.value.hints == (f"exo replay {here} --events --from 7 --to 7",)
 
 
@@ -65,4 +65,4 @@ def test_one_that_raises_is_told_with_the_record(here):
 )
 def test_what_is_no_reducer_is_a_usage_error(here, name):
     with pytest.raises(UsageError):
-        part(here, name, STRICT)
+        compare_reducer(here, name, STRICT)

@@ -10,10 +10,10 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, RunnerStatusUpdated
-from exo_cli.engine.core.experiments import Recorded, reason_of, shrunk
-from exo_cli.engine.core.history import Placed
+from exo_cli.engine.core.experiments import InMemoryLog, get_finding_signature, minimize_events
+from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.experiments import bisect, recorded, shrink, trial
+from exo_cli.engine.replay.experiments import bisect_log, check_edited_log, load_log, shrink_log
 from tests.engine.replay.test_upstream_recordings import LLAMA, events_in, frames
 from tests.support.builders import BEGAN, a_node, a_status, an_instance, at
 
@@ -41,42 +41,46 @@ def recording(name):
 def test_a_shutdown_at_the_end_makes_the_log_clean(tmp_path, event):
     file = tmp_path / "event.json"
     file.write_text(json.dumps(event))
-    told = trial(recording("stale-after-crash.bin"), [], [(97, str(file))])
+    told = check_edited_log(recording("stale-after-crash.bin"), [], [(97, str(file))])
     assert [each["id"] for each in told["vanished"]] == ["runner-2217beaddbc496cb"]
     assert (told["findings"], told["new"], told["grave"]) == ([], [], False)
 
 
 def test_without_what_made_it_the_finding_is_gone():
-    told = trial(recording("late-status.bin"), [46], [])
+    told = check_edited_log(recording("late-status.bin"), [46], [])
     assert (len(told["vanished"]), told["findings"]) == (1, [])
     # And without the shutdowns there are two.
-    told = trial(recording("clean.bin"), [74, 75, 76, 77], [])
+    told = check_edited_log(recording("clean.bin"), [74, 75, 76, 77], [])
     assert [each["kind"] for each in told["new"]] == ["stale_runner"] * 2
 
 
 def test_what_is_not_there_or_no_event_is_refused(tmp_path):
     with pytest.raises(NotFoundError, match="no record 500"):
-        trial(recording("clean.bin"), [500], [])
+        check_edited_log(recording("clean.bin"), [500], [])
     for text, error in (("{", BadDataError), ('{"type": "Moon"}', BadDataError), ('{"TestEvent": {}}', BadDataError)):
         (tmp_path / "event").write_text(text)
         with pytest.raises(error, match="holds no event") as caught:
-            trial(recording("clean.bin"), [], [(5, str(tmp_path / "event"))])
+            check_edited_log(recording("clean.bin"), [], [(5, str(tmp_path / "event"))])
         assert "\n" not in caught.value.message
     with pytest.raises(NotFoundError, match="cannot read"):
-        trial(recording("clean.bin"), [], [(5, str(tmp_path / "none"))])
+        check_edited_log(recording("clean.bin"), [], [(5, str(tmp_path / "none"))])
 
 
 @pytest.mark.parametrize(
     ("name", "kind"), [FAULTS[0], *(pytest.param(*each, marks=pytest.mark.long) for each in FAULTS[1:])]
 )
 def test_a_fault_shrinks_to_a_test_that_fails_for_the_same_reason(tmp_path, name, kind):
-    finding, placed, test = shrink(recording(name), kind)
+    finding, placed, test = shrink_log(recording(name), kind)
     assert len(placed) <= 6
-    events = recorded(recording(name))
-    assert reason_of(finding) in map(reason_of, events.judge(placed).in_order())
+    events = load_log(recording(name))
+    assert get_finding_signature(finding) in map(
+        get_finding_signature, events.check_invariants(placed).sorted_by_index()
+    )
     for number in range(len(placed)):
         fewer = placed[:number] + placed[number + 1 :]
-        assert reason_of(finding) not in map(reason_of, events.judge(fewer).in_order()), "one of them is not needed"
+        assert get_finding_signature(finding) not in map(
+            get_finding_signature, events.check_invariants(fewer).sorted_by_index()
+        ), "one of them is not needed"
     file = tmp_path / "test_shrunk.py"
     file.write_text(test)
     ran = subprocess.run(
@@ -99,7 +103,7 @@ def test_nothing_in_a_log_becomes_code_of_the_test(tmp_path, capsys):
         key: told[key] for key in ("node_id", "shard_metadata", "model_directory")
     } | {"error_message": hostile}
     path.write_bytes(frames(events))
-    _, _, test = shrink(str(path), "ghost_download")
+    _, _, test = shrink_log(str(path), "ghost_download")
     assert "PWNED" in test
     with pytest.raises(AssertionError):
         exec(f"{test}\ntest_no_ghost_download()", {})
@@ -107,7 +111,7 @@ def test_nothing_in_a_log_becomes_code_of_the_test(tmp_path, capsys):
     # What names a finding is in the test's comments too: a model's name holds no such thing.
     path.write_bytes(frames(json.loads(json.dumps(events).replace(json.dumps(LLAMA), json.dumps(hostile)))))
     with pytest.raises(BadDataError, match="is not a model name") as caught:
-        shrink(str(path), "ghost_download")
+        shrink_log(str(path), "ghost_download")
     assert "\n" not in caught.value.message
 
 
@@ -128,10 +132,10 @@ def still(tmp_path):
 
 
 def test_a_standstill_is_a_finding_like_any_other(still):
-    assert bisect(still, "no_progress") == 74
-    told = trial(still, [74], [])
+    assert bisect_log(still, "no_progress") == 74
+    told = check_edited_log(still, [74], [])
     assert ([each["kind"] for each in told["vanished"]], told["findings"]) == (["no_progress"], [])
-    finding, placed, _ = shrink(still, STILL)
+    finding, placed, _ = shrink_log(still, STILL)
     assert (finding.since_index, len(placed) <= 6) == (74, True)
     [checked] = replay(still, check=True)["item"]["findings"]
     assert checked["why"] == finding.why
@@ -139,10 +143,10 @@ def test_a_standstill_is_a_finding_like_any_other(still):
 
 @pytest.mark.long
 def test_a_long_log_shrinks_quickly():
-    placed = [Placed(0, NodeJoined(node_id="a", facts=a_node("a"), incarnation=1), at(0))]
+    placed = [IndexedEvent(0, NodeJoined(node_id="a", facts=a_node("a"), incarnation=1), at(0))]
 
     def add(event):
-        placed.append(Placed(len(placed), event, at(len(placed) * 0.01)))
+        placed.append(IndexedEvent(len(placed), event, at(len(placed) * 0.01)))
 
     for number in range(3000):
         name = f"i{number}"
@@ -150,12 +154,12 @@ def test_a_long_log_shrinks_quickly():
         for status in ("Idle", "Loading", "Ready", *([] if number == 1500 else ["Shutdown"])):
             add(RunnerStatusUpdated(runner_id=f"{name}-0", runner_status=a_status(status), attempt=1))
         add(InstanceDeleted(instance_id=name))
-    placed.append(Placed(len(placed), placed[0].event, at(1000)))
-    events = Recorded(placed=placed)
-    [finding] = events.judge(placed).in_order()
+    placed.append(IndexedEvent(len(placed), placed[0].event, at(1000)))
+    events = InMemoryLog(placed=placed)
+    [finding] = events.check_invariants(placed).sorted_by_index()
     assert (finding.kind, finding.id) == ("stale_runner", "i1500-0")
     began = time.monotonic()
-    assert len(shrunk(events, finding)) <= 6
+    assert len(minimize_events(events, finding)) <= 6
     assert time.monotonic() - began < 20
     assert placed[0].at == BEGAN
 
@@ -171,18 +175,18 @@ def test_a_long_log_shrinks_quickly():
     ],
 )
 def test_the_first_point_where_something_holds(name, wanted, index):
-    assert bisect(recording(name), wanted) == index
+    assert bisect_log(recording(name), wanted) == index
 
 
 def test_a_condition_holds_first_where_the_folds_say_so():
     sizes = [len(replay(recording("node-lost.bin.zst"), at=n)["item"]["state"]["instances"]) for n in range(113)]
-    assert bisect(recording("node-lost.bin.zst"), "instances.count == 2") == sizes.index(2)
+    assert bisect_log(recording("node-lost.bin.zst"), "instances.count == 2") == sizes.index(2)
 
 
 @pytest.mark.parametrize("text", ["a b", "a is b", "runners.count ** 2"])
 def test_no_condition(text):
     with pytest.raises(UsageError, match="not a condition"):
-        bisect(recording("clean.bin"), text)
+        bisect_log(recording("clean.bin"), text)
 
 
 @pytest.mark.parametrize(
@@ -190,4 +194,4 @@ def test_no_condition(text):
 )
 def test_what_holds_nowhere(text):
     with pytest.raises(NotFoundError, match="holds nowhere"):
-        bisect(recording("clean.bin"), text)
+        bisect_log(recording("clean.bin"), text)

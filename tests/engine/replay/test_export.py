@@ -6,23 +6,29 @@ from pathlib import Path
 
 import pytest
 
-from bench.synthetic_logs import events_of, write
+from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
-from exo_cli.engine.core.protocol.log_format import Closing, Header, decode_line, encode_closing, encode_header
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.core.protocol.log_format import (
+    SegmentFooter,
+    SegmentHeader,
+    decode_line,
+    encode_footer,
+    encode_header,
+)
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.export import export
-from exo_cli.engine.replay.source import Lenient
+from exo_cli.engine.replay.export import export_log
+from exo_cli.engine.replay.source import SkipPolicy
 
 RECORDINGS = Path("tests/data/recordings")
 LOGS = sorted(each for each in RECORDINGS.iterdir() if ".bin" in each.name)
-STRICT = Lenient(skip_bad=False, skip_unknown=False)
+STRICT = SkipPolicy(skip_bad=False, skip_unknown=False)
 COMMAND = "orphan_task"  # its remedy there names a command, which is in no event of ours
 
 
 def exported(path, file, **options):
     options = {"redact": False, "lenient": STRICT, **options}
-    return export(str(path), str(file), **options)["events"]
+    return export_log(str(path), str(file), **options)["events"]
 
 
 def found(path, **options):
@@ -40,7 +46,7 @@ def kinds(path):
 def own(tmp_path_factory):
     """Several segments, packed and not."""
     folder = tmp_path_factory.mktemp("own") / "log"
-    return write(folder, events_of(4000), Limits(segment_bytes=1 << 17))
+    return write_segments(folder, generate_events(4000), LogLimits(segment_bytes=1 << 17))
 
 
 @pytest.mark.parametrize("path", LOGS, ids=lambda path: path.name)
@@ -66,7 +72,7 @@ def test_our_own_log_redacted_has_the_same_findings_and_right_hashes(tmp_path, o
     exported(own, tmp_path / "out.log", redact=True)
     assert kinds(tmp_path / "out.log") == kinds(own)
     lines = map(decode_line, (tmp_path / "out.log").read_bytes().splitlines())
-    closings = [each for each in lines if isinstance(each, Closing)]
+    closings = [each for each in lines if isinstance(each, SegmentFooter)]
     assert all(each.state_hash for each in closings)
     assert closings
 
@@ -93,7 +99,7 @@ def test_a_part_of_a_recording(tmp_path):
 def test_a_hash_that_was_wrong_is_wrong_in_the_export(tmp_path, own):
     lines = [each for path in sorted(own.glob("*.log")) for each in path.read_bytes().splitlines(keepends=True)]
     last = decode_line(lines[-1])
-    lines[-1] = encode_closing(last.model_copy(update={"state_hash": "1" * 64}))
+    lines[-1] = encode_footer(last.model_copy(update={"state_hash": "1" * 64}))
     (tmp_path / "in.log").write_bytes(b"".join(lines))
     for redact in (False, True):
         out = tmp_path / f"{redact}.log"
@@ -130,7 +136,7 @@ def test_nothing_is_left_of_what_failed(tmp_path, own):
 def test_a_header_is_older_than_times(tmp_path):
     """What has times says nothing of it, so that versions before this one read it."""
     state = replay(str(LOGS[0]))["item"]["state"]
-    header = Header(
+    header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=-1, base_term=0, state_hash="", state=state, timed=True
     )
     assert "timed" not in json.loads(encode_header(header))

@@ -16,14 +16,14 @@ from exo_cli.engine.core.events import (
     Record,
     RunnerStatusUpdated,
 )
-from exo_cli.engine.core.invariants.findings import FINDINGS_KEPT
-from exo_cli.engine.core.protocol.log_format import Header, encode_record
+from exo_cli.engine.core.invariants.findings import MAX_RESOLVED_FINDINGS
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.log.reader import growing
-from exo_cli.engine.replay.follow import follow
-from exo_cli.engine.replay.query import Questions
+from exo_cli.engine.log.reader import tail_log
+from exo_cli.engine.replay.follow import follow_log
+from exo_cli.engine.replay.query import ReplayQuery
 from tests.support.builders import a_download, a_node, a_record, a_status, an_instance
 
 
@@ -41,7 +41,7 @@ class Writer:
 
     def header(self):
         state = self.state
-        return Header(
+        return SegmentHeader(
             version="1", cluster_id="c", node_id="a", base_index=state.index, base_term=state.term,
             state_hash=state.hash(), state=state.dump(),
         )  # fmt: skip
@@ -91,7 +91,7 @@ def newest(writer):
 def seen(writer, *, path=None, folder=True):
     lines = []
     with suppress(EnoughError):
-        for line, _ in growing(path or newest(writer), writer.folder if folder else None, writer.wait):
+        for line, _ in tail_log(path or newest(writer), writer.folder if folder else None, writer.wait):
             lines.append(line.index if isinstance(line, Record) else type(line).__name__)
     return lines
 
@@ -99,7 +99,7 @@ def seen(writer, *, path=None, folder=True):
 def test_lines_as_they_come(writer):
     writer.append(joined("a"))
     writer.steps = [lambda: writer.append(joined("b"), joined("c")), lambda: None, lambda: writer.append(joined("d"))]
-    assert seen(writer) == ["Header", 0, 1, 2, 3]
+    assert seen(writer) == ["SegmentHeader", 0, 1, 2, 3]
 
 
 def test_across_rotations_also_when_two_came_at_once(writer):
@@ -111,13 +111,13 @@ def test_across_rotations_also_when_two_came_at_once(writer):
 
     writer.append(joined("a"))
     writer.steps = [twice, lambda: writer.append(joined("d"))]
-    assert seen(writer) == ["Header", 0, 1, "Header", 2, "Header", 3]
+    assert seen(writer) == ["SegmentHeader", 0, 1, "SegmentHeader", 2, "SegmentHeader", 3]
 
 
 def test_across_a_restart(writer):
     writer.append(joined("a"), joined("b"))
     writer.steps = [writer.restart, lambda: writer.append(joined("c"))]
-    assert seen(writer) == ["Header", 0, 1, "Header", 0]
+    assert seen(writer) == ["SegmentHeader", 0, 1, "SegmentHeader", 0]
 
 
 @pytest.mark.parametrize("cut", [1, 20, 100])
@@ -136,14 +136,14 @@ def test_half_a_line_waits_and_one_that_is_cut_off_is_forgotten(writer, cut):
         add(raw)
 
     writer.steps = [lambda: add(raw[:cut]), lambda: None, cut_and_go_on]
-    assert seen(writer) == ["Header", 0, 1]
+    assert seen(writer) == ["SegmentHeader", 0, 1]
 
 
 def test_a_file_alone_ends_when_it_is_gone(writer):
     writer.append(joined("a"))
     path = newest(writer)
     writer.steps = [lambda: path.unlink()]
-    assert len(list(growing(path, None, writer.wait))) == 2
+    assert len(list(tail_log(path, None, writer.wait))) == 2
 
 
 def test_a_damaged_line_and_one_without_an_end(writer):
@@ -152,14 +152,16 @@ def test_a_damaged_line_and_one_without_an_end(writer):
         with path.open("ab") as end:
             end.write(rubbish)
         with pytest.raises(BadDataError, match="line 2 is damaged"):
-            list(growing(path, None, writer.wait))
+            list(tail_log(path, None, writer.wait))
 
 
 def told(path, writer, **asked):
     rows, found = [], []
-    questions = Questions(on_event=lambda row: rows.append(row["index"]), **asked)
+    questions = ReplayQuery(on_event=lambda row: rows.append(row["index"]), **asked)
     with pytest.raises(EnoughError):
-        follow(str(path), questions, lambda each: found.append((each["kind"], each["until_index"])), wait=writer.wait)
+        follow_log(
+            str(path), questions, lambda each: found.append((each["kind"], each["until_index"])), wait=writer.wait
+        )
     return rows, found
 
 
@@ -197,12 +199,12 @@ def test_a_finding_is_told_when_it_begins_and_when_it_is_over(writer):
 
 def test_of_very_many_findings_each_is_told(writer):
     def step_back():
-        writer.append(*[status(name) for _ in range(FINDINGS_KEPT + 5) for name in ("Ready", "Loading")])
+        writer.append(*[status(name) for _ in range(MAX_RESOLVED_FINDINGS + 5) for name in ("Ready", "Loading")])
 
     writer.append(joined("a"), InstanceCreated(instance=an_instance("i", ("a",))), status("Idle"))
     writer.steps = [lambda: None, step_back, lambda: writer.append(status("Idle"))]
     found = told(writer.folder, writer)[1]
-    assert found == [("illegal_transition", 4 + 2 * n) for n in range(FINDINGS_KEPT + 5)] + [
+    assert found == [("illegal_transition", 4 + 2 * n) for n in range(MAX_RESOLVED_FINDINGS + 5)] + [
         ("illegal_transition", writer.state.index)
     ]
 
@@ -224,4 +226,4 @@ def test_what_does_not_grow(tmp_path):
     recording.write_bytes(b"\0\0\0\x0c\x81\xa9TestEvent\x80")
     for path in (str(recording), "-"):
         with pytest.raises((UsageError, BadDataError)):
-            follow(path, Questions(), print)
+            follow_log(path, ReplayQuery(), print)

@@ -10,14 +10,14 @@ from itertools import count
 
 import pytest
 
-from bench.synthetic_logs import events_of, write
+from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.events import RunnerStatusUpdated
-from exo_cli.engine.core.protocol.log_format import decode_line, encode_closing
+from exo_cli.engine.core.protocol.log_format import decode_line, encode_footer
 from exo_cli.engine.core.runners import RunnerShutdown
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, replay
-from exo_cli.engine.replay.query import Questions
+from exo_cli.engine.replay.query import ReplayQuery
 
 EVENTS = 3000
 
@@ -28,27 +28,29 @@ def is_shutdown(event):
 
 @pytest.fixture(scope="module")
 def healthy(tmp_path_factory):
-    return write(tmp_path_factory.mktemp("logs") / "log", events_of(EVENTS), Limits(segment_bytes=150_000))
+    return write_segments(
+        tmp_path_factory.mktemp("logs") / "log", generate_events(EVENTS), LogLimits(segment_bytes=150_000)
+    )
 
 
 @pytest.fixture(scope="module")
 def faulty(tmp_path_factory):
     """Every third runner never shuts down."""
     number = count()
-    events = [each for each in events_of(EVENTS) if not is_shutdown(each) or next(number) % 3]
-    return write(tmp_path_factory.mktemp("logs") / "log", events, Limits(segment_bytes=150_000))
+    events = [each for each in generate_events(EVENTS) if not is_shutdown(each) or next(number) % 3]
+    return write_segments(tmp_path_factory.mktemp("logs") / "log", events, LogLimits(segment_bytes=150_000))
 
 
 @pytest.fixture(autouse=True)
 def _short_logs_too(monkeypatch):
-    monkeypatch.setattr(index, "LONG_BYTES", 0)
+    monkeypatch.setattr(index, "MIN_INDEXED_BYTES", 0)
     monkeypatch.setattr(index, "QUIET_SECONDS", 0)
-    monkeypatch.setattr(index, "STRIDE", 512)
+    monkeypatch.setattr(index, "CHECKPOINT_INTERVAL", 512)
 
 
 def answer(path, cache, at=None, **asked):
     try:
-        return replay(str(path), at=at, questions=Questions(**asked), cache=cache)
+        return replay(str(path), at=at, query=ReplayQuery(**asked), cache=cache)
     except ExoError as error:
         return type(error), str(error), error.hints
 
@@ -85,10 +87,13 @@ def test_what_is_wrong_is_told_from_it_too(faulty, tmp_path):
 
 def test_a_log_that_ends_where_a_state_is_kept_anyhow(tmp_path):
     """At a multiple of STRIDE, with a closing behind it, whose hash is wrong: who stops before that is not told."""
-    path, cache = write(tmp_path / "log", events_of(1025), Limits(segment_bytes=100_000)), tmp_path / "cache"
+    path, cache = (
+        write_segments(tmp_path / "log", generate_events(1025), LogLimits(segment_bytes=100_000)),
+        tmp_path / "cache",
+    )
     newest = max(path.iterdir())
     *lines, last = newest.read_bytes().splitlines(keepends=True)
-    newest.write_bytes(b"".join([*lines, encode_closing(decode_line(last).model_copy(update={"state_hash": "0"}))]))
+    newest.write_bytes(b"".join([*lines, encode_footer(decode_line(last).model_copy(update={"state_hash": "0"}))]))
     assert answer(path, cache, -1) == answer(path, None, -1)
     assert answer(path, cache, why="i-") == answer(path, None, why="i-")
     assert answer(path, cache, why="i-")["exit_code"] == 13

@@ -5,26 +5,28 @@ import shutil
 
 import pytest
 
-from bench.synthetic_logs import events_of, write
+from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine import replay as engine_replay
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.core.protocol.log_format import decode_line, encode_closing, encode_header
-from exo_cli.engine.log.segment import Limits
+from exo_cli.engine.core.protocol.log_format import decode_line, encode_footer, encode_header
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import parallel, replay
-from exo_cli.engine.replay.source import Source
+from exo_cli.engine.replay.source import LogSource
 
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
     """Segments, packed and not."""
-    return write(tmp_path_factory.mktemp("log") / "log", events_of(5000), Limits(segment_bytes=1 << 17))
+    return write_segments(
+        tmp_path_factory.mktemp("log") / "log", generate_events(5000), LogLimits(segment_bytes=1 << 17)
+    )
 
 
 @pytest.fixture
 def log(whole, tmp_path, monkeypatch):
     """A copy in which something can be changed, taken for long enough."""
-    monkeypatch.setattr(parallel, "LONG_BYTES", 0)
-    monkeypatch.setattr(parallel, "cores", lambda: 3)
+    monkeypatch.setattr(parallel, "MIN_PARALLEL_BYTES", 0)
+    monkeypatch.setattr(parallel, "usable_cpu_count", lambda: 3)
     return shutil.copytree(whole, tmp_path / "log")
 
 
@@ -54,7 +56,7 @@ def a_torn_middle(log):
 
 def a_wrong_closing(log):
     *lines, last = plain(log)[0].read_bytes().splitlines(keepends=True)
-    wrong = encode_closing(decode_line(last).model_copy(update={"state_hash": "0" * 64}))
+    wrong = encode_footer(decode_line(last).model_copy(update={"state_hash": "0" * 64}))
     plain(log)[0].write_bytes(b"".join(lines) + wrong)
 
 
@@ -83,30 +85,30 @@ def told(log):
 @pytest.mark.parametrize("change", [*FITTING, *OTHERS])
 def test_it_is_what_one_fold_says(log, monkeypatch, change):
     change(log)
-    with Source(str(log)) as source:
-        assert (parallel.fold_in_parts(source) is not None) == (change in FITTING)
+    with LogSource(str(log)) as source:
+        assert (parallel.fold_in_parallel(source) is not None) == (change in FITTING)
     side_by_side = told(log)
-    monkeypatch.setattr(engine_replay, "fold_in_parts", lambda _source: None)
+    monkeypatch.setattr(engine_replay, "fold_in_parallel", lambda _source: None)
     assert side_by_side == told(log)
 
 
 def test_where_no_process_can_be_had_it_is_one_fold(log, monkeypatch):
     monkeypatch.setattr(parallel.sys, "executable", "/nonexistent")
-    with Source(str(log)) as source:
-        assert parallel.fold_in_parts(source) is None
+    with LogSource(str(log)) as source:
+        assert parallel.fold_in_parallel(source) is None
 
 
 def test_somebody_is_told_how_far_it_is(monkeypatch):
     told = []
-    monkeypatch.setattr(Source, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
+    monkeypatch.setattr(LogSource, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
     ticks, tick = os.pipe()
     os.write(tick, b"...")
     os.close(tick)
-    parallel._tell_progress(ticks)
+    parallel._relay_progress(ticks)
     os.close(ticks)
     assert told == [(3 * 4096, None)]
 
 
 def test_a_short_log_is_not_worth_it(whole):
-    with Source(str(whole)) as source:
-        assert parallel.fold_in_parts(source) is None
+    with LogSource(str(whole)) as source:
+        assert parallel.fold_in_parallel(source) is None

@@ -17,12 +17,12 @@ from exo_cli.engine.core.events import (
     TaskCreated,
     TaskStatusUpdated,
 )
-from exo_cli.engine.core.protocol.log_format import Header, encode_header, encode_record
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_header, encode_record
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.query import Questions
-from exo_cli.engine.replay.source import last_index
+from exo_cli.engine.replay.query import ReplayQuery
+from exo_cli.engine.replay.source import read_last_index
 from tests.support.builders import BEGAN, a_download, a_node, a_record, a_status, a_task, an_instance
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
@@ -51,7 +51,7 @@ EVENTS = [
 
 def a_log(path, events=EVENTS, seconds=1.0):
     empty = State()
-    header = Header(
+    header = SegmentHeader(
         version="1",
         cluster_id="c",
         node_id="a",
@@ -71,7 +71,7 @@ def log(tmp_path):
 
 
 def story(path, wanted, **options):
-    return replay(path, questions=Questions(explain=wanted, **options))["item"]["story"]
+    return replay(path, query=ReplayQuery(explain=wanted, **options))["item"]["story"]
 
 
 def indexes(told):
@@ -128,7 +128,7 @@ def test_what_is_not_there_and_what_is_two(log):
     with pytest.raises(NotFoundError, match="nothing in the log is called 'x'"):
         story(log, "x")
     with pytest.raises(NotFoundError, match="nothing from record 10 on is about 't'"):
-        replay(log, questions=Questions(explain="t", first=10))
+        replay(log, query=ReplayQuery(explain="t", first=10))
     with pytest.raises(UsageError, match="ambiguous") as caught:
         story(log, "i-")
     assert caught.value.message.splitlines()[1:] == ["  i-0", "  i-1"]
@@ -136,7 +136,7 @@ def test_what_is_not_there_and_what_is_two(log):
 
 def rows(path, *filters, **bounds):
     told = []
-    replay(path, questions=Questions(filters=filters, on_event=told.append, **bounds))
+    replay(path, query=ReplayQuery(filters=filters, on_event=told.append, **bounds))
     return [each["index"] for each in told]
 
 
@@ -169,16 +169,18 @@ def test_the_last_record_is_the_last_whole_one(tmp_path, n_events, torn):
     path = a_log(tmp_path / "log", [EVENTS[0]] * n_events)
     with Path(path).open("ab") as file:
         file.write(torn)
-    assert replay(path, at=-1)["revision"] == last_index(path) == n_events - 1
+    assert replay(path, at=-1)["revision"] == read_last_index(path) == n_events - 1
     told = []
-    replay(path, questions=Questions(on_event=lambda row: told.append(row["index"]), first=-2))
+    replay(path, query=ReplayQuery(on_event=lambda row: told.append(row["index"]), first=-2))
     assert told == [n_events - 2, n_events - 1]
 
 
 @pytest.mark.parametrize("newest", ["header", "half a header", "nothing"])
 def test_the_last_record_may_stand_before_the_newest_segment(tmp_path, newest):
     state = replay(a_log(tmp_path / f"{0:020}.log"))["item"]["state"]
-    header = Header(version="1", cluster_id="c", node_id="a", base_index=10, base_term=1, state_hash="", state=state)
+    header = SegmentHeader(
+        version="1", cluster_id="c", node_id="a", base_index=10, base_term=1, state_hash="", state=state
+    )
     raw = encode_header(header)
     (tmp_path / f"{11:020}.log").write_bytes({"header": raw, "half a header": raw[:50], "nothing": b""}[newest])
     assert replay(str(tmp_path), at=-1)["revision"] == 10
@@ -205,7 +207,7 @@ def test_at_an_index_from_the_end_and_at_a_time(log):
 
 
 def statistics(path, **options):
-    return replay(path, questions=Questions(stats=True, **options))["item"]["statistics"]
+    return replay(path, query=ReplayQuery(stats=True, **options))["item"]["statistics"]
 
 
 def test_statistics_count_types_nodes_and_bytes(log, tmp_path):

@@ -9,8 +9,8 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.experiments import recorded
-from exo_cli.engine.replay.export import export
+from exo_cli.engine.replay.experiments import load_log
+from exo_cli.engine.replay.export import export_log
 from tests.e2e.cluster import free_port
 from tests.engine.replay.test_export import STRICT
 from tests.engine.replay.test_upstream_recordings import EXPECTED, events_in, final_state, findings
@@ -101,7 +101,11 @@ def test_an_answer_that_breaks_off(tmp_path):
     pages = pages_of("clean.bin")
     cut = {"/events": (None, pages["/events"][1][:2000])}
     with serving(pages | cut) as url:
-        for ask in (replay, recorded, lambda url: export(url, str(tmp_path / "out.log"), redact=False, lenient=STRICT)):
+        for ask in (
+            replay,
+            load_log,
+            lambda url: export_log(url, str(tmp_path / "out.log"), redact=False, skip_policy=STRICT),
+        ):
             with pytest.raises(UnavailableError, match=r"/events ended after event [0-9]+ of 77"):
                 ask(url)
     assert list(tmp_path.iterdir()) == []

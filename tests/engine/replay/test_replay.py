@@ -10,12 +10,12 @@ import pytest
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.log_format import (
-    Closing,
-    Header,
-    encode_closing,
+    SegmentFooter,
+    SegmentHeader,
+    append_crc,
+    encode_footer,
     encode_header,
     encode_record,
-    sealed,
 )
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
@@ -45,7 +45,7 @@ def state_at(index, records=RECORDS):
 def header(state=None):
     state = state or State()
     return encode_header(
-        Header(
+        SegmentHeader(
             version="1",
             cluster_id="c",
             node_id="a",
@@ -58,11 +58,11 @@ def header(state=None):
 
 
 def closing(state, state_hash=None):
-    return encode_closing(Closing(index=state.index, term=state.term, state_hash=state_hash or state.hash()))
+    return encode_footer(SegmentFooter(index=state.index, term=state.term, state_hash=state_hash or state.hash()))
 
 
 LINES = [header(), *map(encode_record, RECORDS)]
-UNKNOWN = sealed(
+UNKNOWN = append_crc(
     b'{"index":6,"term":1,"at":"2026-01-01T00:00:06Z","by":{"node":"a"},"cause":null,"event":{"type":"Moon"}}'
 )
 
@@ -215,7 +215,9 @@ def test_a_flipped_byte_in_the_middle_is_refused_with_its_place(log, number):
 
 def test_a_header_that_cannot_be_used_is_refused(log):
     bad = encode_header(
-        Header(version="1", cluster_id="c", node_id="a", base_index=3, base_term=0, state_hash="", state={"index": 2})
+        SegmentHeader(
+            version="1", cluster_id="c", node_id="a", base_index=3, base_term=0, state_hash="", state={"index": 2}
+        )
     )
     with pytest.raises(BadDataError, match="line 1, byte 0"):
         replay(log(bad, *LINES[1:]))

@@ -17,8 +17,8 @@ import pytest
 import zstandard
 
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.core.protocol.log_format import sealed
-from exo_cli.engine.core.replay.upstream import KINDS, Translator, UnknownKindError
+from exo_cli.engine.core.protocol.log_format import append_crc
+from exo_cli.engine.core.replay.upstream import UPSTREAM_EVENT_TYPES, UnknownKindError, UpstreamTranslator
 from exo_cli.engine.replay import replay
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
@@ -163,12 +163,12 @@ def test_the_same_however_it_comes(name, form, tmp_path, monkeypatch):
 
 
 def test_every_kind_of_the_public_system_is_known():
-    assert len(KINDS) == 23, "22 of version 0.3.70, and RunnerDeleted of older logs"
-    translator = Translator()
-    for kind, (use, _) in KINDS.items():
+    assert len(UPSTREAM_EVENT_TYPES) == 23, "22 of version 0.3.70, and RunnerDeleted of older logs"
+    translator = UpstreamTranslator()
+    for kind, (use, _) in UPSTREAM_EVENT_TYPES.items():
         if use == "counted":
             assert translator.translate(kind, {}) is None
-            assert translator.notes[f"{kind}_events"] == 1
+            assert translator.counters[f"{kind}_events"] == 1
         else:
             with pytest.raises(ValueError, match=kind):
                 translator.translate(kind, {})
@@ -270,7 +270,7 @@ GARBAGE = {
     "damaged zstd": b"\x28\xb5\x2f\xfd" + b"\xff" * 100,
     "a state": b'{"lastEventAppliedIdx": 5}',
     "newer": b'{"kind":"exo-log","format":99,"crc":"00000000"}\n',
-    "half a character": sealed(
+    "half a character": append_crc(
         b'{"kind":"exo-log","version":"1","cluster_id":"\\ud800","node_id":"a","base_index":-1,"base_term":0,'
         b'"state_hash":"","state":{}}'
     ),

@@ -7,26 +7,26 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import Membership
+from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError
-from exo_cli.engine.core.protocol.messages import Answer
+from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.rpc import TELLING
-from exo_cli.engine.rpc.handlers.generate import Talks
-from exo_cli.engine.rpc.handlers.instances import Wishes
-from exo_cli.engine.rpc.handlers.logs import Logs
-from exo_cli.engine.rpc.handlers.router import Finding
-from exo_cli.engine.rpc.methods import methods
+from exo_cli.engine.rpc import STREAMING_METHODS
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
+from exo_cli.engine.rpc.handlers.router import RequestRouter
+from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.store import ModelStore
 from tests.support.builders import a_card, a_node, a_state, an_instance
 
 
 def test_every_method_that_tells_is_marked_and_says_what_it_is():
-    table = methods(SimpleNamespace(secret=None), None)
+    table = build_method_table(SimpleNamespace(secret=None), None)
     last = {name: list(inspect.signature(method).parameters)[-1] for name, method in table.items()}
     assert set(last.values()) == {"tell", "_tell"}
-    assert {name for name, parameter in last.items() if parameter == "tell"} == TELLING
+    assert {name for name, parameter in last.items() if parameter == "tell"} == STREAMING_METHODS
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ async def test_an_instance_whose_engine_makes_no_images_is_not_asked_for_one(eng
     placed = [an_instance(name, card=a_card(name), engine=engine) for name, engine in engines.items()]
     state = a_state(instances=placed, runners={f"{name}-0": "Ready" for name in engines})
     replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
-    talks = Talks(SimpleNamespace(state=state, replica=replica, store=ModelStore(tmp_path)))
+    talks = GenerationHandlers(SimpleNamespace(state=state, replica=replica, store=ModelStore(tmp_path)))
     with pytest.raises(NotFoundError, match=says) as caught:
         await talks.image({"model": "writer", "prompt": "a cat"}, None)
     assert caught.value.code == code
@@ -50,7 +50,7 @@ async def test_a_placed_model_is_found_by_its_short_name_too():
     placed = an_instance("i", card=a_card("mlx-community/Qwen3-4B-4bit"))
     node = SimpleNamespace(state=a_state(instances=[placed], runners={"i-0": "Ready"}), node_id="a")
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
-        rank_0 = await Finding(node).rank_0(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
+        rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
         assert rank_0.instance == placed
 
 
@@ -63,7 +63,7 @@ async def test_a_placed_model_is_found_by_its_short_name_too():
 )
 async def test_who_does_not_see_what_was_placed_says_why(autojump_clock, index, error, says):
     async def submit(_submission):
-        return Answer(command_id="x", status="committed", index=index, subject="i-1", changed="created")
+        return CommandResult(command_id="x", status="committed", index=index, subject="i-1", changed="created")
 
     node = SimpleNamespace(
         node_id="a",
@@ -72,12 +72,12 @@ async def test_who_does_not_see_what_was_placed_says_why(autojump_clock, index, 
         wait_changed=trio.sleep,
         engine_name=lambda engine: engine,
         options=SimpleNamespace(keep_alive_seconds=None),
-        replica=SimpleNamespace(membership=Membership(), waits_for=lambda _now: []),
+        replica=SimpleNamespace(membership=FailureDetector(), waits_for=lambda _now: []),
         log_write_error="disk full",
     )
     node.store = ModelStore(Path("nowhere"))
     with pytest.raises(error, match=says):
-        await Wishes(node).place({"model": "m", "engine": "scripted:x"}, None)
+        await InstanceHandlers(node).place({"model": "m", "engine": "scripted:x"}, None)
 
 
 class Log:
@@ -92,7 +92,7 @@ class Log:
         self.told.append(event["text"])
 
     async def run(self, **params):
-        await Logs(self._node).runner_logs({"runner_id": "i-a-0", **params}, self.tell)
+        await LogFileHandlers(self._node).runner_logs({"runner_id": "i-a-0", **params}, self.tell)
 
     async def until(self, *lines):
         with trio.fail_after(5):

@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.errors import NotFoundError, UsageError
-from exo_cli.engine.rpc.params import chosen, chosen_instance, chosen_node
+from exo_cli.engine.rpc.params import resolve_instance, resolve_item, resolve_node
 
 NODES = [
     {"node_id": "n-aa1", "name": "big"},
@@ -20,11 +20,11 @@ RUNNERS = [
 
 
 def a_node(wanted):
-    return chosen_node(wanted, NODES)["node_id"]
+    return resolve_node(wanted, NODES)["node_id"]
 
 
 def a_restart(wanted):
-    return chosen(wanted, RUNNERS, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id")
+    return resolve_item(wanted, RUNNERS, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id")
 
 
 @pytest.mark.parametrize(
@@ -72,15 +72,15 @@ INSTANCES = [
 
 @pytest.mark.parametrize("wanted", ["i-a", "qwen3-4b", "mlx-community/Qwen3-4B-4bit"])
 def test_an_instance_is_called_as_its_model_too(wanted):
-    assert chosen_instance(wanted, INSTANCES) == INSTANCES[0]
+    assert resolve_instance(wanted, INSTANCES) == INSTANCES[0]
 
 
 def test_a_model_that_several_run_is_ambiguous():
     with pytest.raises(UsageError, match="instance 'smollm2' is ambiguous\n  i-b\n  i-c"):
-        chosen_instance("smollm2", INSTANCES)
+        resolve_instance("smollm2", INSTANCES)
 
 
 @pytest.mark.parametrize("wanted", ["smol", "qwen3-4b-8bit", "Qwen3-4B-4bit", ""])
 def test_of_a_models_name_no_part_is_enough(wanted):
     with pytest.raises(NotFoundError):
-        chosen_instance(wanted, INSTANCES)
+        resolve_instance(wanted, INSTANCES)

@@ -2,8 +2,8 @@
 
 import trio
 
-from exo_cli.engine.core.protocol.messages import Control
-from exo_cli.engine.rpc.server import SEND_SECONDS, Relay
+from exo_cli.engine.core.protocol.messages import ControlRequest
+from exo_cli.engine.rpc.server import CLIENT_STALL_SECONDS, RpcRelay
 
 
 async def test_whose_terminal_is_stopped_for_a_while_gets_the_rest(autojump_clock, nursery):
@@ -11,14 +11,14 @@ async def test_whose_terminal_is_stopped_for_a_while_gets_the_rest(autojump_cloc
         await tell({"type": "chunk", "text": "so"})
         await trio.sleep_forever()
 
-    relay = Relay(nursery, {"chat": chat})
-    stream_id = (await relay.answer(Control(method="chat"))).stream_id
+    relay = RpcRelay(nursery, {"chat": chat})
+    stream_id = (await relay.handle_request(ControlRequest(method="chat"))).stream_id
     for _ in range(2):
-        assert len(await relay.take(stream_id, -1, 1.0)) == 1
-        await trio.sleep(SEND_SECONDS - 1)
-        relay.drop_left()
-        assert relay.knows(stream_id)
+        assert len(await relay.poll(stream_id, -1, 1.0)) == 1
+        await trio.sleep(CLIENT_STALL_SECONDS - 1)
+        relay.expire_idle_streams()
+        assert relay.has_stream(stream_id)
     await trio.sleep(2)
-    relay.drop_left()
+    relay.expire_idle_streams()
     await trio.testing.wait_all_tasks_blocked()
-    assert not relay.knows(stream_id)
+    assert not relay.has_stream(stream_id)

@@ -11,10 +11,10 @@ from itertools import pairwise
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.shards import Instance, Shard
-from exo_cli.engine.core.strategies import rules_of
+from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.runner.protocol import (
-    REPORTS,
+    REPORT_ADAPTER,
     Assign,
     Done,
     Generate,
@@ -30,7 +30,7 @@ PATIENCE_SECONDS = 60
 
 
 def an_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline"):
-    shares = rules_of(strategy).split(layers, [1] * ranks, [layers] * ranks)
+    shares = load_strategy(strategy).split(layers, [1] * ranks, [layers] * ranks)
     shares = [range(*each) for each in pairwise(borders)] if borders else shares
     card = ModelCard(
         model_id="tiny", n_layers=layers, hidden_size=32, n_heads=4, n_kv_heads=2, head_dim=8, vocab_size=256,
@@ -115,7 +115,7 @@ class Child:
         line = self._lines.get(timeout=seconds)
         if line is None:
             raise EOFError(self.errors.decode())
-        report = REPORTS.validate_json(line)
+        report = REPORT_ADAPTER.validate_json(line)
         self.reports.append(report)
         return report
 

@@ -77,7 +77,7 @@ def test_a_wheel_that_cannot_be_renamed_only_costs_speed(tmp_path, monkeypatch):
     broken = tmp_path / "patchelf"
     broken.write_text("#!/bin/sh\nexit 1\n")
     broken.chmod(0o755)
-    monkeypatch.setattr(blas, "_patchelf", lambda: broken)
+    monkeypatch.setattr(blas, "_find_patchelf", lambda: broken)
     monkeypatch.setattr(blas.ctypes.util, "find_library", lambda _: None)
     assert blas.blas_environment(tmp_path / "cache", 1) == {}
     assert not list((tmp_path / "cache").glob("openblas*"))

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from exo_cli.engine.core.images import IMAGE_CHARACTERS, Image
+from exo_cli.engine.core.images import MAX_IMAGE_CHARS, Image
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.rpc.server import LINE_LIMIT_BYTES
@@ -27,7 +27,7 @@ from exo_cli.engine.runner.protocol import (
     Warmup,
     encode,
 )
-from exo_cli.engine.runner.worker import WAITING_TASKS
+from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
 from tests.engine.runner.child_harness import Child, a_chat, an_instance, tokens_of
 
 ENDLESS = "rate 2000\nrepeat forever token x"
@@ -180,13 +180,13 @@ def test_more_than_the_bound_is_busy(child, script):
     child.make_ready(script("token ok\nrequest 1:\ntoken x\nblock"))
     child.ask("t-0")
     child.until_tokens(1)
-    for number in range(1, WAITING_TASKS + 4):
+    for number in range(1, MAX_WAITING_TASKS + 4):
         child.ask(f"t-{number}")
-    child.until_done(f"t-{WAITING_TASKS + 3}")
-    assert dones(child) == [(f"t-{WAITING_TASKS + more}", "error", "busy") for more in (1, 2, 3)]
+    child.until_done(f"t-{MAX_WAITING_TASKS + 3}")
+    assert dones(child) == [(f"t-{MAX_WAITING_TASKS + more}", "error", "busy") for more in (1, 2, 3)]
     child.send(Cancel(task_id="t-0"))
-    child.until_done(f"t-{WAITING_TASKS}")
-    assert [done[0] for done in dones(child)[3:]] == [f"t-{number}" for number in range(WAITING_TASKS + 1)]
+    child.until_done(f"t-{MAX_WAITING_TASKS}")
+    assert [done[0] for done in dones(child)[3:]] == [f"t-{number}" for number in range(MAX_WAITING_TASKS + 1)]
     child.until_status("RunnerReady")
     child.ask("t-again")
     assert child.until_done("t-again").reason == "stop"
@@ -404,7 +404,7 @@ def test_one_script_answers_with_text_or_with_images(child, script):
 
 def test_an_image_as_large_as_may_be_comes_back_from_an_edit(child, script):
     child.make_ready(script("echo"))
-    data = "A" * IMAGE_CHARACTERS
+    data = "A" * MAX_IMAGE_CHARS
     child.send(Generate(task_id="t-1", params=ImageParams(prompt="a cat", image=data)))
     assert child.until_done("t-1").reason == "stop"
     assert child.images_of("t-1") == [Image(number=0, data=data)]

@@ -19,20 +19,20 @@ from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Memory, StatusReport, Step, Stop
 from exo_cli.engine.runner.supervisor import (
-    WATCH_SECONDS,
-    Ladder,
-    Lines,
+    WATCHDOG_INTERVAL_SECONDS,
+    LineBuffer,
     OverlongLineError,
     ProcessHost,
-    Runner,
+    RunnerSupervisor,
+    ShutdownTimeouts,
     log_path,
 )
-from exo_cli.engine.runner.watchdog import Patience
+from exo_cli.engine.runner.watchdog import StallTimeouts
 
 STAND_IN = str(Path(__file__).with_name("fake_child.py"))
-QUICK = Ladder(stop_seconds=0.3, terminate_seconds=0.3)
+QUICK = ShutdownTimeouts(stop_seconds=0.3, terminate_seconds=0.3)
 # Of a whole second: what a healthy child may take on a busy machine.
-SHORT = Patience(decoding=1.0, prefill=1.0, loading=1.0)
+SHORT = StallTimeouts(decoding=1.0, prefill=1.0, loading=1.0)
 
 
 def an_assign(runner_id="i-1-0", threads=1):
@@ -52,7 +52,9 @@ def a_chat(task_id, text):
 def a_host(tmp_path, mode, ladder=QUICK, patience=None):
     command = (sys.executable, "-S", "-E", STAND_IN, mode)
     environment = {"OPENBLAS_NUM_THREADS": "64", "GIVEN": "yes"}
-    return ProcessHost(tmp_path / "logs", environment=environment, command=command, ladder=ladder, patience=patience)
+    return ProcessHost(
+        tmp_path / "logs", environment=environment, command=command, shutdown_timeouts=ladder, stall_timeouts=patience
+    )
 
 
 class Heard:
@@ -60,7 +62,7 @@ class Heard:
 
     def __init__(self):
         self.reports = []
-        self.handle: Runner | None = None
+        self.handle: RunnerSupervisor | None = None
         self.begun = trio.Event()
         self.changed = trio.Event()
         self.ended_at = None
@@ -186,7 +188,7 @@ async def test_one_that_is_stopped_at_work_is_given_up_with_what_it_did(tmp_path
         await heard.wait(a_step)
         os.kill(heard.handle.pid, signal.SIGSTOP)
         stopped_at = trio.current_time()
-    assert heard.ended_at - stopped_at < 1.0 + 2 * WATCH_SECONDS + 0.5
+    assert heard.ended_at - stopped_at < 1.0 + 2 * WATCHDOG_INTERVAL_SECONDS + 0.5
     assert heard.end == RunnerFailed(
         error_message="no progress for 1 s while decoding", phase="RunnerLoaded", exit_code=None, signal=9
     )
@@ -206,7 +208,7 @@ async def test_one_that_never_begins_is_given_up(tmp_path, order, doing):
 async def test_one_that_owes_nothing_may_be_silent(tmp_path):
     async with running(a_host(tmp_path, "obedient", patience=SHORT)) as heard:
         await heard.wait(status_is("RunnerIdle"))
-        await trio.sleep(3 * WATCH_SECONDS + 0.6)
+        await trio.sleep(3 * WATCHDOG_INTERVAL_SECONDS + 0.6)
         await heard.handle.stop()
     assert heard.end == RunnerShutdown()
 
@@ -238,7 +240,7 @@ async def test_a_machine_that_slept_holds_it_against_nobody(tmp_path, mock_clock
     heard = Heard()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(
-            a_host(tmp_path, "obedient", patience=Patience()).run, an_assign(), heard.started, heard.report
+            a_host(tmp_path, "obedient", patience=StallTimeouts()).run, an_assign(), heard.started, heard.report
         )  # fmt: skip
         await heard.begun.wait()
         await heard.handle.send(a_chat("t1", "forever"))
@@ -246,7 +248,7 @@ async def test_a_machine_that_slept_holds_it_against_nobody(tmp_path, mock_clock
         os.kill(heard.handle.pid, signal.SIGSTOP)
         for _ in range(3):
             mock_clock.jump(7200)
-            await trio.sleep(WATCH_SECONDS / 2)
+            await trio.sleep(WATCHDOG_INTERVAL_SECONDS / 2)
         os.kill(heard.handle.pid, signal.SIGCONT)
         count = len(heard.reports)
         await heard.wait(lambda _: len(heard.reports) > count + 5)
@@ -256,8 +258,8 @@ async def test_a_machine_that_slept_holds_it_against_nobody(tmp_path, mock_clock
 
 @pytest.mark.long
 async def test_one_that_the_system_does_not_let_go_is_reported_all_the_same(tmp_path, monkeypatch):
-    monkeypatch.setattr(Runner, "_kill", lambda _: None)
-    ladder = Ladder(stop_seconds=0.1, terminate_seconds=0.1, kill_seconds=0.2)
+    monkeypatch.setattr(RunnerSupervisor, "_kill_process_group", lambda _: None)
+    ladder = ShutdownTimeouts(stop_seconds=0.1, terminate_seconds=0.1, kill_seconds=0.2)
     async with running(a_host(tmp_path, "deaf", ladder, SHORT)) as heard:
         await heard.handle.send(a_chat("t1", "forever"))
         await heard.wait(a_step)
@@ -350,7 +352,9 @@ async def test_cancelling_kills_and_reaps(tmp_path):
     began = time.monotonic()
     with scope:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(a_host(tmp_path, "deaf", Ladder()).run, an_assign(), heard.started, heard.report)
+            nursery.start_soon(
+                a_host(tmp_path, "deaf", ShutdownTimeouts()).run, an_assign(), heard.started, heard.report
+            )
             await heard.wait(status_is("RunnerIdle"))
             scope.cancel()
     assert gone(heard.handle.pid)
@@ -485,7 +489,7 @@ def is_running(pid):
 def test_lines_come_whole_however_they_are_cut():
     text = b"one\n\ntwo two\nthree"
     for size in range(1, len(text) + 1):
-        lines = Lines(7)
+        lines = LineBuffer(7)
         pieces = [text[at : at + size] for at in range(0, len(text), size)]
         assert [line for piece in pieces for line in lines.feed(piece)] == [b"one", b"", b"two two"]
     with pytest.raises(OverlongLineError):

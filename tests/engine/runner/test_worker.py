@@ -6,9 +6,9 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference import Piece, Result
-from exo_cli.engine.runner.protocol import REPORTS, Done, Generate, encode_order
-from exo_cli.engine.runner.worker import Inbox, Outgoing, Refusal, Work
+from exo_cli.engine.inference import GenerationResult, TextDelta
+from exo_cli.engine.runner.protocol import REPORT_ADAPTER, Done, Generate, encode_command
+from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worker
 
 
 class Steps:
@@ -36,16 +36,21 @@ def pipe():
 
 def test_what_fails_after_a_task_has_ended_ends_it_no_second_time(pipe):
     out, into = pipe
-    done, late = ("a", Result("stop")), ("a", MemoryError("no room"))
-    work = Work(
-        Steps([("a", Piece("x", 1)), done, late], [("b", Result("stop"))]), 0, Inbox(out, print), Outgoing(into)
+    done, late = ("a", GenerationResult("stop")), ("a", MemoryError("no room"))
+    work = Worker(
+        Steps([("a", TextDelta("x", 1)), done, late], [("b", GenerationResult("stop"))]),
+        0,
+        Inbox(out, print),
+        ReportWriter(into),
     )
     for task_id in "ab":
-        work.take_up(Generate(task_id=task_id, params=ChatParams(messages=(ChatMessage(role="user", content="x"),))))
-    work.go_on()
-    assert work.count == 1
-    work.go_on()
-    reports = [REPORTS.validate_json(line) for line in os.read(out, 1 << 16).splitlines()]
+        work.add_request(
+            Generate(task_id=task_id, params=ChatParams(messages=(ChatMessage(role="user", content="x"),)))
+        )
+    work.step()
+    assert work.n_running == 1
+    work.step()
+    reports = [REPORT_ADAPTER.validate_json(line) for line in os.read(out, 1 << 16).splitlines()]
     assert [(each.task_id, each.reason) for each in reports if isinstance(each, Done)] == [("a", "stop"), ("b", "stop")]
 
 
@@ -56,10 +61,10 @@ def test_a_panic_or_unencodable_error_fails_only_its_request(pipe, error):
             raise error
 
     out, into = pipe
-    work = Work(FailingEngine(), 0, Inbox(out, print), Outgoing(into))
-    work.take_up(Generate(task_id="a", params=ChatParams(messages=(ChatMessage(role="user", content="x"),))))
-    assert "bad" in REPORTS.validate_json(os.read(out, 1 << 16)).error
-    assert work.count == 0
+    work = Worker(FailingEngine(), 0, Inbox(out, print), ReportWriter(into))
+    work.add_request(Generate(task_id="a", params=ChatParams(messages=(ChatMessage(role="user", content="x"),))))
+    assert "bad" in REPORT_ADAPTER.validate_json(os.read(out, 1 << 16)).error
+    assert work.n_running == 0
 
 
 def test_an_unencodable_request_is_rejected_and_keeps_its_turn(pipe):
@@ -67,6 +72,6 @@ def test_an_unencodable_request_is_rejected_and_keeps_its_turn(pipe):
     params = ChatParams(messages=(ChatMessage(role="user", content="x"),), tools=(tool,))
     reports = []
     inbox = Inbox(pipe[0], reports.append)
-    inbox._take(encode_order(Generate(task_id="a", params=params)))
+    inbox._handle_line(encode_command(Generate(task_id="a", params=params)))
     assert [(done.task_id, done.code) for done in reports] == [("a", "bad_request")]
-    assert inbox.next() == Refusal("a")
+    assert inbox.next() == SkippedTask("a")

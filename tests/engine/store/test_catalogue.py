@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 
-from exo_cli.engine.core.ids import model_name_fault
-from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.store import ModelStore
-from exo_cli.engine.store.catalogue import catalogue, repository_of
+from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from tests.engine.store.test_locations import a_model
 
 # What mlx-lm wants to know too, and what changes no size.
@@ -26,7 +26,7 @@ def _laid_out(config):
     from mlx.utils import tree_flatten
 
     family = str(config["model_type"])
-    module = model_module({"mistral": "llama"}.get(family, family))
+    module = import_model_module({"mistral": "llama"}.get(family, family))
     model = module.Model(module.ModelArgs.from_dict(_REST | config))
     model.set_dtype(core.bfloat16)
     if "quantization" in config:
@@ -34,23 +34,23 @@ def _laid_out(config):
     return sum(array.nbytes for _, array in tree_flatten(model.parameters()))
 
 
-@pytest.mark.parametrize("name", [*catalogue()])
+@pytest.mark.parametrize("name", [*load_catalog()])
 def test_an_entry_is_consistent(name):
-    card = catalogue()[name].card
-    assert card.storage_bytes == tensor_bytes(catalogue()[name].config)
+    card = load_catalog()[name].card
+    assert card.storage_bytes == tensor_bytes(load_catalog()[name].config)
     assert card.n_heads % card.n_kv_heads == 0
     assert (card.hidden_size % 64, card.head_dim % 32) == (0, 0)
     assert 0 < card.embedding_bytes < card.storage_bytes
-    assert not model_name_fault(name)
-    assert not model_name_fault(card.model_id)
+    assert not validate_model_name(name)
+    assert not validate_model_name(card.model_id)
     assert ("bit" in card.model_id) == (card.bits is not None)
     assert str(card.bits or "") in card.model_id
 
 
 def test_names_are_unique():
-    repositories = Counter(entry.repository.lower() for entry in catalogue().values())
+    repositories = Counter(entry.repository.lower() for entry in load_catalog().values())
     assert set(repositories.values()) == {1}
-    assert all(name == name.lower() and "/" not in name for name in catalogue())
+    assert all(name == name.lower() and "/" not in name for name in load_catalog())
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_names_are_unique():
     ],
 )
 def test_a_short_name_is_a_repository(name, repository):
-    assert repository_of(name) == repository
+    assert resolve_short_name(name) == repository
 
 
 async def test_what_is_here_has_a_card_of_its_own(tmp_path):

@@ -22,20 +22,20 @@ def source(tmp_path):
 
 
 def test_what_a_runner_needs_is_linked(tmp_path, source):
-    store_files.taken_over(source, tmp_path / "models/tiny", nobody)
+    store_files.import_model_files(source, tmp_path / "models/tiny", nobody)
     assert files(tmp_path / "models/tiny") == NEEDED
     assert (tmp_path / "models/tiny" / LARGE).samefile(source / LARGE)
 
 
 def test_links_are_not_taken_for_files(tmp_path):
-    store_files.taken_over(in_the_hub_s_cache(tmp_path), tmp_path / "models/tiny", nobody)
+    store_files.import_model_files(in_the_hub_s_cache(tmp_path), tmp_path / "models/tiny", nobody)
     assert files(tmp_path / "models/tiny") == NEEDED
     assert not any(file.is_symlink() for file in (tmp_path / "models/tiny").iterdir())
 
 
 def test_where_there_are_no_links_pieces_are_copied(tmp_path, source, monkeypatch):
-    monkeypatch.setattr(store_files, "_PIECE_BYTES", 1 << 19)
-    assert len(list(store_files._copied(source / LARGE, tmp_path / "copy"))) == 3
+    monkeypatch.setattr(store_files, "_CHUNK_BYTES", 1 << 19)
+    assert len(list(store_files._copy_chunks(source / LARGE, tmp_path / "copy"))) == 3
     assert (tmp_path / "copy").read_bytes() == NEEDED[LARGE]
 
 
@@ -44,7 +44,7 @@ def test_one_that_is_broken_off_leaves_nothing(tmp_path, source):
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        store_files.taken_over(source, tmp_path / "models/tiny", gone)
+        store_files.import_model_files(source, tmp_path / "models/tiny", gone)
     assert list((tmp_path / "models").iterdir()) == []
 
 
@@ -53,5 +53,5 @@ def test_a_source_that_changes_is_no_model(tmp_path, source):
         (source / LARGE).write_bytes(b"x" * 100)
 
     with pytest.raises(BadDataError, match=LARGE):
-        store_files.taken_over(source, tmp_path / "models/tiny", change)
+        store_files.import_model_files(source, tmp_path / "models/tiny", change)
     assert not (tmp_path / "models/tiny").exists()

@@ -79,10 +79,10 @@ async def test_a_model_is_found_wherever_it_lies_and_has_one_card(home, place):
     assert store.find(card) == store.model_path(card) == folder
     assert await store.fetch(card, lambda *_: None) == folder
     [found] = store.models()
-    assert (found.name, found.folder, found.is_whole, found.commit) == ("org/tiny", folder, True, commit)
-    assert found.here_bytes == found.total_bytes == sum(map(len, NEEDED.values()))
+    assert (found.name, found.folder, found.is_complete, found.commit) == ("org/tiny", folder, True, commit)
+    assert found.present_bytes == found.total_bytes == sum(map(len, NEEDED.values()))
     assert all_under(home) == before
-    if not found.place.is_ours:
+    if not found.location.is_writable:
         with pytest.raises(errors.NotFoundError, match="which is another program's"):
             store.remove("org/tiny")
         assert all_under(home) == before
@@ -108,7 +108,7 @@ async def test_a_file_has_its_name_where_people_keep_such_files(home):
     ]
     assert [found.name for found in store.models()][-2:] == ["mine", "smollm2"]
     with pytest.raises(errors.ConflictError, match="mine is there already"):
-        store.check_new("mine")
+        store.check_name_available("mine")
     assert all_under(home) == before
 
 
@@ -120,7 +120,7 @@ def test_the_default_folders_of_the_public_system(home, monkeypatch):
     monkeypatch.setattr("sys.platform", "darwin")
     assert not a_store(home).models()
     a_model(home / ".exo/models/org--tiny")
-    assert [found.place.kind for found in a_store(home).models()] == ["exo"]
+    assert [found.location.kind for found in a_store(home).models()] == ["exo"]
 
 
 def test_revisions_in_the_hub_s_cache(home):
@@ -128,7 +128,7 @@ def test_revisions_in_the_hub_s_cache(home):
     in_the_hub_s_cache(home, OTHER, "v2")
     store = a_store(home)
     assert [found.name for found in store.models()] == ["org/tiny", f"org/tiny@{OTHER}"]
-    folders = {name: next(store._folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
+    folders = {name: next(store._find_folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
     assert [folder and folder.name for folder in folders.values()] == [COMMIT, OTHER, None]
 
 
@@ -157,7 +157,7 @@ async def test_a_part_of_a_model_is_none(home, damage):
     assert store.find(card) is None
     with pytest.raises(errors.UnavailableError, match="offline, and org/tiny is not in"):
         await store.resolve("org/tiny")
-    assert [found.is_whole for found in store.models()] in ([False], [])
+    assert [found.is_complete for found in store.models()] in ([False], [])
 
 
 async def test_weights_of_another_length_are_not_those_of_the_card(home):
@@ -181,8 +181,8 @@ def test_a_model_goes_where_it_was_begun_else_where_there_is_room(home, monkeypa
         (home / root).mkdir(exist_ok=True)
     if begun:
         (home / begun / "org--tiny").mkdir()
-    found = store_places.places(home / "models", {"HOME": str(home), "EXO_MODELS_DIRS": str(home / "b")})
-    assert store_places.target(found, "org/tiny", 50) == home / chosen / "org--tiny"
+    found = store_places.model_locations(home / "models", {"HOME": str(home), "EXO_MODELS_DIRS": str(home / "b")})
+    assert store_places.choose_download_folder(found, "org/tiny", 50) == home / chosen / "org--tiny"
 
 
 @pytest.mark.parametrize("variable", ["EXO_MODELS_DIRS", "EXO_MODELS_READ_ONLY_DIRS"])
@@ -208,7 +208,7 @@ def test_what_is_told_of_a_part(home):
     [found] = a_store(home).models()
     assert (found.missing, found.commit) == ((LARGE,), COMMIT)
     total = sum(map(len, NEEDED.values()))
-    assert (found.here_bytes, found.total_bytes) == (total - len(WEIGHTS) + 1000, total)
+    assert (found.present_bytes, found.total_bytes) == (total - len(WEIGHTS) + 1000, total)
 
 
 @pytest.mark.parametrize("place", ["our own", "the hub's cache", "LM Studio"])
@@ -221,9 +221,9 @@ def test_files_are_proved_by_their_hashes(home, place):
     found = store.verify("org/tiny", lambda *at: seen.append(at))
     assert seen[-1] == (sum(map(len, NEEDED.values())),) * 2
     if place == "LM Studio":
-        assert (found.right, found.unknown) == ((), tuple(sorted(NEEDED)))
+        assert (found.intact, found.unknown) == ((), tuple(sorted(NEEDED)))
         return
-    assert (found.right, found.damaged, found.unknown) == (tuple(sorted(NEEDED)), (), ())
+    assert (found.intact, found.damaged, found.unknown) == (tuple(sorted(NEEDED)), (), ())
     (folder / LARGE).write_bytes(WEIGHTS[:-1] + b"x")
     assert store.verify("org/tiny", lambda *_: None).damaged == (LARGE,)
 

@@ -10,7 +10,7 @@ import trio
 
 from exo_cli.engine.core import errors
 from exo_cli.engine.store import ModelStore
-from exo_cli.engine.store.hub.client import rising
+from exo_cli.engine.store.hub.client import monotonic_progress
 from tests.support.builders import NO_MODEL_NAMES
 from tests.support.fake_hub import CARD, COMMIT, CONFIG, LARGE, NEEDED, WEIGHTS, Hub, running, safetensors
 
@@ -182,7 +182,7 @@ async def test_an_index_says_what_is_missing(home):
 
 def test_progress_never_goes_back():
     seen = []
-    report = rising(lambda here, total: seen.append(here))
+    report = monotonic_progress(lambda here, total: seen.append(here))
     for here in (0, 5, 3, 5, 9, 0, 10):
         report(here, 10)
     assert seen == [0, 5, 9, 10]

@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.errors import AuthError, BadDataError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
-from exo_cli.engine.system.cluster_files import fresh_secret, keep_secret, read_secret
+from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
 
 KEY = bytes(range(32))
 
@@ -12,9 +12,9 @@ KEY = bytes(range(32))
 def test_a_secret_is_kept_for_its_owner_alone(tmp_path):
     file = tmp_path / "data" / "secret"
     assert read_secret(file) is None
-    first, second = fresh_secret(), fresh_secret()
+    first, second = generate_secret(), generate_secret()
     for secret in (first, second):
-        keep_secret(file, secret)
+        write_secret(file, secret)
         assert read_secret(file) == secret
         assert file.stat().st_mode & 0o777 == 0o600
     assert first != second
@@ -23,7 +23,7 @@ def test_a_secret_is_kept_for_its_owner_alone(tmp_path):
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o602])
 def test_one_that_others_can_read_or_write_is_refused(tmp_path, mode):
     file = tmp_path / "secret"
-    keep_secret(file, Secret(KEY))
+    write_secret(file, Secret(KEY))
     file.chmod(mode)
     with pytest.raises(AuthError) as refused:
         read_secret(file)

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from exo_cli.engine.system.files import _locked, atomic_write, cleared, exclusive_lock, made_once
+from exo_cli.engine.system.files import _lock_target, atomic_write, clean_up_partial, create_once, exclusive_lock
 
 
 def test_it_is_made_once_and_no_lock_stays(tmp_path):
@@ -16,7 +16,7 @@ def test_it_is_made_once_and_no_lock_stays(tmp_path):
         draft.mkdir()
 
     with ThreadPoolExecutor(4) as pool:
-        assert set(pool.map(lambda _: made_once(tmp_path / "m", make), range(8))) == {tmp_path / "m"}
+        assert set(pool.map(lambda _: create_once(tmp_path / "m", make), range(8))) == {tmp_path / "m"}
     assert len(made) == 1
     assert [path.name for path in tmp_path.iterdir()] == ["m"]
 
@@ -27,7 +27,7 @@ def test_a_lock_whose_file_was_deleted_keeps_somebody_out_all_the_same(tmp_path)
     def work(_number):
         nonlocal inside, most
         for _ in range(30):
-            with _locked(tmp_path / "m", "w", fcntl.LOCK_EX):
+            with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
                 inside += 1
                 most = max(most, inside)
                 (tmp_path / "work").touch()  # lets the others run
@@ -41,11 +41,11 @@ def test_a_lock_whose_file_was_deleted_keeps_somebody_out_all_the_same(tmp_path)
 
 def test_what_somebody_left_goes_unless_somebody_works_on_it(tmp_path):
     (draft := tmp_path / ".m.draft-x").mkdir()
-    with _locked(tmp_path / "m", "w", fcntl.LOCK_EX):
-        cleared(tmp_path / "m")
+    with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
+        clean_up_partial(tmp_path / "m")
         assert draft.exists()
     (tmp_path / ".m.lock").touch()
-    cleared(tmp_path / "m")
+    clean_up_partial(tmp_path / "m")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.client.endpoint import error_of
+from exo_cli.engine.client.endpoint import decode_error
 from exo_cli.engine.system.installation import install_command, reinstall_command
 
 GIT = {"url": "https://example.org/x.git", "vcs_info": {"vcs": "git", "requested_revision": "v1"}}
@@ -29,7 +29,7 @@ def install(tmp_path, monkeypatch):
 
 def test_node_hint_uses_the_git_url(install):
     install("pip", GIT)
-    assert error_of({"hints": ["pip install 'exo-cli[llamacpp]'", "exo doctor"]}).hints == (
+    assert decode_error({"hints": ["pip install 'exo-cli[llamacpp]'", "exo doctor"]}).hints == (
         "/env/python -m pip install 'exo-cli[llamacpp] @ git+https://example.org/x.git@v1'  # then restart the node",
         "exo doctor",
     )

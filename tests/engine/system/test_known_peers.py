@@ -3,13 +3,16 @@
 import pytest
 
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.system.known_peers import Peers, keep_peers, read_peers
+from exo_cli.engine.system.known_peers import KnownPeers, read_peers, write_peers
 
 
 def test_what_was_kept_comes_back(tmp_path):
-    file, peers = tmp_path / "peers", Peers(cluster_id="c-1", addresses={"n-b": "10.0.0.2:7101", "n-a": "[::1]:7101"})
-    assert read_peers(file) == Peers()
-    keep_peers(file, peers)
+    file, peers = (
+        tmp_path / "peers",
+        KnownPeers(cluster_id="c-1", addresses={"n-b": "10.0.0.2:7101", "n-a": "[::1]:7101"}),
+    )
+    assert read_peers(file) == KnownPeers()
+    write_peers(file, peers)
     assert read_peers(file) == peers
     assert list(read_peers(file).addresses) == ["n-b", "n-a"], "the master stays first"
     assert [each.name for each in tmp_path.iterdir()] == ["peers"]

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, ExitCode, UsageError
-from exo_cli.engine.system.paths import HomeLock, Lock, Paths, find_paths, node_id, private_folder
+from exo_cli.engine.system.paths import HomeLock, Paths, PidLock, ensure_private_dir, find_paths, load_or_create_node_id
 
 
 def at_home(home: Path, temporary: Path = Path("/tmp")) -> Paths:
@@ -99,17 +99,17 @@ def test_a_home_of_150_characters_has_a_socket(tmp_path, temporary):
 
 def test_a_socket_can_be_bound_there(tmp_path):
     paths = at_home(tmp_path / ("h" * 150), tmp_path)
-    folder = private_folder(paths.control_socket.parent)
+    folder = ensure_private_dir(paths.control_socket.parent)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(paths.control_socket))
 
 
 def test_a_private_folder_is_made_and_tightened(tmp_path):
-    folder = private_folder(tmp_path / "a" / "run")
+    folder = ensure_private_dir(tmp_path / "a" / "run")
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     folder.chmod(0o755)
-    private_folder(folder)
+    ensure_private_dir(folder)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 
@@ -126,7 +126,7 @@ def test_a_folder_that_is_not_private_is_refused(tmp_path):
         ("file/run", "cannot make"),
     ):
         with pytest.raises(AuthError, match=why) as caught:
-            private_folder(tmp_path / name)
+            ensure_private_dir(tmp_path / name)
         assert caught.value.hints
 
 
@@ -135,15 +135,15 @@ def test_a_folder_of_somebody_else_is_refused(tmp_path):
     (tmp_path / "theirs").mkdir(mode=0o700)
     os.chown(tmp_path / "theirs", 12345, -1)
     with pytest.raises(AuthError, match="belongs to user 12345"):
-        private_folder(tmp_path / "theirs")
+        ensure_private_dir(tmp_path / "theirs")
 
 
 def test_the_node_id_is_kept(tmp_path):
     paths = at_home(tmp_path)
-    first = node_id(paths)
+    first = load_or_create_node_id(paths)
     assert re.fullmatch(r"n-[a-z2-7]{12}", first)
-    assert node_id(paths) == first
-    assert node_id(at_home(tmp_path / "other")) != first
+    assert load_or_create_node_id(paths) == first
+    assert load_or_create_node_id(at_home(tmp_path / "other")) != first
     assert [path.name for path in paths.data.iterdir()] == ["node-id"]
 
 
@@ -153,7 +153,7 @@ def test_a_file_that_holds_no_id_is_not_replaced(tmp_path, text):
     paths.data.mkdir()
     paths.node_id.write_text(text)
     with pytest.raises(BadDataError) as caught:
-        node_id(paths)
+        load_or_create_node_id(paths)
     assert str(paths.node_id) in caught.value.hints[0]
     assert paths.node_id.read_text() == text
 
@@ -173,13 +173,13 @@ def test_a_file_where_a_folder_is_needed(tmp_path, inside):
         HomeLock(at_home(tmp_path))
     if inside == "data":
         with pytest.raises(UsageError):
-            node_id(at_home(tmp_path))
+            load_or_create_node_id(at_home(tmp_path))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it is about /proc")
 def test_a_home_that_cannot_be_made(tmp_path):
     for home in ("/proc/x", "/proc/x/y"):
-        for use in (HomeLock, node_id):
+        for use in (HomeLock, load_or_create_node_id):
             with pytest.raises(AuthError) as caught:
                 use(at_home(Path(home)))
             assert caught.value.hints[0] == "ls -ld /proc"
@@ -276,10 +276,10 @@ def test_a_lock_ends_with_its_process_however_it_ends(tmp_path):
 
 
 def test_a_holder_that_left_no_number_is_another_process(tmp_path):
-    with Lock(tmp_path / "lock", "it") as lock:
+    with PidLock(tmp_path / "lock", "it") as lock:
         os.truncate(tmp_path / "lock", 0)
         with pytest.raises(ConflictError, match="it is in use by another process"):
-            Lock(tmp_path / "lock", "it")
+            PidLock(tmp_path / "lock", "it")
     lock.release()
 
 

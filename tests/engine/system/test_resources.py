@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from exo_cli.engine.system.resources import cores, memory_bytes
+from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 GB = 1 << 30
 MEMINFO = f"""MemTotal:       {64 << 20} kB
@@ -39,7 +39,7 @@ def a_root(tmp_path, groups="", **files):
 def test_cached_files_are_free_memory(tmp_path):
     root = a_root(tmp_path)
     assert memory_bytes(root) == (64 * GB, 32 * GB)
-    assert cores(root) == 8
+    assert usable_cpu_count(root) == 8
 
 
 def test_version_2_on_every_level(tmp_path):
@@ -54,7 +54,7 @@ def test_version_2_on_every_level(tmp_path):
         a__cpu_DOT_max="250000 100000",
     )
     assert memory_bytes(root) == (8 * GB, 7 * GB)
-    assert cores(root) == 2
+    assert usable_cpu_count(root) == 2
 
 
 def test_version_1(tmp_path):
@@ -68,19 +68,19 @@ def test_version_1(tmp_path):
         **{"cpu,cpuacct__cpu_DOT_cfs_quota_us": 50000, "cpu,cpuacct__cpu_DOT_cfs_period_us": 100000},
     )
     assert memory_bytes(root) == (4 * GB, 3 * GB)
-    assert cores(root) == 1
+    assert usable_cpu_count(root) == 1
 
 
 def test_a_path_that_is_not_mounted_here(tmp_path):
     root = a_root(tmp_path, "0::/../../kubepods/x", memory_DOT_max=GB, memory_DOT_current=0, cpu_DOT_max="-1 0")
     assert memory_bytes(root) == (GB, GB)
-    assert cores(root) == 8
+    assert usable_cpu_count(root) == 8
 
 
 def test_more_than_the_machine_has_is_no_limit(tmp_path):
     root = a_root(tmp_path, "0::/", memory_DOT_max=128 * GB, memory_DOT_current=GB, cpu_DOT_max="6400000 100000")
     assert memory_bytes(root) == (64 * GB, 32 * GB)
-    assert cores(root) == 8
+    assert usable_cpu_count(root) == 8
 
 
 def test_where_there_is_no_proc(tmp_path, monkeypatch):
@@ -91,7 +91,7 @@ def test_where_there_is_no_proc(tmp_path, monkeypatch):
 def test_this_machine():
     total, available = memory_bytes()
     assert 0 < available <= total
-    assert 1 <= cores() <= 8
+    assert 1 <= usable_cpu_count() <= 8
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere there is nothing to compare with")

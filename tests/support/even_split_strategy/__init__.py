@@ -1,5 +1,5 @@
 """A strategy of the tests, in the three files that ARCHITECTURE.md names: the row here, `rules` and `ranks`."""
 
-from exo_cli.engine.core.strategies import Row
+from exo_cli.engine.core.strategies import StrategyModules
 
-ROW = Row("tests.support.even_split_strategy.rules", "tests.support.even_split_strategy.ranks")
+ROW = StrategyModules("tests.support.even_split_strategy.rules", "tests.support.even_split_strategy.ranks")

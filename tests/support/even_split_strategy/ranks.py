@@ -1,5 +1,5 @@
 """Evenly: the ranks follow each other like those of a pipeline."""
 
-from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Lead, cut
+from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader, shard_model
 
-__all__ = ["Follower", "Lead", "cut"]
+__all__ = ["Follower", "Leader", "shard_model"]

@@ -2,20 +2,20 @@
 
 from collections.abc import Iterable, Sequence
 
-from exo_cli.engine.core.strategies.pipeline import families, fault, parts
+from exo_cli.engine.core.strategies.pipeline import architectures, tensor_parallel_size, validate
 
-__all__ = ["families", "fault", "parts", "split", "together"]
+__all__ = ["architectures", "split", "tensor_parallel_size", "total_layer_capacity", "validate"]
 
 
-def together(counts: Iterable[int]) -> int:
+def total_layer_capacity(counts: Iterable[int]) -> int:
     """What the smallest holds, from everybody."""
     rooms = list(counts)
     return len(rooms) * min(rooms)
 
 
-def split(n_layers: int, weights: Sequence[float], most: Sequence[int]) -> list[range] | None:
+def split(n_layers: int, weights: Sequence[float], capacities: Sequence[int]) -> list[range] | None:
     """Runs of layers that differ by one at most."""
     n = len(weights)
-    if together(most) < n_layers or n_layers < n:
+    if total_layer_capacity(capacities) < n_layers or n_layers < n:
         return None
     return [range(n_layers * rank // n, n_layers * (rank + 1) // n) for rank in range(n)]

@@ -8,18 +8,18 @@ from exo_cli.engine.core.consensus.effects import (
     SendResponse,
 )
 from exo_cli.engine.core.consensus.follower import Follower
-from exo_cli.engine.core.consensus.log import Consensus
-from exo_cli.engine.core.consensus.membership import Membership
-from exo_cli.engine.core.consensus.reconciler import Reports, Tending
+from exo_cli.engine.core.consensus.log import ReplicaLog
+from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.reconciler import Reconciler, ReportTracker
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
-WAITING_SECONDS = 1.0
+QUORUM_GRACE_SECONDS = 1.0
 """How long a strict master accepts commands without a quorum."""
 
 
@@ -46,23 +46,23 @@ class ReplicaContext:
         self.address, self.facts = address, facts
         self.state = state
         self.tentative = state.copy()
-        self.consensus = Consensus(node_id, state.term, state.index)
-        self.membership = Membership()
+        self.log = ReplicaLog(node_id, state.term, state.index)
+        self.membership = FailureDetector()
         member_addresses = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
         own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
         previous_address = next((own_address for own_address in own_addresses[:1] if own_address not in seeds), "")
         self.follower = Follower(address, facts, [*seeds, *member_addresses], state.index + 1, previous_address)
-        self.tending = Tending(node_id)
-        self.reports = Reports(f"r-{node_id}-{incarnation}")
+        self.reconciler = Reconciler(node_id)
+        self.reports = ReportTracker(f"r-{node_id}-{incarnation}")
         self.open_streams = 0
-        self.held = -1
-        self.led_at = float("-inf")
-        self.master_since = -1
+        self.fully_replicated_index = -1
+        self.last_master_contact = float("-inf")
+        self.master_since_term = -1
 
     @property
     def is_master(self) -> bool:
         """Whether this node is the master."""
-        return self.consensus.is_master
+        return self.log.is_master
 
     @property
     def cluster_id(self) -> str:
@@ -71,14 +71,14 @@ class ReplicaContext:
         return joining or self.state.cluster_id
 
     @property
-    def has_begun(self) -> bool:
+    def term_started(self) -> bool:
         """Whether this node is master and has proposed the `TermStarted` record of its term."""
-        return self.is_master and self.tentative.term == self.consensus.term
+        return self.is_master and self.tentative.term == self.log.term
 
     @property
-    def may_begin(self) -> bool:
+    def can_bootstrap(self) -> bool:
         """Whether this node may start a term without an election: it has no cluster, or is the only member."""
-        is_alone = self.state.master in {"", self.node_id} and self.state.is_all(self.node_id)
+        is_alone = self.state.master in {"", self.node_id} and self.state.is_sole_member(self.node_id)
         return is_alone and self.follower.link.cluster_id in {"", self.state.cluster_id}
 
     @property
@@ -87,56 +87,56 @@ class ReplicaContext:
         node = self.state.nodes.get(self.node_id)
         return node is not None and node.incarnation == self.incarnation
 
-    def led(self, now: float) -> None:
+    def record_master_contact(self, now: float) -> None:
         """Reset the election timer."""
-        self.led_at = max(self.led_at, now)
+        self.last_master_contact = max(self.last_master_contact, now)
 
-    def waits_for(self, now: float) -> list[str]:
+    def blocking_voters(self, now: float) -> list[str]:
         """Return the unreachable voters that block a strict cluster, if it has lost its quorum."""
         voters = self.state.voters
-        if not self.state.is_strict or now - self.led_at <= WAITING_SECONDS:
+        if not self.state.is_strict or now - self.last_master_contact <= QUORUM_GRACE_SECONDS:
             return []
-        unreachable = [voter for voter in voters if voter != self.node_id and not self.membership.lives(voter, now)]
+        unreachable = [voter for voter in voters if voter != self.node_id and not self.membership.is_alive(voter, now)]
         return unreachable if 2 * len(unreachable) >= len(voters) else []
 
-    def hold(self, index: int) -> None:
+    def set_fully_replicated_index(self, index: int) -> None:
         """Record that every live node has the log up to `index`, and drop the reports it covers."""
-        self.held = index
-        self.reports.held(index)
+        self.fully_replicated_index = index
+        self.reports.discard_replicated(index)
 
-    def settled(self, command_id: str, index: int | None) -> None:
+    def acknowledge_report(self, command_id: str, index: int | None) -> None:
         """Record the master's result for a local report, which settles once the local state reaches `index`."""
-        self.reports.answered(command_id, -1 if index is None else index)
+        self.reports.acknowledge(command_id, -1 if index is None else index)
         self.settle_reports()
 
     def settle_reports(self) -> None:
         """Pass the reconciler each acknowledged report that the committed state now reflects."""
         for command in self.reports.take_settled(self.state.index):
             if isinstance(command, ReportRunner | ReportDownload):
-                self.tending.settled(command, self.state)
+                self.reconciler.settle_report(command, self.state)
 
-    def is_own(self, command_id: str) -> bool:
+    def is_pending_report(self, command_id: str) -> bool:
         """Return whether the command is a local report that the master has not acknowledged."""
-        return self.reports.knows(command_id)
+        return self.reports.is_pending(command_id)
 
-    def postpone(self, command_id: str) -> bool:
+    def postpone_report(self, command_id: str) -> bool:
         """Queue a local report for retry after a failed append. Return False for any other command."""
         return self.reports.postpone(command_id)
 
     def propose(self, events: Iterable[Event], by: By, now: Now, effects: Effects) -> list[Record]:
         """Assign log indexes to events, apply them to the tentative state and request their append."""
-        records = self.consensus.propose(events, by, now.at)
+        records = self.log.propose(events, by, now.at)
         for record in records:
             apply(self.tentative, record)
         effects.records += records
         return records
 
-    def header(self, adopted_from: dict[str, int] | None = None) -> Header:
+    def build_header(self, adopted_from: dict[str, int] | None = None) -> SegmentHeader:
         """Build the header of a log segment that starts at the committed state.
 
         `adopted_from` is the index and term of the log that a snapshot replaced.
         """
-        return Header(
+        return SegmentHeader(
             version=self.version,
             cluster_id=self.state.cluster_id or "c-none",
             node_id=self.node_id,

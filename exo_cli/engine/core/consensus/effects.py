@@ -11,8 +11,8 @@ from typing import Literal
 
 from exo_cli.engine.core.events import DownloadProgress, Record
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.log_format import Header
-from exo_cli.engine.core.protocol.messages import Answer, Envelope, Message, Vote
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
+from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message, Vote
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.tasks import GenerationTask
@@ -209,7 +209,7 @@ class ClientResponse:
     """Return the result of a command to a local client."""
 
     reply_to: object
-    result: Answer
+    result: CommandResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +237,7 @@ class Effects:
 
     journal: list[JournalEntry] = field(default_factory=list[JournalEntry])
     vote: Vote | None = None
-    reset_log: Header | None = None
+    reset_log: SegmentHeader | None = None
     records: list[Record] = field(default_factory=list[Record])
     messages: list[Publish | SendRequest | SendResponse | Subscribe] = field(
         default_factory=list[Publish | SendRequest | SendResponse | Subscribe]

@@ -16,171 +16,186 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, RequestReceived
-from exo_cli.engine.core.consensus.identity import Identity
+from exo_cli.engine.core.consensus.identity import IdentityGuard
 from exo_cli.engine.core.consensus.membership import LOST_SECONDS, SUSPECT_SECONDS
-from exo_cli.engine.core.consensus.progress import Replication
-from exo_cli.engine.core.consensus.terms import epoch_above, epoch_of
-from exo_cli.engine.core.consensus.transitions import Reign
-from exo_cli.engine.core.protocol.messages import AskVote, Envelope, Hello, Pulse, Vote, Voted
+from exo_cli.engine.core.consensus.progress import ProgressTracker
+from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
+from exo_cli.engine.core.consensus.transitions import RoleTransitions
+from exo_cli.engine.core.protocol.messages import Envelope, Hello, PeerHeartbeat, Vote, VoteRequest, VoteResponse
 
-APART_SECONDS = 0.4
+ELECTION_STAGGER_SECONDS = 0.4
 """The offset between the voters' election timeouts, which avoids split votes."""
-ALONE_SECONDS = 1.0
+SOLE_VOTER_TIMEOUT_SECONDS = 1.0
 """How long a restarted sole voter listens for a newer master before it campaigns."""
-ROUND_SECONDS = 1.0
-HANDOVER_SECONDS = 4.0
+CAMPAIGN_TIMEOUT_SECONDS = 1.0
+TRANSFER_TIMEOUT_SECONDS = 4.0
 """How long other voters wait for a designated successor before they campaign."""
-WAITED_SECONDS = 5.0
+STRICT_STEP_DOWN_SECONDS = 5.0
 """How long a strict master stays in its role without a quorum."""
 
 
 @dataclass(slots=True)
-class _Round:
+class _Campaign:
     """One round of voting or pre-voting. The node may campaign again after `deadline`."""
 
     term: int
-    trial: bool
-    until: float
-    granted: set[str] = field(default_factory=set[str])
+    pre_vote: bool
+    deadline: float
+    votes: set[str] = field(default_factory=set[str])
 
 
 class Election:
     """Runs campaigns, grants votes and decides when this node takes over or steps down."""
 
     def __init__(
-        self, context: ReplicaContext, identity: Identity, reign: Reign, replication: Replication, voted: Vote
+        self,
+        context: ReplicaContext,
+        identity: IdentityGuard,
+        transitions: RoleTransitions,
+        progress: ProgressTracker,
+        last_vote: Vote,
     ) -> None:
         """Start from the persisted vote. A campaign can only win a term above `_highest_voter_term`."""
-        self._context, self.voted = context, voted
+        self._context, self.last_vote = context, last_vote
         self._identity = identity
-        self._reign = reign
-        self._replication = replication
-        self._taken = -1
-        self.is_expected = False
-        self._round: _Round | None = None
+        self._transitions = transitions
+        self._progress = progress
+        self._highest_voter_term = -1
+        self.is_expected_master = False
+        self._current_campaign: _Campaign | None = None
 
-    def join_another(self, effects: Effects) -> None:
+    def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
-        self.voted = effects.vote = Vote()
-        self._round = None
+        self.last_vote = effects.vote = Vote()
+        self._current_campaign = None
 
     @property
     def term(self) -> int:
         """The current term: the higher of the log's term and the last vote's."""
-        return max(self._context.consensus.term, self.voted.term)
+        return max(self._context.log.term, self.last_vote.term)
 
     def has_master(self, now: float) -> bool:
         """Return whether this node is the master or recently heard from one."""
-        return self._context.is_master or now - self._context.led_at <= SUSPECT_SECONDS
+        return self._context.is_master or now - self._context.last_master_contact <= SUSPECT_SECONDS
 
     def tick(self, now: Now, slept_seconds: float, effects: Effects) -> None:
         """Check the quorum as master. Otherwise, campaign or start an epoch once the timeout expires."""
         context = self._context
-        context.led_at += slept_seconds
+        context.last_master_contact += slept_seconds
         if context.is_master:
-            self._watch_quorum(now, effects, slept_seconds)
+            self._check_quorum(now, effects, slept_seconds)
             return
-        state, elapsed = context.state, now.seconds - context.led_at
-        if context.node_id not in state.nodes or (state.is_all(context.node_id) and not self.is_expected):
+        state, elapsed = context.state, now.seconds - context.last_master_contact
+        if context.node_id not in state.nodes or (
+            state.is_sole_member(context.node_id) and not self.is_expected_master
+        ):
             return  # not a member yet, or leaving its single-node cluster
-        if self._identity.is_doubted:
+        if self._identity.is_suspected_duplicate:
             return
-        can_campaign = self._round is None or now.seconds > self._round.until
+        can_campaign = self._current_campaign is None or now.seconds > self._current_campaign.deadline
         if state.successor == context.node_id and context.follower.link.phase == "following":
             if can_campaign:
-                self._stand(now, effects, trial=True)
-        elif elapsed > LOST_SECONDS and not state.is_strict and self._is_left(now.seconds):
-            self._begin_epoch(now, effects, "a majority of voters is unreachable")
-        elif context.node_id in state.voters and elapsed > self._patience_seconds() and can_campaign:
-            self._stand(now, effects, trial=True)
+                self._campaign(now, effects, pre_vote=True)
+        elif elapsed > LOST_SECONDS and not state.is_strict and self._should_take_over(now.seconds):
+            self._start_epoch(now, effects, "a majority of voters is unreachable")
+        elif context.node_id in state.voters and elapsed > self._election_timeout_seconds() and can_campaign:
+            self._campaign(now, effects, pre_vote=True)
 
-    def _patience_seconds(self) -> float:
+    def _election_timeout_seconds(self) -> float:
         state = self._context.state
         if len(state.voters) == 1 and not state.successor:
-            return ALONE_SECONDS
+            return SOLE_VOTER_TIMEOUT_SECONDS
         # The previous master campaigns last, because it was just unreachable.
         order = sorted(state.voters, key=lambda node_id: (node_id == state.master, node_id))
-        base_timeout = HANDOVER_SECONDS if state.successor else SUSPECT_SECONDS
-        return base_timeout + APART_SECONDS * order.index(self._context.node_id)
+        base_timeout = TRANSFER_TIMEOUT_SECONDS if state.successor else SUSPECT_SECONDS
+        return base_timeout + ELECTION_STAGGER_SECONDS * order.index(self._context.node_id)
 
     # Votes -------------------------------------------------------------------------------------------------------
 
-    def _stand(self, now: Now, effects: Effects, *, trial: bool) -> None:
+    def _campaign(self, now: Now, effects: Effects, *, pre_vote: bool) -> None:
         context, state = self._context, self._context.state
-        term = max(self.term, self._taken if epoch_of(self._taken) == epoch_of(self.term) else -1) + 1
-        self._round = _Round(term, trial, now.seconds + ROUND_SECONDS, {context.node_id})
-        if not trial:
-            self._vote(term, context.node_id, effects)
-        for node_id, address in context.membership.addresses(state, context.node_id).items():
+        term = (
+            max(
+                self.term,
+                self._highest_voter_term if term_epoch(self._highest_voter_term) == term_epoch(self.term) else -1,
+            )
+            + 1
+        )
+        self._current_campaign = _Campaign(term, pre_vote, now.seconds + CAMPAIGN_TIMEOUT_SECONDS, {context.node_id})
+        if not pre_vote:
+            self._persist_vote(term, context.node_id, effects)
+        for node_id, address in context.membership.peer_addresses(state, context.node_id).items():
             if node_id in state.voters:
-                request = AskVote(term=term, last_term=state.term, last_index=state.index, trial=trial)
-                context.follower.ask(address, request, effects)
-        self._count(now, effects)
+                request = VoteRequest(term=term, last_term=state.term, last_index=state.index, trial=pre_vote)
+                context.follower.send_request(address, request, effects)
+        self._tally_votes(now, effects)
 
-    def _vote(self, term: int, candidate: str, effects: Effects) -> None:
-        self.voted = effects.vote = Vote(term=term, candidate=candidate)
+    def _persist_vote(self, term: int, candidate: str, effects: Effects) -> None:
+        self.last_vote = effects.vote = Vote(term=term, candidate=candidate)
 
-    def asked(self, given: RequestReceived, body: AskVote, now: Now, effects: Effects) -> Voted:
+    def handle_vote_request(
+        self, request: RequestReceived, body: VoteRequest, now: Now, effects: Effects
+    ) -> VoteResponse:
         """Grant or deny a vote or pre-vote. A master that grants a real vote steps down."""
-        candidate, state = given.envelope.source, self._context.state
+        candidate, state = request.envelope.source, self._context.state
         granted = (
             (candidate == state.successor or not self.has_master(now.seconds))
             and (body.last_term, body.last_index) >= (state.term, state.index)
-            and epoch_of(body.term) == epoch_of(state.term)
-            and (body.term > self.term or self.voted == Vote(term=body.term, candidate=candidate))
+            and term_epoch(body.term) == term_epoch(state.term)
+            and (body.term > self.term or self.last_vote == Vote(term=body.term, candidate=candidate))
         )
         if granted and not body.trial:
-            self._vote(body.term, candidate, effects)
-            self._round = None
+            self._persist_vote(body.term, candidate, effects)
+            self._current_campaign = None
             if self._context.is_master:
-                self._reign.step_down("", now, effects)
-        return Voted(term=body.term, trial=body.trial, granted=granted, taken=self.term)
+                self._transitions.step_down("", now, effects)
+        return VoteResponse(term=body.term, trial=body.trial, granted=granted, taken=self.term)
 
-    def counted(self, source: str, body: Voted, now: Now, effects: Effects) -> None:
+    def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
         """Count a granted vote toward the current campaign."""
-        self._taken = max(self._taken, body.taken)
+        self._highest_voter_term = max(self._highest_voter_term, body.taken)
         if (
-            self._round is not None
-            and (body.term, body.trial) == (self._round.term, self._round.trial)
+            self._current_campaign is not None
+            and (body.term, body.trial) == (self._current_campaign.term, self._current_campaign.pre_vote)
             and body.granted
         ):
-            self._round.granted.add(source)
-            self._count(now, effects)
+            self._current_campaign.votes.add(source)
+            self._tally_votes(now, effects)
 
-    def _count(self, now: Now, effects: Effects) -> None:
-        campaign, voters = self._round, self._context.state.voters
-        if campaign is None or self._context.is_master or 2 * len(campaign.granted & set(voters)) <= len(voters):
+    def _tally_votes(self, now: Now, effects: Effects) -> None:
+        campaign, voters = self._current_campaign, self._context.state.voters
+        if campaign is None or self._context.is_master or 2 * len(campaign.votes & set(voters)) <= len(voters):
             return
-        self._round = None
-        if campaign.term <= self._context.consensus.term:
+        self._current_campaign = None
+        if campaign.term <= self._context.log.term:
             return  # another node already started this term or a later one
-        if campaign.trial:
-            self._stand(now, effects, trial=False)
+        if campaign.pre_vote:
+            self._campaign(now, effects, pre_vote=False)
         else:
-            effects.journal.append(JournalEntry("elected", {"term": campaign.term, "voters": len(campaign.granted)}))
-            self._reign.begin(campaign.term, now, effects)
+            effects.journal.append(JournalEntry("elected", {"term": campaign.term, "voters": len(campaign.votes)}))
+            self._transitions.become_master(campaign.term, now, effects)
             if self._context.state.successor:
-                self._replication.next_pulse = now.seconds  # the old master is waiting for its successor
+                self._progress.next_heartbeat_at = now.seconds  # the old master is waiting for its successor
 
     # Epochs ------------------------------------------------------------------------------------------------------
 
-    def _watch_quorum(self, now: Now, effects: Effects, slept_seconds: float) -> None:
+    def _check_quorum(self, now: Now, effects: Effects, slept_seconds: float) -> None:
         """Start a new epoch after losing the quorum, or step down if the cluster is strict.
 
         A master that wakes from a long suspend also steps down, since it may have been replaced.
         """
         context = self._context
         if slept_seconds > LOST_SECONDS and len(context.state.nodes) > 1:
-            self._reign.step_down("", now, effects)
-        elif self._replication.has_quorum(now.seconds) or not context.has_begun:
-            context.led(now.seconds)
+            self._transitions.step_down("", now, effects)
+        elif self._progress.has_quorum(now.seconds) or not context.term_started:
+            context.record_master_contact(now.seconds)
         elif context.state.is_strict:
-            if now.seconds - context.led_at > WAITED_SECONDS:
-                self._reign.step_down("", now, effects)
-        elif now.seconds - context.led_at > LOST_SECONDS:
-            self._begin_epoch(now, effects, "quorum was lost")
+            if now.seconds - context.last_master_contact > STRICT_STEP_DOWN_SECONDS:
+                self._transitions.step_down("", now, effects)
+        elif now.seconds - context.last_master_contact > LOST_SECONDS:
+            self._start_epoch(now, effects, "quorum was lost")
 
-    def _is_left(self, now: float) -> bool:
+    def _should_take_over(self, now: float) -> bool:
         """Return whether the quorum is lost and this node has the most up-to-date log of the live nodes.
 
         Ties favor nodes that are eligible to vote. Nodes in another epoch do not count toward the quorum.
@@ -188,55 +203,55 @@ class Election:
         context, members = self._context, self._context.membership
         can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
         own_priority = (context.state.term, context.state.index, can_vote[context.node_id], context.node_id)
-        live_peers = [peer for peer in context.state.nodes if peer != context.node_id and members.lives(peer, now)]
-        epoch = epoch_of(context.state.term)
-        same_epoch = {context.node_id, *(peer for peer in live_peers if epoch_of(members.heard[peer].term) == epoch)}
+        live_peers = [peer for peer in context.state.nodes if peer != context.node_id and members.is_alive(peer, now)]
+        epoch = term_epoch(context.state.term)
+        same_epoch = {context.node_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
         live_voters = same_epoch & set(context.state.voters)
         peer_priorities = (
-            (members.heard[peer].term, members.heard[peer].head, can_vote[peer], peer) for peer in live_peers
+            (members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer) for peer in live_peers
         )
         return 2 * len(live_voters) <= len(context.state.voters) and all(
             own_priority > peer for peer in peer_priorities
         )
 
-    def _begin_epoch(self, now: Now, effects: Effects, why: str) -> None:
+    def _start_epoch(self, now: Now, effects: Effects, reason: str) -> None:
         context = self._context
-        highest_term = max([self.term, *(peer.term for peer in context.membership.heard.values())])
-        effects.journal.append(JournalEntry("took over", {"why": why}))
-        context.led(now.seconds)
-        self._reign.begin(epoch_above(highest_term, context.node_id), now, effects, alone=True)
+        highest_term = max([self.term, *(peer.term for peer in context.membership.peers.values())])
+        effects.journal.append(JournalEntry("took over", {"why": reason}))
+        context.record_master_contact(now.seconds)
+        self._transitions.become_master(next_epoch_term(highest_term, context.node_id), now, effects, sole_voter=True)
 
     # Two masters -------------------------------------------------------------------------------------------------
 
-    def heard(self, envelope: Envelope, pulse: Pulse, now: Now, effects: Effects) -> None:
+    def handle_peer_heartbeat(self, envelope: Envelope, heartbeat: PeerHeartbeat, now: Now, effects: Effects) -> None:
         """Check a peer's heartbeat for a rival master, or for a newer master to follow."""
         context = self._context
         if context.is_master:
-            self.meet(envelope.source, pulse, now, effects)
+            self.resolve_master_conflict(envelope.source, heartbeat, now, effects)
             return
-        context.follower.know(pulse.address)
-        if pulse.leads:
-            is_newer_term = pulse.term > self.term and epoch_of(pulse.term) == epoch_of(self.term)
-            if is_newer_term or (pulse.term >= self.term and not self.has_master(now.seconds)):
-                context.led(now.seconds)
-                context.follower.turn_to(pulse.address, effects)
+        context.follower.add_peer(heartbeat.address)
+        if heartbeat.leads:
+            is_newer_term = heartbeat.term > self.term and term_epoch(heartbeat.term) == term_epoch(self.term)
+            if is_newer_term or (heartbeat.term >= self.term and not self.has_master(now.seconds)):
+                context.record_master_contact(now.seconds)
+                context.follower.contact_master(heartbeat.address, effects)
 
-    def meet(self, source: str, other: Hello | Pulse, now: Now, effects: Effects) -> None:
+    def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
         """Step down or move to a higher epoch when a peer is a rival master or has a higher term."""
-        context, own_term, term, follower_count = self._context, self._context.consensus.term, other.term, other.leads
-        if not context.has_begun or (own_term >= term and not follower_count):
+        context, own_term, term, follower_count = self._context, self._context.log.term, other.term, other.leads
+        if not context.term_started or (own_term >= term and not follower_count):
             return
-        if epoch_of(own_term) == epoch_of(term):
+        if term_epoch(own_term) == term_epoch(term):
             remains_master = own_term >= term
         else:
             # On a tie, the longer-serving master wins. Compare the terms in which each became master, because either
             # may already have raised its current term on seeing the other.
-            remains_master = (len(self._replication.heads(now.seconds)), -context.master_since) > (
+            remains_master = (len(self._progress.match_indexes(now.seconds)), -context.master_since_term) > (
                 follower_count,
                 -other.since,
             )
         if not remains_master:
-            self._reign.step_down(other.address, now, effects)
+            self._transitions.step_down(other.address, now, effects)
         elif term > own_term:
             effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
-            self._reign.begin(epoch_above(term, context.node_id), now, effects)
+            self._transitions.become_master(next_epoch_term(term, context.node_id), now, effects)

@@ -8,39 +8,39 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, SendRequest, Subscribe
-from exo_cli.engine.core.consensus.log import Sequencer
+from exo_cli.engine.core.consensus.log import ReorderBuffer
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import BadLineError, decode_line
 from exo_cli.engine.core.protocol.messages import (
-    Answers,
-    AskVote,
-    Batch,
     Envelope,
+    ErrorResponse,
+    GetLogTail,
     GetSnapshot,
-    GetTail,
     Heartbeat,
     Hello,
+    LogBatch,
+    LogTail,
     Message,
-    Refusal,
     Snapshot,
-    Submit,
-    Tail,
-    Voted,
+    SubmitRequest,
+    SubmitResponse,
+    VoteRequest,
+    VoteResponse,
     Welcome,
 )
 from exo_cli.engine.core.topology import NodeFacts
 
-ASK_SECONDS = 5.0
-HELLO_SECONDS = 1.0
-HELLO_MAX_SECONDS = 10.0
-MASTER_SILENT_SECONDS = 3.0
-SUBMIT_AT_ONCE = 64
-PAUSE_SECONDS = 0.5
+REQUEST_TIMEOUT_SECONDS = 5.0
+HELLO_INTERVAL_SECONDS = 1.0
+MAX_HELLO_INTERVAL_SECONDS = 10.0
+MASTER_TIMEOUT_SECONDS = 3.0
+MAX_SUBMIT_BATCH = 64
+SUBMIT_RETRY_SECONDS = 0.5
 
 
 @dataclass(slots=True)
-class Following:
+class MasterLink:
     """A follower's connection to the master.
 
     `phase` is "seeking" (no master), "joining" (awaiting a snapshot), "catching" (fetching the tail) or "following".
@@ -57,156 +57,165 @@ class Following:
     cluster_id: str = ""
     master: str = ""
     master_address: str = ""
-    master_heard: float = float("-inf")
+    master_seen_at: float = float("-inf")
     head: int = -1
     term: int = -1
-    agreed: bool = False
+    log_matches: bool = False
     peers: dict[str, None] = field(default_factory=dict[str, None])
-    refused: str = ""
-    tried: dict[str, str] = field(default_factory=dict[str, str])
-    met: set[str] = field(default_factory=set[str])
+    last_rejection: str = ""
+    peer_errors: dict[str, str] = field(default_factory=dict[str, str])
+    contacted: set[str] = field(default_factory=set[str])
 
 
 class Follower:
     """Tracks the master link and in-flight peer requests. `outbox` holds unacknowledged commands, in order."""
 
-    def __init__(self, address: str, facts: NodeFacts, seeds: Sequence[str], next_index: int, former: str = "") -> None:
+    def __init__(
+        self, address: str, facts: NodeFacts, seeds: Sequence[str], next_index: int, previous_address: str = ""
+    ) -> None:
         """Start seeking a master at `seeds`. `previous_address` is this node's address in its last run."""
-        self.former = former
+        self.previous_address = previous_address
         self.address = address
         self.facts = facts
-        self.link = Following(tuple(seeds))
-        self.sequencer = Sequencer(next_index)
-        self.term, self.leads, self.since = -1, 0, -1
-        self.lost: dict[str, None] = {}
-        self.found: tuple[str, ...] = ()
+        self.link = MasterLink(tuple(seeds))
+        self.reorder_buffer = ReorderBuffer(next_index)
+        self.term, self.follower_count, self.master_since_term = -1, 0, -1
+        self.lost_addresses: dict[str, None] = {}
+        self.discovered_addresses: tuple[str, ...] = ()
         self.outbox: list[Submission] = []
-        self._asked: dict[int, SendRequest] = {}
-        self._last_ask = 0
-        self._next_hello = self._next_submit = float("-inf")
-        self._hellos = 0
+        self._inflight: dict[int, SendRequest] = {}
+        self._last_request_id = 0
+        self._next_hello_at = self._next_submit_at = float("-inf")
+        self._hello_attempts = 0
         self._submitting = False
 
     def tick(self, now: Now, effects: Effects) -> None:
         """Look for a master if none is reachable, and retry unacknowledged commands."""
-        master_timed_out = now.seconds - self.link.master_heard > MASTER_SILENT_SECONDS
-        if (self.link.phase == "seeking" or master_timed_out) and now.seconds >= self._next_hello:
+        master_timed_out = now.seconds - self.link.master_seen_at > MASTER_TIMEOUT_SECONDS
+        if (self.link.phase == "seeking" or master_timed_out) and now.seconds >= self._next_hello_at:
             known_addresses = [*self.link.seeds, *self.link.peers, self.link.master_address]
-            self._greet([*known_addresses, *self.lost, *self.found], now, effects)
-        self.submit(now, effects)
+            self._send_next_hello([*known_addresses, *self.lost_addresses, *self.discovered_addresses], now, effects)
+        self.flush_outbox(now, effects)
 
-    def call_roll(self, now: Now, effects: Effects) -> None:
+    def probe_peers(self, now: Now, effects: Effects) -> None:
         """As master, send `Hello` to seed, lost and discovered addresses until each responds.
 
         This detects duplicate node IDs and rival masters.
         """
-        if now.seconds >= self._next_hello:
-            addresses = dict.fromkeys((*self.link.seeds, *self.lost, *self.found))
-            self._greet([address for address in addresses if address not in self.link.met], now, effects)
+        if now.seconds >= self._next_hello_at:
+            addresses = dict.fromkeys((*self.link.seeds, *self.lost_addresses, *self.discovered_addresses))
+            self._send_next_hello(
+                [address for address in addresses if address not in self.link.contacted], now, effects
+            )
 
-    def lose(self, address: str) -> None:
+    def mark_lost(self, address: str) -> None:
         """Add the address of a lost node to those that the master probes."""
-        self.lost = {**self.lost, address: None} if address else self.lost
-        self.link.met.discard(address)
+        self.lost_addresses = {**self.lost_addresses, address: None} if address else self.lost_addresses
+        self.link.contacted.discard(address)
 
-    def find(self, addresses: tuple[str, ...]) -> None:
+    def set_discovered(self, addresses: tuple[str, ...]) -> None:
         """Replace the discovered addresses, and reset the handshake backoff if any is new."""
-        if set(addresses) - set(self.found):
-            self._hellos, self._next_hello = 0, float("-inf")
-        self.found = addresses
+        if set(addresses) - set(self.discovered_addresses):
+            self._hello_attempts, self._next_hello_at = 0, float("-inf")
+        self.discovered_addresses = addresses
 
-    def _greet(self, candidates: list[str], now: Now, effects: Effects) -> None:
+    def _send_next_hello(self, candidates: list[str], now: Now, effects: Effects) -> None:
         addresses = [candidate for candidate in dict.fromkeys(candidates) if candidate and candidate != self.address]
-        if not addresses or self._is_asking(Hello):
+        if not addresses or self._has_inflight(Hello):
             return
-        address = addresses[self._hellos % len(addresses)]
-        self._hellos += 1
+        address = addresses[self._hello_attempts % len(addresses)]
+        self._hello_attempts += 1
         backoff_seconds = min(
-            HELLO_MAX_SECONDS, HELLO_SECONDS * 2 ** min(8, self._hellos // max(1, 3 * len(addresses)))
+            MAX_HELLO_INTERVAL_SECONDS,
+            HELLO_INTERVAL_SECONDS * 2 ** min(8, self._hello_attempts // max(1, 3 * len(addresses))),
         )
-        self._next_hello = now.seconds + backoff_seconds
-        self.ask(address, self._hello_message(), effects)
+        self._next_hello_at = now.seconds + backoff_seconds
+        self.send_request(address, self._build_hello(), effects)
 
-    def know(self, address: str) -> None:
+    def add_peer(self, address: str) -> None:
         """Remember an address to try when looking for a master."""
         self.link.peers[address] = None
 
-    def turn_to(self, address: str, effects: Effects) -> None:
+    def contact_master(self, address: str, effects: Effects) -> None:
         """Send `Hello` to a presumed master unless one is in flight, and remember the address for retries."""
-        self.know(address)
+        self.add_peer(address)
         if address and all(
-            request.address != address for request in self._asked.values() if isinstance(request.message, Hello)
+            request.address != address for request in self._inflight.values() if isinstance(request.message, Hello)
         ):
-            self.ask(address, self._hello_message(), effects)
+            self.send_request(address, self._build_hello(), effects)
 
     def step_down(self, peers: Iterable[str], next_index: int) -> None:
         """Reset the link to seek a new master after this node steps down."""
-        self.link = Following(self.link.seeds, peers=dict.fromkeys(peers), met=self.link.met)
-        self.sequencer = Sequencer(next_index)
-        self._next_hello = float("-inf")
+        self.link = MasterLink(self.link.seeds, peers=dict.fromkeys(peers), contacted=self.link.contacted)
+        self.reorder_buffer = ReorderBuffer(next_index)
+        self._next_hello_at = float("-inf")
 
-    def ask(self, address: str, message: Message, effects: Effects) -> None:
+    def send_request(self, address: str, message: Message, effects: Effects) -> None:
         """Queue a request to a peer. Its response or failure arrives as `ResponseReceived`."""
-        self._last_ask += 1
-        request = self._asked[self._last_ask] = SendRequest(self._last_ask, address, message, ASK_SECONDS)
+        self._last_request_id += 1
+        request = self._inflight[self._last_request_id] = SendRequest(
+            self._last_request_id, address, message, REQUEST_TIMEOUT_SECONDS
+        )
         effects.messages.append(request)
 
-    def asked_of(self, request_id: int) -> str:
+    def request_address(self, request_id: int) -> str:
         """Return the destination of an in-flight request, or "" if it is unknown."""
-        return request.address if (request := self._asked.get(request_id)) is not None else ""
+        return request.address if (request := self._inflight.get(request_id)) is not None else ""
 
-    def replied(
-        self, request_id: int, envelope: Envelope | None, why: str, now: Now, effects: Effects
+    def handle_response(
+        self, request_id: int, envelope: Envelope | None, error: str, now: Now, effects: Effects
     ) -> Message | None:
         """Complete an in-flight request, and return the response body if the caller must act on it."""
-        request = self._asked.pop(request_id, None)
+        request = self._inflight.pop(request_id, None)
         request_body = request.message if request else None
-        self._submitting = self._submitting and not isinstance(request_body, Submit)
+        self._submitting = self._submitting and not isinstance(request_body, SubmitRequest)
         body = envelope.body if envelope else None
-        if isinstance(request_body, Submit) and request_body.term != self.link.term:
+        if isinstance(request_body, SubmitRequest) and request_body.term != self.link.term:
             return None  # the previous master's log may be lost, so these commands are resubmitted
-        if isinstance(request_body, AskVote):
-            return body if isinstance(body, Voted) else None
+        if isinstance(request_body, VoteRequest):
+            return body if isinstance(body, VoteResponse) else None
         if request and isinstance(request_body, Hello) and not isinstance(body, Welcome):
-            self.link.refused = body.reason if isinstance(body, Refusal) else ""
-            if request.address not in self.lost and (not isinstance(body, Refusal) or body.code != "duplicate_id"):
-                self.fail_with(request.address, self.link.refused or why, effects)
+            self.link.last_rejection = body.reason if isinstance(body, ErrorResponse) else ""
+            if request.address not in self.lost_addresses and (
+                not isinstance(body, ErrorResponse) or body.code != "duplicate_id"
+            ):
+                self.record_peer_error(request.address, self.link.last_rejection or error, effects)
             return body
-        if body is None or isinstance(body, Refusal):
-            self.pause(now)
+        if body is None or isinstance(body, ErrorResponse):
+            self.delay_submit(now)
             if request_body is not None and self.link.phase in {"joining", "catching"}:
                 self.link.phase = "seeking"
             return None
-        if isinstance(body, Tail | Snapshot):  # responses may arrive even if published messages do not
-            self.link.master_heard = now.seconds
-        if isinstance(body, Tail):
-            return self._tail(body, effects)
-        return body if isinstance(body, Welcome | Snapshot | Answers) else None
+        if isinstance(body, LogTail | Snapshot):  # responses may arrive even if published messages do not
+            self.link.master_seen_at = now.seconds
+        if isinstance(body, LogTail):
+            return self._handle_tail(body, effects)
+        return body if isinstance(body, Welcome | Snapshot | SubmitResponse) else None
 
-    def _tail(self, tail: Tail, effects: Effects) -> Tail | None:
+    def _handle_tail(self, tail: LogTail, effects: Effects) -> LogTail | None:
         self.link.head = max(self.link.head, tail.head)
         if tail.term != self.link.term or self.link.phase in {"seeking", "joining"}:
             return None  # stale response; the next heartbeat triggers a new request
         if tail.snapshot_needed:
-            self.want_snapshot(effects)
+            self.request_snapshot(effects)
             return None
-        self.link.agreed = True
+        self.link.log_matches = True
         if self.link.phase == "catching" and not tail.lines:
             self.link.phase = "following"
         return tail
 
-    def fail_with(self, address: str, why: str, effects: Effects) -> None:
+    def record_peer_error(self, address: str, error: str, effects: Effects) -> None:
         """Journal a handshake error only if it changed, since peers are retried indefinitely.
 
         A failure at this node's previous address is expected. It is probed once, in case this node is a copy.
         """
-        if address == self.former:
-            self.link.met.add(address)
-        elif self.link.tried.get(address) != why:
-            self.link.tried[address] = why
-            effects.journal.append(JournalEntry("peer failed", {"address": address, "why": why}))
+        if address == self.previous_address:
+            self.link.contacted.add(address)
+        elif self.link.peer_errors.get(address) != error:
+            self.link.peer_errors[address] = error
+            effects.journal.append(JournalEntry("peer failed", {"address": address, "why": error}))
 
-    def welcomed(self, welcome: Welcome, now: Now, effects: Effects) -> None:
+    def handle_welcome(self, welcome: Welcome, now: Now, effects: Effects) -> None:
         """Link to the master named in a `Welcome`, and subscribe to its events and all peers' gossip."""
         link = self.link
         if link.master_address and link.master_address != welcome.master_address:
@@ -216,63 +225,71 @@ class Follower:
         effects.messages += [Subscribe(address, "gossip") for address in addresses if address != self.address]
         if link.cluster_id != welcome.cluster_id or link.term < welcome.term:
             link.cluster_id = welcome.cluster_id
-            self._begin_reign(welcome.term)
+            self._reset_for_term(welcome.term)
         link.master, link.master_address, link.head = welcome.master, welcome.master_address, welcome.head
         link.peers = dict.fromkeys(welcome.peers.values())
-        link.refused, link.master_heard, self._hellos = "", now.seconds, 0
-        link.tried = {}
+        link.last_rejection, link.master_seen_at, self._hello_attempts = "", now.seconds, 0
+        link.peer_errors = {}
 
-    def _begin_reign(self, term: int) -> None:
+    def _reset_for_term(self, term: int) -> None:
         """Mark the log as unverified and discard records buffered from the previous master."""
-        self.link.term, self.link.agreed = term, False
-        self.sequencer = Sequencer(self.sequencer.next_index)
+        self.link.term, self.link.log_matches = term, False
+        self.reorder_buffer = ReorderBuffer(self.reorder_buffer.next_index)
 
-    def want_snapshot(self, effects: Effects) -> None:
+    def request_snapshot(self, effects: Effects) -> None:
         """Request a snapshot from the master to replace the local log."""
         self.link.phase = "joining"
-        self.ask(self.link.master_address, GetSnapshot(), effects)
+        self.send_request(self.link.master_address, GetSnapshot(), effects)
 
-    def _hello_message(self) -> Hello:
-        return Hello(address=self.address, facts=self.facts, term=self.term, leads=self.leads, since=self.since)
+    def _build_hello(self) -> Hello:
+        return Hello(
+            address=self.address,
+            facts=self.facts,
+            term=self.term,
+            leads=self.follower_count,
+            since=self.master_since_term,
+        )
 
-    def _is_asking(self, kind: type[Message]) -> bool:
-        return any(isinstance(request.message, kind) for request in self._asked.values())
+    def _has_inflight(self, kind: type[Message]) -> bool:
+        return any(isinstance(request.message, kind) for request in self._inflight.values())
 
-    def want_tail(self, last_term: int, effects: Effects) -> None:
+    def request_tail(self, last_term: int, effects: Effects) -> None:
         """Request the missing records, unless a tail or snapshot request is in flight."""
-        if self._is_asking(GetSnapshot):
+        if self._has_inflight(GetSnapshot):
             return
         if self.link.phase != "following":
             self.link.phase = "catching"
-        if self._is_asking(GetTail):
+        if self._has_inflight(GetLogTail):
             return
-        message = GetTail(first_index=self.sequencer.next_index, previous_term=last_term)
-        self.ask(self.link.master_address, message, effects)
+        message = GetLogTail(first_index=self.reorder_buffer.next_index, previous_term=last_term)
+        self.send_request(self.link.master_address, message, effects)
 
-    def heartbeat(self, beat: Heartbeat, last_term: int, now: Now, effects: Effects) -> None:
+    def handle_heartbeat(self, heartbeat: Heartbeat, last_term: int, now: Now, effects: Effects) -> None:
         """Record the master's heartbeat and request any records missing up to its head."""
-        self.link.master_heard, self.link.head = now.seconds, max(self.link.head, beat.head)
-        if self.link.phase not in {"catching", "following"} or not self.agrees(beat.term, last_term, effects):
+        self.link.master_seen_at, self.link.head = now.seconds, max(self.link.head, heartbeat.head)
+        if self.link.phase not in {"catching", "following"} or not self.check_log_match(
+            heartbeat.term, last_term, effects
+        ):
             return
-        if self.sequencer.missing(beat.head) is not None:
-            self.want_tail(last_term, effects)
-        elif not self._is_asking(GetTail):
+        if self.reorder_buffer.first_missing_index(heartbeat.head) is not None:
+            self.request_tail(last_term, effects)
+        elif not self._has_inflight(GetLogTail):
             self.link.phase = "following"  # published batches filled the gap
 
-    def agrees(self, term: int, last_term: int, effects: Effects) -> bool:
+    def check_log_match(self, term: int, last_term: int, effects: Effects) -> bool:
         """Return whether records from the master of `term` can be appended. Request a tail if that is unverified."""
         if term > self.link.term:
-            self._begin_reign(term)
-        if not self.link.agreed and self.link.phase in {"catching", "following"}:
+            self._reset_for_term(term)
+        if not self.link.log_matches and self.link.phase in {"catching", "following"}:
             self.link.phase = "catching"
-            self.want_tail(last_term, effects)
-        return self.link.agreed and term == self.link.term and self.link.phase in {"catching", "following"}
+            self.request_tail(last_term, effects)
+        return self.link.log_matches and term == self.link.term and self.link.phase in {"catching", "following"}
 
-    def forget(self, command_id: str) -> None:
+    def drop_submission(self, command_id: str) -> None:
         """Stop forwarding a command whose client request timed out."""
         self.outbox = [submission for submission in self.outbox if submission.command_id != command_id]
 
-    def lines(self, message: Batch | Tail, effects: Effects) -> list[Record]:
+    def receive_records(self, message: LogBatch | LogTail, effects: Effects) -> list[Record]:
         """Decode a batch or tail, and return the records that now extend the log without a gap."""
         records: list[Record] = []
         for line in message.lines:
@@ -283,27 +300,27 @@ class Follower:
                 break
             if isinstance(record, Record):
                 records.append(record)
-        return self.sequencer.offer(records)
+        return self.reorder_buffer.offer(records)
 
-    def hand_in(self, submission: Submission, now: Now, effects: Effects) -> None:
+    def forward(self, submission: Submission, now: Now, effects: Effects) -> None:
         """Queue a command for the master, deduplicated by command ID."""
         if all(queued.command_id != submission.command_id for queued in self.outbox):
             self.outbox.append(submission)
-        self.submit(now, effects)
+        self.flush_outbox(now, effects)
 
-    def pause(self, now: Now) -> None:
+    def delay_submit(self, now: Now) -> None:
         """Back off before forwarding more commands to the master."""
-        self._next_submit = now.seconds + PAUSE_SECONDS
+        self._next_submit_at = now.seconds + SUBMIT_RETRY_SECONDS
 
-    def submit(self, now: Now, effects: Effects) -> None:
+    def flush_outbox(self, now: Now, effects: Effects) -> None:
         """Send the next batch of queued commands, with at most one request in flight.
 
         Wait until the log matches the master's, because earlier reports that it lacks must be resubmitted first.
         """
-        if self._submitting or not self.outbox or now.seconds < self._next_submit:
+        if self._submitting or not self.outbox or now.seconds < self._next_submit_at:
             return
-        if self.link.phase != "following" or not self.link.agreed:
+        if self.link.phase != "following" or not self.link.log_matches:
             return
         self._submitting = True
-        batch = tuple(self.outbox[:SUBMIT_AT_ONCE])
-        self.ask(self.link.master_address, Submit(term=self.link.term, submissions=batch), effects)
+        batch = tuple(self.outbox[:MAX_SUBMIT_BATCH])
+        self.send_request(self.link.master_address, SubmitRequest(term=self.link.term, submissions=batch), effects)

@@ -14,7 +14,7 @@ from datetime import datetime
 from exo_cli.engine.core.events import By, Event, Record
 
 
-class Consensus:
+class ReplicaLog:
     """A node's term, role and last index, and the `unstable` records that are not yet durable."""
 
     def __init__(self, node_id: str, term: int, last_index: int) -> None:
@@ -23,16 +23,16 @@ class Consensus:
         self.term = term
         self.is_master = False
         self.last_index = last_index
-        self.tail: list[Record] = []
+        self.unstable: list[Record] = []
 
-    def take_over(self, term: int) -> None:
+    def become_master(self, term: int) -> None:
         """Become the master of a higher term."""
         assert term > self.term, f"term {term} does not follow {self.term}"
         self.term, self.is_master = term, True
 
     def step_down(self) -> None:
         """Become a follower in the current term."""
-        assert not self.tail, "cannot step down with unstable records"
+        assert not self.unstable, "cannot step down with unstable records"
         self.is_master = False
 
     def propose(self, events: Iterable[Event], by: By, at: datetime, cause: int | None = None) -> list[Record]:
@@ -44,63 +44,63 @@ class Consensus:
         for event in events:
             self.last_index += 1
             records.append(Record(index=self.last_index, term=self.term, at=at, by=by, cause=cause, event=event))
-        self.tail += records
+        self.unstable += records
         return records
 
-    def accept(self, records: list[Record]) -> None:
+    def append(self, records: list[Record]) -> None:
         """Append consecutive records received from the master."""
         for record in records:
             assert record.index == self.last_index + 1, f"record {record.index} does not follow {self.last_index}"
             self.last_index = record.index
             self.term = max(self.term, record.term)
-        self.tail += records
+        self.unstable += records
 
-    def appended(self, upto: int) -> list[Record]:
+    def mark_durable(self, last_index: int) -> list[Record]:
         """Remove and return the unstable records up to `last_index`."""
-        durable = [record for record in self.tail if record.index <= upto]
-        self.tail = self.tail[len(durable) :]
+        durable = [record for record in self.unstable if record.index <= last_index]
+        self.unstable = self.unstable[len(durable) :]
         return durable
 
-    def drop_tail(self) -> list[Record]:
+    def drop_unstable(self) -> list[Record]:
         """Roll back and return the unstable records after a failed append."""
-        dropped, self.tail = self.tail, []
+        dropped, self.unstable = self.unstable, []
         self.last_index -= len(dropped)
         return dropped
 
-    def adopt(self, term: int, last_index: int) -> None:
+    def restore(self, term: int, last_index: int) -> None:
         """Reset the log to a snapshot's position, as a follower."""
         self.is_master = False
-        self.term, self.last_index, self.tail = term, last_index, []
+        self.term, self.last_index, self.unstable = term, last_index, []
 
 
-WAITING_MAX = 4096
+MAX_BUFFERED_RECORDS = 4096
 
 
-class Sequencer:
+class ReorderBuffer:
     """Delivers out-of-order and duplicated records exactly once, in index order."""
 
     def __init__(self, next_index: int) -> None:
         """Start delivery at `next_index`."""
         self.next_index = next_index
-        self._early: dict[int, Record] = {}
+        self._buffered: dict[int, Record] = {}
 
     def offer(self, records: Iterable[Record]) -> list[Record]:
         """Buffer records, and return those that can now be delivered without a gap."""
         for record in records:
-            is_new = record.index >= self.next_index and record.index not in self._early
-            if is_new and (len(self._early) < WAITING_MAX or record.index == self.next_index):
-                self._early[record.index] = record
+            is_new = record.index >= self.next_index and record.index not in self._buffered
+            if is_new and (len(self._buffered) < MAX_BUFFERED_RECORDS or record.index == self.next_index):
+                self._buffered[record.index] = record
         ready: list[Record] = []
-        while self.next_index in self._early:
-            ready.append(self._early.pop(self.next_index))
+        while self.next_index in self._buffered:
+            ready.append(self._buffered.pop(self.next_index))
             self.next_index += 1
         return ready
 
-    def missing(self, head: int) -> int | None:
+    def first_missing_index(self, head: int) -> int | None:
         """Return the first index to request given the master's `head`, or None if caught up."""
         return self.next_index if head >= self.next_index else None
 
     def reset(self, next_index: int) -> None:
         """Restart delivery at `next_index` and discard buffered records before it."""
         self.next_index = next_index
-        self._early = {index: record for index, record in self._early.items() if index >= next_index}
+        self._buffered = {index: record for index, record in self._buffered.items() if index >= next_index}

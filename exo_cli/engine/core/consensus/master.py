@@ -8,167 +8,171 @@ from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import CommandSubmitted, Effects, JournalEntry, Now, Publish, Subscribe
-from exo_cli.engine.core.consensus.progress import Replication
-from exo_cli.engine.core.consensus.proposals import Askers, Waiting, refusal_of
-from exo_cli.engine.core.consensus.reconciler import failures_in
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.consensus.progress import ProgressTracker
+from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingRequest, rejected_result
+from exo_cli.engine.core.consensus.reconciler import failure_journal_entries
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
     Command,
-    MoveInstance,
+    MigrateInstance,
     PlaceInstance,
     PromoteNode,
     ReportDownload,
     ReportNode,
+    ReportNodeLost,
     ReportRunner,
-    ReportSilence,
     ReportTask,
     Submission,
     UnloadInstance,
 )
 from exo_cli.engine.core.protocol.log_format import encode_record
-from exo_cli.engine.core.protocol.messages import Answer, Batch, Submit
-from exo_cli.engine.core.scheduler.decider import decide, unsettled, waiting
-from exo_cli.engine.core.scheduler.drainer import Moves
-from exo_cli.engine.core.scheduler.instances import Decision, unchanged
+from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
+from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
+from exo_cli.engine.core.scheduler.drainer import MigrationTracker
+from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
 
 # How long a deleted instance's runner has to report its shutdown before the master reports it instead.
 SETTLE_SECONDS = 30.0
 # Must be shorter than the follower's request timeout.
-SUBMIT_SECONDS = 4.0
+SUBMIT_TIMEOUT_SECONDS = 4.0
 BATCH_BYTES = 512 << 10
-CONFIRM_SECONDS = 0.25
+REPLICATION_WAIT_SECONDS = 0.25
 """How long the acknowledgment of a client command waits for replication to a second node."""
 
 
-class Mastery:
+class MasterRole:
     """Decides commands while this node is master, and forwards them to the master otherwise."""
 
-    def __init__(self, context: ReplicaContext, askers: Askers, replication: Replication) -> None:
+    def __init__(self, context: ReplicaContext, proposals: PendingProposals, progress: ProgressTracker) -> None:
         """Start with no pending commands."""
         self._context = context
-        self._askers = askers
-        self._replication = replication
-        self._commits: dict[str, int] = {}
-        self._unchanged: dict[str, str | None] = {}
-        self._patient: dict[str, float] = {}
+        self._proposals = proposals
+        self._progress = progress
+        self._pending_indexes: dict[str, int] = {}
+        self._noop_subjects: dict[str, str | None] = {}
+        self._replication_deadlines: dict[str, float] = {}
         self._unsettled_since: dict[str, float] = {}
         self.reported_facts = context.facts
-        self._moves = Moves()
+        self._drainer = MigrationTracker()
 
-    def submitted(self, given: CommandSubmitted, now: Now, effects: Effects) -> None:
+    def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
         """Track a local client's command, then decide it or forward it to the master."""
-        submission = given.submission
-        deadline = now.seconds + given.timeout_seconds
-        self._askers.register(Waiting(given.reply_to, (submission,), deadline, is_peer=False))
+        submission = request.submission
+        deadline = now.seconds + request.timeout_seconds
+        self._proposals.register(PendingRequest(request.reply_to, (submission,), deadline, is_peer=False))
         if self._context.is_master:
             self.decide(submission, now, effects)
         else:
-            self._context.follower.hand_in(submission, now, effects)
+            self._context.follower.forward(submission, now, effects)
 
-    def submitted_by_node(self, submit: Submit, reply_to: object, now: Now, effects: Effects) -> None:
+    def handle_forwarded_commands(self, submit: SubmitRequest, reply_to: object, now: Now, effects: Effects) -> None:
         """Decide a follower's batch of commands. The response is sent once all have results."""
         submissions = tuple({forwarded.command_id: forwarded for forwarded in submit.submissions}.values())
-        self._askers.register(Waiting(reply_to, submissions, now.seconds + SUBMIT_SECONDS, is_peer=True))
+        self._proposals.register(
+            PendingRequest(reply_to, submissions, now.seconds + SUBMIT_TIMEOUT_SECONDS, is_peer=True)
+        )
         for submission in submit.submissions:
             self.decide(submission, now, effects)
 
-    def report_myself(self, now: Now, effects: Effects) -> None:
+    def report_node(self, now: Now, effects: Effects) -> None:
         """Report this node's incarnation and facts, to join the cluster or to update them."""
         self.reported_facts = self._context.facts
-        self._report(
+        self._submit_report(
             ReportNode(node_id=self._context.node_id, incarnation=self._context.incarnation, facts=self._context.facts),
             now,
             effects,
         )
 
-    def report_all(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
+    def submit_reports(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
         """Submit this node's own reports, in order."""
         for command in commands:
-            self._report(command, now, effects)
+            self._submit_report(command, now, effects)
 
-    def _report(self, command: Command, now: Now, effects: Effects) -> None:
-        effects.journal += failures_in(command, self._context.state)
+    def _submit_report(self, command: Command, now: Now, effects: Effects) -> None:
+        effects.journal += failure_journal_entries(command, self._context.state)
         submission = self._context.reports.add(command, By(node=self._context.node_id))
         if self._context.reports.postponed:
             self._context.reports.postpone(submission.command_id)
         elif self._context.is_master:
             self.decide(submission, now, effects)
         else:
-            self._context.follower.hand_in(submission, now, effects)
+            self._context.follower.forward(submission, now, effects)
 
     def decide(self, submission: Submission, now: Now, effects: Effects) -> None:
         """Validate a command and propose its events. The result is sent once the records are durable."""
         context, command_id = self._context, submission.command_id
-        if command_id in self._commits:
+        if command_id in self._pending_indexes:
             return
-        if (result := self._askers.known(command_id)) is not None:
-            self._askers.answer(result, effects)  # a retry; deciding it again could undo later commands
+        if (result := self._proposals.cached_result(command_id)) is not None:
+            self._proposals.resolve(result, effects)  # a retry; deciding it again could undo later commands
             return
         if (outcome := context.state.outcomes.get(command_id)) is not None:
             # A previous master committed it, but may not have replicated it.
-            self._commits[command_id] = outcome.index
-            self._be_patient(submission, now)
-            self.confirm(now, effects)
+            self._pending_indexes[command_id] = outcome.index
+            self._set_replication_deadline(submission, now)
+            self.acknowledge_committed(now, effects)
             return
-        if not context.has_begun:
-            self._not_written(command_id, "the master's term has not started", effects)
+        if not context.term_started:
+            self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
-        decision = self._decision(submission.command, command_id, now)
-        if isinstance(decision, Refused):
+        decision = self._run_decider(submission.command, command_id, now)
+        if isinstance(decision, Rejection):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
-            self._askers.answer(refusal_of(command_id, decision), effects)
+            self._proposals.resolve(rejected_result(command_id, decision), effects)
         elif not decision:
             # A no-op may depend on unstable records, so its result waits for them.
-            self._unchanged[command_id] = self._fitting(submission)
-            self._commits[command_id] = context.consensus.last_index
+            self._noop_subjects[command_id] = self._find_matching_instance(submission)
+            self._pending_indexes[command_id] = context.log.last_index
             if context.state.is_strict:
-                self._be_patient(submission, now)
-            self.confirm(now, effects)
+                self._set_replication_deadline(submission, now)
+            self.acknowledge_committed(now, effects)
         else:
             by = submission.by
-            if _is_remembered(submission):
+            if _needs_deduplication(submission):
                 # Only the last record marks the command as done, so it is decided again after a torn write.
                 by = by.model_copy(update={"command_id": command_id})
             context.propose(decision[:-1], submission.by, now, effects)
             records = context.propose(decision[-1:], by, now, effects)
-            self._commits[command_id] = records[-1].index
-            self._be_patient(submission, now)
+            self._pending_indexes[command_id] = records[-1].index
+            self._set_replication_deadline(submission, now)
 
-    def _be_patient(self, submission: Submission, now: Now) -> None:
-        if _is_wish(submission.command):
-            self._patient[submission.command_id] = now.seconds + CONFIRM_SECONDS
+    def _set_replication_deadline(self, submission: Submission, now: Now) -> None:
+        if _is_client_command(submission.command):
+            self._replication_deadlines[submission.command_id] = now.seconds + REPLICATION_WAIT_SECONDS
 
-    def _decision(self, command: Command, command_id: str, now: Now) -> Decision:
+    def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
         """Return the events or rejection for a command, preferring live nodes for placement."""
         context, state = self._context, self._context.tentative
-        if _is_wish(command) and (unreachable := context.waits_for(now.seconds)):
-            return waiting(unreachable)
-        if not isinstance(command, PlaceInstance | MoveInstance):
-            return decide(state, command, command_id, self._busy() if isinstance(command, UnloadInstance) else ())
+        if _is_client_command(command) and (unreachable := context.blocking_voters(now.seconds)):
+            return reject_no_quorum(unreachable)
+        if not isinstance(command, PlaceInstance | MigrateInstance):
+            return decide(
+                state, command, command_id, self._busy_instances() if isinstance(command, UnloadInstance) else ()
+            )
         peers = [peer_id for peer_id in state.nodes if peer_id != context.node_id]
         busy, unreachable = (
-            self._busy(),
-            [peer_id for peer_id in peers if not context.membership.lives(peer_id, now.seconds)],
+            self._busy_instances(),
+            [peer_id for peer_id in peers if not context.membership.is_alive(peer_id, now.seconds)],
         )
         if unreachable:
             live_state = state.copy()
             for node_id in unreachable:
                 del live_state.nodes[node_id]
-            if not isinstance(decision := decide(live_state, command, command_id, busy), Refused):
+            if not isinstance(decision := decide(live_state, command, command_id, busy), Rejection):
                 return decision
         return decide(state, command, command_id, busy)
 
-    def _fitting(self, submission: Submission) -> str | None:
+    def _find_matching_instance(self, submission: Submission) -> str | None:
         if not isinstance(submission.command, PlaceInstance):
             return None
-        instance = unchanged(self._context.tentative, submission.command)
+        instance = find_existing_instance(self._context.tentative, submission.command)
         return instance.instance_id if instance else None
 
     # Commit ------------------------------------------------------------------------------------------------------
 
-    def committed(self, records: Sequence[Record], now: Now, effects: Effects) -> None:
+    def publish_committed(self, records: Sequence[Record], now: Now, effects: Effects) -> None:
         """Publish durable records in batches, then acknowledge their commands."""
         lines: list[str] = []
         size = 0
@@ -176,57 +180,57 @@ class Mastery:
             lines.append(encode_record(record).decode().rstrip("\n"))
             size += len(lines[-1])
             if size > BATCH_BYTES:
-                effects.messages.append(Publish("events", Batch(term=record.term, lines=tuple(lines))))
+                effects.messages.append(Publish("events", LogBatch(term=record.term, lines=tuple(lines))))
                 lines, size = [], 0
         if lines:
-            effects.messages.append(Publish("events", Batch(term=records[-1].term, lines=tuple(lines))))
-        self.confirm(now, effects)
+            effects.messages.append(Publish("events", LogBatch(term=records[-1].term, lines=tuple(lines))))
+        self.acknowledge_committed(now, effects)
 
-    def confirm(self, now: Now, effects: Effects) -> None:
+    def acknowledge_committed(self, now: Now, effects: Effects) -> None:
         """Send the results of durable commands.
 
         Client commands wait briefly for replication. In a strict cluster, they wait until it succeeds.
         """
-        if not self._commits:
+        if not self._pending_indexes:
             return  # fast path: this runs on every peer heartbeat
-        head, replicated_index = self._context.state.index, self._replication.safe(now.seconds)
-        is_alone = len(self._replication.heads(now.seconds)) == 1
-        for command_id in [pending_id for pending_id, index in self._commits.items() if index <= head]:
-            index = self._commits[command_id]
-            deadline = self._patient.get(command_id, 0.0)
+        head, replicated_index = self._context.state.index, self._progress.replicated_index(now.seconds)
+        is_alone = len(self._progress.match_indexes(now.seconds)) == 1
+        for command_id in [pending_id for pending_id, index in self._pending_indexes.items() if index <= head]:
+            index = self._pending_indexes[command_id]
+            deadline = self._replication_deadlines.get(command_id, 0.0)
             if index > replicated_index and (now.seconds < deadline or (deadline and self._context.state.is_strict)):
                 continue
-            del self._commits[command_id]
-            self._patient.pop(command_id, None)
+            del self._pending_indexes[command_id]
+            self._replication_deadlines.pop(command_id, None)
             outcome = self._context.state.outcomes.get(command_id)
             subject, changed = (outcome.subject, outcome.changed) if outcome else (None, "changed")
-            if command_id in self._unchanged:
-                subject, changed = self._unchanged.pop(command_id), "unchanged"
-            result = _outcome(command_id, index, subject, changed)
-            self._askers.answer(
+            if command_id in self._noop_subjects:
+                subject, changed = self._noop_subjects.pop(command_id), "unchanged"
+            result = _committed_result(command_id, index, subject, changed)
+            self._proposals.resolve(
                 result.model_copy(update={"replicated": index <= replicated_index and not is_alone}), effects
             )
 
-    def failed(self, lost: Sequence[Record], error: str, effects: Effects) -> None:
+    def handle_append_failure(self, dropped: Sequence[Record], error: str, effects: Effects) -> None:
         """Postpone or reject the commands whose records could not be written."""
-        if not lost:
+        if not dropped:
             return
-        first_index = lost[0].index
-        for command_id in [pending_id for pending_id, index in self._commits.items() if index >= first_index]:
-            del self._commits[command_id]
-            self._unchanged.pop(command_id, None)
-            self._patient.pop(command_id, None)
-            self._not_written(command_id, error, effects)
+        first_index = dropped[0].index
+        for command_id in [pending_id for pending_id, index in self._pending_indexes.items() if index >= first_index]:
+            del self._pending_indexes[command_id]
+            self._noop_subjects.pop(command_id, None)
+            self._replication_deadlines.pop(command_id, None)
+            self._postpone_or_reject(command_id, error, effects)
 
-    def _not_written(self, command_id: str, error: str, effects: Effects) -> None:
+    def _postpone_or_reject(self, command_id: str, error: str, effects: Effects) -> None:
         """Handle a command that could not be logged: retry a local report later, and reject anything else."""
-        if not self._context.postpone(command_id):
-            rejection = Refused("read_only", f"the log cannot be written: {error}", "df -h", ExitCode.FAILED)
-            self._askers.answer(refusal_of(command_id, rejection), effects)
+        if not self._context.postpone_report(command_id):
+            rejection = Rejection("read_only", f"the log cannot be written: {error}", "df -h", ExitCode.FAILED)
+            self._proposals.resolve(rejected_result(command_id, rejection), effects)
 
     def step_down(self) -> None:
         """Drop all pending commands, which the next master decides again."""
-        for table in (self._commits, self._unchanged, self._patient, self._unsettled_since):
+        for table in (self._pending_indexes, self._noop_subjects, self._replication_deadlines, self._unsettled_since):
             table.clear()
 
     # Maintenance -------------------------------------------------------------------------------------------------
@@ -234,44 +238,48 @@ class Mastery:
     def tick(self, now: Now, effects: Effects) -> None:
         """Adjust voters, remove lost nodes, unload or migrate instances, and submit overdue reports."""
         context = self._context
-        self.confirm(now, effects)
-        if (change := self._replication.next_voters(now.seconds)) is not None:
+        self.acknowledge_committed(now, effects)
+        if (change := self._progress.next_voter_change(now.seconds)) is not None:
             context.propose([change], By(node=context.node_id), now, effects)
-        if (successor := self._replication.heir(now.seconds)) is not None:
-            self._on_behalf(PromoteNode(node_id=successor), f"heir-{successor}-{context.state.index}", now, effects)
+        if (successor := self._progress.choose_successor(now.seconds)) is not None:
+            self._decide_internal_command(
+                PromoteNode(node_id=successor), f"heir-{successor}-{context.state.index}", now, effects
+            )
         members = context.membership
-        members.expect((key for key in context.state.nodes if key != context.node_id), now.seconds)
-        for node_id in members.silent(now.seconds):
-            if members.is_vouched_for(node_id, context.state, now.seconds):
+        members.track((key for key in context.state.nodes if key != context.node_id), now.seconds)
+        for node_id in members.timed_out_peers(now.seconds):
+            if members.is_indirectly_reachable(node_id, context.state, now.seconds):
                 continue  # only its link to the master is down
-            if address := members.heard[node_id].address:
+            if address := members.peers[node_id].address:
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
-                context.follower.lose(address)
-            members.forget(node_id)
+                context.follower.mark_lost(address)
+            members.remove(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:
-                self._on_behalf(ReportSilence(node_id=node_id), f"silent-{node_id}-{context.state.index}", now, effects)
-        self._unload(now, effects)
-        for move in list(self._moves.due(context.tentative, self._busy, now.seconds, now.at)):
+                self._decide_internal_command(
+                    ReportNodeLost(node_id=node_id), f"silent-{node_id}-{context.state.index}", now, effects
+                )
+        self._unload_idle_instances(now, effects)
+        for move in list(self._drainer.due_commands(context.tentative, self._busy_instances, now.seconds, now.at)):
             name = f"move-{move.instance_id}-{context.tentative.index}"
-            self._on_behalf(move, name, now, effects)
-        overdue = dict(unsettled(context.state))
+            self._decide_internal_command(move, name, now, effects)
+        overdue = dict(orphan_cleanup_commands(context.state))
         self._unsettled_since = {key: self._unsettled_since.get(key, now.seconds) for key in overdue}
         for name, since in self._unsettled_since.items():
             if now.seconds - since > SETTLE_SECONDS:
-                self._on_behalf(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
+                self._decide_internal_command(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
 
-    def _unload(self, now: Now, effects: Effects) -> None:
+    def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
         """Unload the instances whose keep-alive has expired."""
         state = self._context.tentative
         candidates = [candidate for candidate in state.instances.values() if candidate.keep_alive_seconds is not None]
-        busy = self._busy() if candidates else ()
+        busy = self._busy_instances() if candidates else ()
         for instance in [candidate for candidate in candidates if is_expired(state, candidate, now.at, busy)]:
             instance_id = instance.instance_id
-            self._on_behalf(
+            self._decide_internal_command(
                 UnloadInstance(instance_id=instance_id, at=now.at), f"idle-{instance_id}-{state.index}", now, effects
             )
 
-    def _busy(self) -> set[str]:
+    def _busy_instances(self) -> set[str]:
         """Return the instances that have running requests, or whose rank 0 node has not reported yet."""
         context = self._context
         owners = (
@@ -282,25 +290,25 @@ class Mastery:
             for instance_id, node_id in owners
             if node_id != context.node_id and context.membership.is_busy(node_id, instance_id)
         }
-        return remote | set(context.tending.busy)
+        return remote | set(context.reconciler.busy_instances)
 
-    def _on_behalf(self, command: Command, command_id: str, now: Now, effects: Effects) -> None:
+    def _decide_internal_command(self, command: Command, command_id: str, now: Now, effects: Effects) -> None:
         by = By(node=self._context.node_id)
         self.decide(Submission(command_id=command_id, by=by, command=command), now, effects)
 
 
-_REPEATED = ReportNode | ReportSilence | ReportRunner | ReportDownload | UnloadInstance | MoveInstance
+_IDEMPOTENT_COMMANDS = ReportNode | ReportNodeLost | ReportRunner | ReportDownload | UnloadInstance | MigrateInstance
 
 
-def _is_remembered(submission: Submission) -> bool:
+def _needs_deduplication(submission: Submission) -> bool:
     """Return whether the command's ID is logged, so that a retry gets the same result."""
-    return not isinstance(submission.command, _REPEATED)
+    return not isinstance(submission.command, _IDEMPOTENT_COMMANDS)
 
 
-def _is_wish(command: Command) -> bool:
+def _is_client_command(command: Command) -> bool:
     """Return whether the command is a user request rather than a node report or maintenance."""
-    return not isinstance(command, _REPEATED | ReportTask)
+    return not isinstance(command, _IDEMPOTENT_COMMANDS | ReportTask)
 
 
-def _outcome(command_id: str, index: int, subject: str | None, changed: str) -> Answer:
-    return Answer(command_id=command_id, status="committed", index=index, subject=subject, changed=changed)
+def _committed_result(command_id: str, index: int, subject: str | None, changed: str) -> CommandResult:
+    return CommandResult(command_id=command_id, status="committed", index=index, subject=subject, changed=changed)

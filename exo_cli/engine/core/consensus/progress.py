@@ -8,149 +8,155 @@ from collections.abc import Collection
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, Now, Publish
-from exo_cli.engine.core.consensus.membership import PULSE_SECONDS
+from exo_cli.engine.core.consensus.membership import HEARTBEAT_INTERVAL_SECONDS
 from exo_cli.engine.core.events import VotersChanged
-from exo_cli.engine.core.protocol.messages import BUSY_TOLD, MISSES_TOLD, Heartbeat, Pulse
+from exo_cli.engine.core.protocol.messages import MAX_REPORTED_BUSY, MAX_REPORTED_UNREACHABLE, Heartbeat, PeerHeartbeat
 from exo_cli.engine.core.state import State
 
-VOTERS = 3
-STEADY_SECONDS = 3.0
+TARGET_VOTER_COUNT = 3
+MIN_STABLE_SECONDS = 3.0
 
 
-class Replication:
+class ProgressTracker:
     """Publishes this node's heartbeats and, on the master, tracks how much of the log each follower has."""
 
     def __init__(self, context: ReplicaContext) -> None:
         """Start with a heartbeat due immediately."""
         self._context = context
-        self._changed_at = -1
-        self._beaten = -1
-        self._hashed: tuple[int, str] | None = None
-        self.told_busy: tuple[str, ...] = ()
-        self.next_pulse = float("-inf")
+        self._config_change_index = -1
+        self._last_heartbeat_index = -1
+        self._cached_hash: tuple[int, str] | None = None
+        self.reported_busy_instances: tuple[str, ...] = ()
+        self.next_heartbeat_at = float("-inf")
 
-    def tell(self, now: Now, effects: Effects) -> None:
+    def publish_heartbeats(self, now: Now, effects: Effects) -> None:
         """Publish this node's peer heartbeat, preceded by the master heartbeat if it is master."""
         context = self._context
-        self.next_pulse = now.seconds + PULSE_SECONDS
-        self.told_busy = context.tending.busy
-        follower_count = self.leads(now.seconds)
+        self.next_heartbeat_at = now.seconds + HEARTBEAT_INTERVAL_SECONDS
+        self.reported_busy_instances = context.reconciler.busy_instances
+        follower_count = self.follower_count(now.seconds)
         if follower_count:
-            context.hold(self._held())
-            effects.messages.append(Publish("events", self._heartbeat()))
-        heartbeat = Pulse(
+            context.set_fully_replicated_index(self._min_match_index())
+            effects.messages.append(Publish("events", self._build_master_heartbeat()))
+        heartbeat = PeerHeartbeat(
             address=context.address,
             term=context.state.term,
             head=context.state.index,
             memory_available_bytes=context.facts.memory_available_bytes,
             open_streams=context.open_streams,
             leads=follower_count,
-            since=context.master_since,
-            busy=self.told_busy[:BUSY_TOLD] or None,
-            misses=tuple(context.membership.misses(context.state, context.node_id, now.seconds)[:MISSES_TOLD]),
+            since=context.master_since_term,
+            busy=self.reported_busy_instances[:MAX_REPORTED_BUSY] or None,
+            misses=tuple(
+                context.membership.unreachable_peers(context.state, context.node_id, now.seconds)[
+                    :MAX_REPORTED_UNREACHABLE
+                ]
+            ),
         )
         effects.messages.append(Publish("gossip", heartbeat))
 
-    def _heartbeat(self) -> Heartbeat:
+    def _build_master_heartbeat(self) -> Heartbeat:
         """Build a heartbeat with the head index, and the state hash if the index is unchanged since the last one."""
         state = self._context.state
-        if self._hashed is None or self._hashed[0] != state.index:
-            self._hashed = (state.index, state.hash()) if self._beaten == state.index else None
-            self._beaten = state.index
-        index, state_hash = self._hashed or (None, None)
+        if self._cached_hash is None or self._cached_hash[0] != state.index:
+            self._cached_hash = (state.index, state.hash()) if self._last_heartbeat_index == state.index else None
+            self._last_heartbeat_index = state.index
+        index, state_hash = self._cached_hash or (None, None)
         return Heartbeat(
-            term=self._context.consensus.term,
+            term=self._context.log.term,
             master=self._context.node_id,
             head=state.index,
-            held=self._context.held,
+            held=self._context.fully_replicated_index,
             hash_index=index,
             state_hash=state_hash,
         )
 
-    def begin(self) -> None:
+    def mark_config_change(self) -> None:
         """Note that the next record starts a term or changes the voters."""
-        self._changed_at = self._context.consensus.last_index + 1
+        self._config_change_index = self._context.log.last_index + 1
 
-    def leads(self, now: float) -> int:
+    def follower_count(self, now: float) -> int:
         """Count the live followers, including this node. Return 0 unless it is master of a committed term."""
         context = self._context
-        term_started = context.is_master and context.state.term == context.consensus.term
-        return len(self.heads(now)) if term_started else 0
+        term_started = context.is_master and context.state.term == context.log.term
+        return len(self.match_indexes(now)) if term_started else 0
 
-    def heads(self, now: float) -> dict[str, int]:
+    def match_indexes(self, now: float) -> dict[str, int]:
         """Map this master and each live follower in its term to the last log index that node has."""
         context, members = self._context, self._context.membership
         own_index = {context.node_id: context.state.index}
         return own_index | {
             node_id: peer.head
-            for node_id, peer in members.heard.items()
-            if peer.term == context.consensus.term and node_id in context.state.nodes and members.lives(node_id, now)
+            for node_id, peer in members.peers.items()
+            if peer.term == context.log.term and node_id in context.state.nodes and members.is_alive(node_id, now)
         }
 
     def has_quorum(self, now: float) -> bool:
         """Return whether a majority of voters is alive and in this master's term."""
         voters = self._context.state.voters
-        return 2 * len(self.heads(now).keys() & set(voters)) > len(voters)
+        return 2 * len(self.match_indexes(now).keys() & set(voters)) > len(voters)
 
-    def safe(self, now: float) -> int:
+    def replicated_index(self, now: float) -> int:
         """Return the highest index that survives the loss of any one node, or the head on a single node."""
-        match_indexes, voters = self.heads(now), self._context.state.voters
+        match_indexes, voters = self.match_indexes(now), self._context.state.voters
         if len(voters) > 1:
             voter_indexes = sorted((match_indexes.get(voter, -1) for voter in voters), reverse=True)
             return voter_indexes[len(voters) // 2]
         peer_indexes = [head for node_id, head in match_indexes.items() if node_id != self._context.node_id]
         return min(self._context.state.index, max(peer_indexes)) if peer_indexes else self._context.state.index
 
-    def _held(self) -> int:
+    def _min_match_index(self) -> int:
         """Return the highest index that every member has reported in this term."""
-        context, peers = self._context, self._context.membership.heard
+        context, peers = self._context, self._context.membership.peers
         others = [peers.get(peer) for peer in context.state.nodes if peer != context.node_id]
-        indexes = (peer.head if peer and peer.term == context.consensus.term else -1 for peer in others)
+        indexes = (peer.head if peer and peer.term == context.log.term else -1 for peer in others)
         return min([context.state.index, *indexes])
 
-    def next_voters(self, now: float) -> VotersChanged | None:
+    def next_voter_change(self, now: float) -> VotersChanged | None:
         """Return the next single-voter change toward three voters, or toward the master alone if too few qualify.
 
         The previous change must be replicated first, or two voter sets could both have a majority (Raft thesis, 4.1).
         """
-        state, match_indexes = self._context.state, self.heads(now)
-        if self._context.consensus.tail or self._changed_at > self.safe(now):
+        state, match_indexes = self._context.state, self.match_indexes(now)
+        if self._context.log.unstable or self._config_change_index > self.replicated_index(now):
             return None
-        desired = self._wanted_voters(state, match_indexes, now)
+        desired = self._desired_voters(state, match_indexes, now)
         missing = [voter for voter in desired if voter not in state.voters]
         extra = sorted(
             (voter for voter in state.voters if voter not in desired), key=lambda voter: voter in match_indexes
         )
         if not missing and not extra:
             return None
-        self.begin()
+        self.mark_config_change()
         remaining = tuple(voter for voter in state.voters if missing or voter != extra[0])
         return VotersChanged(voters=(*remaining, *missing[:1]))
 
-    def heir(self, now: float) -> str | None:
+    def choose_successor(self, now: float) -> str | None:
         """Pick a stable, eligible follower to take over if this master is configured as a non-voter."""
         state, members = self._context.state, self._context.membership
         own_node = state.nodes.get(self._context.node_id)
         if own_node is None or own_node.facts.votes is not False or state.successor:
             return None
-        followers = (candidate for candidate in sorted(self.heads(now)) if candidate != self._context.node_id)
+        followers = (candidate for candidate in sorted(self.match_indexes(now)) if candidate != self._context.node_id)
         eligible = (
             candidate
             for candidate in followers
             if state.nodes[candidate].facts.votes is not False and candidate not in state.cordons
         )
         return next(
-            (candidate for candidate in eligible if now - members.heard[candidate].since >= STEADY_SECONDS), None
+            (candidate for candidate in eligible if now - members.peers[candidate].alive_since >= MIN_STABLE_SECONDS),
+            None,
         )
 
-    def _wanted_voters(self, state: State, heads: Collection[str], now: float) -> list[str]:
+    def _desired_voters(self, state: State, match_indexes: Collection[str], now: float) -> list[str]:
         members, master = self._context.membership, self._context.node_id
         eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
         current = [candidate for candidate in state.voters if candidate in eligible and candidate != master]
         stable = [
             candidate
-            for candidate in sorted(heads)
-            if candidate in eligible - {master, *current} and now - members.heard[candidate].since >= STEADY_SECONDS
+            for candidate in sorted(match_indexes)
+            if candidate in eligible - {master, *current}
+            and now - members.peers[candidate].alive_since >= MIN_STABLE_SECONDS
         ]
-        voters = [master, *current, *stable][:VOTERS]
-        return voters if len(voters) == VOTERS else [master]
+        voters = [master, *current, *stable][:TARGET_VOTER_COUNT]
+        return voters if len(voters) == TARGET_VOTER_COUNT else [master]

@@ -11,11 +11,11 @@ from exo_cli.engine.core.consensus.effects import EndTask, JournalEntry
 from exo_cli.engine.core.events import By, DeleteReason, DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask, Submission
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
-from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, Local, LocalRunner, plan
+from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner, LocalState, plan_next_action
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
-    OPEN,
+    ACTIVE_TASK_STATUSES,
     CancelTask,
     ConnectToGroup,
     CreateRunner,
@@ -28,78 +28,88 @@ from exo_cli.engine.core.tasks import (
 )
 
 
-class DownloadReports:
+class DownloadTracker:
     """Throttles download progress reports and tracks retry backoff.
 
     One download serves all instances of a model, and stays active until its final report settles. A download that is no
     longer needed is canceled, and its partial files are kept.
     """
 
-    def __init__(self, local: Local) -> None:
+    def __init__(self, local: LocalState) -> None:
         """Track active downloads and backoff in `local`, where the planner reads them."""
         self._local = local
-        self._reached: dict[str, int] = {}
-        self._telling: set[str] = set()
+        self._max_downloaded_bytes: dict[str, int] = {}
+        self._inflight_reports: set[str] = set()
         self._cancelled: set[str] = set()
 
-    def changed(self, progress: DownloadProgress, now: float) -> list[ReportDownload]:
+    def handle_progress(self, progress: DownloadProgress, now: float) -> list[ReportDownload]:
         """Update a download's state and return the report to submit, if any.
 
         After a failure, progress is reported only once it exceeds the previous maximum.
         """
-        model_id, max_bytes = progress.model_id, self._reached.get(progress.model_id, -1)
-        self._reached[model_id] = max(max_bytes, progress.downloaded_bytes)
+        model_id, max_bytes = progress.model_id, self._max_downloaded_bytes.get(progress.model_id, -1)
+        self._max_downloaded_bytes[model_id] = max(max_bytes, progress.downloaded_bytes)
         is_finished = progress.kind != DownloadKind.ONGOING
         if not is_finished:
             self._local.downloading.add(model_id)  # may be unplanned, if files were missing at load time
-        if not is_finished and self._local.downloads.attempts(model_id) and progress.downloaded_bytes <= max_bytes:
+        if (
+            not is_finished
+            and self._local.download_backoff.attempts(model_id)
+            and progress.downloaded_bytes <= max_bytes
+        ):
             return []
-        if not is_finished and model_id in self._telling:
+        if not is_finished and model_id in self._inflight_reports:
             return []  # at most one progress report is in flight
-        self._telling.add(model_id)
+        self._inflight_reports.add(model_id)
         if progress.kind == DownloadKind.COMPLETED:
-            self._local.downloads.reset(model_id)
+            self._local.download_backoff.reset(model_id)
         if progress.kind == DownloadKind.FAILED:
             if progress.permanent:
-                self._local.downloads.forbid(model_id)
+                self._local.download_backoff.block(model_id)
             else:
-                self._local.downloads.record_failure(model_id, now)
+                self._local.download_backoff.record_failure(model_id, now)
         return [ReportDownload(progress=progress)]
 
-    def settled(self, report: ReportDownload) -> None:
+    def settle_report(self, report: ReportDownload) -> None:
         """Allow the next progress report, and mark the download inactive if this report was final."""
-        self._telling.discard(report.progress.model_id)
+        self._inflight_reports.discard(report.progress.model_id)
         if report.progress.kind != DownloadKind.ONGOING:
             self._local.downloading.discard(report.progress.model_id)
 
-    def unwanted(self, state: State) -> list[CancelDownload]:
+    def cancel_unneeded(self, state: State) -> list[CancelDownload]:
         """Return one cancellation for each active download that no local instance needs."""
-        needed = {instance.model_card.model_id for instance in state.instances.values() if self._waits(state, instance)}
+        needed = {
+            instance.model_card.model_id
+            for instance in state.instances.values()
+            if self._needs_download(state, instance)
+        }
         unneeded = self._local.downloading - needed
         to_cancel, self._cancelled = sorted(unneeded - self._cancelled), unneeded
         return [CancelDownload(model_id=model_id) for model_id in to_cancel]
 
-    def _waits(self, state: State, instance: Instance) -> bool:
+    def _needs_download(self, state: State, instance: Instance) -> bool:
         """Return whether an instance has a local shard whose layers were missing when the download started."""
-        if (shard := instance.shard_on(self._local.node_id)) is None:
+        if (shard := instance.shard_on_node(self._local.node_id)) is None:
             return False
         progress = state.downloads.get(self._local.node_id, {}).get(instance.model_card.model_id)
-        return progress is None or progress.kind != DownloadKind.ONGOING or not progress.serves(shard.part)
+        return (
+            progress is None or progress.kind != DownloadKind.ONGOING or not progress.has_layers(shard.partial_layers)
+        )
 
-    def forget(self, state: State) -> None:
+    def prune(self, state: State) -> None:
         """Reset backoff and progress for models without instances, so that a new placement starts fresh."""
         placed_models = {instance.model_card.model_id for instance in state.instances.values()}
-        for model_id in self._local.downloads.keys() - placed_models:
-            self._local.downloads.reset(model_id)
-        for model_id in self._reached.keys() - placed_models:
-            del self._reached[model_id]
+        for model_id in self._local.download_backoff.keys() - placed_models:
+            self._local.download_backoff.reset(model_id)
+        for model_id in self._max_downloaded_bytes.keys() - placed_models:
+            del self._max_downloaded_bytes[model_id]
 
 
-KEPT = 1024
+MAX_SETTLED_REPORTS = 1024
 """Bounds the retained reports, which would otherwise accumulate while a live node is not replicating."""
 
 
-class Reports:
+class ReportTracker:
     """Retains this node's reports, in order, until every live node has replicated them.
 
     A lost master may take its log tail with it, so acknowledged reports can be resubmitted: delivery is at least once.
@@ -110,104 +120,110 @@ class Reports:
         """Use command IDs of the form `prefix-1`, `prefix-2` and so on."""
         self.postponed: list[Submission] = []
         self._prefix, self._count = prefix, 0
-        self._made: dict[str, Submission] = {}
-        self._index: dict[str, int] = {}
-        self._counted: dict[str, None] = {}
+        self._submissions: dict[str, Submission] = {}
+        self._acknowledged_indexes: dict[str, int] = {}
+        self._settled: dict[str, None] = {}
 
     def add(self, command: Command, by: By) -> Submission:
         """Assign a command ID to a report and start tracking it."""
         self._count += 1
         submission = Submission(command_id=f"{self._prefix}-{self._count}", by=by, command=command)
-        self._made[submission.command_id] = submission
+        self._submissions[submission.command_id] = submission
         return submission
 
-    def knows(self, command_id: str) -> bool:
+    def is_pending(self, command_id: str) -> bool:
         """Return whether the command is a tracked report that has not been acknowledged."""
-        return command_id in self._made and command_id not in self._index
+        return command_id in self._submissions and command_id not in self._acknowledged_indexes
 
-    def answered(self, command_id: str, index: int) -> None:
+    def acknowledge(self, command_id: str, index: int) -> None:
         """Record the log index at which a report was committed, or -1 if it was rejected."""
-        if command_id in self._made:
-            self._index[command_id] = index
+        if command_id in self._submissions:
+            self._acknowledged_indexes[command_id] = index
 
     def take_settled(self, state_index: int) -> list[Command]:
         """Return the reports acknowledged at or below `state_index`, each only once."""
         settled_ids = [
             command_id
-            for command_id, index in self._index.items()
-            if index <= state_index and command_id not in self._counted
+            for command_id, index in self._acknowledged_indexes.items()
+            if index <= state_index and command_id not in self._settled
         ]
-        self._counted |= dict.fromkeys(settled_ids)
-        commands = [self._made[command_id].command for command_id in settled_ids]
-        self._forget(list(self._counted)[:-KEPT])
+        self._settled |= dict.fromkeys(settled_ids)
+        commands = [self._submissions[command_id].command for command_id in settled_ids]
+        self._remove(list(self._settled)[:-MAX_SETTLED_REPORTS])
         return commands
 
-    def held(self, index: int) -> None:
+    def discard_replicated(self, index: int) -> None:
         """Drop the settled reports up to `index`, which every live node has."""
-        self._forget(
+        self._remove(
             [
                 command_id
-                for command_id in self._counted
-                if command_id in self._index and self._index[command_id] <= index
+                for command_id in self._settled
+                if command_id in self._acknowledged_indexes and self._acknowledged_indexes[command_id] <= index
             ]
         )
 
-    def doubted(self, after: int) -> list[ReportRunner]:
+    def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
         """Mark the settled runner reports beyond `after_index` as unsettled, and return them."""
-        commands = {entry: self._made[entry].command for entry in self._counted if self._index.get(entry, -1) > after}
+        commands = {
+            entry: self._submissions[entry].command
+            for entry in self._settled
+            if self._acknowledged_indexes.get(entry, -1) > after_index
+        }
         reports = {command_id: entry for command_id, entry in commands.items() if isinstance(entry, ReportRunner)}
         for command_id in reports:
-            del self._counted[command_id]
+            del self._settled[command_id]
         return list(reports.values())
 
-    def again(self, after: int) -> list[Submission]:
+    def reopen_after(self, after_index: int) -> list[Submission]:
         """Drop the acknowledgments beyond `after_index`, and return all pending reports in order."""
-        for command_id in [entry for entry, index in self._index.items() if index > after]:
-            del self._index[command_id]
-        return [entry for command_id, entry in self._made.items() if command_id not in self._index]
+        for command_id in [entry for entry, index in self._acknowledged_indexes.items() if index > after_index]:
+            del self._acknowledged_indexes[command_id]
+        return [
+            entry for command_id, entry in self._submissions.items() if command_id not in self._acknowledged_indexes
+        ]
 
     def postpone(self, command_id: str) -> bool:
         """Queue a report for retry after a failed append. Return False if it is not tracked."""
-        if command_id in self._made:
-            self.postponed.append(self._made[command_id])
-        return command_id in self._made
+        if command_id in self._submissions:
+            self.postponed.append(self._submissions[command_id])
+        return command_id in self._submissions
 
     def take_postponed(self) -> list[Submission]:
         """Remove and return the reports queued for retry."""
         postponed, self.postponed = self.postponed, []
         return postponed
 
-    def _forget(self, command_ids: Iterable[str]) -> None:
+    def _remove(self, command_ids: Iterable[str]) -> None:
         for command_id in command_ids:
-            for table in (self._made, self._index, self._counted):
+            for table in (self._submissions, self._acknowledged_indexes, self._settled):
                 table.pop(command_id, None)
 
 
-LASTING_SECONDS = 1.0
+DEBOUNCE_SECONDS = 1.0
 STABLE_SECONDS = 60.0
 
 
 @dataclass(slots=True)
-class Admitted:
+class AdmittedTask:
     """A generation task on this node. `is_owner` is true on rank 0's node, which reports it to the log."""
 
     task: GenerationTask
-    since: float
+    admitted_at: float
     is_owner: bool
-    begun: bool = False
-    ending: bool = False
+    start_reported: bool = False
+    aborting: bool = False
     attempts: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @dataclass(slots=True)
-class _Held:
+class _DebouncedStatus:
     """A runner status that is reported only if it persists for `DEBOUNCE_SECONDS`."""
 
     status: RunnerStatus
     since: float
 
 
-def failures_in(command: Command, state: State) -> Iterator[JournalEntry]:
+def failure_journal_entries(command: Command, state: State) -> Iterator[JournalEntry]:
     """Yield a journal entry for a runner or download failure, since its report may never reach the log."""
     match command:
         case ReportRunner(status=RunnerFailed() as status):
@@ -230,157 +246,161 @@ def failures_in(command: Command, state: State) -> Iterator[JournalEntry]:
             pass
 
 
-class Tending:
+class Reconciler:
     """Tracks local runners and tasks, reports their status and runs the planner. Makes no cluster-wide decisions."""
 
     def __init__(self, node_id: str) -> None:
         """Start with no runners, downloads or tasks."""
-        self.local = Local(node_id)
-        self.admitted: dict[str, Admitted] = {}
-        self._held: dict[str, _Held] = {}
-        self._told: dict[str, str] = {}
+        self.local = LocalState(node_id)
+        self.admitted_tasks: dict[str, AdmittedTask] = {}
+        self._debounced: dict[str, _DebouncedStatus] = {}
+        self._reported_status: dict[str, str] = {}
         self._ready_since: dict[str, float] = {}
         self._attempts: dict[str, int] = {}
-        self.downloads = DownloadReports(self.local)
+        self.downloads = DownloadTracker(self.local)
 
     # Reports -----------------------------------------------------------------------------------------------------
 
-    def runner_changed(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
+    def handle_runner_status(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
         """Record a runner's status and return the reports to submit immediately."""
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
-        previous_kind, runner.status = runner.kind, status
-        if isinstance(status, RunnerFailed) and runner.asked == "Shutdown":
-            runner.asked = None  # ignore failures during shutdown; the planner repeats the command
+        previous_kind, runner.status = runner.status_name, status
+        if isinstance(status, RunnerFailed) and runner.pending_command == "Shutdown":
+            runner.pending_command = None  # ignore failures during shutdown; the planner repeats the command
             return []
-        if status.type != previous_kind and runner.asked != "Shutdown":
-            runner.asked = None
+        if status.type != previous_kind and runner.pending_command != "Shutdown":
+            runner.pending_command = None
         instance_id = runner.instance.instance_id
         if isinstance(status, RunnerFailed):
-            self.local.starts.record_failure(instance_id, now)
+            self.local.start_backoff.record_failure(instance_id, now)
         if isinstance(status, RunnerShutdown):
             del self.local.runners[runner_id]
-            self._told.pop(runner_id, None)
+            self._reported_status.pop(runner_id, None)
         if status.type == "RunnerReady":
             self._ready_since.setdefault(runner_id, now)
         elif status.type != "RunnerRunning":
             self._ready_since.pop(runner_id, None)
-        return self._due(runner_id, attempt, status, now)
+        return self._report_or_debounce(runner_id, attempt, status, now)
 
-    def _due(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
+    def _report_or_debounce(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
         """Report a status immediately, except for busy/idle transitions and load progress, which are debounced."""
-        reported = self._told.get(runner_id)
+        reported = self._reported_status.get(runner_id)
         transition = (reported, status.type)
         if transition in {("RunnerReady", "RunnerReady"), ("RunnerRunning", "RunnerRunning")}:
-            self._held.pop(runner_id, None)
+            self._debounced.pop(runner_id, None)
             return []
         should_debounce = transition in {("RunnerLoading", "RunnerLoading"), ("RunnerRunning", "RunnerReady")}
         if should_debounce or status.type == "RunnerRunning":
-            debounced = self._held.get(runner_id)
+            debounced = self._debounced.get(runner_id)
             is_unchanged = debounced is not None and debounced.status.type == status.type
-            self._held[runner_id] = _Held(status, debounced.since if is_unchanged and debounced else now)
+            self._debounced[runner_id] = _DebouncedStatus(
+                status, debounced.since if is_unchanged and debounced else now
+            )
             return []
-        self._held.pop(runner_id, None)
-        return [self._report(runner_id, attempt, status)]
+        self._debounced.pop(runner_id, None)
+        return [self._build_runner_report(runner_id, attempt, status)]
 
-    def _report(self, runner_id: str, attempt: int, status: RunnerStatus) -> ReportRunner:
+    def _build_runner_report(self, runner_id: str, attempt: int, status: RunnerStatus) -> ReportRunner:
         runner = self.local.runners.get(runner_id)
         if runner is not None:
-            self._told[runner_id] = status.type
-            runner.unsettled += 1
+            self._reported_status[runner_id] = status.type
+            runner.unacked_reports += 1
         return ReportRunner(node_id=self.local.node_id, runner_id=runner_id, attempt=attempt, status=status)
 
-    def settled(self, report: ReportRunner | ReportDownload, state: State) -> None:
+    def settle_report(self, report: ReportRunner | ReportDownload, state: State) -> None:
         """Update local tracking once `state` reflects a report that was committed or rejected."""
         if isinstance(report, ReportDownload):
-            self.downloads.settled(report)
+            self.downloads.settle_report(report)
             return
         runner = self.local.runners.get(report.runner_id)
-        if runner is not None and runner.attempt == report.attempt and runner.unsettled:
-            runner.unsettled -= 1
+        if runner is not None and runner.attempt == report.attempt and runner.unacked_reports:
+            runner.unacked_reports -= 1
             logged_runner = state.runners.get(report.runner_id)
-            runner.is_unknown = runner.unsettled == 0 and (
+            runner.is_unknown = runner.unacked_reports == 0 and (
                 logged_runner is None or logged_runner.attempt != runner.attempt
             )
 
-    def doubted(self, report: ReportRunner) -> None:
+    def unsettle_report(self, report: ReportRunner) -> None:
         """Count a resubmitted runner report as in flight again."""
         runner = self.local.runners.get(report.runner_id)
         if runner is not None and runner.attempt == report.attempt:
-            runner.unsettled += 1
+            runner.unacked_reports += 1
 
     def tick(self, now: float) -> list[Command]:
         """Return the debounced runner and task reports that are due, and reset the backoff of stable runners."""
         reports: list[Command] = []
-        for runner_id, debounced in list(self._held.items()):
+        for runner_id, debounced in list(self._debounced.items()):
             runner = self.local.runners.get(runner_id)
             if runner is None:
-                del self._held[runner_id]
-            elif now - debounced.since >= LASTING_SECONDS:
-                del self._held[runner_id]
-                reports.append(self._report(runner_id, runner.attempt, debounced.status))
+                del self._debounced[runner_id]
+            elif now - debounced.since >= DEBOUNCE_SECONDS:
+                del self._debounced[runner_id]
+                reports.append(self._build_runner_report(runner_id, runner.attempt, debounced.status))
         for runner_id, since in self._ready_since.items():
             if now - since >= STABLE_SECONDS and (runner := self.local.runners.get(runner_id)):
-                self.local.starts.reset(runner.instance.instance_id)
-        for admitted in self.admitted.values():
+                self.local.start_backoff.reset(runner.instance.instance_id)
+        for admitted in self.admitted_tasks.values():
             if (
                 admitted.is_owner
-                and not admitted.begun
-                and not admitted.ending
-                and now - admitted.since >= LASTING_SECONDS
+                and not admitted.start_reported
+                and not admitted.aborting
+                and now - admitted.admitted_at >= DEBOUNCE_SECONDS
             ):
-                admitted.begun = True
+                admitted.start_reported = True
                 running = admitted.task.model_copy(update={"task_status": TaskStatus.RUNNING})
                 reports.append(ReportTask(task=running, ends=False))
         return reports
 
     # Tasks -------------------------------------------------------------------------------------------------------
 
-    def admit(self, task: GenerationTask, is_owner: bool, now: float) -> None:
+    def admit_task(self, task: GenerationTask, is_owner: bool, now: float) -> None:
         """Start tracking a generation task for a local runner."""
-        self.admitted.setdefault(task.task_id, Admitted(task, now, is_owner))
+        self.admitted_tasks.setdefault(task.task_id, AdmittedTask(task, now, is_owner))
 
     @property
-    def busy(self) -> tuple[str, ...]:
+    def busy_instances(self) -> tuple[str, ...]:
         """The instances with running requests for which this node is rank 0."""
-        return tuple(sorted({admitted.task.instance_id for admitted in self.admitted.values() if admitted.is_owner}))
+        return tuple(
+            sorted({admitted.task.instance_id for admitted in self.admitted_tasks.values() if admitted.is_owner})
+        )
 
-    def cancel(self, task_id: str) -> list[EndTask]:
+    def cancel_task(self, task_id: str) -> list[EndTask]:
         """Mark a task as canceled, and abort it immediately if no runner has received it."""
-        admitted = self.admitted.get(task_id)
-        if admitted is None or admitted.task.task_status not in OPEN:
+        admitted = self.admitted_tasks.get(task_id)
+        if admitted is None or admitted.task.task_status not in ACTIVE_TASK_STATUSES:
             return []
         admitted.task = admitted.task.model_copy(update={"task_status": TaskStatus.CANCELLED})
         if any(task_id in runner.forwarded for runner in self.local.runners.values()):
             return []
-        return self._end(admitted, "cancelled", "cancelled before it started")
+        return self._abort_task(admitted, "cancelled", "cancelled before it started")
 
-    def end(self, task: GenerationTask) -> list[Command]:
+    def finish_task(self, task: GenerationTask) -> list[Command]:
         """Stop tracking a task, and return its final report if this node owns it."""
-        admitted = self.admitted.pop(task.task_id, None)
+        admitted = self.admitted_tasks.pop(task.task_id, None)
         for runner in self.local.runners.values():
             runner.forwarded.discard(task.task_id)
             runner.cancelled.discard(task.task_id)
         if admitted is None or not admitted.is_owner:
             return []
-        return [ReportTask(task=task, begins=not admitted.begun)]
+        return [ReportTask(task=task, begins=not admitted.start_reported)]
 
-    def stranded(self, state: State) -> list[EndTask]:
+    def abort_orphaned_tasks(self, state: State) -> list[EndTask]:
         """Abort the tasks whose instance was deleted or has a failed or stopped runner."""
         aborts: list[EndTask] = []
-        for admitted in self.admitted.values():
-            if admitted.ending:
+        for admitted in self.admitted_tasks.values():
+            if admitted.aborting:
                 continue
             instance = state.instances.get(admitted.task.instance_id)
             if instance is None:
-                aborts += self._end(admitted, *_how_it_went(state, admitted.task.instance_id))
-            elif error := self._broken(admitted, state):
-                aborts += self._end(admitted, "runner_failed", error)
+                aborts += self._abort_task(admitted, *_deleted_instance_error(state, admitted.task.instance_id))
+            elif error := self._find_runner_error(admitted, state):
+                aborts += self._abort_task(admitted, "runner_failed", error)
         return aborts
 
-    def _broken(self, each: Admitted, state: State) -> str | None:
-        instance = state.instances[each.task.instance_id]
+    def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
+        instance = state.instances[admitted.task.instance_id]
         for runner_id in instance.runner_ids:
             local_runner = self.local.runners.get(runner_id)
             logged_runner = state.runners.get(runner_id)
@@ -390,27 +410,27 @@ class Tending:
             if status is None and local_runner is None:
                 return f"runner {runner_id} was shut down"
             attempt = local_runner.attempt if local_runner else (logged_runner.attempt if logged_runner else None)
-            if attempt is not None and each.attempts.setdefault(runner_id, attempt) != attempt:
+            if attempt is not None and admitted.attempts.setdefault(runner_id, attempt) != attempt:
                 return f"runner {runner_id} was shut down and restarted"
             if status is not None and status.type in {"RunnerShuttingDown", "RunnerShutdown"}:
                 return f"runner {runner_id} was shut down"
         return None
 
-    def _end(self, each: Admitted, code: str, error: str) -> list[EndTask]:
-        each.ending = True
-        return [EndTask(each.task.task_id, code, error)]
+    def _abort_task(self, admitted: AdmittedTask, code: str, error: str) -> list[EndTask]:
+        admitted.aborting = True
+        return [EndTask(admitted.task.task_id, code, error)]
 
     # Planning ----------------------------------------------------------------------------------------------------
 
-    def actions(self, state: State, now: float) -> Iterator[Action]:
+    def plan_actions(self, state: State, now: float) -> Iterator[Action]:
         """Yield planner actions until none remain, marking each as in progress first."""
-        self._forget(state)
-        tasks = {task_id: admitted.task for task_id, admitted in self.admitted.items() if not admitted.ending}
-        while (action := plan(self.local, state, tasks, now)) is not None:
-            self._mark(action, state)
+        self._prune(state)
+        tasks = {task_id: admitted.task for task_id, admitted in self.admitted_tasks.items() if not admitted.aborting}
+        while (action := plan_next_action(self.local, state, tasks, now)) is not None:
+            self._mark_in_progress(action, state)
             yield action
 
-    def _mark(self, action: Action, state: State) -> None:
+    def _mark_in_progress(self, action: Action, state: State) -> None:
         local = self.local
         match action:
             case CreateRunner():
@@ -425,12 +445,12 @@ class Tending:
                 local.downloading.add(action.model_id)
             case ConnectToGroup() | LoadModel() | StartWarmup() | Shutdown():
                 runner = local.runners[action.runner_id or ""]
-                runner.asked = action.type
+                runner.pending_command = action.type
                 if isinstance(action, ConnectToGroup):
                     logged_runners = {
                         runner_id: state.runners.get(runner_id) for runner_id in runner.instance.runner_ids
                     }
-                    runner.group = {
+                    runner.group_attempts = {
                         runner_id: logged_runner.attempt
                         for runner_id, logged_runner in logged_runners.items()
                         if logged_runner is not None
@@ -438,7 +458,7 @@ class Tending:
                 logged_runner = state.runners.get(runner.runner_id)
                 if isinstance(action, Shutdown) and logged_runner and logged_runner.status.type == "RunnerShuttingDown":
                     # A user requested this restart and may have fixed a permanent download failure.
-                    local.downloads.reset(runner.instance.model_card.model_id)
+                    local.download_backoff.reset(runner.instance.model_card.model_id)
             case CancelTask():
                 local.runners[action.runner_id].cancelled.add(action.cancelled_task_id)
             case _:
@@ -446,17 +466,17 @@ class Tending:
                     if runner.instance.instance_id == action.instance_id:
                         runner.forwarded.add(action.task_id)
 
-    def _forget(self, state: State) -> None:
+    def _prune(self, state: State) -> None:
         """Drop the backoff state and attempt counters of deleted instances."""
-        self.downloads.forget(state)
-        for instance_id in self.local.starts.keys() - state.instances.keys():
-            self.local.starts.reset(instance_id)
+        self.downloads.prune(state)
+        for instance_id in self.local.start_backoff.keys() - state.instances.keys():
+            self.local.start_backoff.reset(instance_id)
         for runner_id in [tracked_id for tracked_id in self._attempts if tracked_id not in self.local.runners]:
             if state.instance_of_runner(runner_id) is None:
                 del self._attempts[runner_id]
 
 
-def _how_it_went(state: State, instance_id: str) -> tuple[str, str]:
+def _deleted_instance_error(state: State, instance_id: str) -> tuple[str, str]:
     """Return the error code and message for a task whose instance was deleted."""
     deletion = state.endings.get(instance_id)
     if deletion is None or deletion.reason is not DeleteReason.NODE_LOST:

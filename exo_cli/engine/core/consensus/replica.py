@@ -32,22 +32,22 @@ from exo_cli.engine.core.consensus.effects import (
 )
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.follower import Follower
-from exo_cli.engine.core.consensus.handlers import Learning, Reception
-from exo_cli.engine.core.consensus.identity import Identity, Merging
-from exo_cli.engine.core.consensus.master import Mastery
-from exo_cli.engine.core.consensus.membership import Membership
-from exo_cli.engine.core.consensus.progress import Replication
-from exo_cli.engine.core.consensus.proposals import Askers
-from exo_cli.engine.core.consensus.reconciler import Tending
-from exo_cli.engine.core.consensus.transitions import Reign
+from exo_cli.engine.core.consensus.handlers import PeerMessageHandler, PeerRequestHandler
+from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
+from exo_cli.engine.core.consensus.master import MasterRole
+from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.progress import ProgressTracker
+from exo_cli.engine.core.consensus.proposals import PendingProposals
+from exo_cli.engine.core.consensus.reconciler import Reconciler
+from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import NodeFacts, changed_enough
+from exo_cli.engine.core.topology import NodeFacts, is_significant_change
 
-RETRY_SECONDS = 1.0
+APPEND_RETRY_SECONDS = 1.0
 
 
 class Replica:
@@ -62,25 +62,25 @@ class Replica:
         state: State,
         version: str,
         seeds: Sequence[str] = (),
-        voted: Vote | None = None,
+        last_vote: Vote | None = None,
     ) -> None:
         """Build the components around the recovered `state` and the persisted `last_vote`.
 
         `incarnation` increases with every start of the node. `seeds` are addresses of nodes that may know the master.
         """
         self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds)
-        self.replication = Replication(context)
-        self.askers = Askers(context)
-        self.mastery = Mastery(context, self.askers, self.replication)
-        self.reign = Reign(context, self.mastery, self.askers, self.replication)
-        self.identity = Identity(context)
-        self.merging = Merging(context, self.reign, seeds)
-        self.election = Election(context, self.identity, self.reign, self.replication, voted or Vote())
-        self.reception = Reception(context, self.election, self.identity, self.merging, self.mastery)
-        self.learning = Learning(
-            context, self.election, self.identity, self.merging, self.reign, self.mastery, self.askers
+        self.progress = ProgressTracker(context)
+        self.proposals = PendingProposals(context)
+        self.master_role = MasterRole(context, self.proposals, self.progress)
+        self.transitions = RoleTransitions(context, self.master_role, self.proposals, self.progress)
+        self.identity = IdentityGuard(context)
+        self.merger = ClusterMerger(context, self.transitions, seeds)
+        self.election = Election(context, self.identity, self.transitions, self.progress, last_vote or Vote())
+        self.request_handler = PeerRequestHandler(context, self.election, self.identity, self.merger, self.master_role)
+        self.message_handler = PeerMessageHandler(
+            context, self.election, self.identity, self.merger, self.transitions, self.master_role, self.proposals
         )
-        self._next_try = float("-inf")
+        self._next_retry_at = float("-inf")
 
     @property
     def node_id(self) -> str:
@@ -118,144 +118,152 @@ class Replica:
         return self.context.follower
 
     @property
-    def membership(self) -> Membership:
+    def membership(self) -> FailureDetector:
         """The failure detector."""
         return self.context.membership
 
     @property
-    def tending(self) -> Tending:
+    def reconciler(self) -> Reconciler:
         """The reconciler of local runners, downloads and tasks."""
-        return self.context.tending
+        return self.context.reconciler
 
     @property
     def address(self) -> str:
         """The address that this node advertises."""
         return self.context.address
 
-    def waits_for(self, now: float) -> list[str]:
+    def blocking_voters(self, now: float) -> list[str]:
         """Return the unreachable voters that block a strict cluster, if it has lost its quorum."""
-        return self.context.waits_for(now)
+        return self.context.blocking_voters(now)
 
     def start(self, now: Now) -> Effects:
         """Become master if this node is alone and has no seeds. Otherwise, subscribe to the known peers."""
         effects = Effects()
-        self.identity.started = now.seconds
-        self.context.led(now.seconds)
-        if not self.merging.sent_to and self.context.may_begin:
-            self.reign.begin(self.context.consensus.term + 1, now, effects, alone=True)
+        self.identity.started_at = now.seconds
+        self.context.record_master_contact(now.seconds)
+        if not self.merger.seeds and self.context.can_bootstrap:
+            self.transitions.become_master(self.context.log.term + 1, now, effects, sole_voter=True)
         else:
             effects.messages += [
-                Subscribe(address, "gossip") for address in self.membership.addresses(self.state, self.node_id).values()
+                Subscribe(address, "gossip")
+                for address in self.membership.peer_addresses(self.state, self.node_id).values()
             ]
         return effects
 
-    def step(self, given: Input, now: Now) -> Effects:
+    def step(self, event: Input, now: Now) -> Effects:
         """Process one input and return the effects to execute."""
         effects = Effects()
-        match given:
+        match event:
             case Tick():
                 self._tick(now, effects)
             case Appended():
-                self._committed(self.context.consensus.appended(given.last_index), now, effects)
+                self._apply_committed(self.context.log.mark_durable(event.last_index), now, effects)
             case AppendFailed():
-                self._append_failed(given.error, now, effects)
+                self._handle_append_failure(event.error, now, effects)
             case CommandSubmitted():
-                self.mastery.submitted(given, now, effects)
+                self.master_role.handle_client_command(event, now, effects)
             case MessageReceived():
-                self.learning.heard(given.envelope, now, effects)
+                self.message_handler.handle_message(event.envelope, now, effects)
             case RequestReceived():
-                self.reception.asked(given, now, effects)
+                self.request_handler.handle_request(event, now, effects)
             case ResponseReceived():
-                self.learning.replied(given, now, effects)
+                self.message_handler.handle_response(event, now, effects)
             case RunnerChanged():
-                reports = self.tending.runner_changed(given.runner_id, given.attempt, given.status, now.seconds)
-                self.mastery.report_all(reports, now, effects)
+                reports = self.reconciler.handle_runner_status(
+                    event.runner_id, event.attempt, event.status, now.seconds
+                )
+                self.master_role.submit_reports(reports, now, effects)
             case DownloadChanged():
-                self.mastery.report_all(self.tending.downloads.changed(given.progress, now.seconds), now, effects)
+                self.master_role.submit_reports(
+                    self.reconciler.downloads.handle_progress(event.progress, now.seconds), now, effects
+                )
             case FactsChanged():
-                self.context.facts = self.follower.facts = given.facts
-                if self.is_member and changed_enough(self.mastery.reported_facts, given.facts):
-                    self.mastery.report_myself(now, effects)
+                self.context.facts = self.follower.facts = event.facts
+                if self.is_member and is_significant_change(self.master_role.reported_facts, event.facts):
+                    self.master_role.report_node(now, effects)
             case TaskAdmitted():
-                self.tending.admit(given.task, given.is_owner, now.seconds)
+                self.reconciler.admit_task(event.task, event.is_owner, now.seconds)
             case TaskCancelled():
-                effects.actions += self.tending.cancel(given.task_id)
+                effects.actions += self.reconciler.cancel_task(event.task_id)
             case TaskEnded():
-                self.mastery.report_all(self.tending.end(given.task), now, effects)
+                self.master_role.submit_reports(self.reconciler.finish_task(event.task), now, effects)
             case PeersDiscovered() | PeersRestored():
-                self.merging.told(given)
+                self.merger.update_peers(event)
             case _:
-                assert_never(given)
-        self._act(now, effects)
+                assert_never(event)
+        self._reconcile(now, effects)
         return effects
 
-    def _act(self, now: Now, effects: Effects) -> None:
-        if not self.is_master and self.tending.busy != self.replication.told_busy:
-            self.replication.tell(now, effects)  # promptly, since the master unloads idle instances
-        effects.actions += [*self.tending.stranded(self.state), *self.tending.downloads.unwanted(self.state)]
+    def _reconcile(self, now: Now, effects: Effects) -> None:
+        if not self.is_master and self.reconciler.busy_instances != self.progress.reported_busy_instances:
+            self.progress.publish_heartbeats(now, effects)  # promptly, since the master unloads idle instances
+        effects.actions += [
+            *self.reconciler.abort_orphaned_tasks(self.state),
+            *self.reconciler.downloads.cancel_unneeded(self.state),
+        ]
         if self.is_member:
-            effects.actions += self.tending.actions(self.state, now.seconds)
+            effects.actions += self.reconciler.plan_actions(self.state, now.seconds)
 
     # Time --------------------------------------------------------------------------------------------------------
 
     def _tick(self, now: Now, effects: Effects) -> None:
-        slept_seconds = self.membership.woke(now.seconds)
-        self.follower.term, self.follower.leads = self.election.term, self.replication.leads(now.seconds)
+        slept_seconds = self.membership.compensate_for_suspend(now.seconds)
+        self.follower.term, self.follower.follower_count = self.election.term, self.progress.follower_count(now.seconds)
         self.election.tick(now, slept_seconds, effects)
-        self.merging.tick(now, effects)
-        self.mastery.report_all(self.tending.tick(now.seconds), now, effects)
+        self.merger.tick(now, effects)
+        self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
         if self.is_master:
-            self._try_again(now, effects)
-            self.mastery.tick(now, effects)
-            self.follower.call_roll(now, effects)
+            self._retry_failed_appends(now, effects)
+            self.master_role.tick(now, effects)
+            self.follower.probe_peers(now, effects)
         else:
             self.follower.tick(now, effects)
-        self.askers.expire(now, effects)
-        if now.seconds >= self.replication.next_pulse:
-            self.replication.tell(now, effects)
+        self.proposals.expire(now, effects)
+        if now.seconds >= self.progress.next_heartbeat_at:
+            self.progress.publish_heartbeats(now, effects)
 
-    def _try_again(self, now: Now, effects: Effects) -> None:
+    def _retry_failed_appends(self, now: Now, effects: Effects) -> None:
         """Propose the start of the term and the postponed reports again, once the retry delay has passed."""
-        if now.seconds < self._next_try:
+        if now.seconds < self._next_retry_at:
             return
-        if not self.context.has_begun:
-            self.reign.write_beginning(now, effects)
+        if not self.context.term_started:
+            self.transitions.propose_term_start(now, effects)
         for submission in self.context.reports.take_postponed():
-            self.mastery.decide(submission, now, effects)
+            self.master_role.decide(submission, now, effects)
 
     # Log ---------------------------------------------------------------------------------------------------------
 
-    def _committed(self, records: list[Record], now: Now, effects: Effects) -> None:
+    def _apply_committed(self, records: list[Record], now: Now, effects: Effects) -> None:
         for record in records:
             apply(self.state, record)
-        self.learning.expect(records, effects)
+        self.message_handler.subscribe_to_new_members(records, effects)
         if self.is_master:
-            self.mastery.committed(records, now, effects)
+            self.master_role.publish_committed(records, now, effects)
             return
         self.context.settle_reports()
-        self.learning.followed(now, effects)
+        self.message_handler.continue_catch_up(now, effects)
         if len(self.state.voters) == 1 or self.node_id in self.state.voters:
-            self.replication.tell(now, effects)  # a client may be waiting for replication
+            self.progress.publish_heartbeats(now, effects)  # a client may be waiting for replication
 
-    def _append_failed(self, error: str, now: Now, effects: Effects) -> None:
-        dropped = self.context.consensus.drop_tail()
+    def _handle_append_failure(self, error: str, now: Now, effects: Effects) -> None:
+        dropped = self.context.log.drop_unstable()
         if self.is_master:
             self.context.tentative = self.state.copy()
-            self._next_try = now.seconds + RETRY_SECONDS
-            self.mastery.failed(dropped, error, effects)
+            self._next_retry_at = now.seconds + APPEND_RETRY_SECONDS
+            self.master_role.handle_append_failure(dropped, error, effects)
         else:
-            self.follower.sequencer.reset(self.context.consensus.last_index + 1)
+            self.follower.reorder_buffer.reset(self.context.log.last_index + 1)
             if self.follower.link.phase != "seeking":
                 self.follower.link.phase = "catching"
         effects.journal.append(JournalEntry("append failed", {"error": error, "records": len(dropped)}))
 
     # Messages ----------------------------------------------------------------------------------------------------
 
-    def header(self) -> Header:
+    def build_header(self) -> SegmentHeader:
         """Build the header of a log segment that starts at the committed state."""
-        return self.context.header()
+        return self.context.build_header()
 
-    def envelope(self, body: Message) -> Envelope:
+    def build_envelope(self, body: Message) -> Envelope:
         """Wrap a message with this node's cluster, identity and version."""
         return Envelope(
             cluster=self.cluster_id,

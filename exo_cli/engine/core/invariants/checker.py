@@ -28,33 +28,33 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
 )
 from exo_cli.engine.core.invariants.convergence import (
-    COME_AND_GO,
-    LINKING,
-    RULES,
-    Case,
-    Links,
-    Member,
-    Rule,
-    Touch,
-    broken,
-    ghost_by_facts,
+    CONVERGENCE_RULES,
+    INDEX_UPDATERS,
+    RESTART_NODE_REMEDY,
+    AffectedIdsFn,
+    ConvergenceRule,
+    MembershipEvent,
+    ReverseIndex,
+    ViolationContext,
+    explain_ghost_node_facts,
+    scan_violations,
 )
 from exo_cli.engine.core.invariants.findings import Finding, Findings, Key
-from exo_cli.engine.core.invariants.safety import HARD, Wrong
+from exo_cli.engine.core.invariants.safety import SAFETY_CHECKS, SafetyViolation
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import runner_of
+from exo_cli.engine.core.tasks import get_task_runner_id
 
 # A corrupt log may contain any index, but traces store 64-bit integers.
 _INDEX_MAX = (1 << 64) - 1
-_NOTHING = array("Q")
-STORY_KEPT = 128
-ENDED_KEPT = 1000
+_EMPTY_TRACE = array("Q")
+MAX_TRACE_EVENTS = 128
+MAX_REMOVED_TRACES = 1000
 # A late report can revive these entities, so their removal index is recorded.
-_COMING_BACK = frozenset({"runner", "node"})
+_REVIVABLE_ENTITY_TYPES = frozenset({"runner", "node"})
 
 
-class Stories:
+class EventTraces:
     """The indexes of the events that reference each entity, used to explain findings.
 
     A trace longer than MAX_TRACE_EVENTS is truncated in the middle. The traces of the last MAX_REMOVED_TRACES removed
@@ -63,101 +63,103 @@ class Stories:
 
     def __init__(self) -> None:
         """Start with no traces."""
-        self._living: dict[Key, array[int]] = {}
-        self._ended: dict[Key, array[int]] = {}
-        self._cuts: Counter[Key] = Counter()
-        self._left_at: dict[Key, int] = {}
+        self._active: dict[Key, array[int]] = {}
+        self._removed: dict[Key, array[int]] = {}
+        self._truncations: Counter[Key] = Counter()
+        self._removal_indexes: dict[Key, int] = {}
 
     def add(self, key: Key, index: int) -> None:
         """Append a record index to an entity's trace."""
-        trace = self._living.get(key)
+        trace = self._active.get(key)
         if trace is None:
-            trace = self._living[key] = self._ended.pop(key, _NOTHING) or array("Q")
+            trace = self._active[key] = self._removed.pop(key, _EMPTY_TRACE) or array("Q")
         try:
             trace.append(index)
         except OverflowError:
             trace.append(_INDEX_MAX)
-        if len(trace) > STORY_KEPT:
-            del trace[STORY_KEPT // 4 : STORY_KEPT // 2]
-            self._cuts[key] += 1
+        if len(trace) > MAX_TRACE_EVENTS:
+            del trace[MAX_TRACE_EVENTS // 4 : MAX_TRACE_EVENTS // 2]
+            self._truncations[key] += 1
 
-    def longest(self) -> tuple[Key, int] | None:
+    def find_longest(self) -> tuple[Key, int] | None:
         """Return the entity with the longest trace and its event count, or None if no trace was truncated."""
-        if not self._cuts:
+        if not self._truncations:
             return None
-        [(key, truncations)] = self._cuts.most_common(1)
-        return key, truncations * (STORY_KEPT // 2 - STORY_KEPT // 4) + len(self.of(key))
+        [(key, truncations)] = self._truncations.most_common(1)
+        return key, truncations * (MAX_TRACE_EVENTS // 2 - MAX_TRACE_EVENTS // 4) + len(self.get_trace(key))
 
-    def of(self, key: Key) -> list[int]:
+    def get_trace(self, key: Key) -> list[int]:
         """Return the indexes of the events that reference an entity, in log order."""
-        return list(self._living.get(key) or self._ended.get(key) or ())
+        return list(self._active.get(key) or self._removed.get(key) or ())
 
-    def end(self, keys: Sequence[Key], index: int) -> None:
+    def mark_removed(self, keys: Sequence[Key], index: int) -> None:
         """Record that the event at `index` removed these entities. The first key is the event's subject."""
         for key in keys:
-            if (trace := self._living.pop(key, None)) is not None:
-                self._ended[key] = trace
-                if len(self._ended) > ENDED_KEPT:
-                    del self._ended[next(iter(self._ended))]
-        if keys[0][0] in _COMING_BACK:
-            self._left_at.pop(keys[0], None)
-            self._left_at[keys[0]] = index
-            if len(self._left_at) > ENDED_KEPT:
-                del self._left_at[next(iter(self._left_at))]
+            if (trace := self._active.pop(key, None)) is not None:
+                self._removed[key] = trace
+                if len(self._removed) > MAX_REMOVED_TRACES:
+                    del self._removed[next(iter(self._removed))]
+        if keys[0][0] in _REVIVABLE_ENTITY_TYPES:
+            self._removal_indexes.pop(keys[0], None)
+            self._removal_indexes[keys[0]] = index
+            if len(self._removal_indexes) > MAX_REMOVED_TRACES:
+                del self._removal_indexes[next(iter(self._removal_indexes))]
 
-    def left_at(self, key: Key) -> int | None:
+    def get_removal_index(self, key: Key) -> int | None:
         """Return the index at which a runner or node was last removed, if it is still retained."""
-        return self._left_at.get(key)
+        return self._removal_indexes.get(key)
 
 
 # Entities referenced by an event, as (entity type, ID)
 
 
-def _created(event: TaskCreated) -> tuple[Key, ...]:
-    runner_id = runner_of(event.task)
+def _get_task_keys(event: TaskCreated) -> tuple[Key, ...]:
+    runner_id = get_task_runner_id(event.task)
     return (("task", event.task_id),) if runner_id is None else (("task", event.task_id), ("runner", runner_id))
 
 
-def _placed(event: InstanceCreated) -> tuple[Key, ...]:
+def _get_instance_keys(event: InstanceCreated) -> tuple[Key, ...]:
     instance = event.instance
     return (("instance", instance.instance_id), *(("runner", runner_id) for runner_id in instance.runner_ids))
 
 
-def _download(event: NodeDownloadProgress) -> tuple[Key, ...]:
+def _get_download_keys(event: NodeDownloadProgress) -> tuple[Key, ...]:
     return (("download", event.download_progress.name),)
 
 
-def _node(event: NodeJoined | NodeGatheredInfo | NodeTimedOut | NodeCordoned | NodeUncordoned) -> tuple[Key, ...]:
+def _get_node_keys(
+    event: NodeJoined | NodeGatheredInfo | NodeTimedOut | NodeCordoned | NodeUncordoned,
+) -> tuple[Key, ...]:
     return (("node", event.node_id),)
 
 
-def _edge(event: TopologyEdgeCreated | TopologyEdgeDeleted) -> tuple[Key, ...]:
+def _get_edge_keys(event: TopologyEdgeCreated | TopologyEdgeDeleted) -> tuple[Key, ...]:
     return (("node", event.edge.source), ("node", event.edge.sink))
 
 
-NAMED: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
+REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
     RunnerStatusUpdated: lambda event: (("runner", event.runner_id),),
-    TaskCreated: _created,
+    TaskCreated: _get_task_keys,
     TaskStatusUpdated: lambda event: (("task", event.task_id),),
     TaskDeleted: lambda event: (("task", event.task_id),),
-    NodeDownloadProgress: _download,
-    InstanceCreated: _placed,
+    NodeDownloadProgress: _get_download_keys,
+    InstanceCreated: _get_instance_keys,
     InstanceDeleted: lambda event: (("instance", event.instance_id),),
     KeepAliveChanged: lambda event: (("instance", event.instance_id),),
-    NodeJoined: _node,
-    NodeGatheredInfo: _node,
-    NodeTimedOut: _node,
-    NodeCordoned: _node,
-    NodeUncordoned: _node,
-    TopologyEdgeCreated: _edge,
-    TopologyEdgeDeleted: _edge,
+    NodeJoined: _get_node_keys,
+    NodeGatheredInfo: _get_node_keys,
+    NodeTimedOut: _get_node_keys,
+    NodeCordoned: _get_node_keys,
+    NodeUncordoned: _get_node_keys,
+    TopologyEdgeCreated: _get_edge_keys,
+    TopologyEdgeDeleted: _get_edge_keys,
 }
 
 
 # Entities removed by an event, computed before it is applied
 
 
-def _left_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
+def _list_removed_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
     instance = state.instances.get(event.instance_id)
     unstarted_runners = (
         runner_id for runner_id in (instance.runner_ids if instance else ()) if runner_id not in state.runners
@@ -165,73 +167,77 @@ def _left_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]
     return (("instance", event.instance_id), *(("runner", runner_id) for runner_id in unstarted_runners))
 
 
-def _left_with_node(state: State, event: NodeTimedOut) -> tuple[Key, ...]:
+def _list_removed_with_node(state: State, event: NodeTimedOut) -> tuple[Key, ...]:
     downloads = (f"{event.node_id}/{model_id}" for model_id in state.downloads.get(event.node_id, ()))
     return (("node", event.node_id), *(("download", model_id) for model_id in downloads))
 
 
-def _left_with_status(state: State, event: RunnerStatusUpdated) -> tuple[Key, ...]:
+def _list_removed_by_runner_status(state: State, event: RunnerStatusUpdated) -> tuple[Key, ...]:
     return (("runner", event.runner_id),) if type(event.runner_status) is RunnerShutdown else ()
 
 
-LEAVING: Final[Mapping[type, Callable[[State, Any], tuple[Key, ...]]]] = {
-    RunnerStatusUpdated: _left_with_status,
+REMOVED_ENTITIES: Final[Mapping[type, Callable[[State, Any], tuple[Key, ...]]]] = {
+    RunnerStatusUpdated: _list_removed_by_runner_status,
     TaskDeleted: lambda state, event: (("task", event.task_id),),
-    InstanceDeleted: _left_with_instance,
-    NodeTimedOut: _left_with_node,
+    InstanceDeleted: _list_removed_with_instance,
+    NodeTimedOut: _list_removed_with_node,
 }
 
 
 # The master reports on behalf of a silent runner after half this time. Anything still unconverged by then is stuck.
-SETTLED = timedelta(seconds=60)
-_GHOST, _STALE = "ghost_node", "stale_runner"
+CONVERGENCE_TIMEOUT = timedelta(seconds=60)
+_GHOST_NODE, _STALE_RUNNER = "ghost_node", "stale_runner"
 
 
-class _Looks(NamedTuple):
+class _EventHooks(NamedTuple):
     """The checker's callbacks for one event type. None means not applicable."""
 
-    named: Callable[[Any], tuple[Key, ...]]
-    wrong: Callable[[State, Any], Wrong | None] | None
-    rules: tuple[tuple[Rule, Touch], ...]
-    follow: Callable[[Links, State, Any], None] | None
-    left: Callable[[State, Any], tuple[Key, ...]] | None
+    referenced_entities: Callable[[Any], tuple[Key, ...]]
+    safety_check: Callable[[State, Any], SafetyViolation | None] | None
+    rules: tuple[tuple[ConvergenceRule, AffectedIdsFn], ...]
+    update_index: Callable[[ReverseIndex, State, Any], None] | None
+    removed_entities: Callable[[State, Any], tuple[Key, ...]] | None
 
 
-_LOOKS: dict[type[Event], _Looks] = {
-    kind: _Looks(
-        NAMED.get(kind, lambda _: ()),
-        HARD.get(kind),
-        tuple((rule, rule.touched[kind]) for rule in RULES if kind in rule.touched),
-        LINKING.get(kind),
-        LEAVING.get(kind),
+_EVENT_HOOKS: dict[type[Event], _EventHooks] = {
+    kind: _EventHooks(
+        REFERENCED_ENTITIES.get(kind, lambda _: ()),
+        SAFETY_CHECKS.get(kind),
+        tuple((rule, rule.affected_ids[kind]) for rule in CONVERGENCE_RULES if kind in rule.affected_ids),
+        INDEX_UPDATERS.get(kind),
+        REMOVED_ENTITIES.get(kind),
     )
     for kind in get_args(get_args(Event)[0])
 }
 # Only these statuses affect a convergence rule or remove a runner.
-_TELLING = frozenset({RunnerShuttingDown, RunnerShutdown, RunnerFailed})
+_TERMINATING_STATUSES = frozenset({RunnerShuttingDown, RunnerShutdown, RunnerFailed})
 
 
-def is_routine(state: State, event: RunnerStatusUpdated) -> bool:
+def is_routine_status_update(state: State, event: RunnerStatusUpdated) -> bool:
     """Return whether a known runner moves between healthy statuses, which needs no convergence check."""
     runner = state.runners.get(event.runner_id)
-    return runner is not None and type(runner.status) not in _TELLING and type(event.runner_status) not in _TELLING
+    return (
+        runner is not None
+        and type(runner.status) not in _TERMINATING_STATUSES
+        and type(event.runner_status) not in _TERMINATING_STATUSES
+    )
 
 
 @dataclass(slots=True)
-class _Breach:
+class _Violation:
     """A convergence rule violated by one entity.
 
     `event` caused the violation, or is None if the violation predates the log. `reported` means a finding exists;
     `resolving` means the runner is already shutting down.
     """
 
-    rule: Rule
+    rule: ConvergenceRule
     id: str
     since_index: int
     event: Event | None
     deadline: datetime | None = None
-    said: bool = False
-    settled: bool = False
+    reported: bool = False
+    resolving: bool = False
 
     @property
     def key(self) -> Key:
@@ -239,11 +245,11 @@ class _Breach:
 
 
 # The IDs to recheck for each rule after an event, and the entities the event removes.
-Touched = tuple[Sequence[tuple[Rule, Iterable[str]]], Sequence[Key]]
-NOTHING: Touched = ((), ())
+AffectedEntities = tuple[Sequence[tuple[ConvergenceRule, Iterable[str]]], Sequence[Key]]
+NO_AFFECTED_ENTITIES: AffectedEntities = ((), ())
 
 
-class Checks:
+class InvariantChecker:
     """Check invariants while a log is replayed.
 
     Call `before_apply` and `after_apply` around each event. For a log without timestamps, pass `timed=False` and
@@ -254,159 +260,182 @@ class Checks:
         """Start from the log's base state and report to `findings`."""
         self.findings = findings
         self._timed = timed
-        self._stories = Stories()
-        self._breaches: dict[Key, _Breach] = {}
-        self._waiting: deque[_Breach] = deque()
-        self._unjoined: set[str] = set()
-        self.adopt(state)
+        self._traces = EventTraces()
+        self._violations: dict[Key, _Violation] = {}
+        self._deadline_queue: deque[_Violation] = deque()
+        self._unjoined_nodes: set[str] = set()
+        self.install_snapshot(state)
 
-    def adopt(self, state: State) -> None:
+    def install_snapshot(self, state: State) -> None:
         """Continue from a snapshot, scanning it in full for preexisting violations."""
-        self._links = Links(state)
+        self._reverse_index = ReverseIndex(state)
         self._is_clock_set = False
-        violation_keys = broken(state)
-        for key, violation in list(self._breaches.items()):
+        violation_keys = scan_violations(state)
+        for key, violation in list(self._violations.items()):
             if key not in violation_keys:
-                self._mend(violation, state.index)
-        for rule in RULES:
+                self._resolve_violation(violation, state.index)
+        for rule in CONVERGENCE_RULES:
             for kind, entity_id in sorted(violation_keys):
-                if kind == rule.kind and (kind, entity_id) not in self._breaches:
-                    self._breaches[kind, entity_id] = _Breach(rule, entity_id, state.index, None)
-        for node_id in sorted(self._unjoined - state.nodes.keys()):
-            self._end_ghost(node_id, state.index)
+                if kind == rule.kind and (kind, entity_id) not in self._violations:
+                    self._violations[kind, entity_id] = _Violation(rule, entity_id, state.index, None)
+        for node_id in sorted(self._unjoined_nodes - state.nodes.keys()):
+            self._resolve_ghost_node(node_id, state.index)
 
     @property
-    def broken(self) -> set[Key]:
+    def violations(self) -> set[Key]:
         """The kind and entity ID of every current violation, including those not yet reported."""
-        return set(self._breaches)
+        return set(self._violations)
 
-    def longest_story(self) -> tuple[Key, int] | None:
+    def find_longest_trace(self) -> tuple[Key, int] | None:
         """Return the entity with the longest truncated trace and its event count, if any."""
-        return self._stories.longest()
+        return self._traces.find_longest()
 
-    def before(self, state: State, event: Event, index: int, at: datetime | None) -> Touched:
+    def before_apply(self, state: State, event: Event, index: int, at: datetime | None) -> AffectedEntities:
         """Run safety checks against the state before an event, and return the entities to recheck after it."""
         event_type = type(event)
-        hooks = _LOOKS[event_type]
+        hooks = _EVENT_HOOKS[event_type]
         if at is not None:
             if not self._is_clock_set or event_type is TermStarted:
-                self._start_clock(at)
-            elif self._waiting:
-                self.pass_time(state, at)
-        for key in hooks.named(event):
-            self._stories.add(key, index)
-        if hooks.wrong is not None and (violation := hooks.wrong(state, event)) is not None:
-            self._judge(violation, index)
-        if type(event) is RunnerStatusUpdated and is_routine(state, event):
-            return NOTHING
+                self._reset_deadlines(at)
+            elif self._deadline_queue:
+                self.advance_time(state, at)
+        for key in hooks.referenced_entities(event):
+            self._traces.add(key, index)
+        if hooks.safety_check is not None and (violation := hooks.safety_check(state, event)) is not None:
+            self._report_safety_violation(violation, index)
+        if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
+            return NO_AFFECTED_ENTITIES
         ids = [
             (rule, ids)
             for rule, get_affected_ids in hooks.rules
-            if (ids := get_affected_ids(self._links, state, event))
+            if (ids := get_affected_ids(self._reverse_index, state, event))
         ]
-        if hooks.follow is not None:
-            hooks.follow(self._links, state, event)
-        return (ids, hooks.left(state, event)) if hooks.left is not None else (ids, ())
+        if hooks.update_index is not None:
+            hooks.update_index(self._reverse_index, state, event)
+        return (ids, hooks.removed_entities(state, event)) if hooks.removed_entities is not None else (ids, ())
 
-    def after(self, state: State, touched: Touched, event: Event, index: int, at: datetime | None) -> None:
+    def after_apply(
+        self, state: State, affected: AffectedEntities, event: Event, index: int, at: datetime | None
+    ) -> None:
         """Recheck the convergence rules for the affected entities against the state after an event."""
         if at is None and type(event) is RunnerStatusUpdated:
-            self._go_on(state, event)
-        if touched is NOTHING:
+            self._recheck_stale_runner(state, event)
+        if affected is NO_AFFECTED_ENTITIES:
             return
-        affected_ids, removed = touched
+        affected_ids, removed = affected
         for rule, ids in affected_ids:
             for entity_id in ids:
-                violation = self._breaches.get((rule.kind, entity_id)) if self._breaches else None
+                violation = self._violations.get((rule.kind, entity_id)) if self._violations else None
                 if rule.holds(state, entity_id):
                     if violation is not None:
-                        self._mend(violation, index)
+                        self._resolve_violation(violation, index)
                 elif violation is None:
-                    self._break(state, _Breach(rule, entity_id, index, event), event, at)
-        if at is not None and isinstance(event, Member):
-            self._follow_members(state, event, index)
+                    self._open_violation(state, _Violation(rule, entity_id, index, event), event, at)
+        if at is not None and isinstance(event, MembershipEvent):
+            self._check_membership(state, event, index)
         if removed:
-            self._stories.end(removed, index)
+            self._traces.mark_removed(removed, index)
 
-    def _judge(self, verdict: Wrong, index: int) -> None:
-        trace, (_, entity_id) = self._stories.of(verdict.about), verdict.about
+    def _report_safety_violation(self, violation: SafetyViolation, index: int) -> None:
+        trace, (_, entity_id) = self._traces.get_trace(violation.entity), violation.entity
         self.findings.add(
-            Finding(verdict.kind, entity_id, index, verdict.why, verdict.remedy, index, trace, verdict.look)
+            Finding(
+                violation.kind,
+                entity_id,
+                index,
+                violation.reason,
+                violation.remedy,
+                index,
+                trace,
+                violation.inspect_command,
+            )
         )
 
-    def pass_time(self, state: State, at: datetime) -> None:
+    def advance_time(self, state: State, at: datetime) -> None:
         """Advance the clock to `at` and report violations whose deadline has passed."""
-        if self._waiting and self._is_late(self._waiting[0], at):
-            self._expire(state, at)
+        if self._deadline_queue and self._is_overdue(self._deadline_queue[0], at):
+            self._report_overdue_violations(state, at)
 
-    def end(self, state: State) -> None:
+    def finish(self, state: State) -> None:
         """Attach traces to active findings at the end of the log. Without timestamps, also report open violations."""
-        for violation in self._breaches.values():
-            if not (self._timed or violation.said or violation.settled) and violation.rule.ends:
-                self._say(state, violation)
-            if violation.said:
-                self.findings.lasting[violation.key].events = self._stories.of((violation.rule.entity, violation.id))
-        for node_id in self._unjoined:
-            self.findings.lasting[_GHOST, node_id].events = self._stories.of(("node", node_id))
+        for violation in self._violations.values():
+            if not (self._timed or violation.reported or violation.resolving) and violation.rule.report_at_end:
+                self._report_violation(state, violation)
+            if violation.reported:
+                self.findings.active[violation.key].events = self._traces.get_trace(
+                    (violation.rule.entity_type, violation.id)
+                )
+        for node_id in self._unjoined_nodes:
+            self.findings.active[_GHOST_NODE, node_id].events = self._traces.get_trace(("node", node_id))
 
-    def _break(self, state: State, breach: _Breach, event: Event, at: datetime | None) -> None:
-        self._breaches[breach.key] = breach
-        if breach.rule.at_once(state, event):
-            self._say(state, breach)
+    def _open_violation(self, state: State, violation: _Violation, event: Event, at: datetime | None) -> None:
+        self._violations[violation.key] = violation
+        if violation.rule.is_immediate(state, event):
+            self._report_violation(state, violation)
         elif at is not None:
-            breach.deadline = at + SETTLED
-            self._waiting.append(breach)
+            violation.deadline = at + CONVERGENCE_TIMEOUT
+            self._deadline_queue.append(violation)
 
-    def _mend(self, breach: _Breach, index: int) -> None:
-        del self._breaches[breach.key]
-        if breach.said:
-            self.findings.end(breach.key, index, self._stories.of((breach.rule.entity, breach.id)))
+    def _resolve_violation(self, violation: _Violation, index: int) -> None:
+        del self._violations[violation.key]
+        if violation.reported:
+            self.findings.resolve(
+                violation.key, index, self._traces.get_trace((violation.rule.entity_type, violation.id))
+            )
 
-    def _say(self, state: State, breach: _Breach) -> None:
-        breach.said = True
-        rule = breach.rule
-        why = rule.why(Case(state, breach.id, breach.event, breach.since_index, self._stories.left_at))
-        remedy = rule.remedy.replace("{id}", shlex.quote(breach.id))
-        self.findings.add(Finding(rule.kind, breach.id, breach.since_index, why, remedy, look=rule.look))
+    def _report_violation(self, state: State, violation: _Violation) -> None:
+        violation.reported = True
+        rule = violation.rule
+        why = rule.explain(
+            ViolationContext(
+                state, violation.id, violation.event, violation.since_index, self._traces.get_removal_index
+            )
+        )
+        remedy = rule.remedy.replace("{id}", shlex.quote(violation.id))
+        self.findings.add(
+            Finding(rule.kind, violation.id, violation.since_index, why, remedy, look=rule.inspect_command)
+        )
 
-    def _go_on(self, state: State, event: RunnerStatusUpdated) -> None:
+    def _recheck_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
         """Report a stale runner unless its next status is RunnerShuttingDown (logs without timestamps only)."""
-        violation = self._breaches.get((_STALE, event.runner_id))
-        if violation is not None and not violation.said and event.runner_id in state.runners:
-            violation.settled = isinstance(event.runner_status, RunnerShuttingDown)
-            if not violation.settled:
-                self._say(state, violation)
+        violation = self._violations.get((_STALE_RUNNER, event.runner_id))
+        if violation is not None and not violation.reported and event.runner_id in state.runners:
+            violation.resolving = isinstance(event.runner_status, RunnerShuttingDown)
+            if not violation.resolving:
+                self._report_violation(state, violation)
 
-    def _start_clock(self, at: datetime) -> None:
+    def _reset_deadlines(self, at: datetime) -> None:
         """Restart all deadlines for a new master, which has its own clock and has had no time to reconcile."""
         self._is_clock_set = True
-        self._waiting = deque(violation for violation in self._breaches.values() if not violation.said)
-        for violation in self._waiting:
-            violation.deadline = at + SETTLED
+        self._deadline_queue = deque(violation for violation in self._violations.values() if not violation.reported)
+        for violation in self._deadline_queue:
+            violation.deadline = at + CONVERGENCE_TIMEOUT
 
-    def _is_late(self, breach: _Breach, at: datetime) -> bool:
-        return breach.deadline is not None and breach.deadline < at
+    def _is_overdue(self, violation: _Violation, at: datetime) -> bool:
+        return violation.deadline is not None and violation.deadline < at
 
-    def _expire(self, state: State, at: datetime) -> None:
-        while self._waiting and self._is_late(self._waiting[0], at):
-            violation = self._waiting.popleft()
-            if not violation.said and self._breaches.get(violation.key) is violation:
-                self._say(state, violation)
+    def _report_overdue_violations(self, state: State, at: datetime) -> None:
+        while self._deadline_queue and self._is_overdue(self._deadline_queue[0], at):
+            violation = self._deadline_queue.popleft()
+            if not violation.reported and self._violations.get(violation.key) is violation:
+                self._report_violation(state, violation)
 
-    def _follow_members(self, state: State, event: Member, index: int) -> None:
+    def _check_membership(self, state: State, event: MembershipEvent, index: int) -> None:
         """Report a ghost node when late facts revive a node that has not joined; resolve it on a join or timeout.
 
         Not used for upstream exo logs, which have no join event and introduce every node through its facts.
         """
         node_id = event.node_id
         if not isinstance(event, NodeGatheredInfo):
-            if node_id in self._unjoined:
-                self._end_ghost(node_id, index)
+            if node_id in self._unjoined_nodes:
+                self._resolve_ghost_node(node_id, index)
         elif state.nodes[node_id].since_index == index:
-            self._unjoined.add(node_id)
-            why = ghost_by_facts(Case(state, node_id, event, index, self._stories.left_at))
-            self.findings.add(Finding(_GHOST, node_id, index, why, COME_AND_GO, look="exo node list"))
+            self._unjoined_nodes.add(node_id)
+            why = explain_ghost_node_facts(
+                ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
+            )
+            self.findings.add(Finding(_GHOST_NODE, node_id, index, why, RESTART_NODE_REMEDY, look="exo node list"))
 
-    def _end_ghost(self, node_id: str, index: int) -> None:
-        self._unjoined.discard(node_id)
-        self.findings.end((_GHOST, node_id), index, self._stories.of(("node", node_id)))
+    def _resolve_ghost_node(self, node_id: str, index: int) -> None:
+        self._unjoined_nodes.discard(node_id)
+        self.findings.resolve((_GHOST_NODE, node_id), index, self._traces.get_trace(("node", node_id)))

@@ -23,18 +23,18 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
-from exo_cli.engine.core.ids import instance_id_in
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.invariants.findings import Key
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import Runner, State
-from exo_cli.engine.core.tasks import GENERATIONS, OPEN
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
 
-ERROR_CHARACTERS = 120
+MAX_ERROR_CHARS = 120
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class ViolationContext:
     """The inputs needed to explain a violation by entity `id`.
 
     `event` at `index` caused it; `event` is None if the violation predates the log. `get_removal_index` returns the
@@ -45,14 +45,14 @@ class Case:
     id: str
     event: Event | None
     index: int
-    left_at: Callable[[Key], int | None]
+    get_removal_index: Callable[[Key], int | None]
 
-    def at(self, index: int) -> str:
+    def format_location(self, index: int) -> str:
         """Return " at record N", or an empty string if the finding itself starts at that record."""
         return "" if index == self.index else f" at record {index}"
 
 
-def failed_in(state: State, instance_id: str) -> str | None:
+def find_failed_runner(state: State, instance_id: str) -> str | None:
     """Return the ID of the first failed runner of an existing instance, if any."""
     for shard in state.instances[instance_id].shards:
         runner = state.runners.get(shard.runner_id)
@@ -61,19 +61,19 @@ def failed_in(state: State, instance_id: str) -> str | None:
     return None
 
 
-def failure_told(place: str, error: str | None) -> str:
+def format_failure(location: str, error: str | None) -> str:
     """Format a failure with its log location and the truncated first line of its error."""
     first_line = next(iter((error or "").strip().splitlines()), "")
-    summary = first_line if len(first_line) <= ERROR_CHARACTERS else f"{first_line[: ERROR_CHARACTERS - 1]}…"
-    return f"failed{place}" + (f" ({summary})" if summary else "")
+    summary = first_line if len(first_line) <= MAX_ERROR_CHARS else f"{first_line[: MAX_ERROR_CHARS - 1]}…"
+    return f"failed{location}" + (f" ({summary})" if summary else "")
 
 
-def stale_runner(case: Case) -> str:
+def explain_stale_runner(context: ViolationContext) -> str:
     """Explain how a runner came to exist without its instance or node."""
-    runner = case.state.runners[case.id]
-    match case.event:
+    runner = context.state.runners[context.id]
+    match context.event:
         case RunnerStatusUpdated():
-            return f"runner {case.id} {_came(case, case.event)}"
+            return f"runner {context.id} {_describe_late_status(context, context.event)}"
         case InstanceDeleted():
             cause = "its instance was deleted"
         case InstanceCreated():
@@ -81,28 +81,31 @@ def stale_runner(case: Case) -> str:
         case NodeTimedOut():
             cause = "its node was lost"
         case _:
-            cause = f"its {'instance' if case.state.instance_of_runner(case.id) is None else 'node'} was removed"
-    if runner.since_index > case.index:
-        return f"runner {case.id} {_reported(case, runner)}, after {cause}, and no RunnerShutdown followed"
+            cause = f"its {'instance' if context.state.instance_of_runner(context.id) is None else 'node'} was removed"
+    if runner.since_index > context.index:
+        return (
+            f"runner {context.id} {_describe_last_status(context, runner)}, "
+            f"after {cause}, and no RunnerShutdown followed"
+        )
     if isinstance(runner.status, RunnerFailed):
-        return f"runner {case.id} {_reported(case, runner)}, {cause}, and no RunnerShutdown followed"
-    return f"runner {case.id} was {runner.status.type} when {cause}, and no RunnerShutdown followed"
+        return f"runner {context.id} {_describe_last_status(context, runner)}, {cause}, and no RunnerShutdown followed"
+    return f"runner {context.id} was {runner.status.type} when {cause}, and no RunnerShutdown followed"
 
 
-def _reported(case: Case, runner: Runner) -> str:
-    location = case.at(runner.since_index)
+def _describe_last_status(context: ViolationContext, runner: Runner) -> str:
+    location = context.format_location(runner.since_index)
     if isinstance(runner.status, RunnerFailed):
-        return failure_told(location, runner.status.error_message)
+        return format_failure(location, runner.status.error_message)
     return f"reported {runner.status.type}{location}"
 
 
-def _came(case: Case, event: RunnerStatusUpdated) -> str:
-    status_type, state = event.runner_status.type, case.state
-    if (shutdown_index := case.left_at(("runner", case.id))) is not None:
+def _describe_late_status(context: ViolationContext, event: RunnerStatusUpdated) -> str:
+    status_type, state = event.runner_status.type, context.state
+    if (shutdown_index := context.get_removal_index(("runner", context.id))) is not None:
         return f"had shut down at record {shutdown_index}, and a late {status_type} revived it"
-    if (shard := state.shard_of_runner(case.id)) is not None:
-        return f"reported {status_type}{_when_gone(case, shard.node_id)}"
-    deleted_index = state.past_instances.get(instance_id_in(case.id))
+    if (shard := state.shard_of_runner(context.id)) is not None:
+        return f"reported {status_type}{_describe_missing_node(context, shard.node_id)}"
+    deleted_index = state.past_instances.get(instance_id_from_runner_id(context.id))
     return f"reported {status_type}" + (
         ", but belongs to no instance"
         if deleted_index is None
@@ -110,8 +113,8 @@ def _came(case: Case, event: RunnerStatusUpdated) -> str:
     )
 
 
-def _when_gone(case: Case, node_id: str) -> str:
-    lost_index = case.left_at(("node", node_id))
+def _describe_missing_node(context: ViolationContext, node_id: str) -> str:
+    lost_index = context.get_removal_index(("node", node_id))
     return (
         ", but its node is not a cluster member"
         if lost_index is None
@@ -119,50 +122,53 @@ def _when_gone(case: Case, node_id: str) -> str:
     )
 
 
-def overdue_runner(case: Case) -> str:
+def explain_overdue_runner(context: ViolationContext) -> str:
     """Explain that a runner never completed its shutdown."""
-    return f"runner {case.id} started shutting down, but no RunnerShutdown followed"
+    return f"runner {context.id} started shutting down, but no RunnerShutdown followed"
 
 
-def orphan_task(case: Case) -> str:
+def explain_orphan_task(context: ViolationContext) -> str:
     """Explain why no runner can complete an open task."""
-    task = case.state.tasks[case.id]
+    task = context.state.tasks[context.id]
     instance_id = task.instance_id
-    prefix = f"task {case.id} is {task.task_status}"
-    if instance_id in case.state.instances:
-        runner_id = failed_in(case.state, instance_id)
-        runner = case.state.runners[runner_id] if runner_id is not None else None
-        return f"{prefix}, but runner {runner_id} {_reported(case, runner) if runner is not None else 'has failed'}"
-    if isinstance(case.event, InstanceDeleted):
+    prefix = f"task {context.id} is {task.task_status}"
+    if instance_id in context.state.instances:
+        runner_id = find_failed_runner(context.state, instance_id)
+        runner = context.state.runners[runner_id] if runner_id is not None else None
+        return (
+            f"{prefix}, but runner {runner_id} "
+            f"{_describe_last_status(context, runner) if runner is not None else 'has failed'}"
+        )
+    if isinstance(context.event, InstanceDeleted):
         return f"{prefix}, and was left open when its instance {instance_id} was deleted"
-    deleted_index = case.state.past_instances.get(instance_id)
+    deleted_index = context.state.past_instances.get(instance_id)
     if deleted_index is not None:
         return f"{prefix}, but its instance {instance_id} was deleted at record {deleted_index}"
-    cause = "was never placed" if isinstance(case.event, TaskCreated) else "no longer exists"
+    cause = "was never placed" if isinstance(context.event, TaskCreated) else "no longer exists"
     return f"{prefix}, but its instance {instance_id} {cause}"
 
 
-def ghost_download(case: Case) -> str:
+def explain_ghost_download(context: ViolationContext) -> str:
     """Explain that a download was reported for a node outside the cluster."""
-    return f"download {case.id} was reported{_when_gone(case, case.id.partition('/')[0])}"
+    return f"download {context.id} was reported{_describe_missing_node(context, context.id.partition('/')[0])}"
 
 
-def ghost_node(case: Case) -> str:
+def explain_ghost_node_edges(context: ViolationContext) -> str:
     """Explain that topology edges reference a node outside the cluster."""
-    return f"node {case.id} has connections, but {_gone(case)}"
+    return f"node {context.id} has connections, but {_describe_node_absence(context)}"
 
 
-def ghost_by_facts(case: Case) -> str:
+def explain_ghost_node_facts(context: ViolationContext) -> str:
     """Explain that a node outside the cluster reported facts."""
-    return f"node {case.id} sent facts, but {_gone(case)}"
+    return f"node {context.id} sent facts, but {_describe_node_absence(context)}"
 
 
-def _gone(case: Case) -> str:
-    lost_index = case.left_at(("node", case.id))
-    return "it left or never joined" if lost_index is None else f"it was lost{case.at(lost_index)}"
+def _describe_node_absence(context: ViolationContext) -> str:
+    lost_index = context.get_removal_index(("node", context.id))
+    return "it left or never joined" if lost_index is None else f"it was lost{context.format_location(lost_index)}"
 
 
-class Links:
+class ReverseIndex:
     """Runner IDs by node and task IDs by instance, for finding affected entities without scanning the state.
 
     INDEX_UPDATERS keeps the index current. The inner dicts are ordered sets.
@@ -170,66 +176,66 @@ class Links:
 
     def __init__(self, state: State) -> None:
         """Build the index from a state."""
-        self.runners_on: dict[str, dict[str, None]] = {}
-        self.tasks_of: dict[str, dict[str, None]] = {}
+        self.runners_by_node: dict[str, dict[str, None]] = {}
+        self.tasks_by_instance: dict[str, dict[str, None]] = {}
         for instance in state.instances.values():
-            self._place(instance)
+            self._add_instance(instance)
         for task_id, task in state.tasks.items():
-            self.tasks_of.setdefault(task.instance_id, {})[task_id] = None
+            self.tasks_by_instance.setdefault(task.instance_id, {})[task_id] = None
 
-    def placed(self, state: State, event: InstanceCreated) -> None:
+    def on_instance_created(self, state: State, event: InstanceCreated) -> None:
         """Index an instance's runners, replacing any instance with the same ID."""
-        self._remove(state, event.instance.instance_id)
-        self._place(event.instance)
+        self._remove_instance(state, event.instance.instance_id)
+        self._add_instance(event.instance)
 
-    def deleted(self, state: State, event: InstanceDeleted) -> None:
+    def on_instance_deleted(self, state: State, event: InstanceDeleted) -> None:
         """Remove an instance's runners from the index."""
-        self._remove(state, event.instance_id)
+        self._remove_instance(state, event.instance_id)
 
-    def begun(self, state: State, event: TaskCreated) -> None:
+    def on_task_created(self, state: State, event: TaskCreated) -> None:
         """Index a task, replacing any task with the same ID."""
-        self._let_go(state, event.task_id)
-        self.tasks_of.setdefault(event.task.instance_id, {})[event.task_id] = None
+        self._remove_task(state, event.task_id)
+        self.tasks_by_instance.setdefault(event.task.instance_id, {})[event.task_id] = None
 
-    def ended(self, state: State, event: TaskDeleted) -> None:
+    def on_task_deleted(self, state: State, event: TaskDeleted) -> None:
         """Remove a task from the index."""
-        self._let_go(state, event.task_id)
+        self._remove_task(state, event.task_id)
 
-    def _place(self, instance: Instance) -> None:
+    def _add_instance(self, instance: Instance) -> None:
         for shard in instance.shards:
-            self.runners_on.setdefault(shard.node_id, {})[shard.runner_id] = None
+            self.runners_by_node.setdefault(shard.node_id, {})[shard.runner_id] = None
 
-    def _remove(self, state: State, instance_id: str) -> None:
+    def _remove_instance(self, state: State, instance_id: str) -> None:
         instance = state.instances.get(instance_id)
         for shard in instance.shards if instance else ():
-            _drop(self.runners_on, shard.node_id, shard.runner_id)
+            _discard_index_entry(self.runners_by_node, shard.node_id, shard.runner_id)
 
-    def _let_go(self, state: State, task_id: str) -> None:
+    def _remove_task(self, state: State, task_id: str) -> None:
         if (task := state.tasks.get(task_id)) is not None:
-            _drop(self.tasks_of, task.instance_id, task_id)
+            _discard_index_entry(self.tasks_by_instance, task.instance_id, task_id)
 
 
-def _drop(links: dict[str, dict[str, None]], key: str, entry: str) -> None:
-    entries = links.get(key, {})
+def _discard_index_entry(index: dict[str, dict[str, None]], key: str, entry: str) -> None:
+    entries = index.get(key, {})
     entries.pop(entry, None)
     if not entries:
-        links.pop(key, None)
+        index.pop(key, None)
 
 
 # Called before the event is applied to the state.
-LINKING: Final[Mapping[type, Callable[[Links, State, Any], None]]] = {
-    InstanceCreated: Links.placed,
-    InstanceDeleted: Links.deleted,
-    TaskCreated: Links.begun,
-    TaskDeleted: Links.ended,
+INDEX_UPDATERS: Final[Mapping[type, Callable[[ReverseIndex, State, Any], None]]] = {
+    InstanceCreated: ReverseIndex.on_instance_created,
+    InstanceDeleted: ReverseIndex.on_instance_deleted,
+    TaskCreated: ReverseIndex.on_task_created,
+    TaskDeleted: ReverseIndex.on_task_deleted,
 }
 
 
-Member = NodeJoined | NodeGatheredInfo | NodeTimedOut
-Touch = Callable[[Links, State, Any], Iterable[str]]
+MembershipEvent = NodeJoined | NodeGatheredInfo | NodeTimedOut
+AffectedIdsFn = Callable[[ReverseIndex, State, Any], Iterable[str]]
 
 
-class Rule(NamedTuple):
+class ConvergenceRule(NamedTuple):
     """A condition that must eventually hold for every entity of one type.
 
     `affected_ids` gives, per event type, the entities to recheck. `is_immediate` identifies events that no healthy
@@ -238,226 +244,237 @@ class Rule(NamedTuple):
     """
 
     kind: str
-    entity: str
-    touched: Mapping[type[Event], Touch]
-    every: Callable[[State], Iterable[str]]
+    entity_type: str
+    affected_ids: Mapping[type[Event], AffectedIdsFn]
+    all_ids: Callable[[State], Iterable[str]]
     holds: Callable[[State, str], bool]
-    at_once: Callable[[State, Event], bool]
-    why: Callable[[Case], str]
+    is_immediate: Callable[[State, Event], bool]
+    explain: Callable[[ViolationContext], str]
     remedy: str
-    look: str | None = None
-    ends: bool = True
+    inspect_command: str | None = None
+    report_at_end: bool = True
 
 
-def broken(state: State) -> set[tuple[str, str]]:
+def scan_violations(state: State) -> set[tuple[str, str]]:
     """Scan the whole state and return the kind and entity ID of every violation."""
     return {
-        (rule.kind, entity_id) for rule in RULES for entity_id in rule.every(state) if not rule.holds(state, entity_id)
+        (rule.kind, entity_id)
+        for rule in CONVERGENCE_RULES
+        for entity_id in rule.all_ids(state)
+        if not rule.holds(state, entity_id)
     }
 
 
 # IDs affected by an event, computed before it is applied
 
 
-def _runner(links: Links, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
+def _get_added_or_removed_runner(
+    reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated
+) -> Iterable[str]:
     # A status update affects placement only if it adds or removes the runner.
     is_update = event.runner_id in state.runners and type(event.runner_status) is not RunnerShutdown
     return () if is_update else (event.runner_id,)
 
 
-def _ending_runner(links: Links, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
+def _get_shutting_down_runner(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
     runner = state.runners.get(event.runner_id)
     was_shutting_down = runner is not None and type(runner.status) is RunnerShuttingDown
     return (event.runner_id,) if was_shutting_down or type(event.runner_status) is RunnerShuttingDown else ()
 
 
-def _placed_runners(links: Links, state: State, event: InstanceCreated) -> Iterable[str]:
+def _get_created_instance_runners(reverse_index: ReverseIndex, state: State, event: InstanceCreated) -> Iterable[str]:
     replaced_instance = state.instances.get(event.instance.instance_id)
     return (*event.instance.runner_ids, *(replaced_instance.runner_ids if replaced_instance else ()))
 
 
-def _deleted_runners(links: Links, state: State, event: InstanceDeleted) -> Iterable[str]:
+def _get_deleted_instance_runners(reverse_index: ReverseIndex, state: State, event: InstanceDeleted) -> Iterable[str]:
     instance = state.instances.get(event.instance_id)
     return instance.runner_ids if instance else ()
 
 
-def _runners_there(links: Links, state: State, event: Member) -> Iterable[str]:
-    return tuple(links.runners_on.get(event.node_id, ()))
+def _get_node_runners(reverse_index: ReverseIndex, state: State, event: MembershipEvent) -> Iterable[str]:
+    return tuple(reverse_index.runners_by_node.get(event.node_id, ()))
 
 
-def _tasks_of_runner(links: Links, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
+def _get_failed_runner_tasks(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
     runner = state.runners.get(event.runner_id)
     had_failed = runner is not None and type(runner.status) is RunnerFailed
     if not had_failed and type(event.runner_status) is not RunnerFailed:
         return ()
     instance = state.instance_of_runner(event.runner_id)
-    return tuple(links.tasks_of.get(instance.instance_id, ())) if instance is not None else ()
+    return tuple(reverse_index.tasks_by_instance.get(instance.instance_id, ())) if instance is not None else ()
 
 
-def _task(links: Links, state: State, event: TaskCreated | TaskStatusUpdated | TaskDeleted) -> Iterable[str]:
+def _get_affected_task(
+    reverse_index: ReverseIndex, state: State, event: TaskCreated | TaskStatusUpdated | TaskDeleted
+) -> Iterable[str]:
     return (event.task_id,)
 
 
-def _download(links: Links, state: State, event: NodeDownloadProgress) -> Iterable[str]:
+def _get_affected_download(reverse_index: ReverseIndex, state: State, event: NodeDownloadProgress) -> Iterable[str]:
     return (event.download_progress.name,)
 
 
-def _downloads_there(links: Links, state: State, event: Member) -> Iterable[str]:
+def _get_node_downloads(reverse_index: ReverseIndex, state: State, event: MembershipEvent) -> Iterable[str]:
     return tuple(f"{event.node_id}/{model_id}" for model_id in state.downloads.get(event.node_id, ()))
 
 
-def _ends(links: Links, state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Iterable[str]:
+def _get_edge_endpoints(
+    reverse_index: ReverseIndex, state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted
+) -> Iterable[str]:
     return (event.edge.source, event.edge.sink)
 
 
-def _lost(links: Links, state: State, event: NodeTimedOut) -> Iterable[str]:
+def _get_lost_node_and_neighbors(reverse_index: ReverseIndex, state: State, event: NodeTimedOut) -> Iterable[str]:
     """Return a lost node and its neighbors, since removing its edges may also remove a ghost node."""
     edges = [edge for edge in state.edges.values() if event.node_id in (edge.source, edge.sink)]
     return (event.node_id, *(node_id for edge in edges for node_id in (edge.source, edge.sink)))
 
 
-def _if_new(touch: Touch) -> Touch:
+def _restrict_to_new_nodes(get_affected_ids: AffectedIdsFn) -> AffectedIdsFn:
     """Wrap `get_affected_ids` to ignore events from nodes already in the state."""
     return lambda reverse_index, state, event: (
-        () if event.node_id in state.nodes else touch(reverse_index, state, event)
+        () if event.node_id in state.nodes else get_affected_ids(reverse_index, state, event)
     )
 
 
-_PLACES: Mapping[type[Event], Touch] = {
-    InstanceCreated: _placed_runners,
-    InstanceDeleted: _deleted_runners,
-    NodeJoined: _runners_there,
-    NodeGatheredInfo: _if_new(_runners_there),
-    NodeTimedOut: _runners_there,
+_RUNNERS_AFFECTED_BY_PLACEMENT: Mapping[type[Event], AffectedIdsFn] = {
+    InstanceCreated: _get_created_instance_runners,
+    InstanceDeleted: _get_deleted_instance_runners,
+    NodeJoined: _get_node_runners,
+    NodeGatheredInfo: _restrict_to_new_nodes(_get_node_runners),
+    NodeTimedOut: _get_node_runners,
 }
 
 
 # Rule predicates; each also holds for an entity that is absent from the state
 
 
-def _has_its_place(state: State, runner_id: str) -> bool:
+def _has_valid_placement(state: State, runner_id: str) -> bool:
     if runner_id not in state.runners:
         return True
     shard = state.shard_of_runner(runner_id)
     return shard is not None and shard.node_id in state.nodes
 
 
-def _is_not_ending(state: State, runner_id: str) -> bool:
+def _is_not_shutting_down(state: State, runner_id: str) -> bool:
     runner = state.runners.get(runner_id)
-    return runner is None or type(runner.status) is not RunnerShuttingDown or not _has_its_place(state, runner_id)
+    return runner is None or type(runner.status) is not RunnerShuttingDown or not _has_valid_placement(state, runner_id)
 
 
-def _is_worked_on(state: State, task_id: str) -> bool:
+def _can_task_progress(state: State, task_id: str) -> bool:
     task = state.tasks.get(task_id)
     return (
         task is None
-        or task.task_status not in OPEN
-        or type(task) not in GENERATIONS
-        or (task.instance_id in state.instances and failed_in(state, task.instance_id) is None)
+        or task.task_status not in ACTIVE_TASK_STATUSES
+        or type(task) not in GENERATION_TYPES
+        or (task.instance_id in state.instances and find_failed_runner(state, task.instance_id) is None)
     )
 
 
-def _has_its_node(state: State, download_id: str) -> bool:
+def _download_has_node(state: State, download_id: str) -> bool:
     node_id, _, model_id = download_id.partition("/")
     return node_id in state.nodes or model_id not in state.downloads.get(node_id, {})
 
 
-def _is_a_member(state: State, node_id: str) -> bool:
+def _is_member_or_has_no_edges(state: State, node_id: str) -> bool:
     return node_id in state.nodes or all(node_id not in {edge.source, edge.sink} for edge in state.edges.values())
 
 
 # Events that no healthy cluster produces, checked after they are applied
 
 
-def _is_revived(state: State, event: Event) -> bool:
+def _is_status_without_instance(state: State, event: Event) -> bool:
     return isinstance(event, RunnerStatusUpdated) and state.instance_of_runner(event.runner_id) is None
 
 
-def _is_unheard_of(state: State, event: Event) -> bool:
+def _is_task_for_unknown_instance(state: State, event: Event) -> bool:
     if not isinstance(event, TaskCreated):
         return False
     return event.task.instance_id not in state.instances and event.task.instance_id not in state.past_instances
 
 
-def _never(state: State, event: Event) -> bool:
+def _never_immediate(state: State, event: Event) -> bool:
     return False
 
 
-COME_AND_GO = "restart that node: its stale state is removed when it leaves"
+RESTART_NODE_REMEDY = "restart that node: its stale state is removed when it leaves"
 
-RULES = (
-    Rule(
+CONVERGENCE_RULES = (
+    ConvergenceRule(
         kind="stale_runner",
-        entity="runner",
-        touched={RunnerStatusUpdated: _runner, **_PLACES},
-        every=lambda state: state.runners,
-        holds=_has_its_place,
-        at_once=_is_revived,
-        why=stale_runner,
+        entity_type="runner",
+        affected_ids={RunnerStatusUpdated: _get_added_or_removed_runner, **_RUNNERS_AFFECTED_BY_PLACEMENT},
+        all_ids=lambda state: state.runners,
+        holds=_has_valid_placement,
+        is_immediate=_is_status_without_instance,
+        explain=explain_stale_runner,
         remedy="exo runners forget {id}",
     ),
-    Rule(
+    ConvergenceRule(
         kind="overdue_runner",
-        entity="runner",
-        touched={RunnerStatusUpdated: _ending_runner, **_PLACES},
-        every=lambda state: state.runners,
-        holds=_is_not_ending,
-        at_once=_never,
-        why=overdue_runner,
+        entity_type="runner",
+        affected_ids={RunnerStatusUpdated: _get_shutting_down_runner, **_RUNNERS_AFFECTED_BY_PLACEMENT},
+        all_ids=lambda state: state.runners,
+        holds=_is_not_shutting_down,
+        is_immediate=_never_immediate,
+        explain=explain_overdue_runner,
         remedy="exo runners restart {id}",
-        ends=False,
+        report_at_end=False,
     ),
-    Rule(
+    ConvergenceRule(
         kind="orphan_task",
-        entity="task",
-        touched={
-            TaskCreated: _task,
-            TaskStatusUpdated: _task,
-            TaskDeleted: _task,
-            RunnerStatusUpdated: _tasks_of_runner,
+        entity_type="task",
+        affected_ids={
+            TaskCreated: _get_affected_task,
+            TaskStatusUpdated: _get_affected_task,
+            TaskDeleted: _get_affected_task,
+            RunnerStatusUpdated: _get_failed_runner_tasks,
             InstanceCreated: lambda reverse_index, _, event: tuple(
-                reverse_index.tasks_of.get(event.instance.instance_id, ())
+                reverse_index.tasks_by_instance.get(event.instance.instance_id, ())
             ),
-            InstanceDeleted: lambda reverse_index, _, event: tuple(reverse_index.tasks_of.get(event.instance_id, ())),
+            InstanceDeleted: lambda reverse_index, _, event: tuple(
+                reverse_index.tasks_by_instance.get(event.instance_id, ())
+            ),
         },
-        every=lambda state: state.tasks,
-        holds=_is_worked_on,
-        at_once=_is_unheard_of,
-        why=orphan_task,
+        all_ids=lambda state: state.tasks,
+        holds=_can_task_progress,
+        is_immediate=_is_task_for_unknown_instance,
+        explain=explain_orphan_task,
         remedy="restart every node: orphaned tasks are closed on startup",
-        look="exo node list",
+        inspect_command="exo node list",
     ),
-    Rule(
+    ConvergenceRule(
         kind="ghost_download",
-        entity="download",
-        touched={
-            NodeDownloadProgress: _download,
-            NodeJoined: _downloads_there,
-            NodeGatheredInfo: _if_new(_downloads_there),
-            NodeTimedOut: _downloads_there,
+        entity_type="download",
+        affected_ids={
+            NodeDownloadProgress: _get_affected_download,
+            NodeJoined: _get_node_downloads,
+            NodeGatheredInfo: _restrict_to_new_nodes(_get_node_downloads),
+            NodeTimedOut: _get_node_downloads,
         },
-        every=lambda state: [f"{node}/{model}" for node, models in state.downloads.items() for model in models],
-        holds=_has_its_node,
-        at_once=_never,
-        why=ghost_download,
-        remedy=COME_AND_GO,
-        look="exo node list",
+        all_ids=lambda state: [f"{node}/{model}" for node, models in state.downloads.items() for model in models],
+        holds=_download_has_node,
+        is_immediate=_never_immediate,
+        explain=explain_ghost_download,
+        remedy=RESTART_NODE_REMEDY,
+        inspect_command="exo node list",
     ),
-    Rule(
+    ConvergenceRule(
         kind="ghost_node",
-        entity="node",
-        touched={
-            TopologyEdgeCreated: _ends,
-            TopologyEdgeDeleted: _ends,
+        entity_type="node",
+        affected_ids={
+            TopologyEdgeCreated: _get_edge_endpoints,
+            TopologyEdgeDeleted: _get_edge_endpoints,
             NodeJoined: lambda _reverse_index, _state, event: (event.node_id,),
             NodeGatheredInfo: lambda _reverse_index, _state, event: (event.node_id,),
-            NodeTimedOut: _lost,
+            NodeTimedOut: _get_lost_node_and_neighbors,
         },
-        every=lambda state: [node_id for edge in state.edges.values() for node_id in (edge.source, edge.sink)],
-        holds=_is_a_member,
-        at_once=_never,
-        why=ghost_node,
-        remedy=COME_AND_GO,
-        look="exo node list",
+        all_ids=lambda state: [node_id for edge in state.edges.values() for node_id in (edge.source, edge.sink)],
+        holds=_is_member_or_has_no_edges,
+        is_immediate=_never_immediate,
+        explain=explain_ghost_node_edges,
+        remedy=RESTART_NODE_REMEDY,
+        inspect_command="exo node list",
     ),
 )

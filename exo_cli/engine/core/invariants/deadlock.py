@@ -7,51 +7,56 @@ import shlex
 from collections.abc import Iterator
 from datetime import datetime
 
-from exo_cli.engine.core.invariants.checker import SETTLED
-from exo_cli.engine.core.invariants.convergence import failure_told
+from exo_cli.engine.core.invariants.checker import CONVERGENCE_TIMEOUT
+from exo_cli.engine.core.invariants.convergence import format_failure
 from exo_cli.engine.core.invariants.findings import Finding, Findings
 from exo_cli.engine.core.runners import RunnerIdle
-from exo_cli.engine.core.scheduler.explain import is_stuck, reasons
+from exo_cli.engine.core.scheduler.explain import explain_runner, is_stuck
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 
-KIND = "no_progress"
+NO_PROGRESS = "no_progress"
 
 
-def judge_standstill(findings: Findings, state: State, at: datetime | None, *, timed: bool) -> None:
+def check_deadlocks(findings: Findings, state: State, at: datetime | None, *, timed: bool) -> None:
     """Report new deadlocks and resolve cleared ones. `at` is the time of the last record, or the current time."""
-    deadlocks = {(KIND, deadlock.id): deadlock for deadlock in _standing_still(state, at, timed=timed)}
-    for key, active_finding in list(findings.lasting.items()):
-        if key[0] == KIND and key not in deadlocks:
-            findings.end(key, state.index, active_finding.events)
+    deadlocks = {(NO_PROGRESS, deadlock.id): deadlock for deadlock in _find_deadlocks(state, at, timed=timed)}
+    for key, active_finding in list(findings.active.items()):
+        if key[0] == NO_PROGRESS and key not in deadlocks:
+            findings.resolve(key, state.index, active_finding.events)
     for key, finding in deadlocks.items():
-        if key not in findings.lasting:
+        if key not in findings.active:
             findings.add(finding)
 
 
-def _standing_still(state: State, at: datetime | None, *, timed: bool) -> Iterator[Finding]:
+def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterator[Finding]:
     for instance in state.instances.values():
         runners = [runner for runner_id in instance.runner_ids if (runner := state.runners.get(runner_id))]
         wait_times = [at - runner.since for runner in runners if at and runner.since]
-        if timed and min(wait_times, default=SETTLED) < SETTLED:
+        if timed and min(wait_times, default=CONVERGENCE_TIMEOUT) < CONVERGENCE_TIMEOUT:
             continue
-        if is_stuck(state, instance, at, foreign=not timed):
+        if is_stuck(state, instance, at, upstream=not timed):
             since_index = max((runner.since_index for runner in runners), default=state.index)
             remedy = f"exo runners restart {shlex.quote(instance.instance_id)}"
             yield Finding(
-                KIND, instance.instance_id, since_index, _why(state, instance, at, timed), remedy, events=[since_index]
+                NO_PROGRESS,
+                instance.instance_id,
+                since_index,
+                _explain_deadlock(state, instance, at, timed),
+                remedy,
+                events=[since_index],
             )
 
 
-def _why(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
+def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
     """Describe the partial restart that caused a deadlock, or else what each rank is waiting for."""
-    if not timed and (reason := _left_behind(state, instance)) is not None:
+    if not timed and (reason := _explain_partial_restart(state, instance)) is not None:
         return f"instance {instance.instance_id} is not serving: {reason}"
     waits = [
-        f"{runner_id} {verdict.why}"
+        f"{runner_id} {verdict.reason}"
         for runner_id in instance.runner_ids
-        for verdict in reasons(state, runner_id, at, foreign=not timed)
-        if "waits for" in verdict.why
+        for verdict in explain_runner(state, runner_id, at, upstream=not timed)
+        if "waits for" in verdict.reason
     ]
     statuses = ", ".join(
         f"{runner_id} is {runner.status.type if (runner := state.runners.get(runner_id)) else 'missing'}"
@@ -62,7 +67,7 @@ def _why(state: State, instance: Instance, at: datetime | None, timed: bool) -> 
     )
 
 
-def _left_behind(state: State, instance: Instance) -> str | None:
+def _explain_partial_restart(state: State, instance: Instance) -> str | None:
     """Describe a rank that restarted while a peer kept running, which upstream exo's planner cannot recover from."""
     failures = state.failures.get(instance.instance_id)
     restarted_runner = state.runners.get(failures.runner_id) if failures is not None else None
@@ -73,7 +78,7 @@ def _left_behind(state: State, instance: Instance) -> str | None:
         if runner is None or isinstance(runner.status, RunnerIdle):
             continue
         if runner.since_index < failures.last_index:
-            failure_text = failure_told(f" at record {failures.last_index}", failures.last_error)
+            failure_text = format_failure(f" at record {failures.last_index}", failures.last_error)
             peer_text = f"{runner_id} did not: it has been {runner.status.type} since record {runner.since_index}"
             return f"{failures.runner_id} {failure_text} and restarted, but {peer_text}"
     return None

@@ -3,13 +3,13 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-FINDINGS_KEPT = 1000
+MAX_RESOLVED_FINDINGS = 1000
 # The entity ID of findings about the log itself.
-LOG = "log"
+LOG_ENTITY_ID = "log"
 # The finding kind for a failure that is in a node's journal but in no log.
 UNREPORTED = "unreported"
 # These kinds mark an invalid event, which later events cannot repair.
-UNHEALED = frozenset(
+PERMANENT_KINDS = frozenset(
     {
         "illegal_transition",
         "attempt_regression",
@@ -41,12 +41,12 @@ class Finding:
     events: list[int] = field(default_factory=list[int])
     look: str | None = None
 
-    def holds_at(self, index: int) -> bool:
+    def is_active_at(self, index: int) -> bool:
         """Return whether the violation is active after the record at `index`."""
-        until = over_at(self.since_index, self.until_index)
+        until = get_exclusive_end(self.since_index, self.until_index)
         return self.since_index <= index and (until is None or index < until)
 
-    def item(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Serialize the finding for `exo replay` output."""
         return {
             "kind": self.kind,
@@ -60,12 +60,12 @@ class Finding:
         }
 
 
-def over_at(since_index: int, until_index: int | None) -> int | None:
+def get_exclusive_end(since_index: int, until_index: int | None) -> int | None:
     """Return a finding's exclusive end index, or None if it is active. A finding spans at least one record."""
     return None if until_index is None else max(until_index, since_index + 1)
 
 
-def key_of(finding: Finding) -> Key:
+def get_finding_key(finding: Finding) -> Key:
     """Return the kind and entity ID that identify a finding."""
     return finding.kind, finding.id
 
@@ -78,36 +78,39 @@ class Findings:
 
     def __init__(self) -> None:
         """Start with no findings."""
-        self.on_news: Callable[[Finding], None] | None = None
-        self.lasting: dict[Key, Finding] = {}
-        self.over: list[Finding] = []
-        self.left_out = 0
-        self._has_unhealed = False
+        self.on_change: Callable[[Finding], None] | None = None
+        self.active: dict[Key, Finding] = {}
+        self.resolved: list[Finding] = []
+        self.n_omitted = 0
+        self._has_permanent = False
 
     @property
-    def is_grave(self) -> bool:
+    def fails_check(self) -> bool:
         """Whether `--check` fails, because a finding is active or of a permanent kind."""
-        return bool(self.lasting) or self._has_unhealed
+        return bool(self.active) or self._has_permanent
 
     def add(self, finding: Finding) -> None:
         """Record a finding. Without an `until_index`, it stays active until `resolve` is called."""
-        if self.on_news is not None:
-            self.on_news(finding)
+        if self.on_change is not None:
+            self.on_change(finding)
         if finding.until_index is None:
-            self.lasting[finding.kind, finding.id] = finding
+            self.active[finding.kind, finding.id] = finding
             return
-        self._has_unhealed |= finding.kind in UNHEALED
-        if len(self.over) < FINDINGS_KEPT:
-            self.over.append(finding)
+        self._has_permanent |= finding.kind in PERMANENT_KINDS
+        if len(self.resolved) < MAX_RESOLVED_FINDINGS:
+            self.resolved.append(finding)
         else:
-            self.left_out += 1
+            self.n_omitted += 1
 
-    def end(self, key: Key, index: int, events: list[int]) -> None:
+    def resolve(self, key: Key, index: int, events: list[int]) -> None:
         """Mark an active finding as resolved at `index` and attach its event trace."""
-        finding = self.lasting.pop(key)
+        finding = self.active.pop(key)
         finding.until_index, finding.events = index, events
         self.add(finding)
 
-    def in_order(self) -> list[Finding]:
+    def sorted_by_index(self) -> list[Finding]:
         """Return all retained findings, sorted by start index."""
-        return sorted([*self.over, *self.lasting.values()], key=lambda finding: finding.since_index)
+        return sorted([*self.resolved, *self.active.values()], key=lambda finding: finding.since_index)
+
+    # Aliases for the names released in 0.1.0.
+    in_order = sorted_by_index

@@ -5,32 +5,32 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from exo_cli.engine.core.events import InstanceCreated, Record, RunnerStatusUpdated, TaskStatusUpdated
-from exo_cli.engine.core.invariants.findings import LOG, Finding, Key
-from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, may_follow
+from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Finding, Key
+from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, is_valid_transition
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import OPEN
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
 
-class Wrong(NamedTuple):
+class SafetyViolation(NamedTuple):
     """The result of a failed safety check, later reported as a Finding."""
 
     kind: str
-    about: Key
-    why: str
+    entity: Key
+    reason: str
     remedy: str
-    look: str | None = None
+    inspect_command: str | None = None
 
 
-_OTHER_LOG = "replay another node's log: its copy may be intact"
+_OTHER_LOG_REMEDY = "replay another node's log: its copy may be intact"
 
 
-def _wrong_status(state: State, event: RunnerStatusUpdated) -> Wrong | None:
+def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> SafetyViolation | None:
     runner = state.runners.get(event.runner_id)
     if runner is None:
         return None
     old_status, new_status = runner.status.type, event.runner_status.type
     if runner.attempt == event.attempt or runner.attempt is None or event.attempt is None:
-        if may_follow(old_status, new_status) or runner.status == event.runner_status:
+        if is_valid_transition(old_status, new_status) or runner.status == event.runner_status:
             return None
         # Without attempt numbers, this transition is the only sign of a restart.
         if event.attempt is None and type(runner.status) is RunnerFailed and type(event.runner_status) is RunnerIdle:
@@ -41,55 +41,61 @@ def _wrong_status(state: State, event: RunnerStatusUpdated) -> Wrong | None:
     else:
         reason = f"{new_status} of attempt {event.attempt} came after {old_status} of attempt {runner.attempt}"
         kind = "attempt_regression"
-    return Wrong(kind, ("runner", event.runner_id), reason, f"exo runners restart {shlex.quote(event.runner_id)}")
+    return SafetyViolation(
+        kind, ("runner", event.runner_id), reason, f"exo runners restart {shlex.quote(event.runner_id)}"
+    )
 
 
-def _wrong_end(state: State, event: TaskStatusUpdated) -> Wrong | None:
+def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViolation | None:
     task = state.tasks.get(event.task_id)
-    if task is None or task.task_status in OPEN or event.task_status not in OPEN:
+    if task is None or task.task_status in ACTIVE_TASK_STATUSES or event.task_status not in ACTIVE_TASK_STATUSES:
         return None
     reason = f"{event.task_status} cannot follow {task.task_status}"
     remedy = "restart every node: orphaned tasks are closed on startup"
-    return Wrong("illegal_transition", ("task", event.task_id), reason, remedy, "exo node list")
+    return SafetyViolation("illegal_transition", ("task", event.task_id), reason, remedy, "exo node list")
 
 
-def _wrong_place(state: State, event: InstanceCreated) -> Wrong | None:
+def _check_duplicate_instance(state: State, event: InstanceCreated) -> SafetyViolation | None:
     if (instance_id := event.instance.instance_id) not in state.instances:
         return None
     reason = f"instance {instance_id} was created but already existed"
-    return Wrong("overwritten_instance", ("instance", instance_id), reason, f"exo delete {shlex.quote(instance_id)}")
+    return SafetyViolation(
+        "overwritten_instance", ("instance", instance_id), reason, f"exo delete {shlex.quote(instance_id)}"
+    )
 
 
 # Event types not listed here are valid in any state.
-HARD: Final[Mapping[type, Callable[[State, Any], Wrong | None]]] = {
-    RunnerStatusUpdated: _wrong_status,
-    TaskStatusUpdated: _wrong_end,
-    InstanceCreated: _wrong_place,
+SAFETY_CHECKS: Final[Mapping[type, Callable[[State, Any], SafetyViolation | None]]] = {
+    RunnerStatusUpdated: _check_runner_transition,
+    TaskStatusUpdated: _check_task_transition,
+    InstanceCreated: _check_duplicate_instance,
 }
 
 
-def misplaced(state: State, record: Record) -> list[Finding]:
+def check_record_order(state: State, record: Record) -> list[Finding]:
     """Return findings if a record's index is not the next one or its term regresses."""
     findings: list[Finding] = []
     if record.index != state.index + 1:
-        findings.append(gap(record.index, state.index, f"record {record.index} appears"))
+        findings.append(make_gap_finding(record.index, state.index, f"record {record.index} appears"))
     if record.term < state.term:
         reason = f"record {record.index} has term {record.term}, after term {state.term}"
-        findings.append(at_point("term_regression", record.index, reason, _OTHER_LOG, "exo node list"))
+        findings.append(make_log_finding("term_regression", record.index, reason, _OTHER_LOG_REMEDY, "exo node list"))
     return findings
 
 
-def gap(index: int, last_index: int, what: str) -> Finding:
+def make_gap_finding(index: int, last_index: int, description: str) -> Finding:
     """Build an `index_gap` finding for a log that jumps from `last_index` to `index`."""
-    reason = f"{what} where {last_index + 1} was expected"
+    reason = f"{description} where {last_index + 1} was expected"
     if index > last_index + 1:
         missing = (
             f"record {index - 1} is" if index == last_index + 2 else f"records {last_index + 1} to {index - 1} are"
         )
-        reason = f"{what} after record {last_index}: {missing} missing" if last_index >= 0 else f"{missing} missing"
-    return at_point("index_gap", index, reason, _OTHER_LOG, "exo node list")
+        reason = (
+            f"{description} after record {last_index}: {missing} missing" if last_index >= 0 else f"{missing} missing"
+        )
+    return make_log_finding("index_gap", index, reason, _OTHER_LOG_REMEDY, "exo node list")
 
 
-def at_point(kind: str, index: int, why: str, remedy: str, look: str | None = None) -> Finding:
+def make_log_finding(kind: str, index: int, reason: str, remedy: str, inspect_command: str | None = None) -> Finding:
     """Build a finding about the log itself at a single index."""
-    return Finding(kind, LOG, index, why, remedy, until_index=index, events=[index], look=look)
+    return Finding(kind, LOG_ENTITY_ID, index, reason, remedy, until_index=index, events=[index], look=inspect_command)

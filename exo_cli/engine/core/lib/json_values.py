@@ -5,53 +5,53 @@ import re
 from collections.abc import Iterator
 from typing import Any, cast
 
-Change = tuple[str, object, object]
+JsonChange = tuple[str, object, object]
 
 
-def changes_between(before: object, now: object, path: str = "") -> Iterator[Change]:
+def diff_json(before: object, after: object, path: str = "") -> Iterator[JsonChange]:
     """Yield `(path, before, after)` for each difference between two JSON values. Missing values count as None."""
-    if isinstance(before, dict) and isinstance(now, dict):
-        old_fields, new_fields = cast("dict[str, object]", before), cast("dict[str, object]", now)
+    if isinstance(before, dict) and isinstance(after, dict):
+        old_fields, new_fields = cast("dict[str, object]", before), cast("dict[str, object]", after)
         for name in sorted(old_fields.keys() | new_fields.keys()):
-            yield from changes_between(old_fields.get(name), new_fields.get(name), f"{path}.{name}" if path else name)
-    elif isinstance(before, list) and isinstance(now, list):
-        lists = cast("list[object]", before), cast("list[object]", now)
+            yield from diff_json(old_fields.get(name), new_fields.get(name), f"{path}.{name}" if path else name)
+    elif isinstance(before, list) and isinstance(after, list):
+        lists = cast("list[object]", before), cast("list[object]", after)
         for index in range(max(map(len, lists))):
             old_item, new_item = (items[index] if index < len(items) else None for items in lists)
-            yield from changes_between(old_item, new_item, f"{path}[{index}]")
-    elif before != now:
-        yield path, before, now
+            yield from diff_json(old_item, new_item, f"{path}[{index}]")
+    elif before != after:
+        yield path, before, after
 
 
-SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
+SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 """Fast pre-check: JSON text without a match contains no escaped surrogates."""
 
 
-def paired(value: Any) -> Any:
+def replace_lone_surrogates(value: Any) -> Any:
     """Replace unpaired surrogates (e.g. from a truncated emoji) with U+FFFD so that `value` is encodable as UTF-8."""
     text = json.dumps(value, ensure_ascii=False)
     return json.loads(text.encode("utf-16", "surrogatepass").decode("utf-16", "replace"))
 
 
-def at(thing: object, path: str) -> object:
+def get_json_path(value: object, path: str) -> object:
     """Return the value at a dotted path such as `runners.0` or `.nodes.n-a.facts.name`, or None if it is missing.
 
     A numeric component indexes a list; any other is mapped over its items. Keys may contain dots, as model names do.
     """
     parts = path.removeprefix(".").split(".")
     if parts == [""]:
-        return thing
-    match thing:
+        return value
+    match value:
         case dict():
-            mapping = cast("dict[str, object]", thing)
+            mapping = cast("dict[str, object]", value)
             for end in range(1, len(parts) + 1):
                 if (key := ".".join(parts[:end])) in mapping:
-                    return at(mapping[key], ".".join(parts[end:]))
+                    return get_json_path(mapping[key], ".".join(parts[end:]))
             return None
         case list() if parts[0].isdecimal():
-            selected = cast("list[object]", thing)[int(parts[0]) :][:1]
-            return at(selected[0], ".".join(parts[1:])) if selected else None
+            selected = cast("list[object]", value)[int(parts[0]) :][:1]
+            return get_json_path(selected[0], ".".join(parts[1:])) if selected else None
         case list():
-            return [at(item, path) for item in cast("list[object]", thing)]
+            return [get_json_path(item, path) for item in cast("list[object]", value)]
         case _:
             return None

@@ -2,16 +2,16 @@
 
 import re
 
-_SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-def seconds_of(text: str) -> int | None:
+def parse_duration(text: str) -> int | None:
     """Parse `90`, `90s`, `10m`, `1h` or `2d` into seconds. Return None if the duration is invalid or zero."""
     match = re.fullmatch(r"([0-9]{1,6})([smhd]?)", text)
-    return int(match[1]) * _SECONDS[match[2]] or None if match else None
+    return int(match[1]) * _SECONDS_PER_UNIT[match[2]] or None if match else None
 
 
-def bytes_of(text: str) -> int | None:
+def parse_bytes(text: str) -> int | None:
     """Parse `500MB`, `2GB` or `1.5GiB` into bytes. Return None if the size is invalid or zero."""
     match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,3})?)([kMGT]?)(i?)B", text)
     if match is None:
@@ -19,13 +19,13 @@ def bytes_of(text: str) -> int | None:
     return int(float(match[1]) * (1024 if match[3] else 1000) ** " kMGT".index(match[2] or " ")) or None
 
 
-def duration_said(seconds: int) -> str:
+def format_duration(seconds: int) -> str:
     """Format a duration in the largest unit that divides it, e.g. `10m`. Inverse of `parse_duration`."""
-    unit = next(unit for unit in reversed(_SECONDS) if seconds % _SECONDS[unit] == 0)
-    return f"{seconds // _SECONDS[unit]}{unit}"
+    unit = next(unit for unit in reversed(_SECONDS_PER_UNIT) if seconds % _SECONDS_PER_UNIT[unit] == 0)
+    return f"{seconds // _SECONDS_PER_UNIT[unit]}{unit}"
 
 
-def bytes_said(value: object) -> str:
+def format_bytes(value: object) -> str:
     """Format a byte count in binary units, e.g. `3.2 GiB`. Return `-` for a non-numeric value."""
     if not isinstance(value, int | float):
         return "-"
@@ -37,7 +37,7 @@ def bytes_said(value: object) -> str:
     return f"{size:.1f} TiB"
 
 
-def bias_of(text: str) -> tuple[int, float] | None:
+def parse_logit_bias(text: str) -> tuple[int, float] | None:
     """Parse `TOKEN_ID=BIAS`, e.g. `198=-100`. Return None if the text is invalid."""
     match = re.fullmatch(r"([0-9]{1,9})=([+-]?(?:[0-9]{1,3}(?:\.[0-9]*)?|\.[0-9]+))", text)
     return (int(match[1]), float(match[2])) if match else None

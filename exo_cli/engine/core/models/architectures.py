@@ -9,52 +9,52 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class Architecture:
     """The capabilities of an architecture. `module` names its implementation in `mlx_lm.models`.
 
     gemma2 does not support batching because its layers apply one request's attention mask to another.
     """
 
     module: str
-    has_shard: bool = False
-    has_rows: bool = True
+    supports_tensor_parallel: bool = False
+    supports_batching: bool = True
 
 
-FAMILIES: Mapping[str, Family] = {
-    "apertus": Family("apertus"),
-    "cohere": Family("cohere"),
-    "cohere2": Family("cohere2"),
-    "ernie4_5": Family("ernie4_5"),
-    "gemma": Family("gemma"),
-    "gemma2": Family("gemma2", has_rows=False),
-    "gemma3": Family("gemma3"),
-    "gemma3_text": Family("gemma3_text"),
-    "glm": Family("glm"),
-    "glm4": Family("glm4"),
-    "glm4_moe": Family("glm4_moe", has_shard=True),
-    "gpt_oss": Family("gpt_oss", has_shard=True),
-    "granite": Family("granite"),
-    "granitemoe": Family("granitemoe"),
-    "helium": Family("helium"),
-    "hunyuan_v1_dense": Family("hunyuan_v1_dense"),
-    "internlm3": Family("internlm3"),
-    "llama": Family("llama", has_shard=True),
-    "mimo": Family("mimo"),
-    "ministral3": Family("ministral3", has_shard=True),
-    "mistral": Family("llama", has_shard=True),
-    "mistral3": Family("mistral3"),
-    "mixtral": Family("mixtral"),
-    "nemotron": Family("nemotron"),
-    "olmo2": Family("olmo2"),
-    "olmo3": Family("olmo3"),
-    "olmoe": Family("olmoe"),
-    "phi3": Family("phi3"),
-    "qwen2": Family("qwen2", has_shard=True),
-    "qwen2_moe": Family("qwen2_moe"),
-    "qwen3": Family("qwen3", has_shard=True),
-    "qwen3_moe": Family("qwen3_moe", has_shard=True),
-    "seed_oss": Family("seed_oss"),
-    "smollm3": Family("smollm3"),
-    "stablelm": Family("stablelm"),
-    "starcoder2": Family("starcoder2"),
+ARCHITECTURES: Mapping[str, Architecture] = {
+    "apertus": Architecture("apertus"),
+    "cohere": Architecture("cohere"),
+    "cohere2": Architecture("cohere2"),
+    "ernie4_5": Architecture("ernie4_5"),
+    "gemma": Architecture("gemma"),
+    "gemma2": Architecture("gemma2", supports_batching=False),
+    "gemma3": Architecture("gemma3"),
+    "gemma3_text": Architecture("gemma3_text"),
+    "glm": Architecture("glm"),
+    "glm4": Architecture("glm4"),
+    "glm4_moe": Architecture("glm4_moe", supports_tensor_parallel=True),
+    "gpt_oss": Architecture("gpt_oss", supports_tensor_parallel=True),
+    "granite": Architecture("granite"),
+    "granitemoe": Architecture("granitemoe"),
+    "helium": Architecture("helium"),
+    "hunyuan_v1_dense": Architecture("hunyuan_v1_dense"),
+    "internlm3": Architecture("internlm3"),
+    "llama": Architecture("llama", supports_tensor_parallel=True),
+    "mimo": Architecture("mimo"),
+    "ministral3": Architecture("ministral3", supports_tensor_parallel=True),
+    "mistral": Architecture("llama", supports_tensor_parallel=True),
+    "mistral3": Architecture("mistral3"),
+    "mixtral": Architecture("mixtral"),
+    "nemotron": Architecture("nemotron"),
+    "olmo2": Architecture("olmo2"),
+    "olmo3": Architecture("olmo3"),
+    "olmoe": Architecture("olmoe"),
+    "phi3": Architecture("phi3"),
+    "qwen2": Architecture("qwen2", supports_tensor_parallel=True),
+    "qwen2_moe": Architecture("qwen2_moe"),
+    "qwen3": Architecture("qwen3", supports_tensor_parallel=True),
+    "qwen3_moe": Architecture("qwen3_moe", supports_tensor_parallel=True),
+    "seed_oss": Architecture("seed_oss"),
+    "smollm3": Architecture("smollm3"),
+    "stablelm": Architecture("stablelm"),
+    "starcoder2": Architecture("starcoder2"),
 }

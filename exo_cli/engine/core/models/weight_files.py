@@ -8,27 +8,27 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from exo_cli.engine.core.models.architectures import FAMILIES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 
-Runs = tuple[tuple[int, int], ...]
+LayerRanges = tuple[tuple[int, int], ...]
 """Half-open layer ranges in ascending order."""
 
-_LAYER = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
-_FOREIGN_PACKING = "hf_quant_config.json"
+_LAYER_PATTERN = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
+_HF_QUANT_CONFIG = "hf_quant_config.json"
 
 
-def is_known(config: Mapping[str, object]) -> bool:
+def is_known_architecture(config: Mapping[str, object]) -> bool:
     """Return whether a model has a shardable architecture and does not override it with remote code."""
-    return "model_file" not in config and config.get("model_type") in FAMILIES
+    return "model_file" not in config and config.get("model_type") in ARCHITECTURES
 
 
-def text_facts(config: Mapping[str, object]) -> Mapping[str, object]:
+def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:
     """Return the language model's config, merging in the nested `text_config` of a multimodal model."""
     text_config = config.get("text_config")
     return {**config, **text_config} if isinstance(text_config, dict) else config
 
 
-def has_plain_weights(config: Mapping[str, object], has: Callable[[str], bool]) -> bool:
+def has_native_weights(config: Mapping[str, object], has_file: Callable[[str], bool]) -> bool:
     """Return whether the weights are unquantized or use MLX affine quantization. Other formats are left to mlx_lm.
 
     `has_file(name)` reports whether the model contains the named file.
@@ -37,24 +37,24 @@ def has_plain_weights(config: Mapping[str, object], has: Callable[[str], bool]) 
     is_third_party = config.get("quantization_config", quantization) != quantization
     is_third_party = is_third_party or (isinstance(text_config, dict) and "quantization_config" in text_config)
     is_non_affine = isinstance(quantization, dict) and quantization.get("mode", "affine") != "affine"
-    return not (is_third_party or is_non_affine or config.get("quantize_activations") or has(_FOREIGN_PACKING))
+    return not (is_third_party or is_non_affine or config.get("quantize_activations") or has_file(_HF_QUANT_CONFIG))
 
 
-def layer_of(weight: str) -> int:
+def parse_layer_index(weight_name: str) -> int:
     """Return the layer index in a weight's name, or 0 if it has none."""
-    match = _LAYER.search(weight)
+    match = _LAYER_PATTERN.search(weight_name)
     return int(match[1]) if match else 0
 
 
-def layers_by_file(places: Mapping[str, str]) -> dict[str, list[int]]:
+def layers_by_file(weight_map: Mapping[str, str]) -> dict[str, list[int]]:
     """Return the layers stored in each file, given a map from weight name to file name."""
     file_layers = dict[str, set[int]]()
-    for weight, file in places.items():
-        file_layers.setdefault(file, set()).add(layer_of(weight))
+    for weight, file in weight_map.items():
+        file_layers.setdefault(file, set()).add(parse_layer_index(weight))
     return {file: sorted(layers) for file, layers in sorted(file_layers.items())}
 
 
-def runs(layers: Iterable[int]) -> Runs:
+def to_layer_ranges(layers: Iterable[int]) -> LayerRanges:
     """Merge layer indexes into contiguous half-open ranges."""
     ranges = list[tuple[int, int]]()
     for layer in sorted(layers):
@@ -65,57 +65,57 @@ def runs(layers: Iterable[int]) -> Runs:
     return tuple(ranges)
 
 
-def is_among(layers: range, some: Runs) -> bool:
+def is_covered_by(layers: range, ranges: LayerRanges) -> bool:
     """Return whether `layers` lies entirely within one of `ranges`."""
-    return any(start <= layers.start and layers.stop <= end for start, end in some)
+    return any(start <= layers.start and layers.stop <= end for start, end in ranges)
 
 
-TRUST = "--trust-remote-code"
-_WORD = re.compile(r"(?:all|(\d+):(\d+))(\+code)?")
+TRUST_REMOTE_CODE_FLAG = "--trust-remote-code"
+_SELECTION_PATTERN = re.compile(r"(?:all|(\d+):(\d+))(\+code)?")
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class FileSelection:
     """The model files that a node needs: the weights of `layers` (None for all), plus remote code if `code` is set."""
 
     layers: range | None = None
     code: bool = False
 
-    def has(self, file: str, held: Collection[int] | None = None) -> bool:
+    def includes(self, file: str, file_layers: Collection[int] | None = None) -> bool:
         """Return whether a file is selected. `file_layers` is None if it has no weights or its layers are unknown."""
-        if is_code(file):
+        if is_code_file(file):
             return self.code
-        return self.layers is None or held is None or any(layer in self.layers for layer in held)
+        return self.layers is None or file_layers is None or any(layer in self.layers for layer in file_layers)
 
     @property
-    def word(self) -> str:
+    def argument(self) -> str:
         """The selection encoded as a subprocess argument, e.g. `all` or `0:16+code`."""
         layers = "all" if self.layers is None else f"{self.layers.start}:{self.layers.stop}"
         return layers + "+code" * self.code
 
 
-def need_in(word: str) -> Need:
+def parse_file_selection(argument: str) -> FileSelection:
     """Parse the encoding produced by `FileSelection.argument`.
 
     Raises:
         ValueError: The argument is malformed.
     """
-    if (match := _WORD.fullmatch(word)) is None:
-        raise ValueError(f"invalid file selection {word!a}")
+    if (match := _SELECTION_PATTERN.fullmatch(argument)) is None:
+        raise ValueError(f"invalid file selection {argument!a}")
     start, end, code = match.groups()
-    return Need(None if start is None else range(int(start), int(end)), code is not None)
+    return FileSelection(None if start is None else range(int(start), int(end)), code is not None)
 
 
-def is_code(file: str) -> bool:
+def is_code_file(file: str) -> bool:
     """Return whether a file is Python source."""
     return file.endswith(".py")
 
 
-def has_own_code(config: Mapping[str, object], tokenizer: Mapping[str, object]) -> bool:
+def requires_remote_code(config: Mapping[str, object], tokenizer_config: Mapping[str, object]) -> bool:
     """Return whether a model's config.json or tokenizer_config.json refers to custom code."""
-    return "model_file" in config or "auto_map" in tokenizer
+    return "model_file" in config or "auto_map" in tokenizer_config
 
 
-def own_code_refused(name: str) -> str:
+def format_remote_code_error(name: str) -> str:
     """Return the error message for a model that requires remote code on a node that does not trust it."""
-    return f"{name} requires remote code, which runs only on a node started with {TRUST}"
+    return f"{name} requires remote code, which runs only on a node started with {TRUST_REMOTE_CODE_FLAG}"

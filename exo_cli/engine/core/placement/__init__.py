@@ -6,50 +6,81 @@ and evictions), `explain` (reports and suggestions).
 
 from dataclasses import replace
 
-from exo_cli.engine.core.errors import ExitCode, Refused
-from exo_cli.engine.core.placement.explain import Fit, command_of, displaced, fit_of, fit_of_placed, kinds, nearest
-from exo_cli.engine.core.placement.feasibility import left_out
-from exo_cli.engine.core.placement.plan import Plan, tokens_per_second
-from exo_cli.engine.core.placement.selection import choose, in_the_way, with_those_in_use, without
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.placement.explain import (
+    Fit,
+    check_restart_memory,
+    explain_instance,
+    explain_plan,
+    format_place_command,
+    list_plan_options,
+    suggest_alternative,
+)
+from exo_cli.engine.core.placement.feasibility import format_cordon_suffix
+from exo_cli.engine.core.placement.plan import Plan, estimate_tokens_per_second
+from exo_cli.engine.core.placement.selection import (
+    add_blocking_instances,
+    choose_plan,
+    select_evictions,
+    without_instances,
+)
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 
 __all__ = [
-    "Fit", "Plan", "choose", "command_of", "displaced", "fit_of", "fit_of_placed", "in_the_way", "kinds",
-    "outdated", "plan_for", "tokens_per_second", "with_those_in_use", "without",
+    "Fit",
+    "Plan",
+    "add_blocking_instances",
+    "check_restart_memory",
+    "choose_plan",
+    "estimate_tokens_per_second",
+    "explain_instance",
+    "explain_plan",
+    "format_place_command",
+    "list_plan_options",
+    "plan_placement",
+    "reject_stale_plan",
+    "select_evictions",
+    "without_instances",
 ]  # fmt: skip
 
 
-def plan_for(state: State, wish: PlaceInstance) -> Plan | Refused:
+def plan_placement(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Return the plan for a placement command, or a rejection that explains why the model does not fit."""
-    plan = choose(state, wish)
-    if isinstance(plan, Plan) and (wish.force or not plan.missing_bytes):
+    plan = choose_plan(state, command)
+    if isinstance(plan, Plan) and (command.force or not plan.missing_bytes):
         return plan
-    rejection = _too_large(state, wish, plan) if isinstance(plan, Plan) else _impossible(state, wish, plan)
-    return rejection if wish.planned_at is None else outdated(wish, rejection)
+    rejection = (
+        _reject_insufficient_memory(state, command, plan)
+        if isinstance(plan, Plan)
+        else _add_suggestion(state, command, plan)
+    )
+    return rejection if command.planned_at is None else reject_stale_plan(command, rejection)
 
 
-def outdated(wish: PlaceInstance, refusal: Refused) -> Refused:
+def reject_stale_plan(command: PlaceInstance, rejection: Rejection) -> Rejection:
     """Turn the rejection of a previously computed plan into a conflict that suggests planning again."""
-    reason = f"the plan from revision {wish.planned_at} is no longer valid: {refusal.reason}"
-    retry_command = command_of(wish.model_copy(update={"nodes": (), "layers": None}))
-    return Refused("conflict", reason, f"{retry_command} --dry-run", ExitCode.CONFLICT, refusal.details)
+    reason = f"the plan from revision {command.planned_at} is no longer valid: {rejection.reason}"
+    retry_command = format_place_command(command.model_copy(update={"nodes": (), "layers": None}))
+    return Rejection("conflict", reason, f"{retry_command} --dry-run", ExitCode.CONFLICT, rejection.details)
 
 
-def _too_large(state: State, wish: PlaceInstance, plan: Plan) -> Refused:
-    fit = fit_of(plan, nearest(state, wish))
+def _reject_insufficient_memory(state: State, command: PlaceInstance, plan: Plan) -> Rejection:
+    fit = explain_plan(plan, suggest_alternative(state, command))
     # Suggest --force only if freeing memory could make the model fit.
-    fits_total_memory = all(state.nodes[shard.node_id].facts.memory_bytes >= shard.memory_bytes for shard in plan.parts)
-    fallback_hint = f"{command_of(wish)} --force" if fits_total_memory else "exo node list"
+    fits_total_memory = all(
+        state.nodes[shard.node_id].facts.memory_bytes >= shard.memory_bytes for shard in plan.shards
+    )
+    fallback_hint = f"{format_place_command(command)} --force" if fits_total_memory else "exo node list"
     hint = fit.nearest.command if fit.nearest else fallback_hint
-    lines = [fit.lines[0] + left_out(state, wish), *fit.lines[1:]]
-    return Refused("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.figures)
+    lines = [fit.lines[0] + format_cordon_suffix(state, command), *fit.lines[1:]]
+    return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
 
 
-def _impossible(state: State, wish: PlaceInstance, refusal: Refused) -> Refused:
+def _add_suggestion(state: State, command: PlaceInstance, rejection: Rejection) -> Rejection:
     """Add the nearest feasible placement, if any, to a rejection that is unrelated to memory."""
-    suggestion = nearest(state, wish) if refusal.code == "infeasible" else None
+    suggestion = suggest_alternative(state, command) if rejection.code == "infeasible" else None
     if suggestion is None:
-        return refusal
-    details: dict[str, object] = {**refusal.details, "nearest": suggestion.model_dump()}
-    return replace(refusal, reason=f"{refusal.reason}\n{suggestion.what}", hint=suggestion.command, details=details)
+        return rejection
+    details: dict[str, object] = {**rejection.details, "nearest": suggestion.model_dump()}
+    return replace(rejection, reason=f"{rejection.reason}\n{suggestion.what}", hint=suggestion.command, details=details)

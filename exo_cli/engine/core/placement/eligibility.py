@@ -10,24 +10,25 @@ from datetime import datetime
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import OPEN
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
 
 def is_idle(state: State, instance: Instance, busy: Collection[str]) -> bool:
     """Return whether an instance is serving and has no requests. A starting instance is never idle."""
-    return serves(state, instance) and not is_used(state, instance, busy)
+    return is_serving(state, instance) and not is_in_use(state, instance, busy)
 
 
-def serves(state: State, instance: Instance) -> bool:
+def is_serving(state: State, instance: Instance) -> bool:
     """Return whether all runners of an instance can accept requests."""
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     return all(runner is not None and runner.status.type in SERVING for runner in runners)
 
 
-def is_used(state: State, instance: Instance, busy: Collection[str]) -> bool:
+def is_in_use(state: State, instance: Instance, busy: Collection[str]) -> bool:
     """Return whether an instance has an unfinished request."""
     return instance.instance_id in busy or any(
-        task.instance_id == instance.instance_id and task.task_status in OPEN for task in state.tasks.values()
+        task.instance_id == instance.instance_id and task.task_status in ACTIVE_TASK_STATUSES
+        for task in state.tasks.values()
     )
 
 
@@ -38,12 +39,12 @@ def idle_since(state: State, instance: Instance) -> datetime | None:
     return max((time for time in times if time is not None), default=None)
 
 
-def is_expired(state: State, instance: Instance, at: datetime, busy: Collection[str]) -> bool:
+def is_expired(state: State, instance: Instance, now: datetime, busy: Collection[str]) -> bool:
     """Return whether an instance has been idle for its keep-alive period."""
     if instance.keep_alive_seconds is None or not is_idle(state, instance, busy):
         return False
     since = idle_since(state, instance)
-    return since is not None and (at - since).total_seconds() >= instance.keep_alive_seconds
+    return since is not None and (now - since).total_seconds() >= instance.keep_alive_seconds
 
 
 def least_recently_used(state: State, busy: Collection[str]) -> Iterator[Instance]:
@@ -56,46 +57,46 @@ def least_recently_used(state: State, busy: Collection[str]) -> Iterator[Instanc
     yield from (instance for _, instance in sorted(dated, key=lambda pair: pair[0]))
 
 
-def cordoned(state: State, node_ids: Iterable[str] = ()) -> list[str]:
+def cordoned_nodes(state: State, node_ids: Iterable[str] = ()) -> list[str]:
     """Return the cordoned cluster members among `node_ids` (default: all nodes)."""
     requested = set(node_ids)
     return [node_id for node_id in state.cordons if node_id in state.nodes and (not requested or node_id in requested)]
 
 
-def said(node_ids: list[str]) -> str:
+def format_cordoned(node_ids: list[str]) -> str:
     """Format node IDs as a clause such as `node a is cordoned`."""
-    return f"{'node' if len(node_ids) == 1 else 'nodes'} {', '.join(node_ids)} {_is(node_ids)} cordoned"
+    return f"{'node' if len(node_ids) == 1 else 'nodes'} {', '.join(node_ids)} {_is_or_are(node_ids)} cordoned"
 
 
-def _is(node_ids: list[str]) -> str:
+def _is_or_are(node_ids: list[str]) -> str:
     return "is" if len(node_ids) == 1 else "are"
 
 
-def replacement_of(state: State, instance_id: str) -> Instance | None:
+def find_replacement(state: State, instance_id: str) -> Instance | None:
     """Return the instance placed to replace `instance_id`, if any."""
     return next((instance for instance in state.instances.values() if instance.replaces == instance_id), None)
 
 
-def is_leaving(state: State, instance: Instance) -> bool:
+def is_draining(state: State, instance: Instance) -> bool:
     """Return whether an instance is on a cordoned node or has a serving replacement, so routing should avoid it."""
     if any(node_id in state.cordons for node_id in instance.node_ids):
         return True
-    replacement = replacement_of(state, instance.instance_id)
-    return replacement is not None and serves(state, replacement)
+    replacement = find_replacement(state, instance.instance_id)
+    return replacement is not None and is_serving(state, replacement)
 
 
-def staying(state: State, instances: Iterable[Instance]) -> list[Instance]:
+def prefer_not_draining(state: State, instances: Iterable[Instance]) -> list[Instance]:
     """Filter out draining instances, preserving order, unless all of them are draining."""
     candidates = list(instances)
-    return [instance for instance in candidates if not is_leaving(state, instance)] or candidates
+    return [instance for instance in candidates if not is_draining(state, instance)] or candidates
 
 
-def is_overdue(state: State, instance: Instance, at: datetime) -> bool:
+def is_drain_overdue(state: State, instance: Instance, now: datetime) -> bool:
     """Return whether the drain deadline of any of an instance's nodes has passed."""
     for node_id in instance.node_ids:
         cordon = state.cordons.get(node_id)
         if cordon is None or cordon.ends_after_seconds is None or cordon.since is None:
             continue
-        if (at - cordon.since).total_seconds() >= cordon.ends_after_seconds:
+        if (now - cordon.since).total_seconds() >= cordon.ends_after_seconds:
             return True
     return False

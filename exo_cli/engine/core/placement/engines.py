@@ -13,7 +13,7 @@ LLAMACPP_CPU, LLAMACPP_GPU = "llamacpp_cpu", "llamacpp_gpu"
 
 
 @dataclass(frozen=True, slots=True)
-class EngineFacts:
+class EngineProfile:
     """The requirements, capabilities and memory overheads of an engine.
 
     Attributes:
@@ -33,42 +33,42 @@ class EngineFacts:
 
     backends: tuple[str, ...]
     runner_bytes: int
-    token_bytes: int = 0
+    vocab_token_bytes: int = 0
     step_bytes: int = 0
-    makes_images: bool = False
-    splits_known: bool = False
-    splits: bool = True
-    is_extra: bool = False
-    contexts: int = 1
-    cpu_number_bytes: int = 2
-    cpu_bytes: int = 0
+    generates_images: bool = False
+    shards_known_architectures_only: bool = False
+    can_shard: bool = True
+    is_optional: bool = False
+    n_contexts: int = 1
+    cpu_kv_element_bytes: int = 2
+    cpu_overhead_bytes: int = 0
     gpu_batch_tokens: int = 0
 
 
-ENGINES: dict[str, EngineFacts] = {
-    "llamacpp": EngineFacts(
+ENGINES: dict[str, EngineProfile] = {
+    "llamacpp": EngineProfile(
         backends=(),
         runner_bytes=62 << 20,
-        token_bytes=640,
-        splits=False,
-        is_extra=True,
-        contexts=3,
+        vocab_token_bytes=640,
+        can_shard=False,
+        is_optional=True,
+        n_contexts=3,
         gpu_batch_tokens=512,
     ),
-    "mlx": EngineFacts(
+    "mlx": EngineProfile(
         backends=("mlx_metal", "mlx_cuda", "mlx_cpu"),
         runner_bytes=72 << 20,
-        token_bytes=640,
+        vocab_token_bytes=640,
         step_bytes=1280,
-        cpu_number_bytes=4,
-        cpu_bytes=95 << 20,
-        splits_known=True,
+        cpu_kv_element_bytes=4,
+        cpu_overhead_bytes=95 << 20,
+        shards_known_architectures_only=True,
     ),
-    "scripted": EngineFacts(backends=(), runner_bytes=40 << 20, makes_images=True),
+    "scripted": EngineProfile(backends=(), runner_bytes=40 << 20, generates_images=True),
 }
 
 
-OF_OTHERS = EngineFacts(backends=(), runner_bytes=72 << 20, splits=False, is_extra=True)
+PLUGIN_PROFILE = EngineProfile(backends=(), runner_bytes=72 << 20, can_shard=False, is_optional=True)
 """The profile assumed for plugin engines, which cannot declare their own."""
 
 AUTO = "auto"
@@ -80,15 +80,15 @@ def engine_name(engine: str) -> str:
     return engine.partition(":")[0]
 
 
-def engine_facts(engine: str) -> EngineFacts:
+def engine_profile(engine: str) -> EngineProfile:
     """Return the profile for `name[:argument]`. Unknown engines are treated as plugins."""
-    return ENGINES.get(engine_name(engine), OF_OTHERS)
+    return ENGINES.get(engine_name(engine), PLUGIN_PROFILE)
 
 
 def runs_on(engine: str, node: NodeFacts) -> bool:
     """Return whether a node has the engine and a backend for it."""
-    profile = engine_facts(engine)
-    is_installed = not profile.is_extra or engine_name(engine) in node.engines
+    profile = engine_profile(engine)
+    is_installed = not profile.is_optional or engine_name(engine) in node.engines
     return is_installed and (not profile.backends or not {*profile.backends}.isdisjoint(node.backends))
 
 
@@ -101,9 +101,9 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
     """Whether an engine is known to compute on a node's CPU. The Apple silicon build of llama.cpp uses Metal."""
     if engine == "llamacpp":
         return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
-    return next((backend for backend in node.backends if backend in engine_facts(engine).backends), "") == "mlx_cpu"
+    return next((backend for backend in node.backends if backend in engine_profile(engine).backends), "") == "mlx_cpu"
 
 
-def makes_images(instance: Instance) -> bool:
+def generates_images(instance: Instance) -> bool:
     """Return whether an instance's engine serves image requests."""
-    return engine_facts(instance.engine).makes_images
+    return engine_profile(instance.engine).generates_images

@@ -6,31 +6,31 @@ from dataclasses import replace
 
 from pydantic import Field
 
-from exo_cli.engine.core.errors import ExitCode, Refused
-from exo_cli.engine.core.ids import AnId
-from exo_cli.engine.core.lib.units import bytes_said, duration_said
-from exo_cli.engine.core.placement.eligibility import cordoned, said
-from exo_cli.engine.core.placement.engines import engine_facts
-from exo_cli.engine.core.placement.feasibility import fault_of, offered, refused
-from exo_cli.engine.core.placement.memory import NodeMemory, has_given_up, node_memory, shard_bytes
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.lib.units import format_bytes, format_duration
+from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
+from exo_cli.engine.core.placement.engines import engine_profile
+from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, validate_sharding
+from exo_cli.engine.core.placement.memory import NodeMemory, has_failed_permanently, node_memory, shard_bytes
 from exo_cli.engine.core.placement.plan import Plan
-from exo_cli.engine.core.placement.selection import best, choose
+from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import STRATEGIES
 
-_LINES_MAX = 8
+_MAX_NODE_LINES = 8
 
 
-class NodeFit(Value):
+class NodeFit(FrozenModel):
     """A node's memory and its shard of a plan. `usable_bytes` is free memory minus headroom and reservations.
 
     `layers` [start, end) and `needed_bytes` are null for a node without a shard.
     """
 
-    node_id: AnId
+    node_id: Identifier
     name: str
     layers: tuple[int, int] | None = None
     needed_bytes: int | None = None
@@ -40,14 +40,14 @@ class NodeFit(Value):
     reserved_bytes: int
 
 
-class Nearest(Value):
+class Nearest(FrozenModel):
     """The smallest change that makes a model fit: its description (`what`) and the command that applies it."""
 
     what: str
     command: str
 
 
-class Fit(Value):
+class Fit(FrozenModel):
     """The memory a plan needs and the memory available, as reported by dry runs and rejections.
 
     `memory` lists the plan's nodes in rank order, then the other candidates.
@@ -63,7 +63,7 @@ class Fit(Value):
     nearest: Nearest | None = Field(default=None)
 
     @property
-    def figures(self) -> dict[str, object]:
+    def json_fields(self) -> dict[str, object]:
         """The report as JSON values, for `-o json`."""
         return self.model_dump(mode="json")
 
@@ -72,37 +72,37 @@ class Fit(Value):
         """The report as human-readable lines."""
         assigned = [node for node in self.memory if node.needed_bytes is not None]
         node_count = "one node" if len(assigned) == 1 else f"{len(assigned)} nodes"
-        missing = f", {bytes_said(self.missing_bytes)} more than available" if self.missing_bytes else ""
+        missing = f", {format_bytes(self.missing_bytes)} more than available" if self.missing_bytes else ""
         lines = [
-            f"{self.model} needs {bytes_said(self.needed_bytes)} on {node_count}"
+            f"{self.model} needs {format_bytes(self.needed_bytes)} on {node_count}"
             f" with {self.context_tokens} tokens of context{missing}"
         ]
-        lines += [_line(node) for node in self.memory[:_LINES_MAX]]
-        if len(self.memory) > _LINES_MAX:
-            lines.append(f"and {len(self.memory) - _LINES_MAX} more nodes")
+        lines += [_format_node_fit(node) for node in self.memory[:_MAX_NODE_LINES]]
+        if len(self.memory) > _MAX_NODE_LINES:
+            lines.append(f"and {len(self.memory) - _MAX_NODE_LINES} more nodes")
         return [*lines, self.nearest.what] if self.nearest else lines
 
 
-def _line(node: NodeFit) -> str:
+def _format_node_fit(node: NodeFit) -> str:
     """Format a line such as `laptop: needs 5.1 GiB, usable 4.2 GiB (4.5 GiB free, 0.3 GiB headroom)`."""
-    needs = "" if node.needed_bytes is None else f"needs {bytes_said(node.needed_bytes)}, "
+    needs = "" if node.needed_bytes is None else f"needs {format_bytes(node.needed_bytes)}, "
     sizes = {"free": node.free_bytes, "headroom": node.margin_bytes, "reserved": node.reserved_bytes}
-    breakdown = ", ".join(f"{bytes_said(size)} {label}" for label, size in sizes.items() if size or label == "free")
+    breakdown = ", ".join(f"{format_bytes(size)} {label}" for label, size in sizes.items() if size or label == "free")
     # Node names are untrusted: keep each on one short line.
     name = " ".join(node.name.split())[:40] or node.node_id
-    return f"{name}: {needs}usable {bytes_said(node.usable_bytes)} ({breakdown})"
+    return f"{name}: {needs}usable {format_bytes(node.usable_bytes)} ({breakdown})"
 
 
-def fit_of(plan: Plan, nearest: Nearest | None = None) -> Fit:
+def explain_plan(plan: Plan, nearest: Nearest | None = None) -> Fit:
     """Build the memory report of a plan."""
-    problem = plan.offer
-    shards = {shard.node_id: (shard.layers, shard.memory_bytes) for shard in plan.parts}
+    problem = plan.problem
+    shards = {shard.node_id: (shard.layers, shard.memory_bytes) for shard in plan.shards}
     summary = {"model": problem.card.model_id, "strategy": problem.strategy, "context_tokens": plan.context_tokens}
-    memory = _memory(problem.state, problem.memory, shards, problem.node_ids)
-    return _fit(summary, memory, plan.missing_bytes, nearest)
+    memory = _build_node_fits(problem.state, problem.memory, shards, problem.node_ids)
+    return _build_fit(summary, memory, plan.missing_bytes, nearest)
 
 
-def fit_of_placed(state: State, instance: Instance) -> Fit:
+def explain_instance(state: State, instance: Instance) -> Fit:
     """Build the memory report of a placed instance, counting its own memory as reserved."""
     shards = {shard.node_id: (shard.layers, shard_bytes(instance, shard)) for shard in instance.shards}
     summary = {
@@ -110,13 +110,15 @@ def fit_of_placed(state: State, instance: Instance) -> Fit:
         "strategy": instance.strategy,
         "context_tokens": instance.context_tokens,
     }
-    return _fit(summary, _memory(state, node_memory(state, instance.engine), shards, ()), 0, None)
+    return _build_fit(summary, _build_node_fits(state, node_memory(state, instance.engine), shards, ()), 0, None)
 
 
-def _fit(about: dict[str, object], memory: tuple[NodeFit, ...], missing_bytes: int, nearest: Nearest | None) -> Fit:
+def _build_fit(
+    summary: dict[str, object], memory: tuple[NodeFit, ...], missing_bytes: int, nearest: Nearest | None
+) -> Fit:
     return Fit.model_validate(
         {
-            **about,
+            **summary,
             "needed_bytes": sum(node.needed_bytes or 0 for node in memory),
             "usable_bytes": {node.node_id: node.usable_bytes for node in memory},
             "missing_bytes": missing_bytes,
@@ -126,28 +128,28 @@ def _fit(about: dict[str, object], memory: tuple[NodeFit, ...], missing_bytes: i
     )
 
 
-def _memory(
-    state: State, memory: dict[str, NodeMemory], parts: dict[str, tuple[range, int]], others: Iterable[str]
+def _build_node_fits(
+    state: State, memory: dict[str, NodeMemory], shards: dict[str, tuple[range, int]], others: Iterable[str]
 ) -> tuple[NodeFit, ...]:
     return tuple(
         NodeFit(
             node_id=node_id,
             name=state.nodes[node_id].facts.name,
-            layers=(parts[node_id][0].start, parts[node_id][0].stop) if node_id in parts else None,
-            needed_bytes=parts[node_id][1] if node_id in parts else None,
+            layers=(shards[node_id][0].start, shards[node_id][0].stop) if node_id in shards else None,
+            needed_bytes=shards[node_id][1] if node_id in shards else None,
             usable_bytes=memory[node_id].usable_bytes,
             free_bytes=memory[node_id].free_bytes,
             margin_bytes=memory[node_id].margin_bytes,
             reserved_bytes=memory[node_id].reserved_bytes,
         )
-        for node_id in dict.fromkeys([*parts, *others])
+        for node_id in dict.fromkeys([*shards, *others])
         if node_id in state.nodes
     )
 
 
-def displaced(state: State, instance: Instance) -> Refused | None:
+def check_restart_memory(state: State, instance: Instance) -> Rejection | None:
     """Return a rejection if a permanently failed instance's memory has since been reserved by others, else None."""
-    if not has_given_up(state, instance):
+    if not has_failed_permanently(state, instance):
         return None
     memory = node_memory(state, instance.engine)
     for shard in instance.shards:
@@ -155,18 +157,18 @@ def displaced(state: State, instance: Instance) -> Refused | None:
         # An instance placed with --force never fit, and may still restart.
         if node is not None and node.usable_bytes < needed <= node.usable_bytes + node.reserved_bytes:
             reason = (
-                f"{instance.instance_id} needs {bytes_said(needed)} on node {shard.node_id}, but its memory is now"
-                f" reserved by other instances: usable {bytes_said(node.usable_bytes)}"
+                f"{instance.instance_id} needs {format_bytes(needed)} on node {shard.node_id}, but its memory is now"
+                f" reserved by other instances: usable {format_bytes(node.usable_bytes)}"
             )
             hint = f"exo delete {instance.instance_id}"
             missing = needed - node.usable_bytes
             details: dict[str, object] = {"needed_bytes": needed, "missing_bytes": missing}
             details["usable_bytes"] = {shard.node_id: node.usable_bytes}
-            return Refused("infeasible", reason, hint, ExitCode.INFEASIBLE, details)
+            return Rejection("infeasible", reason, hint, ExitCode.INFEASIBLE, details)
     return None
 
 
-class KindOfPlan(Value):
+class KindOfPlan(FrozenModel):
     """The best plan for one strategy and node count, or the reason (`why_not`) that none is feasible.
 
     `n_nodes` is null if the reason applies to every node count.
@@ -182,103 +184,115 @@ class KindOfPlan(Value):
     why_not: str | None = None
 
 
-def kinds(state: State, wish: PlaceInstance) -> Iterator[KindOfPlan]:
+def list_plan_options(state: State, command: PlaceInstance) -> Iterator[KindOfPlan]:
     """Yield the best plan for each strategy and node count, within the command's nodes and context length."""
     for strategy in STRATEGIES:
-        min_nodes = next((size for size in range(1, len(state.nodes) + 1) if not fault_of(wish, strategy, size)), 1)
-        variant = wish.model_copy(update={"strategy": strategy, "min_nodes": min_nodes, "layers": None})
-        problem = offered(state, variant)
-        if isinstance(problem, Refused):
+        min_nodes = next(
+            (size for size in range(1, len(state.nodes) + 1) if not validate_sharding(command, strategy, size)), 1
+        )
+        variant = command.model_copy(update={"strategy": strategy, "min_nodes": min_nodes, "layers": None})
+        problem = build_problem(state, variant)
+        if isinstance(problem, Rejection):
             yield KindOfPlan(strategy=strategy, n_nodes=None, why_not=problem.reason)
             continue
         for size in range(1, len(problem.node_ids) + 1):
-            error = fault_of(wish, strategy, size)
-            plan = refused(error, "") if error else best(replace(problem, sizes=(size,)))
-            yield _kind(strategy, size, plan)
-        cordoned_ids, max_nodes = cordoned(state, wish.nodes), len(problem.node_ids)
+            error = validate_sharding(command, strategy, size)
+            plan = reject_infeasible(error, "") if error else best_plan(replace(problem, node_counts=(size,)))
+            yield _summarize_option(strategy, size, plan)
+        cordoned_ids, max_nodes = cordoned_nodes(state, command.nodes), len(problem.node_ids)
         for size in range(max_nodes + 1, max_nodes + len(cordoned_ids) + 1):
-            reason = fault_of(wish, strategy, size) or f"{size} nodes required, but {said(cordoned_ids)}"
+            reason = (
+                validate_sharding(command, strategy, size)
+                or f"{size} nodes required, but {format_cordoned(cordoned_ids)}"
+            )
             yield KindOfPlan(strategy=strategy, n_nodes=size, why_not=reason)
 
 
-def _kind(strategy: str, n_nodes: int, plan: Plan | Refused) -> KindOfPlan:
-    if isinstance(plan, Refused):
+def _summarize_option(strategy: str, n_nodes: int, plan: Plan | Rejection) -> KindOfPlan:
+    if isinstance(plan, Rejection):
         return KindOfPlan(strategy=strategy, n_nodes=n_nodes, why_not=plan.reason)
-    fit = fit_of(plan)
+    fit = explain_plan(plan)
     return KindOfPlan(
         strategy=strategy,
         n_nodes=n_nodes,
-        nodes=tuple(shard.node_id for shard in plan.parts),
-        layers=tuple((shard.layers.start, shard.layers.stop) for shard in plan.parts),
+        nodes=tuple(shard.node_id for shard in plan.shards),
+        layers=tuple((shard.layers.start, shard.layers.stop) for shard in plan.shards),
         context_tokens=fit.context_tokens,
         needed_bytes=fit.needed_bytes,
         missing_bytes=fit.missing_bytes,
-        why_not=f"{bytes_said(fit.missing_bytes)} more than available" if fit.missing_bytes else None,
+        why_not=f"{format_bytes(fit.missing_bytes)} more than available" if fit.missing_bytes else None,
     )
 
 
-_INSTANCES_TRIED, _NODES_TOLD = 16, 8
+_MAX_DELETE_CANDIDATES, _MAX_NODES_LISTED = 16, 8
 
 
-def nearest(state: State, wish: PlaceInstance) -> Nearest | None:
+def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
     """Find the smallest change that makes the model fit: relax one constraint, else delete one instance."""
-    for description, relaxed in _changed(wish):
-        if plan := _fitting(state, relaxed):
-            names = [shard.node_id for shard in plan.parts]
-            nodes = ", ".join(names) if len(names) <= _NODES_TOLD else f"{len(names)} nodes"
+    for description, relaxed in _relax_constraints(command):
+        if plan := _find_fitting_plan(state, relaxed):
+            names = [shard.node_id for shard in plan.shards]
+            nodes = ", ".join(names) if len(names) <= _MAX_NODES_LISTED else f"{len(names)} nodes"
             change = description.format(context=plan.context_tokens, nodes=nodes)
-            suggested = relaxed if wish.context_tokens is None else _with(relaxed, context_tokens=plan.context_tokens)
-            return Nearest(what=f"it fits {change}", command=command_of(suggested))
-    others = sorted(state.instances.values(), key=_size)
-    for instance in others[:_INSTANCES_TRIED]:
+            suggested = (
+                relaxed
+                if command.context_tokens is None
+                else _amend_command(relaxed, context_tokens=plan.context_tokens)
+            )
+            return Nearest(what=f"it fits {change}", command=format_place_command(suggested))
+    others = sorted(state.instances.values(), key=_instance_bytes)
+    for instance in others[:_MAX_DELETE_CANDIDATES]:
         remaining = {name: other for name, other in state.instances.items() if other is not instance}
-        if _fitting(replace(state, instances=remaining), wish):
+        if _find_fitting_plan(replace(state, instances=remaining), command):
             description = f"it fits once {instance.instance_id} ({instance.model_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
     return None
 
 
-def command_of(wish: PlaceInstance) -> str:
+def format_place_command(command: PlaceInstance) -> str:
     """Format a placement command as an `exo place` command line."""
-    card = wish.model_card
+    card = command.model_card
     # A model given by path is named after its last component; a model bundled in a package is not.
     basename = (card.path or "").rpartition("/")[2].removesuffix(".gguf")
     argv = ["exo", "place", card.path if card.path and basename == card.model_id else card.model_id]
-    if wish.layers is not None:
-        shares = [f"{name}={count}" for name, count in zip(wish.nodes, wish.layers, strict=True)]
+    if command.layers is not None:
+        shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]
         argv += ["--layers", ",".join(shares)]
-    elif wish.nodes:
-        argv += ["--nodes", ",".join(wish.nodes)]
-    argv += ["--min-nodes", str(wish.min_nodes)] if wish.min_nodes > 1 else []
-    argv += ["--strategy", wish.strategy] if wish.strategy else []
-    argv += ["--engine", wish.engine] if engine_facts(wish.engine).is_extra else []
-    argv += ["--context", str(wish.context_tokens)] if wish.context_tokens else []
-    argv += ["--keep-alive", duration_said(wish.keep_alive_seconds)] if wish.keep_alive_seconds else []
-    return shlex.join([*argv, *(["--new"] if wish.new else []), *(["--evict"] if wish.evict else [])])
+    elif command.nodes:
+        argv += ["--nodes", ",".join(command.nodes)]
+    argv += ["--min-nodes", str(command.min_nodes)] if command.min_nodes > 1 else []
+    argv += ["--strategy", command.strategy] if command.strategy else []
+    argv += ["--engine", command.engine] if engine_profile(command.engine).is_optional else []
+    argv += ["--context", str(command.context_tokens)] if command.context_tokens else []
+    argv += ["--keep-alive", format_duration(command.keep_alive_seconds)] if command.keep_alive_seconds else []
+    return shlex.join([*argv, *(["--new"] if command.new else []), *(["--evict"] if command.evict else [])])
 
 
-def _changed(wish: PlaceInstance) -> Iterator[tuple[str, PlaceInstance]]:
+def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInstance]]:
     """Yield a description template and a copy of the command for each constraint that can be dropped."""
-    if wish.context_tokens is not None:
-        yield "with {context} tokens of context", _with(wish, context_tokens=None)
-    if wish.layers is not None:
-        yield "with layers split by available memory", _with(wish, layers=None, min_nodes=len(wish.nodes))
-    if wish.min_nodes > 1:
-        yield "on {nodes}", _with(wish, min_nodes=1)
-    if wish.nodes:
-        yield "on {nodes}", _with(wish, nodes=(), layers=None)
-    if wish.strategy not in (None, "pipeline"):
-        yield "with the pipeline strategy", _with(wish, strategy="pipeline", min_nodes=1)
+    if command.context_tokens is not None:
+        yield "with {context} tokens of context", _amend_command(command, context_tokens=None)
+    if command.layers is not None:
+        yield (
+            "with layers split by available memory",
+            _amend_command(command, layers=None, min_nodes=len(command.nodes)),
+        )
+    if command.min_nodes > 1:
+        yield "on {nodes}", _amend_command(command, min_nodes=1)
+    if command.nodes:
+        yield "on {nodes}", _amend_command(command, nodes=(), layers=None)
+    if command.strategy not in (None, "pipeline"):
+        yield "with the pipeline strategy", _amend_command(command, strategy="pipeline", min_nodes=1)
 
 
-def _with(wish: PlaceInstance, **changes: object) -> PlaceInstance:
-    return wish.model_copy(update={"force": False, "planned_at": None, **changes})
+def _amend_command(command: PlaceInstance, **changes: object) -> PlaceInstance:
+    return command.model_copy(update={"force": False, "planned_at": None, **changes})
 
 
-def _fitting(state: State, wish: PlaceInstance) -> Plan | None:
-    plan = choose(state, wish)
+def _find_fitting_plan(state: State, command: PlaceInstance) -> Plan | None:
+    plan = choose_plan(state, command)
     return plan if isinstance(plan, Plan) and plan.missing_bytes == 0 else None
 
 
-def _size(instance: Instance) -> int:
+def _instance_bytes(instance: Instance) -> int:
     return sum(shard_bytes(instance, shard) for shard in instance.shards)

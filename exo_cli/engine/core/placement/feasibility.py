@@ -9,33 +9,33 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.models.weight_files import TRUST, own_code_refused
-from exo_cli.engine.core.placement.eligibility import cordoned, said
-from exo_cli.engine.core.placement.engines import ENGINES, engine_facts, engine_name, runs_on, runs_on_cpu
-from exo_cli.engine.core.placement.memory import Cost, NodeMemory, cost_of, node_memory
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
+from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, runs_on, runs_on_cpu
+from exo_cli.engine.core.placement.memory import MemoryCost, NodeMemory, estimate_memory, node_memory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.shards import Precision, StrategyName
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import Strategy, rules_of
+from exo_cli.engine.core.strategies import Strategy, load_strategy
 
-Reach = Mapping[str, set[str]]
-_SETS_MAX, _PATHS_MAX = 200, 5000
+Adjacency = Mapping[str, set[str]]
+_MAX_CLIQUES, _MAX_RING_PATHS = 200, 5000
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class NodeGroup:
     """Connected nodes: a clique (any subset in any order) or a directed ring (all nodes, in this order)."""
 
     node_ids: tuple[str, ...]
     is_ring: bool = False
 
-    def allows(self, size: int) -> bool:
+    def allows_size(self, size: int) -> bool:
         """Return whether an instance can use exactly `size` nodes of this group."""
         return size == len(self.node_ids) if self.is_ring else size <= len(self.node_ids)
 
-    def joins(self, node_ids: Sequence[str]) -> bool:
+    def connects(self, node_ids: Sequence[str]) -> bool:
         """Return whether the group connects `node_ids` in the given rank order."""
         if not self.is_ring or node_ids[0] not in self.node_ids:
             return {*node_ids} <= {*self.node_ids}
@@ -43,45 +43,47 @@ class Group:
         return (*self.node_ids[start:], *self.node_ids[:start]) == tuple(node_ids)
 
 
-def groups(state: State, node_ids: Sequence[str]) -> list[Group]:
+def find_groups(state: State, node_ids: Sequence[str]) -> list[NodeGroup]:
     """Find the cliques and rings among `node_ids`, assuming a full mesh if the state has no edges.
 
     Every node is in at least one group. Cliques keep the order of `node_ids`, but the search depends only on edges, so
     more memory can only help. The search is bounded; it is exhaustive for up to seven nodes.
     """
     if not state.edges:
-        return [Group(tuple(node_ids))]
+        return [NodeGroup(tuple(node_ids))]
     requested = {*node_ids}
-    adjacency = _reach(state, [node_id for node_id in state.nodes if node_id in requested])
-    mutual = _mutual(adjacency)
+    adjacency = _build_adjacency(state, [node_id for node_id in state.nodes if node_id in requested])
+    mutual = _mutual_edges(adjacency)
     if all(len(others) == len(node_ids) - 1 for others in mutual.values()):
-        return [Group(tuple(node_ids))]
-    cliques = [Group(tuple(node_id for node_id in node_ids if node_id in clique)) for clique in _cliques(mutual)]
-    return cliques + [Group(_turned(ring, node_ids), is_ring=True) for ring in _rings(adjacency, mutual)]
+        return [NodeGroup(tuple(node_ids))]
+    cliques = [
+        NodeGroup(tuple(node_id for node_id in node_ids if node_id in clique)) for clique in _find_cliques(mutual)
+    ]
+    return cliques + [NodeGroup(_rotate_ring(ring, node_ids), is_ring=True) for ring in _find_rings(adjacency, mutual)]
 
 
-def partners(state: State, node_ids: Sequence[str]) -> Reach:
+def mutual_neighbors(state: State, node_ids: Sequence[str]) -> Adjacency:
     """Map each node to the nodes connected to it in both directions."""
-    return _mutual(_reach(state, node_ids))
+    return _mutual_edges(_build_adjacency(state, node_ids))
 
 
-def stranded(partners: Reach, taken: Collection[str]) -> int:
+def count_stranded(neighbors: Adjacency, selected: Collection[str]) -> int:
     """Count the unselected nodes that would have no unselected neighbor left."""
-    selected_ids = {*taken}
-    return sum(others <= selected_ids for node_id, others in partners.items() if node_id not in selected_ids)
+    selected_ids = {*selected}
+    return sum(others <= selected_ids for node_id, others in neighbors.items() if node_id not in selected_ids)
 
 
-def _turned(ring: tuple[str, ...], node_ids: Sequence[str]) -> tuple[str, ...]:
+def _rotate_ring(ring: tuple[str, ...], node_ids: Sequence[str]) -> tuple[str, ...]:
     """Rotate a ring to start at the member that comes first in `node_ids`."""
     start = ring.index(next(node_id for node_id in node_ids if node_id in ring))
     return (*ring[start:], *ring[:start])
 
 
-def _mutual(reach: Reach) -> Reach:
-    return {source: {sink for sink in sinks if source in reach[sink]} for source, sinks in reach.items()}
+def _mutual_edges(adjacency: Adjacency) -> Adjacency:
+    return {source: {sink for sink in sinks if source in adjacency[sink]} for source, sinks in adjacency.items()}
 
 
-def _reach(state: State, node_ids: Sequence[str]) -> dict[str, set[str]]:
+def _build_adjacency(state: State, node_ids: Sequence[str]) -> dict[str, set[str]]:
     adjacency: dict[str, set[str]] = {node_id: set() for node_id in node_ids}
     for edge in state.edges.values():
         if edge.source in adjacency and edge.sink in adjacency and edge.source != edge.sink:
@@ -89,11 +91,11 @@ def _reach(state: State, node_ids: Sequence[str]) -> dict[str, set[str]]:
     return adjacency
 
 
-def _cliques(mutual: Reach) -> Iterator[set[str]]:
+def _find_cliques(mutual: Adjacency) -> Iterator[set[str]]:
     """Yield up to `_MAX_CLIQUES` maximal cliques (Bron-Kerbosch)."""
     count = 0
     stack: list[tuple[set[str], list[str], set[str]]] = [(set(), list(mutual), set())]
-    while stack and count < _SETS_MAX:
+    while stack and count < _MAX_CLIQUES:
         clique, candidates, excluded = stack.pop()
         if not candidates:
             if not excluded:
@@ -114,25 +116,27 @@ def _cliques(mutual: Reach) -> Iterator[set[str]]:
             excluded.add(node_id)
 
 
-def _rings(reach: Reach, mutual: Reach) -> Iterator[tuple[str, ...]]:
+def _find_rings(adjacency: Adjacency, mutual: Adjacency) -> Iterator[tuple[str, ...]]:
     """Yield directed cycles that are not cliques, shortest first, exploring about `_MAX_RING_PATHS` paths at most."""
-    position = {node_id: index for index, node_id in enumerate(reach)}
-    paths: list[tuple[str, ...]] = [(node_id,) for node_id in reach]
+    position = {node_id: index for index, node_id in enumerate(adjacency)}
+    paths: list[tuple[str, ...]] = [(node_id,) for node_id in adjacency]
     visited: set[frozenset[str]] = set()
     n_paths = 0
-    while paths and n_paths < _PATHS_MAX:
+    while paths and n_paths < _MAX_RING_PATHS:
         extended_paths: list[tuple[str, ...]] = []
         for path in paths:
             # Enumerate each ring once, starting from its lowest node.
             successors = [
-                node_id for node_id in reach[path[-1]] if position[node_id] > position[path[0]] and node_id not in path
+                node_id
+                for node_id in adjacency[path[-1]]
+                if position[node_id] > position[path[0]] and node_id not in path
             ]
             extended_paths += [(*path, node_id) for node_id in sorted(successors, key=position.__getitem__)]
             n_paths += len(successors)
-            if n_paths > _PATHS_MAX:
+            if n_paths > _MAX_RING_PATHS:
                 break
         for path in extended_paths:
-            if len(path) > 2 and path[0] in reach[path[-1]] and frozenset(path) not in visited:
+            if len(path) > 2 and path[0] in adjacency[path[-1]] and frozenset(path) not in visited:
                 visited.add(frozenset(path))
                 if any(node_id not in mutual[source] for source in path for node_id in path if node_id != source):
                     yield path
@@ -140,11 +144,11 @@ def _rings(reach: Reach, mutual: Reach) -> Iterator[tuple[str, ...]]:
 
 
 # Weight the layer split by speed only if nodes differ by more than the measurement error.
-_FASTER = 4.0
+_MIN_SPEED_RATIO = 4.0
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class NodeCapacity:
     """How many layers a candidate node can hold. `bandwidth` is in bytes per second, or 0 if unmeasured.
 
     `spare_bytes` is available for layers, minus `embedding_bytes` on rank 0. A layer costs the same on every node, so
@@ -153,209 +157,241 @@ class Room:
 
     node_id: str
     spare_bytes: int
-    ends_bytes: int
-    most: int
-    most_first: int
-    speed: float = 0.0
+    embedding_bytes: int
+    max_layers: int
+    max_layers_as_rank0: int
+    bandwidth: float = 0.0
 
 
-def carry(rooms: Sequence[Room], n_layers: int, rules: Strategy) -> bool:
+def can_hold_model(capacities: Sequence[NodeCapacity], n_layers: int, rules: Strategy) -> bool:
     """Return whether the nodes together can hold `n_layers`, with one of them as rank 0."""
-    if not rooms or min(capacity.most for capacity in rooms) < 1:
+    if not capacities or min(capacity.max_layers for capacity in capacities) < 1:
         return False
-    eligible = [capacity for capacity in rooms if capacity.most_first > 0]
+    eligible = [capacity for capacity in capacities if capacity.max_layers_as_rank0 > 0]
     if not eligible:
         return False
-    first = min(eligible, key=lambda capacity: capacity.most - capacity.most_first)
-    return rules.together(capacity.most_first if capacity is first else capacity.most for capacity in rooms) >= n_layers
+    first = min(eligible, key=lambda capacity: capacity.max_layers - capacity.max_layers_as_rank0)
+    return (
+        rules.total_layer_capacity(
+            capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities
+        )
+        >= n_layers
+    )
 
 
-def largest(rooms: Sequence[Room]) -> list[Room]:
+def sort_by_capacity(capacities: Sequence[NodeCapacity]) -> list[NodeCapacity]:
     """Sort nodes by spare memory, largest first."""
-    return sorted(rooms, key=lambda capacity: -capacity.spare_bytes)
+    return sorted(capacities, key=lambda capacity: -capacity.spare_bytes)
 
 
-def preferred(rooms: Sequence[Room], n_layers: int, rules: Strategy, n_nodes: int) -> list[Room]:
+def select_preferred_nodes(
+    capacities: Sequence[NodeCapacity], n_layers: int, rules: Strategy, n_nodes: int
+) -> list[NodeCapacity]:
     """Select the earliest `n_nodes` nodes that can hold the model. The `n_nodes` largest must be able to."""
-    if carry(rooms[:n_nodes], n_layers, rules):
-        return list(rooms[:n_nodes])
-    by_size, selected = largest(rooms), list[Room]()
-    for capacity in rooms:
+    if can_hold_model(capacities[:n_nodes], n_layers, rules):
+        return list(capacities[:n_nodes])
+    by_size, selected = sort_by_capacity(capacities), list[NodeCapacity]()
+    for capacity in capacities:
         selected_ids = {node.node_id for node in (*selected, capacity)}
         rest = [node for node in by_size if node.node_id not in selected_ids][: n_nodes - len(selected_ids)]
-        if carry([*selected, capacity, *rest], n_layers, rules):
+        if can_hold_model([*selected, capacity, *rest], n_layers, rules):
             selected.append(capacity)
         if len(selected) == n_nodes:
             break
     return selected
 
 
-def led(rooms: Sequence[Room], n_layers: int, rules: Strategy, *, is_ring: bool = False) -> list[Room]:
+def assign_ranks(
+    capacities: Sequence[NodeCapacity], n_layers: int, rules: Strategy, *, is_ring: bool = False
+) -> list[NodeCapacity]:
     """Order nodes by rank, starting with the first that can be rank 0. A ring is only rotated."""
-    for index, first in enumerate(rooms):
-        layer_limits = [capacity.most_first if capacity is first else capacity.most for capacity in rooms]
-        if first.most_first > 0 and rules.together(layer_limits) >= n_layers:
-            return [*rooms[index:], *rooms[:index]] if is_ring else [first, *rooms[:index], *rooms[index + 1 :]]
-    return list(rooms)
+    for index, first in enumerate(capacities):
+        layer_limits = [
+            capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities
+        ]
+        if first.max_layers_as_rank0 > 0 and rules.total_layer_capacity(layer_limits) >= n_layers:
+            return (
+                [*capacities[index:], *capacities[:index]]
+                if is_ring
+                else [first, *capacities[:index], *capacities[index + 1 :]]
+            )
+    return list(capacities)
 
 
-def cut(ranks: Sequence[Room], n_layers: int, rules: Strategy) -> list[range] | None:
+def split_layers(ranks: Sequence[NodeCapacity], n_layers: int, rules: Strategy) -> list[range] | None:
     """Assign layers to ranks in proportion to spare memory and, if it differs widely, bandwidth."""
     weights = [
-        float(max(1, capacity.spare_bytes - (0 if rank else capacity.ends_bytes)))
+        float(max(1, capacity.spare_bytes - (0 if rank else capacity.embedding_bytes)))
         for rank, capacity in enumerate(ranks)
     ]
-    speeds = [capacity.speed for capacity in ranks]
-    if min(speeds) > 0 and max(speeds) >= _FASTER * min(speeds):
+    speeds = [capacity.bandwidth for capacity in ranks]
+    if min(speeds) > 0 and max(speeds) >= _MIN_SPEED_RATIO * min(speeds):
         weights = [weight * speed for weight, speed in zip(weights, speeds, strict=True)]
-    layer_limits = [capacity.most if rank else capacity.most_first for rank, capacity in enumerate(ranks)]
+    layer_limits = [
+        capacity.max_layers if rank else capacity.max_layers_as_rank0 for rank, capacity in enumerate(ranks)
+    ]
     return rules.split(n_layers, weights, layer_limits)
 
 
 CONTEXT_DEFAULT, CONTEXT_STEP = 8192, 512
 # Compare free memory in logarithmic buckets so that small fluctuations do not reorder similar machines.
-_STEPS = 4
+_BUCKETS_PER_DOUBLING = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class PlacementProblem:
     """A placement command with its candidate nodes, their groups and their memory.
 
     `node_ids` is in order of preference: as requested, else by downloaded files, free memory, link speed and join
     order. `node_counts` lists the allowed numbers of nodes in ascending order.
     """
 
-    wish: PlaceInstance
+    command: PlaceInstance
     strategy: StrategyName
     node_ids: tuple[str, ...]
-    groups: tuple[Group, ...]
+    groups: tuple[NodeGroup, ...]
     memory: dict[str, NodeMemory]
-    sizes: tuple[int, ...]
+    node_counts: tuple[int, ...]
     state: State
-    _rooms: dict[tuple[int, int], dict[str, Room]] = field(default_factory=dict[tuple[int, int], dict[str, Room]])
+    _capacities: dict[tuple[int, int], dict[str, NodeCapacity]] = field(
+        default_factory=dict[tuple[int, int], dict[str, NodeCapacity]]
+    )
 
     @property
     def card(self) -> ModelCard:
         """The card of the model to place."""
-        return self.wish.model_card
+        return self.command.model_card
 
     @property
     def rules(self) -> Strategy:
         """The rules of the sharding strategy."""
-        return rules_of(self.strategy)
+        return load_strategy(self.strategy)
 
-    def cost(self, context_tokens: int, n_nodes: int, *, on_cpu: bool, precision: Precision | None = None) -> Cost:
+    def cost(
+        self, context_tokens: int, n_nodes: int, *, on_cpu: bool, precision: Precision | None = None
+    ) -> MemoryCost:
         """Estimate the memory cost per rank when the model is sharded across `n_nodes`."""
-        parts, engine = self.rules.parts(n_nodes), self.wish.engine
-        return cost_of(self.card, engine, context_tokens, parts=parts, on_cpu=on_cpu, precision=precision)
+        parts, engine = self.rules.tensor_parallel_size(n_nodes), self.command.engine
+        return estimate_memory(self.card, engine, context_tokens, tp_size=parts, on_cpu=on_cpu, precision=precision)
 
     def on_cpu(self, node_id: str) -> bool:
         """Return whether the engine runs on the node's CPU."""
-        return runs_on_cpu(self.wish.engine, self.state.nodes[node_id].facts)
+        return runs_on_cpu(self.command.engine, self.state.nodes[node_id].facts)
 
-    def rooms(self, context_tokens: int, n_nodes: int) -> dict[str, Room]:
+    def capacities(self, context_tokens: int, n_nodes: int) -> dict[str, NodeCapacity]:
         """Return each node's capacity as one of `n_nodes` ranks. Cached, since hundreds of groups may need it."""
-        key = (context_tokens, self.rules.parts(n_nodes))
-        if key not in self._rooms:
-            self._rooms[key] = dict(self._each_room(context_tokens, n_nodes))
-        return self._rooms[key]
+        key = (context_tokens, self.rules.tensor_parallel_size(n_nodes))
+        if key not in self._capacities:
+            self._capacities[key] = dict(self._compute_capacities(context_tokens, n_nodes))
+        return self._capacities[key]
 
-    def _each_room(self, context_tokens: int, n_nodes: int) -> Iterator[tuple[str, Room]]:
+    def _compute_capacities(self, context_tokens: int, n_nodes: int) -> Iterator[tuple[str, NodeCapacity]]:
         costs = {flag: self.cost(context_tokens, n_nodes, on_cpu=flag) for flag in (False, True)}
         for node_id in self.node_ids:
             cost, usable = costs[self.on_cpu(node_id)], self.memory[node_id].usable_bytes
             max_layers, max_layers_as_rank0 = (
-                min(self.card.n_layers, cost.layers_in(usable, is_first=flag)) for flag in (False, True)
+                min(self.card.n_layers, cost.max_layers(usable, is_first=flag)) for flag in (False, True)
             )
             speed = self.state.nodes[node_id].facts.bytes_per_second or 0.0
             yield (
                 node_id,
-                Room(node_id, usable - cost.runner_bytes, cost.ends_bytes, max_layers, max_layers_as_rank0, speed),
+                NodeCapacity(
+                    node_id, usable - cost.runner_bytes, cost.embedding_bytes, max_layers, max_layers_as_rank0, speed
+                ),
             )
 
 
-def offered(state: State, wish: PlaceInstance) -> Offer | Refused:
+def build_problem(state: State, command: PlaceInstance) -> PlacementProblem | Rejection:
     """Collect the candidates for a command, or reject it if it is infeasible regardless of memory."""
-    strategy, card = wish.strategy or "pipeline", wish.model_card
-    eligible = _able(state, wish)
-    if isinstance(eligible, Refused):
+    strategy, card = command.strategy or "pipeline", command.model_card
+    eligible = _eligible_nodes(state, command)
+    if isinstance(eligible, Rejection):
         return eligible
-    min_nodes = len(wish.nodes) if wish.layers else wish.min_nodes
-    max_nodes = min_nodes if wish.layers else len(eligible)
-    sizes = tuple(size for size in range(min_nodes, max_nodes + 1) if fault_of(wish, strategy, size) is None)
+    min_nodes = len(command.nodes) if command.layers else command.min_nodes
+    max_nodes = min_nodes if command.layers else len(eligible)
+    sizes = tuple(
+        size for size in range(min_nodes, max_nodes + 1) if validate_sharding(command, strategy, size) is None
+    )
     # With several nodes available, explain why two fail: the error for one node is uninformative.
-    error = fault_of(wish, strategy, max(min_nodes, min(2, max_nodes))) if not sizes else None
+    error = validate_sharding(command, strategy, max(min_nodes, min(2, max_nodes))) if not sizes else None
     if error is None and len(eligible) < min_nodes:
-        error = f"{min_nodes} nodes requested, but {len(eligible)} can run {card.model_id}{left_out(state, wish)}"
+        error = (
+            f"{min_nodes} nodes requested, but {len(eligible)} can "
+            f"run {card.model_id}{format_cordon_suffix(state, command)}"
+        )
     if error is not None:
-        return refused(error, "exo node list")
-    memory = node_memory(state, wish.engine)
-    node_ids = tuple(eligible if wish.nodes else sorted(eligible, key=_Liking(state, card, memory).of))
-    return Offer(wish, strategy, node_ids, tuple(groups(state, node_ids)), memory, sizes, state)
+        return reject_infeasible(error, "exo node list")
+    memory = node_memory(state, command.engine)
+    node_ids = tuple(eligible if command.nodes else sorted(eligible, key=_NodePreference(state, card, memory).sort_key))
+    return PlacementProblem(command, strategy, node_ids, tuple(find_groups(state, node_ids)), memory, sizes, state)
 
 
-def fault_of(wish: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
+def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
     """Return why the strategy cannot shard the model across `n_nodes`, regardless of memory, or None."""
-    profile, rules, card = engine_facts(wish.engine), rules_of(strategy), wish.model_card
-    if n_nodes > 1 and not profile.splits:
-        return f"the {wish.engine} engine cannot split a model"
-    if n_nodes > 1 and profile.splits_known and card.family not in rules.families:
+    profile, rules, card = engine_profile(command.engine), load_strategy(strategy), command.model_card
+    if n_nodes > 1 and not profile.can_shard:
+        return f"the {command.engine} engine cannot split a model"
+    if n_nodes > 1 and profile.shards_known_architectures_only and card.family not in rules.architectures:
         return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
-    return rules.fault(card, n_nodes)
+    return rules.validate(card, n_nodes)
 
 
-def left_out(state: State, wish: PlaceInstance) -> str:
+def format_cordon_suffix(state: State, command: PlaceInstance) -> str:
     """Return a suffix for a rejection that names the cordoned candidates; empty if there are none."""
-    cordoned_ids = cordoned(state, wish.nodes)
-    return f"; {said(cordoned_ids)}" if cordoned_ids else ""
+    cordoned_ids = cordoned_nodes(state, command.nodes)
+    return f"; {format_cordoned(cordoned_ids)}" if cordoned_ids else ""
 
 
-def refused(reason: str, hint: str) -> Refused:
+def reject_infeasible(reason: str, hint: str) -> Rejection:
     """Build a rejection for a placement that more memory would not make feasible."""
-    return Refused("infeasible", reason, hint, ExitCode.INFEASIBLE)
+    return Rejection("infeasible", reason, hint, ExitCode.INFEASIBLE)
 
 
-def _able(state: State, wish: PlaceInstance) -> Sequence[str] | Refused:
+def _eligible_nodes(state: State, command: PlaceInstance) -> Sequence[str] | Rejection:
     """Return the requested nodes (default: all) that are uncordoned and can run the model, or a rejection."""
-    if unknown := [name for name in wish.nodes if name not in state.nodes]:
-        return Refused("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
-    requested = tuple(dict.fromkeys(wish.nodes)) or tuple(state.nodes)
-    cordoned_ids = cordoned(state, requested)
+    if unknown := [name for name in command.nodes if name not in state.nodes]:
+        return Rejection("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
+    requested = tuple(dict.fromkeys(command.nodes)) or tuple(state.nodes)
+    cordoned_ids = cordoned_nodes(state, requested)
     pool = tuple(node_id for node_id in requested if node_id not in cordoned_ids)
-    if cordoned_ids and (wish.layers or not pool):
-        return Refused("cordoned", said(cordoned_ids), f"exo node uncordon {cordoned_ids[0]}", ExitCode.INFEASIBLE)
-    if wish.model_card.own_code:
+    if cordoned_ids and (command.layers or not pool):
+        return Rejection(
+            "cordoned", format_cordoned(cordoned_ids), f"exo node uncordon {cordoned_ids[0]}", ExitCode.INFEASIBLE
+        )
+    if command.model_card.own_code:
         # Each node enforces this itself; filtering only avoids placements that it would reject.
         trusting = tuple(node_id for node_id in pool if state.nodes[node_id].facts.trusts_code)
-        if not trusting or (wish.layers and trusting != pool):
-            return refused(own_code_refused(wish.model_card.model_id), f"exo node start {TRUST}")
+        if not trusting or (command.layers and trusting != pool):
+            return reject_infeasible(
+                format_remote_code_error(command.model_card.model_id), f"exo node start {TRUST_REMOTE_CODE_FLAG}"
+            )
         pool = trusting
-    eligible = [node_id for node_id in pool if runs_on(wish.engine, state.nodes[node_id].facts)]
-    if eligible and (len(eligible) == len(pool) or not wish.layers):
+    eligible = [node_id for node_id in pool if runs_on(command.engine, state.nodes[node_id].facts)]
+    if eligible and (len(eligible) == len(pool) or not command.layers):
         return eligible
     unsupported_node = next((node_id for node_id in pool if node_id not in eligible), None)
     subject = "no node has" if not eligible else f"node {unsupported_node} does not have"
-    if (name := engine_name(wish.engine)) not in ENGINES:
-        return refused(f"unknown engine {name!a}: {subject} it", "exo place --help")
-    if engine_facts(name).is_extra:
-        return refused(f"{subject} the {name} engine", f"pip install 'exo-cli[{name}]'")
-    return refused(f"{subject} a backend for the {wish.engine} engine", "pip install 'exo-cli[cpu]'")
+    if (name := engine_name(command.engine)) not in ENGINES:
+        return reject_infeasible(f"unknown engine {name!a}: {subject} it", "exo place --help")
+    if engine_profile(name).is_optional:
+        return reject_infeasible(f"{subject} the {name} engine", f"pip install 'exo-cli[{name}]'")
+    return reject_infeasible(f"{subject} a backend for the {command.engine} engine", "pip install 'exo-cli[cpu]'")
 
 
 @dataclass(frozen=True, slots=True)
-class _Liking:
+class _NodePreference:
     state: State
     card: ModelCard
     memory: dict[str, NodeMemory]
 
-    def of(self, node_id: str) -> tuple[float, int, int]:
+    def sort_key(self, node_id: str) -> tuple[float, int, int]:
         """Rank a node by downloaded files, usable memory and link speed. Ties keep the join order."""
-        memory_bucket = int(_STEPS * math.log2(1 + self.memory[node_id].usable_bytes))
+        memory_bucket = int(_BUCKETS_PER_DOUBLING * math.log2(1 + self.memory[node_id].usable_bytes))
         link = self.state.nodes[node_id].facts.link_megabits or 0
-        return -held(self.state, node_id, self.card), -memory_bucket, -link
+        return -downloaded_fraction(self.state, node_id, self.card), -memory_bucket, -link
 
 
-def held(state: State, node_id: str, card: ModelCard) -> float:
+def downloaded_fraction(state: State, node_id: str, card: ModelCard) -> float:
     """Return the fraction of a model that a node has downloaded. A failed download counts as 0."""
     progress = state.downloads.get(node_id, {}).get(card.model_id)
     if progress is None or progress.kind == DownloadKind.FAILED:
@@ -365,9 +401,9 @@ def held(state: State, node_id: str, card: ModelCard) -> float:
     return progress.downloaded_bytes / progress.total_bytes if progress.total_bytes else 0.0
 
 
-def contexts(wish: PlaceInstance) -> list[int]:
+def candidate_context_lengths(command: PlaceInstance) -> list[int]:
     """Return the requested context length, or ascending steps up to the default, capped at the model's limit."""
-    if wish.context_tokens is not None:
-        return [min(wish.context_tokens, wish.model_card.context_length)]
-    max_tokens = min(CONTEXT_DEFAULT, wish.model_card.context_length)
+    if command.context_tokens is not None:
+        return [min(command.context_tokens, command.model_card.context_length)]
+    max_tokens = min(CONTEXT_DEFAULT, command.model_card.context_length)
     return [*range(CONTEXT_STEP, max_tokens, CONTEXT_STEP), max_tokens]

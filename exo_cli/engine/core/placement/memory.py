@@ -9,100 +9,100 @@ from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.placement.engines import engine_facts, runs_on_cpu
+from exo_cli.engine.core.placement.engines import engine_profile, runs_on_cpu
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance, Precision, Shard
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import rules_of
+from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.core.topology import NodeFacts
 
 # Each node keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
-MARGIN_SHARE, MARGIN_MOST_BYTES = 32, 1 << 30
+HEADROOM_DIVISOR, MAX_HEADROOM_BYTES = 32, 1 << 30
 # Prefill buffers and KV cache growth do not shrink with the context, so working memory is reserved for at least this
 # many tokens.
 _MIN_STEP_TOKENS = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class MemoryCost:
     """The memory cost of a rank: fixed overhead, embeddings (rank 0 only), and weights plus KV cache per layer."""
 
     runner_bytes: int
-    ends_bytes: int
+    embedding_bytes: int
     layer_bytes: int
 
-    def of(self, n_layers: int, *, is_first: bool) -> int:
+    def total_bytes(self, n_layers: int, *, is_first: bool) -> int:
         """Return the memory needed by a rank with `n_layers`. `is_first` means rank 0."""
-        return self.runner_bytes + is_first * self.ends_bytes + n_layers * self.layer_bytes
+        return self.runner_bytes + is_first * self.embedding_bytes + n_layers * self.layer_bytes
 
-    def layers_in(self, room_bytes: int, *, is_first: bool) -> int:
+    def max_layers(self, capacity_bytes: int, *, is_first: bool) -> int:
         """Return how many layers fit in `capacity_bytes`. `is_first` means rank 0."""
-        spare_bytes = room_bytes - self.runner_bytes - is_first * self.ends_bytes
+        spare_bytes = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes
         return max(0, spare_bytes // max(1, self.layer_bytes))
 
 
-def cost_of(
+def estimate_memory(
     card: ModelCard,
     engine: str,
     context_tokens: int,
     *,
-    parts: int = 1,
+    tp_size: int = 1,
     on_cpu: bool = True,
     precision: Precision | None = None,
-) -> Cost:
+) -> MemoryCost:
     """Estimate a model's memory cost per rank. `tp_size` is the number of ranks that share each layer."""
-    profile = engine_facts(engine)
+    profile = engine_profile(engine)
     embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
-    element_bytes = profile.cpu_number_bytes if on_cpu else 2
+    element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
     if precision == "float32":
-        embedding, layers = 4 * _embedding_numbers(card), 4 * int(layers * 8 / _bits(card))
-        dequantize_bytes = layers // card.n_layers if _is_packed(card) else 0
-    if engine == "llamacpp" and _embedding_numbers(card) == card.vocab_size * card.hidden_size:
+        embedding, layers = 4 * _embedding_elements(card), 4 * int(layers * 8 / _bits_per_weight(card))
+        dequantize_bytes = layers // card.n_layers if _is_quantized(card) else 0
+    if engine == "llamacpp" and _embedding_elements(card) == card.vocab_size * card.hidden_size:
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
         embedding *= 2
-    embedding += profile.token_bytes * card.vocab_size
+    embedding += profile.vocab_token_bytes * card.vocab_size
     step_tokens = max(context_tokens, min(_MIN_STEP_TOKENS, card.context_length))
-    step = on_cpu * profile.step_bytes * card.n_heads * step_tokens // parts
+    step = on_cpu * profile.step_bytes * card.n_heads * step_tokens // tp_size
     # The dequantization buffer is freed before the first step, so the two peaks do not add up.
-    runner = profile.runner_bytes + on_cpu * profile.cpu_bytes + max(step, dequantize_bytes)
+    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + max(step, dequantize_bytes)
     if not on_cpu:
         # Per token of a prefill batch, in float32: logits, three MLP activations and the attention mask.
         activations = (
-            card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + profile.contexts * context_tokens
+            card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + profile.n_contexts * context_tokens
         )
         runner += 4 * profile.gpu_batch_tokens * activations
-    cache = card.kv_bytes(profile.contexts * context_tokens, 1, element_bytes)
-    layer = -(-(-(-layers // card.n_layers) + cache) // parts)
-    return Cost(runner, embedding, layer)
+    cache = card.kv_bytes(profile.n_contexts * context_tokens, 1, element_bytes)
+    layer = -(-(-(-layers // card.n_layers) + cache) // tp_size)
+    return MemoryCost(runner, embedding, layer)
 
 
-def weight_bytes(card: ModelCard, precision: Precision | None, *, on_cpu: bool) -> tuple[float, float]:
+def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_cpu: bool) -> tuple[float, float]:
     """Return the bytes read per token for the output head and for one layer.
 
     On a CPU, a quantized weight takes as long to process as reading a 16-bit one.
     """
-    element_bytes = 4 if precision == "float32" else max(_bits(card) / 8, 2 * on_cpu)
-    n_weights = (card.storage_bytes - card.embedding_bytes) * 8 / _bits(card)
+    element_bytes = 4 if precision == "float32" else max(_bits_per_weight(card) / 8, 2 * on_cpu)
+    n_weights = (card.storage_bytes - card.embedding_bytes) * 8 / _bits_per_weight(card)
     return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
 
 
-def _is_packed(card: ModelCard) -> bool:
+def _is_quantized(card: ModelCard) -> bool:
     return card.bits is not None and card.bits < 16
 
 
-def _bits(card: ModelCard) -> float:
+def _bits_per_weight(card: ModelCard) -> float:
     """Return the bits per layer weight. A scale and bias per group of 64 add half a bit."""
-    return (card.bits or 16) + 0.5 * _is_packed(card)
+    return (card.bits or 16) + 0.5 * _is_quantized(card)
 
 
-def _embedding_numbers(card: ModelCard) -> int:
+def _embedding_elements(card: ModelCard) -> int:
     """Return the element count of the embedding and output head: one matrix if tied, else two.
 
     GGUF quantizes embeddings less than layers: in a 4-bit model, one matrix takes up to 8.5 bits per element and two
     take 9 or more.
     """
     size = card.vocab_size * card.hidden_size
-    min_untied_bits = 9 if card.source == "gguf" and _is_packed(card) else 2 * (card.bits or 16)
+    min_untied_bits = 9 if card.source == "gguf" and _is_quantized(card) else 2 * (card.bits or 16)
     return 2 * size if card.embedding_bytes * 8 >= min_untied_bits * size else size
 
 
@@ -110,9 +110,9 @@ def shard_bytes(instance: Instance, shard: Shard) -> int:
     """Return a shard's reserved memory, estimating it for old logs that did not record it."""
     if shard.memory_bytes is not None:
         return shard.memory_bytes
-    tp_size = rules_of(instance.strategy).parts(len(instance.shards))
-    cost = cost_of(instance.model_card, instance.engine, instance.context_tokens, parts=tp_size)
-    return cost.of(len(shard.layers), is_first=shard.rank == 0)
+    tp_size = load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards))
+    cost = estimate_memory(instance.model_card, instance.engine, instance.context_tokens, tp_size=tp_size)
+    return cost.total_bytes(len(shard.layers), is_first=shard.rank == 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
         return "mlx_cuda" in facts.backends and runs_on_cpu(name, facts)
 
     reserved, loaded = dict.fromkeys(state.nodes, 0), dict.fromkeys(state.nodes, 0)
-    for instance, shard in _held(state):
+    for instance, shard in _reserved_shards(state):
         node_id = shard.node_id
         if node_id in reserved and bypasses_vram(instance.engine, node_id) == bypasses_vram(engine, node_id):
             size = shard_bytes(instance, shard)
@@ -149,22 +149,22 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
         free = None if bypasses_vram(engine, node_id) else node.facts.model_memory_bytes
         # Older nodes report only available memory, so add back the loaded shards.
         free = node.facts.memory_available_bytes + loaded[node_id] if free is None else free
-        by_node[node_id] = NodeMemory(free, margin_bytes(node.facts), reserved[node_id])
+        by_node[node_id] = NodeMemory(free, headroom_bytes(node.facts), reserved[node_id])
     return by_node
 
 
-def margin_bytes(facts: NodeFacts) -> int:
+def headroom_bytes(facts: NodeFacts) -> int:
     """Return the memory that placement leaves unused on a node."""
-    return min(MARGIN_MOST_BYTES, facts.memory_bytes // MARGIN_SHARE)
+    return min(MAX_HEADROOM_BYTES, facts.memory_bytes // HEADROOM_DIVISOR)
 
 
-def _held(state: State) -> Iterator[tuple[Instance, Shard]]:
+def _reserved_shards(state: State) -> Iterator[tuple[Instance, Shard]]:
     for instance in state.instances.values():
-        if not has_given_up(state, instance):
+        if not has_failed_permanently(state, instance):
             yield from ((instance, shard) for shard in instance.shards)
 
 
-def has_given_up(state: State, instance: Instance) -> bool:
+def has_failed_permanently(state: State, instance: Instance) -> bool:
     """Return whether an instance or its download has failed and will not be retried without a manual restart."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:

@@ -11,14 +11,14 @@ from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
-from exo_cli.engine.core.ids import AnId
-from exo_cli.engine.core.runners import RunnerStatus, Value
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import StrategyName
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import NodeFacts
 
 
-class PlaceInstance(Value):
+class PlaceInstance(FrozenModel):
     """Place a model on nodes. If a matching instance exists, the outcome is `unchanged` unless `new` is set.
 
     Attributes:
@@ -33,7 +33,7 @@ class PlaceInstance(Value):
     strategy: StrategyName | None = None
     engine: str = Field(default="mlx", max_length=4096)
     min_nodes: int = Field(default=1, ge=1, le=1024)
-    nodes: tuple[AnId, ...] = ()
+    nodes: tuple[Identifier, ...] = ()
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
     context_tokens: int | None = Field(default=None, ge=1)
     planned_at: int | None = Field(default=None, ge=-1)
@@ -43,111 +43,111 @@ class PlaceInstance(Value):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
 
 
-class DeleteInstance(Value):
+class DeleteInstance(FrozenModel):
     """Delete an instance."""
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
-    instance_id: AnId
+    instance_id: Identifier
 
 
-class KeepInstance(Value):
+class SetKeepAlive(FrozenModel):
     """Set an instance's idle timeout. None disables it."""
 
     type: Literal["KeepInstance"] = "KeepInstance"
-    instance_id: AnId
+    instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
 
 
-class UnloadInstance(Value):
+class UnloadInstance(FrozenModel):
     """Delete an instance if its idle timeout has expired by `at` (the master's clock)."""
 
     type: Literal["UnloadInstance"] = "UnloadInstance"
-    instance_id: AnId
+    instance_id: Identifier
     at: datetime
 
 
-class CordonNode(Value):
+class CordonNode(FrozenModel):
     """Mark a node unschedulable and migrate its instances. See `NodeCordoned` for `ends_after_seconds`."""
 
     type: Literal["CordonNode"] = "CordonNode"
-    node_id: AnId
+    node_id: Identifier
     ends_after_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False)
 
 
-class UncordonNode(Value):
+class UncordonNode(FrozenModel):
     """Mark a node schedulable again, and cancel migrations whose replacement is not ready yet."""
 
     type: Literal["UncordonNode"] = "UncordonNode"
-    node_id: AnId
+    node_id: Identifier
 
 
-class PromoteNode(Value):
+class PromoteNode(FrozenModel):
     """Transfer leadership to a node."""
 
     type: Literal["PromoteNode"] = "PromoteNode"
-    node_id: AnId
+    node_id: Identifier
 
 
-class MoveInstance(Value):
+class MigrateInstance(FrozenModel):
     """Advance an instance's migration off a cordoned node by one step. `at` is the master's clock."""
 
     type: Literal["MoveInstance"] = "MoveInstance"
-    instance_id: AnId
+    instance_id: Identifier
     at: datetime
 
 
-class RestartInstance(Value):
+class RestartInstance(FrozenModel):
     """Shut down all runners of an instance so that they are recreated.
 
     This clears only a terminal failure. Otherwise the failure count persists until the runners are stable.
     """
 
     type: Literal["RestartInstance"] = "RestartInstance"
-    instance_id: AnId
+    instance_id: Identifier
 
 
-class ForgetRunner(Value):
+class ForgetRunner(FrozenModel):
     """Record a shutdown on behalf of a runner whose node is lost or did not report in time."""
 
     type: Literal["ForgetRunner"] = "ForgetRunner"
-    runner_id: AnId
+    runner_id: Identifier
 
 
-class ReportNode(Value):
+class ReportNode(FrozenModel):
     """Report that a node joined, rejoined with a new incarnation, or changed its `NodeFacts`."""
 
     type: Literal["ReportNode"] = "ReportNode"
-    node_id: AnId
+    node_id: Identifier
     incarnation: int = Field(ge=0)
     facts: NodeFacts
 
 
-class ReportSilence(Value):
+class ReportNodeLost(FrozenModel):
     """Report that a node missed its heartbeat deadline or left."""
 
     type: Literal["ReportSilence"] = "ReportSilence"
-    node_id: AnId
+    node_id: Identifier
     reason: str = Field(default="silent", max_length=64)
 
 
-class ReportRunner(Value):
+class ReportRunner(FrozenModel):
     """Report a runner's status, as observed by its supervisor."""
 
     type: Literal["ReportRunner"] = "ReportRunner"
-    node_id: AnId
-    runner_id: AnId
+    node_id: Identifier
+    runner_id: Identifier
     attempt: int = Field(ge=0)
     status: RunnerStatus
 
 
-class ReportDownload(Value):
+class ReportDownload(FrozenModel):
     """Report the progress of a download."""
 
     type: Literal["ReportDownload"] = "ReportDownload"
     progress: DownloadProgress
 
 
-class ReportTask(Value):
+class ReportTask(FrozenModel):
     """Report the start (`begins`), the end (`ends`) or both of a task admitted by rank 0's node."""
 
     type: Literal["ReportTask"] = "ReportTask"
@@ -159,16 +159,16 @@ class ReportTask(Value):
 Command = Annotated[
     PlaceInstance
     | DeleteInstance
-    | KeepInstance
+    | SetKeepAlive
     | UnloadInstance
     | CordonNode
     | UncordonNode
-    | MoveInstance
+    | MigrateInstance
     | PromoteNode
     | RestartInstance
     | ForgetRunner
     | ReportNode
-    | ReportSilence
+    | ReportNodeLost
     | ReportRunner
     | ReportDownload
     | ReportTask,
@@ -176,9 +176,9 @@ Command = Annotated[
 ]
 
 
-class Submission(Value):
+class Submission(FrozenModel):
     """A command with its origin and its ID, which serves as the idempotency key."""
 
-    command_id: AnId
+    command_id: Identifier
     by: By
     command: Command

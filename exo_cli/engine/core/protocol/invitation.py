@@ -11,87 +11,87 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.ids import AnId
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.runners import FrozenModel
 
-DOOR_PORT = 7100
-OPEN_SECONDS = 600.0
-TRIES = 3
+PAIRING_PORT = 7100
+INVITATION_TTL_SECONDS = 600.0
+MAX_PAIRING_ATTEMPTS = 3
 # Excludes vowels, so that codes never spell words, and easily confused characters.
-ALPHABET = "3467bcdfghjkmnprstvwxz"
-_NAME, _WHOLE = 2, 8
-_KEPT = 64
+JOIN_CODE_ALPHABET = "3467bcdfghjkmnprstvwxz"
+_ID_LENGTH, _CODE_LENGTH = 2, 8
+_MAX_CLOSED_INVITATIONS = 64
 
-Why = Literal["wrong", "used", "old", "closed"]
+PairingRejectionReason = Literal["wrong", "used", "old", "closed"]
 Base64 = Annotated[str, Field(max_length=64, pattern=r"^[A-Za-z0-9+/]+=*$")]
 
 
 @dataclass(frozen=True, slots=True)
-class Code:
+class JoinCode:
     """The one-time code that a user enters on the joining machine."""
 
     text: str = field(repr=False)
 
     @property
-    def name(self) -> str:
+    def invitation_id(self) -> str:
         """The public prefix that identifies the invitation."""
-        return self.text[:_NAME]
+        return self.text[:_ID_LENGTH]
 
     @property
-    def said(self) -> str:
+    def display_text(self) -> str:
         """The code with a hyphen for readability, e.g. `k7mr-3xwt`."""
         return f"{self.text[:4]}-{self.text[4:]}"
 
 
-def parse_code(typed: str) -> Code:
+def parse_join_code(user_input: str) -> JoinCode:
     """Parse a join code, ignoring case, spaces and hyphens. Raise ValueError, without echoing the input, if invalid."""
-    text = typed.strip().lower().replace("-", "").replace(" ", "")
-    if len(text) != _WHOLE or not set(text) <= set(ALPHABET):
+    text = user_input.strip().lower().replace("-", "").replace(" ", "")
+    if len(text) != _CODE_LENGTH or not set(text) <= set(JOIN_CODE_ALPHABET):
         raise ValueError("a join code must have 8 letters and digits, e.g. k7mr-3xwt")
-    return Code(text)
+    return JoinCode(text)
 
 
-class Knock(Value):
+class PairingRequest(FrozenModel):
     """The joiner's first message: the invitation ID and its PAKE message (`half`)."""
 
     exo: Literal[1] = 1
-    invitation: str = Field(max_length=_NAME)
+    invitation: str = Field(max_length=_ID_LENGTH)
     half: Base64
 
 
-class Half(Value):
+class KeyExchangeResponse(FrozenModel):
     """The listener's PAKE message (`half`). Both sides derive the same key only if their join codes match."""
 
     half: Base64
 
 
-class Proof(Value):
+class KeyConfirmation(FrozenModel):
     """The joiner's proof that it derived the session key."""
 
     proof: Base64
 
 
-class Sealed(Value):
+class EncryptedCredentials(FrozenModel):
     """`ClusterCredentials` encrypted with the session key."""
 
     sealed: str = Field(max_length=1 << 15)
 
 
-class Closed(Value):
+class PairingRejection(FrozenModel):
     """A rejected pairing attempt. `tries` is the number of attempts left.
 
     `closed` is the reason: "wrong" code, already "used", "old" (expired or superseded) or "closed" (no attempts left).
     """
 
-    closed: Why
+    closed: PairingRejectionReason
     tries: int = Field(default=0, ge=0)
 
 
-class Handover(Value):
+class ClusterCredentials(FrozenModel):
     """The secret and addresses needed to join a cluster. `port` is the inviting node's peer port."""
 
     secret: str = Field(max_length=128, repr=False)
-    cluster_id: AnId
+    cluster_id: Identifier
     port: int = Field(ge=1, le=65535)
     addresses: tuple[Annotated[str, Field(max_length=256)], ...] = Field(default=(), max_length=64)
 
@@ -100,13 +100,13 @@ class Handover(Value):
 class Invitation:
     """An active invitation. `expires_at` is in seconds on the clock passed to `InvitationManager`."""
 
-    code: Code
-    ends_at: float
-    tries: int = TRIES
-    trying: int = 0
+    code: JoinCode
+    expires_at: float
+    attempts_left: int = MAX_PAIRING_ATTEMPTS
+    attempts_in_flight: int = 0
 
 
-class Invitations:
+class InvitationManager:
     """Issues invitations and limits pairing attempts. It holds no secret other than the join code.
 
     At most one invitation is active. It closes when it is used, expires, is superseded or has three failed attempts.
@@ -114,52 +114,52 @@ class Invitations:
 
     def __init__(self) -> None:
         """Start with no active invitation."""
-        self._newest: Invitation | None = None
-        self._over = OrderedDict[str, Why]()
+        self._active: Invitation | None = None
+        self._closed = OrderedDict[str, PairingRejectionReason]()
 
-    def invite(self, draw: Callable[[], Code], now: float) -> Invitation:
+    def invite(self, generate_code: Callable[[], JoinCode], now: float) -> Invitation:
         """Replace the active invitation with a new one whose ID was not used recently."""
-        if (previous := self.open(now)) is not None:
-            self._end(previous, "old")
-        while (code := draw()).name in self._over:
+        if (previous := self.get_active(now)) is not None:
+            self._close(previous, "old")
+        while (code := generate_code()).invitation_id in self._closed:
             pass
-        self._newest = Invitation(code, now + OPEN_SECONDS)
-        return self._newest
+        self._active = Invitation(code, now + INVITATION_TTL_SECONDS)
+        return self._active
 
-    def open(self, now: float) -> Invitation | None:
+    def get_active(self, now: float) -> Invitation | None:
         """Return the active invitation, or None if there is none or it has expired."""
-        if self._newest is not None and now >= self._newest.ends_at:
-            self._end(self._newest, "old")
-        return self._newest
+        if self._active is not None and now >= self._active.expires_at:
+            self._close(self._active, "old")
+        return self._active
 
-    def knock(self, name: str, now: float) -> Invitation | Closed:
+    def begin_attempt(self, invitation_id: str, now: float) -> Invitation | PairingRejection:
         """Start a pairing attempt, or reject it. Every started attempt counts against the limit."""
-        invitation = self.open(now)
-        if invitation is None or invitation.code.name != name:
-            return Closed(closed=self._over.get(name, "wrong"))
-        if not invitation.tries:
-            return Closed(closed="closed")
-        invitation.tries -= 1
-        invitation.trying += 1
+        invitation = self.get_active(now)
+        if invitation is None or invitation.code.invitation_id != invitation_id:
+            return PairingRejection(closed=self._closed.get(invitation_id, "wrong"))
+        if not invitation.attempts_left:
+            return PairingRejection(closed="closed")
+        invitation.attempts_left -= 1
+        invitation.attempts_in_flight += 1
         return invitation
 
-    def judge(self, invitation: Invitation, now: float, *, is_right: bool) -> Closed | None:
+    def finish_attempt(self, invitation: Invitation, now: float, *, is_verified: bool) -> PairingRejection | None:
         """Record an attempt's result. Return None to admit the joiner, otherwise a rejection.
 
         Of several concurrent attempts with the correct code, only the first is admitted.
         """
-        invitation.trying -= 1
-        if self.open(now) is not invitation:
-            return Closed(closed=self._over.get(invitation.code.name, "old"))
-        if is_right:
-            self._end(invitation, "used")
+        invitation.attempts_in_flight -= 1
+        if self.get_active(now) is not invitation:
+            return PairingRejection(closed=self._closed.get(invitation.code.invitation_id, "old"))
+        if is_verified:
+            self._close(invitation, "used")
             return None
-        if not invitation.tries and not invitation.trying:
-            self._end(invitation, "closed")
-        return Closed(closed="wrong", tries=invitation.tries)
+        if not invitation.attempts_left and not invitation.attempts_in_flight:
+            self._close(invitation, "closed")
+        return PairingRejection(closed="wrong", tries=invitation.attempts_left)
 
-    def _end(self, invitation: Invitation, why: Why) -> None:
-        self._over[invitation.code.name] = why
-        self._newest = None
-        if len(self._over) > _KEPT:
-            self._over.popitem(last=False)
+    def _close(self, invitation: Invitation, reason: PairingRejectionReason) -> None:
+        self._closed[invitation.code.invitation_id] = reason
+        self._active = None
+        if len(self._closed) > _MAX_CLOSED_INVITATIONS:
+            self._closed.popitem(last=False)

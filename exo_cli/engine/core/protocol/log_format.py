@@ -13,12 +13,12 @@ from typing import Literal, cast
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from exo_cli.engine.core.errors import first_problem
+from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.events import By, Event, Record
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.runners import FrozenModel
 
-FORMAT = 1
-LINE_LIMIT_BYTES = 64 << 20
+LOG_FORMAT_VERSION = 1
+MAX_LOG_LINE_BYTES = 64 << 20
 
 
 class BadLineError(ValueError):
@@ -33,14 +33,14 @@ class NewerFormatError(BadLineError):
     """A log written by a newer version."""
 
 
-class Header(Value):
+class SegmentHeader(FrozenModel):
     """The first line of a segment: the cluster and node IDs, and a snapshot of the state at `base_index`.
 
     `timed` is written only if false, meaning that the records have no timestamps (logs imported from upstream exo).
     """
 
     kind: Literal["exo-log"] = "exo-log"
-    format: int = FORMAT
+    format: int = LOG_FORMAT_VERSION
     version: str
     cluster_id: str
     node_id: str
@@ -52,7 +52,7 @@ class Header(Value):
     timed: bool = True
 
 
-class Closing(Value):
+class SegmentFooter(FrozenModel):
     """The line written on clean shutdown, with the state hash at `index`."""
 
     kind: Literal["closing"] = "closing"
@@ -61,17 +61,17 @@ class Closing(Value):
     state_hash: str
 
 
-Line = Header | Record | Closing
-_BY: TypeAdapter[By] = TypeAdapter(By)
-_EVENT: TypeAdapter[Event] = TypeAdapter(Event)
+SegmentLine = SegmentHeader | Record | SegmentFooter
+_BY_ADAPTER: TypeAdapter[By] = TypeAdapter(By)
+_EVENT_ADAPTER: TypeAdapter[Event] = TypeAdapter(Event)
 # Call the validator directly: the `model_validate_json` wrapper adds about 10% overhead.
 _VALIDATE_RECORD: Callable[[bytes], Record] = Record.__pydantic_validator__.validate_json
-_CRC = b',"crc":"'
-_TAIL = len(_CRC) + 8 + 2
-_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
+_CRC_PREFIX = b',"crc":"'
+_CRC_SUFFIX_BYTES = len(_CRC_PREFIX) + 8 + 2
+_SURROGATE_ESCAPE = re.compile(rb"\\u[dD][89a-fA-F]")
 
 
-def sealed(body: bytes) -> bytes:
+def append_crc(body: bytes) -> bytes:
     """Turn a serialized JSON object into a log line by adding the `crc` field and a newline."""
     head = body[:-1]
     return b'%b,"crc":"%08x"}\n' % (head, zlib.crc32(head))
@@ -85,24 +85,24 @@ def encode_record(record: Record) -> bytes:
         record.index,
         record.term,
         at.encode(),
-        _BY.dump_json(record.by, exclude_none=True),
+        _BY_ADAPTER.dump_json(record.by, exclude_none=True),
         cause.encode(),
-        _EVENT.dump_json(record.event, exclude_none=True),
+        _EVENT_ADAPTER.dump_json(record.event, exclude_none=True),
     )
-    return sealed(body)
+    return append_crc(body)
 
 
-def encode_header(header: Header) -> bytes:
+def encode_header(header: SegmentHeader) -> bytes:
     """Encode the first line of a segment."""
-    return sealed(header.model_dump_json(exclude={"timed"} if header.timed else None).encode())
+    return append_crc(header.model_dump_json(exclude={"timed"} if header.timed else None).encode())
 
 
-def encode_closing(closing: Closing) -> bytes:
+def encode_footer(footer: SegmentFooter) -> bytes:
     """Encode the last line of a cleanly closed segment."""
-    return sealed(closing.model_dump_json().encode())
+    return append_crc(footer.model_dump_json().encode())
 
 
-def decode_line(line: bytes) -> Line:
+def decode_line(line: bytes) -> SegmentLine:
     """Decode a header, record or footer line. The trailing newline is optional.
 
     Raises:
@@ -110,48 +110,48 @@ def decode_line(line: bytes) -> Line:
         NewerFormatError: The header has a newer format version.
         BadLineError: The line is invalid for any other reason.
     """
-    if (body := _record_in(line)) is not None:
-        return _record(body)
+    if (body := _extract_record_json(line)) is not None:
+        return _parse_record(body)
     line = line.rstrip(b"\n")
-    head, tail = line[:-_TAIL], line[-_TAIL:]
-    if not tail.startswith(_CRC) or not tail.endswith(b'"}'):
+    head, tail = line[:-_CRC_SUFFIX_BYTES], line[-_CRC_SUFFIX_BYTES:]
+    if not tail.startswith(_CRC_PREFIX) or not tail.endswith(b'"}'):
         raise BadLineError("line is truncated or has no crc")
-    if b"%08x" % zlib.crc32(head) != tail[len(_CRC) : -2]:
+    if b"%08x" % zlib.crc32(head) != tail[len(_CRC_PREFIX) : -2]:
         raise BadLineError("crc mismatch")
     body = head + b"}"
     if body.startswith(b'{"index"'):
-        return _record(body)
-    return _other(body)
+        return _parse_record(body)
+    return _parse_header_or_footer(body)
 
 
-def decode_lines(lines: Sequence[bytes]) -> list[Line | BadLineError]:
+def decode_lines(lines: Sequence[bytes]) -> list[SegmentLine | BadLineError]:
     """Decode a batch of lines, returning an error in place of each invalid one.
 
     The fast path for intact records checks all CRCs first and then validates all bodies. Interleaving the two is about
     50% slower because of the validator's code size.
     """
-    bodies = [_record_in(line) for line in lines]
+    bodies = [_extract_record_json(line) for line in lines]
     if None not in bodies:
         with suppress(ValueError):
             return list(map(_VALIDATE_RECORD, cast("list[bytes]", bodies)))
-    return [_decoded(line) for line in lines]
+    return [_decode_or_error(line) for line in lines]
 
 
-def _decoded(line: bytes) -> Line | BadLineError:
+def _decode_or_error(line: bytes) -> SegmentLine | BadLineError:
     try:
         return decode_line(line)
     except BadLineError as error:
         return error
 
 
-def _record_in(line: bytes) -> bytes | None:
+def _extract_record_json(line: bytes) -> bytes | None:
     """Return the JSON body of an intact record line, or None if the line needs the slow path."""
-    head = line[: -_TAIL - 1]
+    head = line[: -_CRC_SUFFIX_BYTES - 1]
     is_intact = line.startswith(b'{"index"') and line.endswith(b',"crc":"%08x"}\n' % zlib.crc32(head))
     return head + b"}" if is_intact else None
 
 
-def _record(body: bytes) -> Record:
+def _parse_record(body: bytes) -> Record:
     try:
         return _VALIDATE_RECORD(body)
     except ValidationError as error:
@@ -159,28 +159,30 @@ def _record(body: bytes) -> Record:
         if first_error["type"] in {"union_tag_invalid", "union_tag_not_found"} and first_error["loc"][:1] == ("event",):
             name = first_error.get("ctx", {}).get("tag", "without a type")
             raise UnknownEventError(f"unknown event type {name!a}") from None
-        raise BadLineError(f"invalid record: {first_problem(error)}") from None
+        raise BadLineError(f"invalid record: {format_validation_error(error)}") from None
     except ValueError as error:
         raise BadLineError(f"invalid record: {error}") from None
 
 
-def _other(body: bytes) -> Header | Closing:
+def _parse_header_or_footer(body: bytes) -> SegmentHeader | SegmentFooter:
     try:
         document = json.loads(body)
-        if _SURROGATE.search(body):
+        if _SURROGATE_ESCAPE.search(body):
             json.dumps(document, ensure_ascii=False).encode()  # raises on a lone surrogate, which breaks the state hash
         if isinstance(document, dict):
             fields = cast("dict[str, object]", document)
             if fields.get("kind") == "exo-log":
-                if isinstance(version := fields.get("format"), int) and version > FORMAT:
-                    raise NewerFormatError(f"unsupported log format {version} (this version reads up to {FORMAT})")
-                return Header.model_validate(fields)
+                if isinstance(version := fields.get("format"), int) and version > LOG_FORMAT_VERSION:
+                    raise NewerFormatError(
+                        f"unsupported log format {version} (this version reads up to {LOG_FORMAT_VERSION})"
+                    )
+                return SegmentHeader.model_validate(fields)
             if fields.get("kind") == "closing":
-                return Closing.model_validate(fields)
+                return SegmentFooter.model_validate(fields)
     except BadLineError:
         raise
     except ValidationError as error:
-        raise BadLineError(f"invalid log line: {first_problem(error)}") from None
+        raise BadLineError(f"invalid log line: {format_validation_error(error)}") from None
     except (ValueError, RecursionError) as error:
         raise BadLineError(f"invalid log line: {error}") from None
     raise BadLineError("neither a header nor a record")

@@ -9,23 +9,23 @@ from typing import Annotated, Literal, cast
 
 from pydantic import Field, ValidationError
 
-from exo_cli.engine.core.chunks import STREAMS_AT_ONCE, Frame
-from exo_cli.engine.core.errors import first_problem
-from exo_cli.engine.core.ids import AModelName, AnId
+from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
+from exo_cli.engine.core.errors import format_validation_error
+from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.model_sharing import Doing
-from exo_cli.engine.core.runners import Value, changed
+from exo_cli.engine.core.protocol.model_sharing import FetchStatus
+from exo_cli.engine.core.runners import FrozenModel, copy_with
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams
 from exo_cli.engine.core.topology import NodeFacts
 
-PROTOCOL = 1
-HINT_CHARACTERS = 8000  # fits a command with a path or a hundred node names
-BUSY_TOLD = MISSES_TOLD = 1024
-WAIT_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
-_END = b"\0"  # separates JSON from a binary payload; NUL never occurs in JSON
+PROTOCOL_VERSION = 1
+MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
+MAX_REPORTED_BUSY = MAX_REPORTED_UNREACHABLE = 1024
+MAX_THROTTLE_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
+_PAYLOAD_SEPARATOR = b"\0"  # separates JSON from a binary payload; NUL never occurs in JSON
 
 
-class Hello(Value):
+class Hello(FrozenModel):
     """A request to join or rejoin a cluster.
 
     `term` is the latest term that the sender participates in. See `PeerHeartbeat` for `leads` and `since`.
@@ -39,12 +39,12 @@ class Hello(Value):
     since: int = -1
 
 
-class Welcome(Value):
+class Welcome(FrozenModel):
     """The response to `Hello`: the current master, its address and the known peers (node ID -> address)."""
 
     type: Literal["Welcome"] = "Welcome"
-    cluster_id: AnId
-    master: AnId
+    cluster_id: Identifier
+    master: Identifier
     master_address: str = Field(max_length=256)
     term: int
     head: int
@@ -52,24 +52,24 @@ class Welcome(Value):
     stays: bool | None = None  # tells another cluster's master that this cluster will not merge into it
 
 
-class Refusal(Value):
+class ErrorResponse(FrozenModel):
     """A rejection sent to a peer: a stable code, a one-line reason and a hint."""
 
     type: Literal["Refusal"] = "Refusal"
     code: str = Field(max_length=64)
     reason: str = Field(max_length=2000)
-    hint: str | None = Field(default=None, max_length=HINT_CHARACTERS)
+    hint: str | None = Field(default=None, max_length=MAX_HINT_CHARS)
     exit_code: int = 1
     details: dict[str, object] = Field(default_factory=dict)
 
 
-class GetSnapshot(Value):
+class GetSnapshot(FrozenModel):
     """A request for the state at the head of the log."""
 
     type: Literal["GetSnapshot"] = "GetSnapshot"
 
 
-class Snapshot(Value):
+class Snapshot(FrozenModel):
     """The state at (term, index), and its hash."""
 
     type: Literal["Snapshot"] = "Snapshot"
@@ -79,7 +79,7 @@ class Snapshot(Value):
     state_hash: str
 
 
-class GetTail(Value):
+class GetLogTail(FrozenModel):
     """A request for the records from `first_index` on. `previous_term` is the term of the sender's preceding record."""
 
     type: Literal["GetTail"] = "GetTail"
@@ -87,7 +87,7 @@ class GetTail(Value):
     previous_term: int
 
 
-class Tail(Value):
+class LogTail(FrozenModel):
     """The requested log lines (empty if the follower is up to date), with the master's head index and term.
 
     `snapshot_needed` means that the follower cannot catch up from the master's log.
@@ -100,7 +100,7 @@ class Tail(Value):
     snapshot_needed: bool = False
 
 
-class Submit(Value):
+class SubmitRequest(FrozenModel):
     """An ordered batch of commands for the master of `term`."""
 
     type: Literal["Submit"] = "Submit"
@@ -108,14 +108,14 @@ class Submit(Value):
     submissions: tuple[Submission, ...] = Field(max_length=256)
 
 
-class Vote(Value):
+class Vote(FrozenModel):
     """A node's most recent vote. It is persisted before it is sent."""
 
     term: int = -1
     candidate: str = Field(default="", max_length=128)
 
 
-class AskVote(Value):
+class VoteRequest(FrozenModel):
     """A candidate's request for a vote in `term`, with its last log position. `trial` marks a pre-vote."""
 
     type: Literal["AskVote"] = "AskVote"
@@ -125,7 +125,7 @@ class AskVote(Value):
     trial: bool
 
 
-class Voted(Value):
+class VoteResponse(FrozenModel):
     """The response to a `VoteRequest`. `taken` is the latest term that the voter participates in."""
 
     type: Literal["Voted"] = "Voted"
@@ -135,7 +135,7 @@ class Voted(Value):
     taken: int = -1
 
 
-class Answer(Value):
+class CommandResult(FrozenModel):
     """The result of a submission: committed at `index`, rejected, or unknown (retry with the same ID).
 
     `replicated` means that the result survives the loss of any one node. It is false if there are no followers or they
@@ -143,23 +143,23 @@ class Answer(Value):
     """
 
     type: Literal["Answer"] = "Answer"
-    command_id: AnId
+    command_id: Identifier
     status: Literal["committed", "refused", "unknown"]
     index: int | None = None
     subject: str | None = None
     changed: str = "unchanged"
     replicated: bool = True
-    refusal: Refusal | None = None
+    refusal: ErrorResponse | None = None
 
 
-class Answers(Value):
+class SubmitResponse(FrozenModel):
     """The results of a `SubmitRequest`, in submission order."""
 
     type: Literal["Answers"] = "Answers"
-    answers: tuple[Answer, ...]
+    answers: tuple[CommandResult, ...]
 
 
-class Batch(Value):
+class LogBatch(FrozenModel):
     """Consecutive committed log lines, published by the master to its followers."""
 
     type: Literal["Batch"] = "Batch"
@@ -167,7 +167,7 @@ class Batch(Value):
     lines: tuple[str, ...]
 
 
-class Heartbeat(Value):
+class Heartbeat(FrozenModel):
     """The master's heartbeat: its head index and, periodically, the state hash at `hash_index`.
 
     `held` is the highest index replicated to every live node.
@@ -175,14 +175,14 @@ class Heartbeat(Value):
 
     type: Literal["Heartbeat"] = "Heartbeat"
     term: int
-    master: AnId
+    master: Identifier
     head: int
     held: int = -1
     hash_index: int | None = None
     state_hash: str | None = None
 
 
-class Pulse(Value):
+class PeerHeartbeat(FrozenModel):
     """The heartbeat that every node publishes: its address, log position and load.
 
     Attributes:
@@ -200,11 +200,11 @@ class Pulse(Value):
     open_streams: int = 0
     leads: int = 0
     since: int = -1
-    busy: tuple[AnId, ...] | None = Field(default=None, max_length=BUSY_TOLD)
-    misses: tuple[AnId, ...] = Field(default=(), max_length=MISSES_TOLD)
+    busy: tuple[Identifier, ...] | None = Field(default=None, max_length=MAX_REPORTED_BUSY)
+    misses: tuple[Identifier, ...] = Field(default=(), max_length=MAX_REPORTED_UNREACHABLE)
 
 
-class Control(Value):
+class ControlRequest(FrozenModel):
     """A control RPC from the CLI to a remote node."""
 
     type: Literal["Control"] = "Control"
@@ -212,7 +212,7 @@ class Control(Value):
     params: dict[str, object] = Field(default_factory=dict)
 
 
-class ControlReply(Value):
+class ControlResponse(FrozenModel):
     """The response to a `ControlRequest`: a result, or a stream to read with `PollRequest`."""
 
     type: Literal["ControlReply"] = "ControlReply"
@@ -220,47 +220,47 @@ class ControlReply(Value):
     stream_id: str | None = None
 
 
-class OpenChat(Value):
+class StartGeneration(FrozenModel):
     """A request for rank 0's node to admit a chat or image task. The output is read with `PollRequest`."""
 
     type: Literal["OpenChat"] = "OpenChat"
-    task_id: AnId
-    instance_id: AnId
+    task_id: Identifier
+    instance_id: Identifier
     params: GenerationParams
     client: str | None = Field(default=None, max_length=64)
 
 
-class Admit(Value):
+class AdmitTask(FrozenModel):
     """A notification from rank 0's node to another rank's node that a task was queued.
 
     Each message admits one more task on the receiver. Rank 0 determines the execution order for all ranks.
     """
 
     type: Literal["Admit"] = "Admit"
-    task_id: AnId
-    instance_id: AnId
+    task_id: Identifier
+    instance_id: Identifier
     kind: GenerationKind = "TextGeneration"
 
 
-class CancelChat(Value):
+class CancelGeneration(FrozenModel):
     """A request to cancel a task. Unknown IDs are ignored."""
 
     type: Literal["CancelChat"] = "CancelChat"
-    task_id: AnId
+    task_id: Identifier
 
 
-class Next(Value):
+class PollRequest(FrozenModel):
     """A long poll, of up to `wait_seconds`, for the frames after a given sequence number in each stream.
 
     Polling after n acknowledges all frames up to n, which provides both backpressure and retransmission.
     """
 
     type: Literal["Next"] = "Next"
-    after: dict[str, int] = Field(max_length=STREAMS_AT_ONCE)
+    after: dict[str, int] = Field(max_length=MAX_STREAMS_PER_POLL)
     wait_seconds: float = Field(default=1.0, ge=0, le=30)
 
 
-class Frames(Value):
+class PollResponse(FrozenModel):
     """New frames by stream ID. `unknown` lists the streams that do not exist or have expired."""
 
     type: Literal["Frames"] = "Frames"
@@ -269,53 +269,53 @@ class Frames(Value):
     unknown: tuple[str, ...] = ()
 
 
-class GetModel(Value):
+class GetModelInventory(FrozenModel):
     """A request for the files that a peer has of a model commit.
 
     `waits` means that the sender could download them from the hub itself.
     """
 
     type: Literal["GetModel"] = "GetModel"
-    model_id: AModelName
-    commit: AnId
+    model_id: ModelName
+    commit: Identifier
     waits: bool = True
 
 
-class ModelParts(Value):
+class ModelInventory(FrozenModel):
     """A peer's manifest for a model commit, with the bytes available per file (`here`) and its status (`doing`).
 
     `layers` is the half-open range that the peer is downloading, or None for all layers.
     """
 
     type: Literal["ModelParts"] = "ModelParts"
-    doing: Doing = "nothing"
+    doing: FetchStatus = "nothing"
     layers: tuple[int, int] | None = None
     manifest: dict[str, object] = Field(default_factory=dict)
     here: dict[str, int] = Field(default_factory=dict)
 
 
-class GetPiece(Value):
+class GetFileChunk(FrozenModel):
     """A request for a chunk of a model file at byte offset `start`."""
 
     type: Literal["GetPiece"] = "GetPiece"
-    model_id: AModelName
-    commit: AnId
+    model_id: ModelName
+    commit: Identifier
     file: str = Field(max_length=256)
     start: int = Field(ge=0)
 
 
-class Piece(Value):
+class FileChunk(FrozenModel):
     """A chunk of a file, empty if no more is available. The receiver waits `wait_seconds` before its next request.
 
     `content` follows the JSON as raw bytes; embedding it would make encoding and decoding ten times slower.
     """
 
     type: Literal["Piece"] = "Piece"
-    wait_seconds: float = Field(default=0.0, ge=0, le=WAIT_SECONDS)
+    wait_seconds: float = Field(default=0.0, ge=0, le=MAX_THROTTLE_SECONDS)
     content: bytes = Field(default=b"", exclude=True)
 
 
-class Fine(Value):
+class Ack(FrozenModel):
     """An empty success response."""
 
     type: Literal["Fine"] = "Fine"
@@ -324,46 +324,46 @@ class Fine(Value):
 Message = Annotated[
     Hello
     | Welcome
-    | Refusal
+    | ErrorResponse
     | GetSnapshot
     | Snapshot
-    | GetTail
-    | Tail
-    | AskVote
-    | Voted
-    | Submit
-    | Answers
-    | Batch
+    | GetLogTail
+    | LogTail
+    | VoteRequest
+    | VoteResponse
+    | SubmitRequest
+    | SubmitResponse
+    | LogBatch
     | Heartbeat
-    | Pulse
-    | Control
-    | ControlReply
-    | OpenChat
-    | Admit
-    | CancelChat
-    | Next
-    | Frames
-    | GetModel
-    | ModelParts
-    | GetPiece
-    | Piece
-    | Fine,
+    | PeerHeartbeat
+    | ControlRequest
+    | ControlResponse
+    | StartGeneration
+    | AdmitTask
+    | CancelGeneration
+    | PollRequest
+    | PollResponse
+    | GetModelInventory
+    | ModelInventory
+    | GetFileChunk
+    | FileChunk
+    | Ack,
     Field(discriminator="type"),
 ]
 
 
-class Envelope(Value):
+class Envelope(FrozenModel):
     """A peer message with its sender's identity. `cluster` is empty only in a new node's `Hello` and its responses."""
 
-    v: int = PROTOCOL
+    v: int = PROTOCOL_VERSION
     cluster: str = Field(default="", max_length=64)
-    source: AnId
+    source: Identifier
     incarnation: int = 0
     version: str = Field(default="", max_length=64)
     body: Message
 
 
-class ForeignMessageError(ValueError):
+class InvalidMessageError(ValueError):
     """A received message must be dropped. `reason` is the name of the drop counter."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
@@ -372,44 +372,48 @@ class ForeignMessageError(ValueError):
         self.reason = reason
 
 
-def pack(envelope: Envelope) -> bytes:
+def encode_envelope(envelope: Envelope) -> bytes:
     """Serialize an envelope as JSON, followed by the binary payload for a `FileChunk`."""
     json_bytes = envelope.model_dump_json(exclude_none=True).encode()
-    return json_bytes + _END + envelope.body.content if isinstance(envelope.body, Piece) else json_bytes
+    return (
+        json_bytes + _PAYLOAD_SEPARATOR + envelope.body.content if isinstance(envelope.body, FileChunk) else json_bytes
+    )
 
 
-def unpack(payload: bytes) -> Envelope:
+def decode_envelope(payload: bytes) -> Envelope:
     """Parse and validate a serialized envelope.
 
     Raises:
         InvalidMessageError: `protocol` (version mismatch) or `malformed`.
     """
-    json_bytes, separator, content = payload.partition(_END)
+    json_bytes, separator, content = payload.partition(_PAYLOAD_SEPARATOR)
     try:
         envelope = Envelope.model_validate_json(json_bytes)
     except ValidationError as error:
-        raise _foreign(json_bytes, error) from None
+        raise _classify_decode_error(json_bytes, error) from None
     except (ValueError, RecursionError) as error:
-        raise ForeignMessageError("malformed", str(error)[:200]) from None
-    if envelope.v != PROTOCOL:
-        raise _other_protocol(envelope.v)
-    if isinstance(envelope.body, Piece) != bool(separator):
-        raise ForeignMessageError("malformed", "unexpected or missing binary payload")
-    return changed(envelope, {"body": changed(envelope.body, {"content": content})}) if separator else envelope
+        raise InvalidMessageError("malformed", str(error)[:200]) from None
+    if envelope.v != PROTOCOL_VERSION:
+        raise _protocol_mismatch_error(envelope.v)
+    if isinstance(envelope.body, FileChunk) != bool(separator):
+        raise InvalidMessageError("malformed", "unexpected or missing binary payload")
+    return copy_with(envelope, {"body": copy_with(envelope.body, {"content": content})}) if separator else envelope
 
 
-def _other_protocol(spoken: object) -> ForeignMessageError:
-    return ForeignMessageError("protocol", f"peer uses protocol {spoken!a:.40}, this node uses {PROTOCOL}")
+def _protocol_mismatch_error(peer_version: object) -> InvalidMessageError:
+    return InvalidMessageError(
+        "protocol", f"peer uses protocol {peer_version!a:.40}, this node uses {PROTOCOL_VERSION}"
+    )
 
 
-def _foreign(payload: bytes, error: ValidationError) -> ForeignMessageError:
+def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMessageError:
     try:
         document = json.loads(payload)
     except (ValueError, RecursionError):
-        return ForeignMessageError("malformed", "invalid JSON")
+        return InvalidMessageError("malformed", "invalid JSON")
     if (
         isinstance(document, dict)
-        and (peer_version := cast("dict[str, object]", document).get("v", PROTOCOL)) != PROTOCOL
+        and (peer_version := cast("dict[str, object]", document).get("v", PROTOCOL_VERSION)) != PROTOCOL_VERSION
     ):
-        return _other_protocol(peer_version)
-    return ForeignMessageError("malformed", first_problem(error))
+        return _protocol_mismatch_error(peer_version)
+    return InvalidMessageError("malformed", format_validation_error(error))

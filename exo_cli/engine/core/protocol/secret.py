@@ -4,7 +4,7 @@ import base64
 import binascii
 import hashlib
 
-BYTES = 32
+SECRET_BYTES = 32
 _PREFIX = "exo-secret-1-"
 
 
@@ -15,8 +15,8 @@ class Secret:
 
     def __init__(self, key: bytes) -> None:
         """Wrap `key`. Raise ValueError if it has the wrong length."""
-        if len(key) != BYTES:
-            raise ValueError(f"secret must be {BYTES} bytes, got {len(key)}")
+        if len(key) != SECRET_BYTES:
+            raise ValueError(f"secret must be {SECRET_BYTES} bytes, got {len(key)}")
         self.key = key
 
     def __eq__(self, other: object) -> bool:
@@ -46,6 +46,6 @@ def parse_secret(text: str) -> Secret:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         key = b""
-    if prefix != _PREFIX or len(key) != BYTES:
+    if prefix != _PREFIX or len(key) != SECRET_BYTES:
         raise ValueError("not a valid cluster secret")
     return Secret(key)

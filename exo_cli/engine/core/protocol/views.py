@@ -3,13 +3,13 @@
 from datetime import datetime
 
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.ids import instance_id_in
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 
 Item = dict[str, object]
-_WORDS = {
+_STATUS_DESCRIPTIONS = {
     "RunnerIdle": "has started",
     "RunnerConnecting": "is connecting",
     "RunnerConnected": "is connected",
@@ -38,7 +38,7 @@ def runner_items(state: State) -> list[Item]:
 
 def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Item:
     runner = state.runners.get(runner_id)
-    shard = instance.shard_of(runner_id) if instance else None
+    shard = instance.shard_for_runner(runner_id) if instance else None
     failures = state.failures.get(instance.instance_id) if instance else None
     error = getattr(runner.status, "error_message", None) if runner else None
     if instance and shard and not error:
@@ -47,7 +47,7 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
     is_serving = runner is not None and runner.status.type in SERVING
     return {
         "runner_id": runner_id,
-        "instance_id": instance.instance_id if instance else instance_id_in(runner_id),
+        "instance_id": instance.instance_id if instance else instance_id_from_runner_id(runner_id),
         "node_id": shard.node_id if shard else None,
         "model": instance.model_card.model_id if instance else None,
         "engine": instance.engine if instance else None,
@@ -56,7 +56,7 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
         "world_size": shard.world_size if shard else None,
         "layers": [shard.start_layer, shard.end_layer] if shard else None,
         "status": runner.status.type if runner else None,
-        "since": moment(runner.since) if runner else None,
+        "since": format_rfc3339(runner.since) if runner else None,
         "error": error or (None if is_serving else previous_error),
         "last_error": error or previous_error,
         "failures": failures.count if failures else 0,
@@ -89,9 +89,9 @@ def instance_item(state: State, instance: Instance) -> Item:
     }
 
 
-def going_item(state: State, instance_id: str) -> Item:
+def deleting_instance_item(state: State, instance_id: str) -> Item:
     """Return the JSON view of a deleted instance whose runners may still be shutting down."""
-    runner_ids = [runner_id for runner_id in state.runners if instance_id_in(runner_id) == instance_id]
+    runner_ids = [runner_id for runner_id in state.runners if instance_id_from_runner_id(runner_id) == instance_id]
     return {
         "instance_id": instance_id,
         "status": "deleting",
@@ -100,10 +100,12 @@ def going_item(state: State, instance_id: str) -> Item:
     }
 
 
-def going_items(state: State) -> list[Item]:
+def deleting_instance_items(state: State) -> list[Item]:
     """Return the JSON view of every deleted instance that still has runners."""
-    instance_ids = dict.fromkeys(instance_id_in(runner_id) for runner_id in state.runners)
-    return [going_item(state, instance_id) for instance_id in instance_ids if instance_id not in state.instances]
+    instance_ids = dict.fromkeys(instance_id_from_runner_id(runner_id) for runner_id in state.runners)
+    return [
+        deleting_instance_item(state, instance_id) for instance_id in instance_ids if instance_id not in state.instances
+    ]
 
 
 def _download_error(state: State, node_id: str, model_id: str) -> str | None:
@@ -135,13 +137,15 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         if runner is not None and isinstance(runner.status, RunnerLoading):
             return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
     rank_statuses = [
-        f"rank {rank} {_WORDS[runner.status.type]}" for rank, runner in enumerate(runners) if runner is not None
+        f"rank {rank} {_STATUS_DESCRIPTIONS[runner.status.type]}"
+        for rank, runner in enumerate(runners)
+        if runner is not None
     ]
     if failures is not None:
         return "loading", f"restarting after: {failures.last_error}"
     return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
 
 
-def moment(at: datetime | None) -> str | None:
+def format_rfc3339(at: datetime | None) -> str | None:
     """Format a timestamp as RFC 3339 with millisecond precision."""
     return None if at is None else at.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -8,16 +8,16 @@ from contextlib import suppress
 from typing import Any, cast
 
 from exo_cli.engine.core.events import Record, TaskStatusUpdated
-from exo_cli.engine.core.lib.json_values import Change, changes_between
+from exo_cli.engine.core.lib.json_values import JsonChange, diff_json
 from exo_cli.engine.core.protocol.log_format import BadLineError, decode_line, encode_record
 
 
-def diff_decisions(recorded: dict[str, Any], actual: dict[str, Any]) -> tuple[Change, ...]:
+def diff_decisions(recorded: dict[str, Any], actual: dict[str, Any]) -> tuple[JsonChange, ...]:
     """Return the differences other than wording. The reported values keep their original text."""
     if recorded == actual:
         return ()
-    paths = {path for path, _, _ in changes_between(_mask_text(recorded), _mask_text(actual))}
-    return tuple(change for change in changes_between(recorded, actual) if change[0] in paths)
+    paths = {path for path, _, _ in diff_json(_mask_text(recorded), _mask_text(actual))}
+    return tuple(change for change in diff_json(recorded, actual) if change[0] in paths)
 
 
 def _mask_text(value: object) -> object:

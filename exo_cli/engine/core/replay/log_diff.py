@@ -11,15 +11,15 @@ from datetime import datetime
 
 from exo_cli.engine.core.events import DownloadKind, Event, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.invariants.findings import UNREPORTED, Finding
-from exo_cli.engine.core.protocol.views import moment
+from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.state import State
 
-TEXT_CHARACTERS = 200
+MAX_TEXT_CHARS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class ComparableRecord:
     """A record prepared for comparison. `content` must match across logs; `event` is None for upstream exo."""
 
     index: int
@@ -31,10 +31,10 @@ class Position:
     event: Event | None = None
 
 
-Row = Mapping[int, Position]
+AlignedRecords = Mapping[int, ComparableRecord]
 
 
-def in_step(logs: Sequence[Iterator[Position]]) -> Iterator[Row]:
+def align_by_index(logs: Sequence[Iterator[ComparableRecord]]) -> Iterator[AlignedRecords]:
     """Yield the records at each index in ascending order, keyed by their log's position in `logs`."""
     heads = {log_number: first for log_number, log in enumerate(logs) if (first := next(log, None)) is not None}
     while heads:
@@ -50,14 +50,14 @@ def in_step(logs: Sequence[Iterator[Position]]) -> Iterator[Row]:
 
 
 @dataclass(slots=True)
-class Copy:
+class LogSummary:
     """The extent and divergence point of one log.
 
     `is_current` is false for a log that a node abandoned when it installed another node's snapshot.
     """
 
     path: str
-    is_kept: bool = True
+    is_current: bool = True
     node_id: str | None = None
     cluster_id: str | None = None
     base_index: int | None = None
@@ -67,27 +67,30 @@ class Copy:
     last_index: int = -1
     last_term: int = 0
     last_at: datetime | None = None
-    missing: int = 0
-    parts_at: int | None = None
-    fate: str | None = None
+    n_missing: int = 0
+    divergence_index: int | None = None
+    divergence_kind: str | None = None
 
-    def take(self, position: Position) -> None:
+    def add_record(self, record: ComparableRecord) -> None:
         """Extend the summary with the log's next record, counting skipped indexes."""
         if self.first_index is None:
-            self.first_index = position.index
+            self.first_index = record.index
         else:
-            self.missing += max(0, position.index - self.last_index - 1)
-        self.last_index, self.last_term, self.last_at = position.index, position.term, position.at
+            self.n_missing += max(0, record.index - self.last_index - 1)
+        self.last_index, self.last_term, self.last_at = record.index, record.term, record.at
 
-    def part(self, own: Position, reference: Position) -> None:
+    def mark_diverged(self, record: ComparableRecord, authoritative: ComparableRecord) -> None:
         """Mark the log as diverging from the authoritative history at `record`."""
-        self.parts_at, self.fate = own.index, "abandoned" if own.term < reference.term else "contested"
+        self.divergence_index, self.divergence_kind = (
+            record.index,
+            "abandoned" if record.term < authoritative.term else "contested",
+        )
 
-    def item(self, head: int) -> dict[str, object]:
+    def to_dict(self, head_index: int) -> dict[str, object]:
         """Serialize the summary. "lag" is the number of records behind `head_index`."""
         return {
             "path": self.path,
-            "kept": self.is_kept,
+            "kept": self.is_current,
             "node": self.node_id,
             "cluster": self.cluster_id,
             "base_index": self.base_index,
@@ -95,86 +98,88 @@ class Copy:
             "first_index": self.first_index,
             "last_index": self.last_index,
             "last_term": self.last_term,
-            "last_at": moment(self.last_at),
-            "lag": max(0, head - self.last_index),
-            "missing": self.missing,
+            "last_at": format_rfc3339(self.last_at),
+            "lag": max(0, head_index - self.last_index),
+            "missing": self.n_missing,
             "torn": self.torn,
-            "parts_at": self.parts_at,
-            "fate": self.fate,
+            "parts_at": self.divergence_index,
+            "fate": self.divergence_kind,
         }
 
 
 @dataclass(slots=True)
-class Alignment:
+class LogDiff:
     """A comparison of several logs, built from the rows of `align_by_index`."""
 
-    copies: Sequence[Copy]
-    difference: dict[str, object] | None = None
-    agreed_upto: int = -1
+    logs: Sequence[LogSummary]
+    first_difference: dict[str, object] | None = None
+    last_common_index: int = -1
 
-    def see(self, row: Row) -> Position | None:
+    def observe(self, row: AlignedRecords) -> ComparableRecord | None:
         """Compare the records at one index and return the authoritative one, or None if all are abandoned."""
         for log_number, record in row.items():
-            self.copies[log_number].take(record)
-        candidates = [candidate for log_number, candidate in row.items() if self._stands(log_number)]
-        authoritative = _that_counts(candidates)
+            self.logs[log_number].add_record(record)
+        candidates = [candidate for log_number, candidate in row.items() if self._is_authoritative(log_number)]
+        authoritative = _choose_authoritative(candidates)
         if authoritative is not None:
             for log_number, record in row.items():
-                if self.copies[log_number].parts_at is None and record.content != authoritative.content:
-                    self._part(log_number, record, authoritative, row)
-            if self.difference is None:
-                self.agreed_upto = authoritative.index
+                if self.logs[log_number].divergence_index is None and record.content != authoritative.content:
+                    self._record_divergence(log_number, record, authoritative, row)
+            if self.first_difference is None:
+                self.last_common_index = authoritative.index
         return authoritative
 
-    def _stands(self, number: int) -> bool:
-        return self.copies[number].is_kept and self.copies[number].parts_at is None
+    def _is_authoritative(self, log_number: int) -> bool:
+        return self.logs[log_number].is_current and self.logs[log_number].divergence_index is None
 
-    def _part(self, number: int, position: Position, reference: Position, row: Row) -> None:
-        log = self.copies[number]
-        log.part(position, reference)
-        if log.is_kept and self.difference is None:
-            records = [_told(self.copies[n].path, other) for n, other in row.items() if self.copies[n].is_kept]
-            self.difference = {"index": position.index, "records": records}
+    def _record_divergence(
+        self, log_number: int, record: ComparableRecord, authoritative: ComparableRecord, row: AlignedRecords
+    ) -> None:
+        log = self.logs[log_number]
+        log.mark_diverged(record, authoritative)
+        if log.is_current and self.first_difference is None:
+            records = [_record_to_dict(self.logs[n].path, other) for n, other in row.items() if self.logs[n].is_current]
+            self.first_difference = {"index": record.index, "records": records}
 
     @property
-    def head(self) -> Copy:
+    def authoritative_log(self) -> LogSummary:
         """The most up-to-date current log that has not diverged."""
-        current_logs = [log for log in self.copies if log.is_kept]
-        return max(current_logs, key=lambda log: (log.fate is None, log.last_term, log.last_index))
+        current_logs = [log for log in self.logs if log.is_current]
+        return max(current_logs, key=lambda log: (log.divergence_kind is None, log.last_term, log.last_index))
 
-    def item(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Serialize the comparison for `exo replay` output."""
-        head_index = self.head.last_index
+        head_index = self.authoritative_log.last_index
         return {
-            "logs": [log.item(head_index) for log in self.copies],
-            "agreed_upto": self.agreed_upto,
-            "first_difference": self.difference,
+            "logs": [log.to_dict(head_index) for log in self.logs],
+            "agreed_upto": self.last_common_index,
+            "first_difference": self.first_difference,
         }
 
 
-def _that_counts(standing: Sequence[Position]) -> Position | None:
+def _choose_authoritative(candidates: Sequence[ComparableRecord]) -> ComparableRecord | None:
     """Return the most common record among those with the highest term."""
-    if not standing:
+    if not candidates:
         return None
-    term = max(record.term for record in standing)
-    newest = [record for record in standing if record.term == term]
+    term = max(record.term for record in candidates)
+    newest = [record for record in candidates if record.term == term]
     if all(record.content == newest[0].content for record in newest):
         return newest[0]
     return max(newest, key=lambda record: sum(record.content == other.content for other in newest))
 
 
-def _told(path: str, position: Position) -> dict[str, object]:
+def _record_to_dict(path: str, record: ComparableRecord) -> dict[str, object]:
     return {
         "path": path,
-        "term": position.term,
-        "at": moment(position.at),
-        "type": position.type,
-        "text": position.text[:TEXT_CHARACTERS],
+        "term": record.term,
+        "at": format_rfc3339(record.at),
+        "type": record.type,
+        "text": record.text[:MAX_TEXT_CHARS],
     }
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class JournalFailure:
     """A runner or download failure from a node's journal. Downloads have no `attempt`.
 
     `index` is the node's last log index at the time; `rejections` are the reasons its reports were rejected.
@@ -187,53 +192,55 @@ class Failure:
     at: str
     index: int
     error: str
-    refused: tuple[str, ...] = ()
+    rejections: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
-class Unreported:
+class UnreportedFailures:
     """Find journal failures that are missing from the authoritative log."""
 
-    failures: list[Failure]
-    _told: set[tuple[str, int | None]] = field(default_factory=set[tuple[str, int | None]])
-    _told_elsewhere: set[tuple[str, int | None]] = field(default_factory=set[tuple[str, int | None]])
-    _wanted: set[tuple[str, int | None]] = field(init=False)
+    failures: list[JournalFailure]
+    _reported: set[tuple[str, int | None]] = field(default_factory=set[tuple[str, int | None]])
+    _in_abandoned_records: set[tuple[str, int | None]] = field(default_factory=set[tuple[str, int | None]])
+    _journal_keys: set[tuple[str, int | None]] = field(init=False)
 
     def __post_init__(self) -> None:
         """Index the journal failures so that only those are tracked."""
-        self._wanted = {(failure.id, failure.attempt) for failure in self.failures}
+        self._journal_keys = {(failure.id, failure.attempt) for failure in self.failures}
 
-    def see(self, row: Row, reference: Position | None) -> None:
+    def observe(self, row: AlignedRecords, authoritative: ComparableRecord | None) -> None:
         """Track the failures logged at one index, separating authoritative from abandoned records."""
         for record in row.values():
-            key = _failed(record.event)
-            if key in self._wanted:
-                is_authoritative = reference is not None and record.content == reference.content
-                (self._told if is_authoritative else self._told_elsewhere).add(key)
+            key = _get_failure_key(record.event)
+            if key in self._journal_keys:
+                is_authoritative = authoritative is not None and record.content == authoritative.content
+                (self._reported if is_authoritative else self._in_abandoned_records).add(key)
 
-    def findings(self, state: State) -> Iterable[Finding]:
+    def iter_findings(self, state: State) -> Iterable[Finding]:
         """Yield a finding for each unreported failure, with a remedy based on the final state."""
         for failure in self.failures:
             key = (failure.id, failure.attempt)
-            if key not in self._told:
-                self._told.add(key)
-                remedy, inspect_command = _advice(failure, state)
-                why = self._why(failure, key)
+            if key not in self._reported:
+                self._reported.add(key)
+                remedy, inspect_command = _suggest_remedy(failure, state)
+                why = self._explain_failure(failure, key)
                 yield Finding(
                     UNREPORTED, failure.id, failure.index, why, remedy, events=[failure.index], look=inspect_command
                 )
 
-    def _why(self, failure: Failure, key: tuple[str, int | None]) -> str:
+    def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"
-        log_note = "it appears only in abandoned records" if key in self._told_elsewhere else "it was never logged"
-        rejection_note = f"; its report was rejected: {', '.join(failure.refused)}" if failure.refused else ""
+        log_note = (
+            "it appears only in abandoned records" if key in self._in_abandoned_records else "it was never logged"
+        )
+        rejection_note = f"; its report was rejected: {', '.join(failure.rejections)}" if failure.rejections else ""
         return (
             f"node {failure.node_id} observed at {failure.at} that {failure.id}{attempt} "
             f"failed: {failure.error or 'no reason given'}; {log_note}{rejection_note}"
         )
 
 
-def _failed(event: Event | None) -> tuple[str, int | None] | None:
+def _get_failure_key(event: Event | None) -> tuple[str, int | None] | None:
     match event:
         case RunnerStatusUpdated(runner_status=RunnerFailed()):
             return event.runner_id, event.attempt
@@ -243,7 +250,7 @@ def _failed(event: Event | None) -> tuple[str, int | None] | None:
             return None
 
 
-def _advice(failure: Failure, state: State) -> tuple[str, str | None]:
+def _suggest_remedy(failure: JournalFailure, state: State) -> tuple[str, str | None]:
     """Return the remedy for a failure and an optional command to inspect it."""
     if failure.instance_id in state.instances:
         return f"exo runners restart {shlex.quote(failure.instance_id)}", None

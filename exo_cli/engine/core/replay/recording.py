@@ -44,20 +44,28 @@ from exo_cli.engine.core.consensus.effects import (
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
-from exo_cli.engine.core.errors import first_problem
-from exo_cli.engine.core.ids import AnId
-from exo_cli.engine.core.lib.json_values import Change
-from exo_cli.engine.core.protocol.log_format import LINE_LIMIT_BYTES, BadLineError, NewerFormatError
-from exo_cli.engine.core.protocol.messages import Control, ControlReply, Envelope, Frames, Message, OpenChat, Vote
+from exo_cli.engine.core.errors import format_validation_error
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.lib.json_values import JsonChange
+from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
+from exo_cli.engine.core.protocol.messages import (
+    ControlRequest,
+    ControlResponse,
+    Envelope,
+    Message,
+    PollResponse,
+    StartGeneration,
+    Vote,
+)
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
-from exo_cli.engine.core.runners import Value
+from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.topology import NodeFacts
 
 RECORD_FORMAT = 1
-LIMIT_BYTES = LINE_LIMIT_BYTES
-Plain = dict[str, Any]
+MAX_RECORDING_LINE_BYTES = MAX_LOG_LINE_BYTES
+JsonObject = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +73,7 @@ class Start:
     """The input that stands for the initial `Replica.start` call."""
 
 
-Given = Start | Input
+StepInput = Start | Input
 
 
 class Encoding(NamedTuple):
@@ -119,13 +127,13 @@ EFFECT_KEYS = {
 }
 
 
-class Beginning(Value):
+class RecordingHeader(FrozenModel):
     """The replica's constructor arguments. `version` is the exo version, and `voted` the persisted vote."""
 
     kind: Literal["exo-record"] = "exo-record"
     format: int = RECORD_FORMAT
     version: str
-    node_id: AnId
+    node_id: Identifier
     incarnation: int = Field(ge=0)
     address: str
     facts: NodeFacts
@@ -134,7 +142,7 @@ class Beginning(Value):
     voted: Vote = Vote()
 
 
-class Step(Value):
+class RecordedStep(FrozenModel):
     """One step's serialized input, time and effects. `open_streams` is set if it changed since the last step."""
 
     input: dict[str, object]
@@ -150,33 +158,33 @@ class Step(Value):
 
 
 # Placeholders for messages that may contain user data. The replica only inspects their type.
-_CONTENTS_LEFT_OUT: dict[type[Message], Message] = {
-    Control: Control(method="-"),
-    ControlReply: ControlReply(),
-    Frames: Frames(),
-    OpenChat: OpenChat(
+_REDACTED_BODIES: dict[type[Message], Message] = {
+    ControlRequest: ControlRequest(method="-"),
+    ControlResponse: ControlResponse(),
+    PollResponse: PollResponse(),
+    StartGeneration: StartGeneration(
         task_id="t", instance_id="i", params=ChatParams(messages=(ChatMessage(role="user", content=""),))
     ),
 }
 
 
-class Tokens:
+class ReplyHandleIds:
     """Numbers reply handles from 0 in order of first appearance, holding only weak references."""
 
     def __init__(self) -> None:
         """Start with no handles."""
-        self._numbers: WeakKeyDictionary[object, int] = WeakKeyDictionary()
-        self._next = 0
+        self._ids: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+        self._next_id = 0
 
-    def number(self, token: object) -> int:
+    def get_id(self, handle: object) -> int:
         """Return a handle's ID, assigning the next one on first use."""
-        if token not in self._numbers:
-            self._numbers[token] = self._next
-            self._next += 1
-        return self._numbers[token]
+        if handle not in self._ids:
+            self._ids[handle] = self._next_id
+            self._next_id += 1
+        return self._ids[handle]
 
 
-def plain(value: object, tokens: Tokens) -> object:
+def to_json_value(value: object, handle_ids: ReplyHandleIds) -> object:
     """Convert an input or effect to JSON types. Objects of unknown type are treated as reply handles."""
     match value:
         case None | bool() | int() | float():
@@ -186,49 +194,59 @@ def plain(value: object, tokens: Tokens) -> object:
         case datetime():
             return value.isoformat()
         case Envelope():
-            body = _CONTENTS_LEFT_OUT.get(type(value.body), value.body)
+            body = _REDACTED_BODIES.get(type(value.body), value.body)
             return value.model_copy(update={"body": body}).model_dump(mode="json", exclude_none=True)
         case BaseModel():
             return value.model_dump(mode="json", exclude_none=True)
         case dict():
-            return {str(key): plain(item, tokens) for key, item in cast("dict[object, object]", value).items()}
+            return {
+                str(key): to_json_value(item, handle_ids) for key, item in cast("dict[object, object]", value).items()
+            }
         case list() | tuple():
-            return [plain(item, tokens) for item in cast("Iterable[object]", value)]
+            return [to_json_value(item, handle_ids) for item in cast("Iterable[object]", value)]
         case _ if type(value) in ENCODINGS:
             tag, keys = ENCODINGS[type(value)]
-            return {"type": tag} | {key: plain(getattr(value, name), tokens) for name, key in keys.items()}
+            return {"type": tag} | {key: to_json_value(getattr(value, name), handle_ids) for name, key in keys.items()}
         case _:
-            return tokens.number(value)
+            return handle_ids.get_id(value)
 
 
-def answered(effects: Effects, tokens: Tokens) -> Plain:
+def serialize_effects(effects: Effects, handle_ids: ReplyHandleIds) -> JsonObject:
     """Serialize the non-empty fields of `effects`."""
-    return {key: plain(part, tokens) for name, key in EFFECT_KEYS.items() if (part := getattr(effects, name))}
+    return {
+        key: to_json_value(part, handle_ids) for name, key in EFFECT_KEYS.items() if (part := getattr(effects, name))
+    }
 
 
-def raised(error: Exception) -> Plain:
+def serialize_exception(error: Exception) -> JsonObject:
     """Serialize an exception, which is recorded in place of the step's effects."""
     return {"raised": f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()[:500]}
 
 
-def encode_beginning(beginning: Beginning) -> bytes:
+def encode_recording_header(header: RecordingHeader) -> bytes:
     """Encode the first line of a recording."""
-    return beginning.model_dump_json(exclude_none=True).encode() + b"\n"
+    return header.model_dump_json(exclude_none=True).encode() + b"\n"
 
 
-def encode_step(given: Given, now: Now, open_streams: int | None, effects: Plain, tokens: Tokens) -> bytes:
+def encode_step(
+    step_input: StepInput, now: Now, open_streams: int | None, effects: JsonObject, handle_ids: ReplyHandleIds
+) -> bytes:
     """Encode one step as a JSON line."""
-    fields: Plain = {"input": plain(given, tokens), "seconds": now.seconds, "at": now.at.isoformat()}
+    fields: JsonObject = {
+        "input": to_json_value(step_input, handle_ids),
+        "seconds": now.seconds,
+        "at": now.at.isoformat(),
+    }
     if open_streams is not None:
         fields["open_streams"] = open_streams
-    return f'{_json(fields)[:-1]},"effects":{_json(effects, is_sorted=True)}}}\n'.encode()
+    return f'{_dump_json(fields)[:-1]},"effects":{_dump_json(effects, sort_keys=True)}}}\n'.encode()
 
 
-def _json(value: Plain, *, is_sorted: bool = False) -> str:
-    return json.dumps(value, sort_keys=is_sorted, separators=(",", ":"), ensure_ascii=False)
+def _dump_json(value: JsonObject, *, sort_keys: bool = False) -> str:
+    return json.dumps(value, sort_keys=sort_keys, separators=(",", ":"), ensure_ascii=False)
 
 
-def decode_beginning(line: bytes) -> tuple[Beginning, State]:
+def decode_recording_header(line: bytes) -> tuple[RecordingHeader, State]:
     """Decode the first line of a recording into its header and initial state.
 
     Raises:
@@ -236,18 +254,18 @@ def decode_beginning(line: bytes) -> tuple[Beginning, State]:
         BadLineError: The line is not a valid header.
     """
     try:
-        fields = _KIND.validate_json(line)
+        fields = _JSON_OBJECT_ADAPTER.validate_json(line)
         if fields.get("kind") != "exo-record":
             raise BadLineError("not a recording from exo node start --record")
         if isinstance(format_version := fields.get("format"), int) and format_version > RECORD_FORMAT:
             raise NewerFormatError(f"unsupported format {format_version} (this version reads up to {RECORD_FORMAT})")
-        header = Beginning.model_validate_json(line)
+        header = RecordingHeader.model_validate_json(line)
         return header, load(header.state)
     except ValidationError as error:
-        raise BadLineError(first_problem(error)) from None
+        raise BadLineError(format_validation_error(error)) from None
 
 
-def decode_step(line: bytes) -> tuple[Step, Given]:
+def decode_step(line: bytes) -> tuple[RecordedStep, StepInput]:
     """Decode a line into a step and its typed input.
 
     Raises:
@@ -255,74 +273,75 @@ def decode_step(line: bytes) -> tuple[Step, Given]:
         BadLineError: The line is not a valid step.
     """
     try:
-        step = Step.model_validate_json(line)
-        return step, _given(step.input)
+        step = RecordedStep.model_validate_json(line)
+        return step, _decode_input(step.input)
     except ValidationError as error:
-        raise BadLineError(first_problem(error)) from None
+        raise BadLineError(format_validation_error(error)) from None
 
 
-def _given(written: Plain) -> Given:
-    tag, fields = written.get("type"), {key: item for key, item in written.items() if key != "type"}
+def _decode_input(serialized: JsonObject) -> StepInput:
+    tag, fields = serialized.get("type"), {key: item for key, item in serialized.items() if key != "type"}
     if not isinstance(tag, str):
         raise BadLineError("input has no type")
-    if tag not in INPUTS:
+    if tag not in INPUT_TYPES:
         raise NewerFormatError(f"unknown input {tag!a:.60}, possibly from a newer version")
-    if unknown := fields.keys() - ENCODINGS[INPUTS[tag]].keys.values():
+    if unknown := fields.keys() - ENCODINGS[INPUT_TYPES[tag]].keys.values():
         raise BadLineError(f"unknown field {min(unknown)!a:.60} of {tag}")
-    return _adapter(tag).validate_python(fields)
+    return _input_adapter(tag).validate_python(fields)
 
 
-_KIND: TypeAdapter[Plain] = TypeAdapter(dict[str, Any])
-INPUTS: dict[str, type[Given]] = {ENCODINGS[cls].tag: cls for cls in get_args(Given)}
+_JSON_OBJECT_ADAPTER: TypeAdapter[JsonObject] = TypeAdapter(dict[str, Any])
+INPUT_TYPES: dict[str, type[StepInput]] = {ENCODINGS[cls].tag: cls for cls in get_args(StepInput)}
 
 
 @cache
-def _adapter(name: str) -> TypeAdapter[Given]:
+def _input_adapter(tag: str) -> TypeAdapter[StepInput]:
     """Build a validator that reads an input's serialized keys, and names those keys in its errors."""
-    config = ConfigDict(alias_generator=ENCODINGS[INPUTS[name]].keys.__getitem__)
+    config = ConfigDict(alias_generator=ENCODINGS[INPUT_TYPES[tag]].keys.__getitem__)
     # TypeAdapter rejects a config for a bare dataclass, but passes it down through an optional one.
-    return TypeAdapter(INPUTS[name] | None, config=config)
+    optional_type: Any = INPUT_TYPES[tag] | None
+    return TypeAdapter(optional_type, config=config)
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class StepDifference:
     """A step whose effects differ from the recording: its 1-based number and (path, recorded, actual) changes."""
 
     number: int
-    step: Step
-    changes: tuple[Change, ...]
+    step: RecordedStep
+    changes: tuple[JsonChange, ...]
 
 
-class Rerun:
+class RecordingReplayer:
     """Feeds recorded inputs to a fresh replica and compares the effects. `steps` counts the steps replayed."""
 
-    def __init__(self, beginning: Beginning, state: State) -> None:
+    def __init__(self, header: RecordingHeader, state: State) -> None:
         """Construct a replica with the recorded arguments."""
         self.steps = 0
-        self._tokens = Tokens()
+        self._handle_ids = ReplyHandleIds()
         self.replica = Replica(
-            node_id=beginning.node_id,
-            incarnation=beginning.incarnation,
-            address=beginning.address,
-            facts=beginning.facts,
+            node_id=header.node_id,
+            incarnation=header.incarnation,
+            address=header.address,
+            facts=header.facts,
             state=state,
-            version=beginning.version,
-            seeds=beginning.seeds,
-            voted=beginning.voted,
+            version=header.version,
+            seeds=header.seeds,
+            last_vote=header.voted,
         )
 
-    def take(self, step: Step, given: Given) -> Difference | None:
+    def replay_step(self, step: RecordedStep, step_input: StepInput) -> StepDifference | None:
         """Run one step and return its difference, if any. Results after the first difference are meaningless."""
         self.steps += 1
         if step.open_streams is not None:
             self.replica.context.open_streams = step.open_streams
-        changes = diff_decisions(step.effects, self._answer(step, given))
-        return Difference(self.steps, step, changes) if changes else None
+        changes = diff_decisions(step.effects, self._compute_effects(step, step_input))
+        return StepDifference(self.steps, step, changes) if changes else None
 
-    def _answer(self, step: Step, given: Given) -> Plain:
+    def _compute_effects(self, step: RecordedStep, step_input: StepInput) -> JsonObject:
         try:
-            if isinstance(given, Start):
-                return answered(self.replica.start(step.now), self._tokens)
-            return answered(self.replica.step(given, step.now), self._tokens)
+            if isinstance(step_input, Start):
+                return serialize_effects(self.replica.start(step.now), self._handle_ids)
+            return serialize_effects(self.replica.step(step_input, step.now), self._handle_ids)
         except Exception as error:
-            return raised(error)
+            return serialize_exception(error)

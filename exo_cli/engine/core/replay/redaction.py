@@ -12,14 +12,14 @@ from typing import Any, Final, cast, get_args
 
 from exo_cli.engine.core.chunks import FinishReason
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.ids import instance_id_in
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.strategies import STRATEGIES
 
 # The alias prefix for each ID field.
-_SORTS: Final = {
+_ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
     "instance_id": "i", "subject": "i", "replaces": "i",
     "runner_id": "r",
@@ -29,14 +29,14 @@ _SORTS: Final = {
     "command_id": "k",
 }  # fmt: skip
 # The kind of ID that keys each map in the state.
-_MAPS: Final = {
+_MAP_KEY_FIELDS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
     "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.
-_FREE_WORDS: Final = ("scripted", "hub", "folder", "gguf", "silent", "created", "deleted", "changed", "unchanged")
-_PATTERNS: Final = tuple(
+_KNOWN_LITERALS: Final = ("scripted", "hub", "folder", "gguf", "silent", "created", "deleted", "changed", "unchanged")
+_SENSITIVE_PATTERNS: Final = tuple(
     (re.compile(pattern), name)
     for pattern, name in (
         (r"(?i)\b(?:hf|sk|ghp|xox[a-z])[-_][\w-]{8,}|(?<=bearer )\S+|\b[\w+-]{32,}", "SECRET"),
@@ -46,120 +46,127 @@ _PATTERNS: Final = tuple(
         (r"\b[\w.-]*[A-Za-z][\w.-]*(?=:\d{4,5}\b)|\b[\w-]+\.(?:local|lan|home|internal)\b", "HOST"),
     )
 )
-_TOLD_CHARACTERS: Final = 3
-_TIMES: Final = frozenset({"at", "since", "last_at", "serving_since"})
-_RANK_DIGITS: Final = 4
+_MIN_REPLACED_LENGTH: Final = 3
+_TIMESTAMP_FIELDS: Final = frozenset({"at", "since", "last_at", "serving_since"})
+_MAX_RANK_DIGITS: Final = 4
 
 
 @cache
-def words() -> frozenset[str]:
+def allowed_strings() -> frozenset[str]:
     """Return the protocol constants that are exempt from redaction."""
     backends = (backend for facts in ENGINES.values() for backend in facts.backends)
-    constants = (*_constants(Record.model_json_schema()), *get_args(FinishReason), *ENGINES, *STRATEGIES, *backends)
-    return frozenset({*constants, *_FREE_WORDS, LLAMACPP_CPU, LLAMACPP_GPU})
+    constants = (
+        *_iter_schema_constants(Record.model_json_schema()),
+        *get_args(FinishReason),
+        *ENGINES,
+        *STRATEGIES,
+        *backends,
+    )
+    return frozenset({*constants, *_KNOWN_LITERALS, LLAMACPP_CPU, LLAMACPP_GPU})
 
 
-def _constants(schema: Any) -> Iterator[str]:
+def _iter_schema_constants(schema: Any) -> Iterator[str]:
     if isinstance(schema, list):
         for item in cast("list[object]", schema):
-            yield from _constants(item)
+            yield from _iter_schema_constants(item)
     elif isinstance(schema, dict):
         fields = cast("dict[str, Any]", schema)
         yield from (item for item in (fields.get("const"), *fields.get("enum", ())) if isinstance(item, str))
         for item in fields.values():
-            yield from _constants(item)
+            yield from _iter_schema_constants(item)
 
 
-class Redaction:
+class Redactor:
     """Replaces sensitive strings with aliases. Use one redactor per log to keep the aliases consistent."""
 
     def __init__(self) -> None:
         """Start with no aliases."""
-        self.names: dict[str, str] = {}
-        self._given: Counter[str] = Counter()
+        self.aliases: dict[str, str] = {}
+        self._alias_counts: Counter[str] = Counter()
 
-    def record(self, record: Record) -> Record:
+    def redact_record(self, record: Record) -> Record:
         """Return a redacted copy of a record."""
-        fields = self._fields(record.model_dump(mode="json", exclude_none=True))
+        fields = self._redact_fields(record.model_dump(mode="json", exclude_none=True))
         return Record.model_validate(fields)
 
-    def header(self, header: Header, state: State) -> Header:
+    def redact_header(self, header: SegmentHeader, state: State) -> SegmentHeader:
         """Return a redacted segment header for `state`, with the hash of the redacted state."""
-        redacted = self.state(state)
-        ids = {key: self._text(key, getattr(header, key)) for key in ("cluster_id", "node_id")}
+        redacted = self.redact_state(state)
+        ids = {key: self._redact_string(key, getattr(header, key)) for key in ("cluster_id", "node_id")}
         position = header.adopted_from
         adopted = None if position is None else {key: position[key] for key in ("index", "term") if key in position}
         state_fields = {"state": redacted.dump(), "state_hash": redacted.hash(), "adopted_from": adopted}
         return header.model_copy(update=ids | state_fields)
 
-    def state(self, state: State) -> State:
+    def redact_state(self, state: State) -> State:
         """Return a redacted copy of a state."""
         dumped = cast("dict[str, dict[str, Any]]", state.dump())
         redacted: dict[str, Any] = {}
         for section, entries in dumped.items():
-            if section in _MAPS:
+            if section in _MAP_KEY_FIELDS:
                 redacted[section] = {
-                    self._text(_MAPS[section], key): self._entry(section, item) for key, item in entries.items()
+                    self._redact_string(_MAP_KEY_FIELDS[section], key): self._redact_map_entry(section, item)
+                    for key, item in entries.items()
                 }
             elif section == "edges":
-                edges = map(self._fields, entries.values())
+                edges = map(self._redact_fields, entries.values())
                 redacted[section] = {f"{item['source']} {item['sink']} {item['address']}": item for item in edges}
             else:
-                redacted[section] = self._value(section, entries)
+                redacted[section] = self._redact_value(section, entries)
         return load(redacted)
 
-    def prose(self, text: str) -> str:
+    def redact_text(self, text: str) -> str:
         """Redact free text on a best-effort basis: aliased strings, secrets, addresses and home directories."""
-        for pattern, replacement in _PATTERNS:
+        for pattern, replacement in _SENSITIVE_PATTERNS:
             text = pattern.sub(replacement, text)
         originals = sorted(
-            (original for original in self.names if len(original) >= _TOLD_CHARACTERS), key=len, reverse=True
+            (original for original in self.aliases if len(original) >= _MIN_REPLACED_LENGTH), key=len, reverse=True
         )
         if not originals:
             return text
         originals_pattern = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, originals))})(?!\w)")
-        return originals_pattern.sub(lambda match: self.names[match[0]], text)
+        return originals_pattern.sub(lambda match: self.aliases[match[0]], text)
 
-    def _entry(self, part: str, value: Any) -> Any:
-        if part == "used_at":
+    def _redact_map_entry(self, section: str, value: Any) -> Any:
+        if section == "used_at":
             return value
-        if part == "downloads":
-            return {self._text("model_id", model): self._fields(item) for model, item in value.items()}
-        return self._value("", value)
+        if section == "downloads":
+            return {self._redact_string("model_id", model): self._redact_fields(item) for model, item in value.items()}
+        return self._redact_value("", value)
 
-    def _fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+    def _redact_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         # `source` is a node ID in an edge, but a constant in a model card.
         renamed = {"source": "node"} if "sink" in fields else {}
-        return {key: self._value(renamed.get(key, key), item) for key, item in fields.items()}
+        return {key: self._redact_value(renamed.get(key, key), item) for key, item in fields.items()}
 
-    def _value(self, key: str, value: Any) -> Any:
+    def _redact_value(self, key: str, value: Any) -> Any:
         if isinstance(value, str):
-            return self._text(key, value)
+            return self._redact_string(key, value)
         if isinstance(value, list):
-            return [self._value(key, item) for item in cast("list[object]", value)]
-        return self._fields(cast("dict[str, object]", value)) if isinstance(value, dict) else value
+            return [self._redact_value(key, item) for item in cast("list[object]", value)]
+        return self._redact_fields(cast("dict[str, object]", value)) if isinstance(value, dict) else value
 
-    def _text(self, key: str, text: str) -> str:
+    def _redact_string(self, key: str, text: str) -> str:
         if key == "runner_id":
-            return self._runner(text)
-        if (prefix := _SORTS.get(key)) is not None:
-            return self._name(prefix, text)
-        return text if key in _TIMES or text in words() else self._name("x", text)
+            return self._redact_runner_id(text)
+        if (prefix := _ALIAS_PREFIXES.get(key)) is not None:
+            return self._get_alias(prefix, text)
+        return text if key in _TIMESTAMP_FIELDS or text in allowed_strings() else self._get_alias("x", text)
 
-    def _runner(self, runner_id: str) -> str:
+    def _redact_runner_id(self, runner_id: str) -> str:
         """Alias a runner ID, preserving its `INSTANCE-RANK` form if it has one."""
-        instance_id = instance_id_in(runner_id)
+        instance_id = instance_id_from_runner_id(runner_id)
         rank = runner_id[len(instance_id) + 1 :]
-        is_derived_id = instance_id in self.names and rank.isdecimal() and len(rank) <= _RANK_DIGITS
-        if runner_id in self.names or not is_derived_id:
-            return self._name("r", runner_id)
-        alias = self.names[runner_id] = f"{self._name('i', instance_id)}-{rank}"
+        is_derived_id = instance_id in self.aliases and rank.isdecimal() and len(rank) <= _MAX_RANK_DIGITS
+        if runner_id in self.aliases or not is_derived_id:
+            return self._get_alias("r", runner_id)
+        alias = self.aliases[runner_id] = f"{self._get_alias('i', instance_id)}-{rank}"
         return alias
 
-    def _name(self, sort: str, text: str) -> str:
+    def _get_alias(self, prefix: str, text: str) -> str:
         if not text:
             return text
-        if (alias := self.names.get(text)) is None:
-            self._given[sort] += 1
-            alias = self.names[text] = f"{sort}{self._given[sort]}"
+        if (alias := self.aliases.get(text)) is None:
+            self._alias_counts[prefix] += 1
+            alias = self.aliases[text] = f"{prefix}{self._alias_counts[prefix]}"
         return alias

@@ -3,33 +3,33 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.history import Placed, about
-from exo_cli.engine.core.protocol.views import moment
+from exo_cli.engine.core.history import IndexedEvent, iter_related_entities
+from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.state import State
 
-BUSIEST_SHOWN = 10
-THINGS_KEPT = 10_000
+MAX_BUSIEST_ENTITIES = 10
+MAX_TRACKED_ENTITIES = 10_000
 # A healthy cluster stays below one event per second per entity: download and fact reports are rate-limited.
 FLOOD_PER_MINUTE = 60
 # Without timestamps, a flood is one entity producing this share of a log with at least this many events.
-FLOOD_SHARE, FLOOD_EVENTS = 0.2, 100
+FLOOD_SHARE, FLOOD_MIN_LOG_EVENTS = 0.2, 100
 
 
 @dataclass(slots=True)
-class _Busy:
+class _EntityCounters:
     """Totals and the peak per-minute rate for one entity and event type."""
 
     events: int = 0
     bytes: int = 0
     minute: str | None = None
-    in_minute: int = 0
-    most_in_minute: int = 0
+    events_this_minute: int = 0
+    peak_per_minute: int = 0
     first_index: int = 0
     last_index: int = 0
 
 
 @dataclass(slots=True)
-class Statistics:
+class LogStatistics:
     """Event counters for a log, in bounded memory."""
 
     types: Counter[str] = field(default_factory=Counter[str])
@@ -37,48 +37,52 @@ class Statistics:
     nodes: Counter[str] = field(default_factory=Counter[str])
     hours: Counter[str] = field(default_factory=Counter[str])
     events: int = 0
-    _busy: dict[tuple[str, str, str], _Busy] = field(default_factory=dict[tuple[str, str, str], _Busy])
+    _entity_counters: dict[tuple[str, str, str], _EntityCounters] = field(
+        default_factory=dict[tuple[str, str, str], _EntityCounters]
+    )
 
-    def see(self, state: State, placed: Placed, size: int) -> None:
+    def observe(self, state: State, entry: IndexedEvent, size: int) -> None:
         """Count an event by type, author, hour and subject."""
-        event_type = placed.event.type
-        self.count(event_type, size)
-        if placed.by is not None:
-            self.nodes[placed.by.node] += 1
-        at = moment(placed.at)
+        event_type = entry.event.type
+        self.count_type(event_type, size)
+        if entry.by is not None:
+            self.nodes[entry.by.node] += 1
+        at = format_rfc3339(entry.at)
         if at is not None:
             self.hours[at[:13] + ":00Z"] += 1
-        entity = next(about(state, placed.event), None)
+        entity = next(iter_related_entities(state, entry.event), None)
         if entity is not None:
-            self._note(entity, event_type, placed, size, at and at[:16])
+            self._count_entity_event(entity, event_type, entry, size, at and at[:16])
 
-    def count(self, kind: str, size: int) -> None:
+    def count_type(self, event_type: str, size: int) -> None:
         """Count an event by type and size only."""
         self.events += 1
-        self.types[kind] += 1
-        self.type_bytes[kind] += size
+        self.types[event_type] += 1
+        self.type_bytes[event_type] += size
 
-    def _note(self, thing: tuple[str, str], kind: str, placed: Placed, size: int, minute: str | None) -> None:
-        counters = self._busy.get((*thing, kind))
+    def _count_entity_event(
+        self, entity: tuple[str, str], event_type: str, entry: IndexedEvent, size: int, minute: str | None
+    ) -> None:
+        counters = self._entity_counters.get((*entity, event_type))
         if counters is None:
-            if len(self._busy) >= THINGS_KEPT:
-                self._forget()
-            counters = self._busy[*thing, kind] = _Busy(first_index=placed.index)
+            if len(self._entity_counters) >= MAX_TRACKED_ENTITIES:
+                self._evict_quiet_entities()
+            counters = self._entity_counters[*entity, event_type] = _EntityCounters(first_index=entry.index)
         counters.events += 1
         counters.bytes += size
-        counters.last_index = placed.index
-        counters.in_minute = counters.in_minute + 1 if minute == counters.minute else 1
+        counters.last_index = entry.index
+        counters.events_this_minute = counters.events_this_minute + 1 if minute == counters.minute else 1
         counters.minute = minute
-        counters.most_in_minute = max(counters.most_in_minute, counters.in_minute)
+        counters.peak_per_minute = max(counters.peak_per_minute, counters.events_this_minute)
 
-    def _forget(self) -> None:
+    def _evict_quiet_entities(self) -> None:
         """Drop the half of the entity counters with the fewest events, which are unlikely to rank among the busiest."""
-        busiest = sorted(self._busy.items(), key=lambda entry: -entry[1].events)[: THINGS_KEPT // 2]
-        self._busy = dict(busiest)
+        busiest = sorted(self._entity_counters.items(), key=lambda entry: -entry[1].events)[: MAX_TRACKED_ENTITIES // 2]
+        self._entity_counters = dict(busiest)
 
-    def item(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Serialize the statistics, highest counts first."""
-        busiest = sorted(self._busy.items(), key=lambda entry: -entry[1].events)[:BUSIEST_SHOWN]
+        busiest = sorted(self._entity_counters.items(), key=lambda entry: -entry[1].events)[:MAX_BUSIEST_ENTITIES]
         return {
             "types": [
                 {"type": event_type, "events": count, "bytes": self.type_bytes[event_type]}
@@ -86,24 +90,24 @@ class Statistics:
             ],
             "nodes": dict(self.nodes.most_common()),
             "hours": dict(sorted(self.hours.items())),
-            "busiest": [self._busy_item(key, counters) for key, counters in busiest],
+            "busiest": [self._counters_to_dict(key, counters) for key, counters in busiest],
         }
 
-    def _busy_item(self, key: tuple[str, str, str], busy: _Busy) -> dict[str, object]:
+    def _counters_to_dict(self, key: tuple[str, str, str], counters: _EntityCounters) -> dict[str, object]:
         entity_type, entity_id, event_type = key
         is_flood = (
-            busy.most_in_minute > FLOOD_PER_MINUTE
-            if busy.minute is not None
-            else self.events >= FLOOD_EVENTS and busy.events >= FLOOD_SHARE * self.events
+            counters.peak_per_minute > FLOOD_PER_MINUTE
+            if counters.minute is not None
+            else self.events >= FLOOD_MIN_LOG_EVENTS and counters.events >= FLOOD_SHARE * self.events
         )
         return {
             "sort": entity_type,
             "id": entity_id,
             "type": event_type,
-            "events": busy.events,
-            "bytes": busy.bytes,
-            "most_in_minute": busy.most_in_minute if busy.minute is not None else None,
-            "first_index": busy.first_index,
-            "last_index": busy.last_index,
+            "events": counters.events,
+            "bytes": counters.bytes,
+            "most_in_minute": counters.peak_per_minute if counters.minute is not None else None,
+            "first_index": counters.first_index,
+            "last_index": counters.last_index,
             "flood": is_flood,
         }

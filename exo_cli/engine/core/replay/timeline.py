@@ -14,14 +14,14 @@ from exo_cli.engine.core.events import (
     NodeTimedOut,
     RunnerStatusUpdated,
 )
-from exo_cli.engine.core.history import Placed, row
-from exo_cli.engine.core.invariants.findings import over_at
-from exo_cli.engine.core.protocol.views import moment
+from exo_cli.engine.core.history import IndexedEvent, build_event_row
+from exo_cli.engine.core.invariants.findings import get_exclusive_end
+from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 
-SPANS_KEPT = 4000
-_TELLING = frozenset(
+MAX_CLOSED_SPANS = 4000
+_TIMELINE_EVENTS = frozenset(
     {RunnerStatusUpdated, InstanceCreated, InstanceDeleted, NodeJoined, NodeGatheredInfo, NodeTimedOut}
 )
 PRESENT, PLACED = "Present", "Placed"
@@ -43,107 +43,109 @@ class Span:
     to_index: int | None = None
     to_at: datetime | None = None
 
-    def item(self, findings: Iterable[Mapping[str, Any]]) -> Item:
+    def to_dict(self, findings: Iterable[Mapping[str, Any]]) -> Item:
         """Serialize the span with the findings that overlap it."""
         names = ("status", "from_index", "to_index", "row", "error")
-        times = {"from_at": moment(self.from_at), "to_at": moment(self.to_at)}
+        times = {"from_at": format_rfc3339(self.from_at), "to_at": format_rfc3339(self.to_at)}
         overlapping = [
             {name: finding[name] for name in ("kind", "id", "since_index", "until_index")}
             for finding in findings
-            if _meets(self, finding)
+            if _overlaps_finding(self, finding)
         ]
         return {name: getattr(self, name) for name in names} | times | {"findings": overlapping}
 
 
-def _meets(span: Span, finding: Mapping[str, Any]) -> bool:
-    until = over_at(finding["since_index"], finding["until_index"])
+def _overlaps_finding(span: Span, finding: Mapping[str, Any]) -> bool:
+    until = get_exclusive_end(finding["since_index"], finding["until_index"])
     begins_before = span.to_index is None or finding["since_index"] < span.to_index
     return begins_before and (until is None or until > span.from_index)
 
 
 @dataclass(slots=True)
-class Lanes:
+class TimelineBuilder:
     """A replay observer that collects spans from `from_index` to `to_index`, inclusive; None is unbounded.
 
     It retains all open spans and up to MAX_CLOSED_SPANS closed ones. The oldest are evicted and counted in `n_omitted`.
     """
 
-    begin: int | None = None
-    end: int | None = None
-    left_out: int = 0
+    from_index: int | None = None
+    to_index: int | None = None
+    n_omitted: int = 0
     first_index: int | None = None
     first_at: datetime | None = None
     last_at: datetime | None = None
     _lanes: dict[Key, list[Span]] = field(default_factory=dict[Key, list[Span]])
-    _homes: dict[str, str] = field(default_factory=dict[str, str])
-    _ended: int = 0
-    _folded: State | None = None
+    _instance_by_runner: dict[str, str] = field(default_factory=dict[str, str])
+    _n_closed: int = 0
+    _last_state: State | None = None
 
-    def see(self, state: State, placed: Placed) -> None:
+    def observe(self, state: State, entry: IndexedEvent) -> None:
         """Update the spans for an event. `state` is the state before the event."""
-        if self.begin is not None and placed.index < self.begin:
+        if self.from_index is not None and entry.index < self.from_index:
             return
         if self.first_index is None:
-            self._adopt(state, placed.index)
-            self.first_at = placed.at
-        elif state is not self._folded:
-            self._go_on_from(state, placed)
-        self._folded = state
-        if self.end is not None and placed.index > self.end:
+            self._open_initial_spans(state, entry.index)
+            self.first_at = entry.at
+        elif state is not self._last_state:
+            self._install_snapshot(state, entry)
+        self._last_state = state
+        if self.to_index is not None and entry.index > self.to_index:
             return
-        self.last_at = placed.at
-        if type(placed.event) not in _TELLING:  # fast path: `match` tests its cases one by one
+        self.last_at = entry.at
+        if type(entry.event) not in _TIMELINE_EVENTS:  # fast path: `match` tests its cases one by one
             return
-        match placed.event:
+        match entry.event:
             case RunnerStatusUpdated():
-                self._report(state, placed, placed.event)
+                self._on_runner_status(state, entry, entry.event)
             case InstanceCreated(instance=instance):
-                self._place(instance)
-                self._begin(("instance", instance.instance_id), PLACED, state, placed)
+                self._register_runners(instance)
+                self._start_span(("instance", instance.instance_id), PLACED, state, entry)
             case InstanceDeleted(instance_id=name):
-                self._end(("instance", name), placed)
+                self._close_span(("instance", name), entry)
             case NodeJoined(node_id=name) | NodeGatheredInfo(node_id=name):
-                if isinstance(placed.event, NodeJoined) or self._open(("node", name)) is None:
-                    self._begin(("node", name), PRESENT, state, placed)
+                if isinstance(entry.event, NodeJoined) or self._get_open_span(("node", name)) is None:
+                    self._start_span(("node", name), PRESENT, state, entry)
             case NodeTimedOut(node_id=name):
-                self._end(("node", name), placed)
+                self._close_span(("node", name), entry)
             case _:
                 pass
 
-    def item(self, findings: Iterable[Mapping[str, Any]], refused: Iterable[Mapping[str, Any]], state: State) -> Item:
+    def to_dict(
+        self, findings: Iterable[Mapping[str, Any]], rejections: Iterable[Mapping[str, Any]], state: State
+    ) -> Item:
         """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state."""
         if self.first_index is None:
-            self._adopt(state, state.index)
-        is_truncated = self.end is not None and self.end < state.index
-        last = self.end if is_truncated and self.end is not None else state.index
+            self._open_initial_spans(state, state.index)
+        is_truncated = self.to_index is not None and self.to_index < state.index
+        last = self.to_index if is_truncated and self.to_index is not None else state.index
         first = min(self.first_index or 0, last)
         # Most journal entries have a timestamp but no index, so they cannot be positioned on a truncated timeline.
-        indexed_rejections = ((rejection, rejection.get("index")) for rejection in refused)
+        indexed_rejections = ((rejection, rejection.get("index")) for rejection in rejections)
         rejections_in_range = [
             rejection
             for rejection, index in indexed_rejections
             if (first <= index <= last if isinstance(index, int) else not is_truncated)
         ]
-        all_findings, rejections_by_runner = list(findings), self._marks(rejections_in_range, last)
+        all_findings, rejections_by_runner = list(findings), self._group_rejections_by_runner(rejections_in_range, last)
         return {
             "first_index": first,
             "last_index": last,
-            "first_at": moment(self.first_at),
-            "last_at": moment(self.last_at),
-            "left_out": self.left_out,
-            "lanes": [self._lane(key, all_findings, rejections_by_runner) for key in self._in_order()],
+            "first_at": format_rfc3339(self.first_at),
+            "last_at": format_rfc3339(self.last_at),
+            "left_out": self.n_omitted,
+            "lanes": [self._lane_to_dict(key, all_findings, rejections_by_runner) for key in self._sort_lane_keys()],
         }
 
-    def _adopt(self, state: State, index: int) -> None:
+    def _open_initial_spans(self, state: State, index: int) -> None:
         """Open a span for each entity that exists before the first event, which is at `index`."""
-        self.first_index = index if self.begin is None else max(self.begin, index)
-        self._lanes |= {key: [span] for key, span in self._spans_of(state)}
+        self.first_index = index if self.from_index is None else max(self.from_index, index)
+        self._lanes |= {key: [span] for key, span in self._iter_state_spans(state)}
 
-    def _go_on_from(self, state: State, placed: Placed) -> None:
+    def _install_snapshot(self, state: State, entry: IndexedEvent) -> None:
         """Reconcile the lanes with a snapshot after a log gap, keeping only unchanged spans open."""
-        snapshot_spans = dict(self._spans_of(state))
+        snapshot_spans = dict(self._iter_state_spans(state))
         for key in list(self._lanes):
-            current_span, new_span = self._open(key), snapshot_spans.get(key)
+            current_span, new_span = self._get_open_span(key), snapshot_spans.get(key)
             if (
                 current_span is not None
                 and new_span is not None
@@ -151,57 +153,65 @@ class Lanes:
             ):
                 del snapshot_spans[key]
             else:
-                self._end(key, placed)
+                self._close_span(key, entry)
         for key, span in snapshot_spans.items():
             self._lanes.setdefault(key, []).append(span)
 
-    def _spans_of(self, state: State) -> Iterator[tuple[Key, Span]]:
+    def _iter_state_spans(self, state: State) -> Iterator[tuple[Key, Span]]:
         """Yield an open span for each node, instance and runner in a state."""
         for name, node in state.nodes.items():
             yield ("node", name), Span(PRESENT, node.since_index)
         for instance in state.instances.values():
-            self._place(instance)
+            self._register_runners(instance)
             yield ("instance", instance.instance_id), Span(PLACED, state.index)
         for name, runner in state.runners.items():
             status = runner.status.type.removeprefix("Runner")
             error = getattr(runner.status, "error_message", None)
             yield ("runner", name), Span(status, runner.since_index, runner.since, error=error, attempt=runner.attempt)
 
-    def _place(self, instance: Instance) -> None:
-        self._homes.update((runner_id, instance.instance_id) for runner_id in instance.runner_ids)
+    def _register_runners(self, instance: Instance) -> None:
+        self._instance_by_runner.update((runner_id, instance.instance_id) for runner_id in instance.runner_ids)
 
-    def _report(self, state: State, placed: Placed, event: RunnerStatusUpdated) -> None:
+    def _on_runner_status(self, state: State, entry: IndexedEvent, event: RunnerStatusUpdated) -> None:
         key, status = ("runner", event.runner_id), event.runner_status.type.removeprefix("Runner")
         if status == "Shutdown":
-            self._end(key, placed)
+            self._close_span(key, entry)
             return
-        current_span = self._open(key)
+        current_span = self._get_open_span(key)
         if current_span is None or (current_span.status, current_span.attempt) != (status, event.attempt):
-            self._begin(key, status, state, placed, getattr(event.runner_status, "error_message", None), event.attempt)
+            self._start_span(
+                key, status, state, entry, getattr(event.runner_status, "error_message", None), event.attempt
+            )
 
-    def _open(self, key: Key) -> Span | None:
+    def _get_open_span(self, key: Key) -> Span | None:
         spans = self._lanes.get(key)
         return spans[-1] if spans and spans[-1].to_index is None else None
 
-    def _begin(
-        self, key: Key, status: str, state: State, placed: Placed, error: str | None = None, attempt: int | None = None
+    def _start_span(
+        self,
+        key: Key,
+        status: str,
+        state: State,
+        entry: IndexedEvent,
+        error: str | None = None,
+        attempt: int | None = None,
     ) -> None:
-        self._end(key, placed)
-        span = Span(status, placed.index, placed.at, row(state, placed), error, attempt)
+        self._close_span(key, entry)
+        span = Span(status, entry.index, entry.at, build_event_row(state, entry), error, attempt)
         self._lanes.setdefault(key, []).append(span)
 
-    def _end(self, key: Key, placed: Placed) -> None:
-        if (span := self._open(key)) is not None:
-            span.to_index, span.to_at = placed.index, placed.at
-            self._ended += 1
-            if self._ended > SPANS_KEPT:
-                self._forget()
+    def _close_span(self, key: Key, entry: IndexedEvent) -> None:
+        if (span := self._get_open_span(key)) is not None:
+            span.to_index, span.to_at = entry.index, entry.at
+            self._n_closed += 1
+            if self._n_closed > MAX_CLOSED_SPANS:
+                self._evict_oldest_spans()
 
-    def _forget(self) -> None:
+    def _evict_oldest_spans(self) -> None:
         """Evict the oldest quarter of the closed spans and drop empty lanes. Instances outlast their runners."""
         latest_runner_start: dict[str, float] = {}
         for (entity_type, name), spans in self._lanes.items():
-            if entity_type == "runner" and (instance_id := self._homes.get(name)) is not None:
+            if entity_type == "runner" and (instance_id := self._instance_by_runner.get(name)) is not None:
                 newest = math.inf if spans[-1].to_index is None else spans[-1].from_index
                 latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, newest), newest)
         closed_spans = [
@@ -214,47 +224,53 @@ class Lanes:
             for span in spans
             if span.to_index is not None
         ]
-        evicted_ids = {span_id for *_, span_id in sorted(closed_spans)[: SPANS_KEPT // 4]}
+        evicted_ids = {span_id for *_, span_id in sorted(closed_spans)[: MAX_CLOSED_SPANS // 4]}
         for key, spans in list(self._lanes.items()):
             spans[:] = [span for span in spans if id(span) not in evicted_ids]
             if not spans:
                 del self._lanes[key]
-        self._homes = {
-            name: instance_id for name, instance_id in self._homes.items() if ("instance", instance_id) in self._lanes
+        self._instance_by_runner = {
+            name: instance_id
+            for name, instance_id in self._instance_by_runner.items()
+            if ("instance", instance_id) in self._lanes
         }
-        self._ended -= len(evicted_ids)
-        self.left_out += len(evicted_ids)
+        self._n_closed -= len(evicted_ids)
+        self.n_omitted += len(evicted_ids)
 
-    def _in_order(self) -> list[Key]:
+    def _sort_lane_keys(self) -> list[Key]:
         nodes = sorted(key for key in self._lanes if key[0] == "node")
         runners_by_instance: dict[str, list[Key]] = {}
         for key in sorted(key for key in self._lanes if key[0] == "runner"):
-            runners_by_instance.setdefault(self._homes.get(key[1], ""), []).append(key)
+            runners_by_instance.setdefault(self._instance_by_runner.get(key[1], ""), []).append(key)
         instances = sorted(
             (key for key in self._lanes if key[0] == "instance"), key=lambda key: self._lanes[key][0].from_index
         )
         grouped = [lane_key for key in instances for lane_key in (key, *runners_by_instance.pop(key[1], ()))]
         return [*nodes, *grouped, *(lane_key for keys in runners_by_instance.values() for lane_key in keys)]
 
-    def _marks(self, notes: Iterable[Mapping[str, Any]], last_index: int) -> dict[str, list[Item]]:
+    def _group_rejections_by_runner(
+        self, rejections: Iterable[Mapping[str, Any]], last_index: int
+    ) -> dict[str, list[Item]]:
         """Group rejected reports by the runner IDs that appear as words in their reasons."""
         rejections_by_runner: dict[str, list[Item]] = {
             runner_id: [] for entity_type, runner_id in self._lanes if entity_type == "runner"
         }
-        for rejection in notes:
+        for rejection in rejections:
             index = recorded_index if isinstance(recorded_index := rejection.get("index"), int) else last_index
             for runner_id in rejections_by_runner.keys() & set(str(rejection.get("reason")).split()):
                 rejections_by_runner[runner_id].append({"index": index, "why": str(rejection.get("reason"))})
         return rejections_by_runner
 
-    def _lane(self, key: Key, findings: list[Mapping[str, Any]], marks: Mapping[str, list[Item]]) -> Item:
+    def _lane_to_dict(
+        self, key: Key, findings: list[Mapping[str, Any]], rejections_by_runner: Mapping[str, list[Item]]
+    ) -> Item:
         entity_type, entity_id = key
         lane_findings = [finding for finding in findings if finding["id"] == entity_id]
         is_runner = entity_type == "runner"
         return {
             "sort": entity_type,
             "id": entity_id,
-            "of": self._homes.get(entity_id) if is_runner else None,
-            "spans": [span.item(lane_findings) for span in self._lanes[key]],
-            "refused": marks[entity_id][:SPANS_KEPT] if is_runner else [],
+            "of": self._instance_by_runner.get(entity_id) if is_runner else None,
+            "spans": [span.to_dict(lane_findings) for span in self._lanes[key]],
+            "refused": rejections_by_runner[entity_id][:MAX_CLOSED_SPANS] if is_runner else [],
         }

@@ -41,7 +41,7 @@ from exo_cli.engine.core.topology import Edge, NodeFacts
 Fields = Mapping[str, Any]
 
 
-def tagged(value: Any) -> tuple[str, Fields]:
+def split_tagged_union(value: Any) -> tuple[str, Fields]:
     """Split a `{tag: fields}` object into its tag and fields."""
     if not isinstance(value, dict) or len(cast("Fields", value)) != 1:
         raise ValueError("expected an object with exactly one tag")
@@ -51,21 +51,21 @@ def tagged(value: Any) -> tuple[str, Fields]:
     return str(tag), cast("Fields", payload)
 
 
-def n_bytes(value: Any) -> int:
+def parse_byte_size(value: Any) -> int:
     """Return the byte count of an upstream size object, or 0 if it is absent."""
     return int(value["in_bytes"]) if value else 0
 
 
-def instance_of(value: Any) -> Instance:
+def parse_instance(value: Any) -> Instance:
     """Convert an upstream instance, with its shards sorted by rank."""
-    _, payload = tagged(value)
+    _, payload = split_tagged_union(value)
     assignments = payload["shard_assignments"]
     nodes = {str(runner): str(node) for node, runner in assignments["node_to_runner"].items()}
     kinds: set[str] = set()
     shards: list[Shard] = []
     card: Fields = {}
     for runner_id, tagged_shard in assignments["runner_to_shard"].items():
-        kind, shard = tagged(tagged_shard)
+        kind, shard = split_tagged_union(tagged_shard)
         kinds.add(kind)
         card = shard["model_card"]
         shards.append(
@@ -81,14 +81,14 @@ def instance_of(value: Any) -> Instance:
         )
     return Instance(
         instance_id=payload["instance_id"],
-        model_card=card_of(card),
+        model_card=parse_model_card(card),
         strategy="tensor" if "TensorShardMetadata" in kinds else "pipeline",
         context_tokens=max(1, int(card.get("context_length") or 0)),
         shards=tuple(sorted(shards, key=lambda shard: shard.rank)),
     )
 
 
-def card_of(card: Fields) -> ModelCard:
+def parse_model_card(card: Fields) -> ModelCard:
     """Convert an upstream model card, using minimum values for the fields it lacks."""
     return ModelCard(
         model_id=card["model_id"],
@@ -98,14 +98,14 @@ def card_of(card: Fields) -> ModelCard:
         n_kv_heads=max(1, int(card.get("num_key_value_heads") or 1)),
         head_dim=1,
         vocab_size=1,
-        storage_bytes=n_bytes(card["storage_size"]),
+        storage_bytes=parse_byte_size(card["storage_size"]),
         embedding_bytes=0,
         context_length=max(1, int(card.get("context_length") or 1)),
         family=str(card.get("family") or "unknown")[:64],
     )
 
 
-def edge_of(fields: Fields) -> Edge | None:
+def parse_edge(fields: Fields) -> Edge | None:
     """Convert an upstream socket connection to a topology edge. Return None for RDMA connections."""
     conn = fields["conn"]
     address = conn["edge"].get("sink_multiaddr")
@@ -115,8 +115,8 @@ def edge_of(fields: Fields) -> Edge | None:
     return Edge(source=conn["source"], sink=conn["sink"], address=endpoint)
 
 
-Use = Literal["kept", "mapped", "counted"]
-KINDS: dict[str, tuple[Use, str]] = {
+EventHandling = Literal["kept", "mapped", "counted"]
+UPSTREAM_EVENT_TYPES: dict[str, tuple[EventHandling, str]] = {
     "TestEvent": ("counted", "no effect upstream"),
     "TaskCreated": ("kept", "without the request's text"),
     "TaskAcknowledged": ("counted", "no effect upstream"),
@@ -143,26 +143,26 @@ KINDS: dict[str, tuple[Use, str]] = {
 }
 
 
-Facts = dict[str, dict[str, object]]
+ComparableState = dict[str, dict[str, object]]
 
 
-def index_of(theirs: Fields) -> int:
+def get_last_applied_index(upstream_state: Fields) -> int:
     """Return the index of the last event applied to an upstream state. Raise ValueError if it is invalid."""
-    index = theirs.get("lastEventAppliedIdx")
+    index = upstream_state.get("lastEventAppliedIdx")
     if not isinstance(index, int) or index < -1:
         raise ValueError("lastEventAppliedIdx is missing or invalid")
     return index
 
 
-def differences(state: State, theirs: Fields) -> list[dict[str, object]]:
+def diff_upstream_state(state: State, upstream_state: Fields) -> list[dict[str, object]]:
     """Return each differing node, runner, instance, download or task with both values (None if absent).
 
     Raises:
         ValueError: the upstream state is malformed.
     """
-    replayed = _ours(state)
+    replayed = _normalize_replayed_state(state)
     try:
-        upstream = _theirs(theirs)
+        upstream = _normalize_upstream_state(upstream_state)
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"missing or invalid field ({type(error).__name__}: {error})") from None
     return [
@@ -177,7 +177,7 @@ def differences(state: State, theirs: Fields) -> list[dict[str, object]]:
     ]
 
 
-def _ours(state: State) -> Facts:
+def _normalize_replayed_state(state: State) -> ComparableState:
     return {
         "nodes": dict.fromkeys(state.nodes, "known"),
         "runners": {
@@ -202,69 +202,72 @@ def _ours(state: State) -> Facts:
     }
 
 
-def _theirs(theirs: Fields) -> Facts:
-    runners = {str(name): tagged(value) for name, value in theirs["runners"].items()}
-    tasks = {str(name): tagged(value) for name, value in theirs["tasks"].items()}
+def _normalize_upstream_state(upstream_state: Fields) -> ComparableState:
+    runners = {str(name): split_tagged_union(value) for name, value in upstream_state["runners"].items()}
+    tasks = {str(name): split_tagged_union(value) for name, value in upstream_state["tasks"].items()}
     return {
-        "nodes": dict.fromkeys(map(str, theirs["topology"]["nodes"]), "known"),
+        "nodes": dict.fromkeys(map(str, upstream_state["topology"]["nodes"]), "known"),
         "runners": {name: [kind, payload.get("errorMessage")] for name, (kind, payload) in runners.items()},
-        "instances": {str(name): _instance(tagged(value)[1]) for name, value in theirs["instances"].items()},
-        "downloads": dict(_downloads(theirs["downloads"])),
+        "instances": {
+            str(name): _normalize_upstream_instance(split_tagged_union(value)[1])
+            for name, value in upstream_state["instances"].items()
+        },
+        "downloads": dict(_normalize_upstream_downloads(upstream_state["downloads"])),
         "tasks": {
             name: [kind, payload["taskStatus"], payload["instanceId"]] for name, (kind, payload) in tasks.items()
         },
     }
 
 
-def _instance(inner: Fields) -> list[object]:
-    assignments = inner["shardAssignments"]
+def _normalize_upstream_instance(payload: Fields) -> list[object]:
+    assignments = payload["shardAssignments"]
     shards: list[list[Any]] = []
     for node_id, runner_id in assignments["nodeToRunner"].items():
-        _, shard = tagged(assignments["runnerToShard"][runner_id])
+        _, shard = split_tagged_union(assignments["runnerToShard"][runner_id])
         shards.append([node_id, runner_id, shard["startLayer"], shard["endLayer"]])
     return [assignments["modelId"], sorted(shards)]
 
 
-def _downloads(nodes: Fields) -> Iterator[tuple[str, list[object]]]:
+def _normalize_upstream_downloads(nodes: Fields) -> Iterator[tuple[str, list[object]]]:
     for node_id, entries in nodes.items():
         for entry in entries:
-            kind, payload = tagged(entry)
+            kind, payload = split_tagged_union(entry)
             progress = payload.get("downloadProgress", payload)
             total = progress["total"]["inBytes"]
             downloaded_bytes = total if kind == "DownloadCompleted" else progress["downloaded"]["inBytes"]
-            _, shard = tagged(payload["shardMetadata"])
+            _, shard = split_tagged_union(payload["shardMetadata"])
             yield f"{node_id}/{shard['modelCard']['modelId']}", [kind, downloaded_bytes, total]
 
 
-COMMANDS_KEPT = 10_000
-_API = "http://localhost:52415"
-_PLAIN = re.compile(r"[A-Za-z0-9-]{1,64}")  # the ID is interpolated into a shell command
+MAX_COMMAND_IDS = 10_000
+_UPSTREAM_API_URL = "http://localhost:52415"
+_SHELL_SAFE_ID = re.compile(r"[A-Za-z0-9-]{1,64}")  # the ID is interpolated into a shell command
 
 
 class UnknownKindError(ValueError):
     """The event type is not in UPSTREAM_EVENT_TYPES."""
 
 
-class Translator:
+class UpstreamTranslator:
     """Translate upstream events in log order. `counters` tallies information that our state does not model."""
 
     def __init__(self) -> None:
         """Start at the beginning of a log."""
-        self.notes: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter()
         self._facts: dict[str, NodeFacts] = {}
-        self._identities: set[str] = set()
-        self._ports: set[str] = set()
+        self._nodes_with_identity: set[str] = set()
+        self._runners_with_port: set[str] = set()
         self._shards: dict[tuple[str, str], object] = {}
-        self._commands: dict[str, str] = {}
+        self._command_ids: dict[str, str] = {}
 
-    def advice(self, kind: str, subject: str) -> dict[str, str | None]:
+    def suggest_remedy(self, kind: str, subject: str) -> dict[str, str | None]:
         """Return a finding's "remedy" and "look" (inspection command) for upstream's HTTP API."""
-        if kind == "orphan_task" and (command_id := self._commands.get(subject)):
-            return {"remedy": f"curl -X POST {_API}/v1/cancel/{command_id}", "look": None}
+        if kind == "orphan_task" and (command_id := self._command_ids.get(subject)):
+            return {"remedy": f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}", "look": None}
         if kind in {"no_progress", "overwritten_instance"}:
-            return {"remedy": f"curl -X DELETE {shlex.quote(f'{_API}/instance/{subject}')}", "look": None}
+            return {"remedy": f"curl -X DELETE {shlex.quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}", "look": None}
         path = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}.get(kind, "")
-        inspect_command = f"curl {shlex.quote(f'{_API}/state{path}')}"
+        inspect_command = f"curl {shlex.quote(f'{_UPSTREAM_API_URL}/state{path}')}"
         return {"remedy": "restart every node: no API request can remove it", "look": inspect_command}
 
     def translate(self, kind: str, fields: Fields) -> Event | None:
@@ -274,11 +277,11 @@ class Translator:
             UnknownKindError: the event type is unknown.
             ValueError: the event's fields are malformed.
         """
-        if kind not in KINDS:
+        if kind not in UPSTREAM_EVENT_TYPES:
             raise UnknownKindError(f"{kind[:64]!a} is not a known upstream exo event")
-        translate_event = _MAKERS.get(kind)
+        translate_event = _TRANSLATORS.get(kind)
         if translate_event is None:
-            self.notes[f"{kind}_events"] += 1
+            self.counters[f"{kind}_events"] += 1
             return None
         try:
             return translate_event(self, fields)
@@ -289,19 +292,21 @@ class Translator:
 
     def remember_command(self, task_id: str, command_id: object) -> None:
         """Store the command ID needed to cancel a task, retaining the last MAX_COMMAND_IDS."""
-        if isinstance(command_id, str) and _PLAIN.fullmatch(command_id):
-            self._commands[task_id] = command_id
-            if len(self._commands) > COMMANDS_KEPT:
-                del self._commands[next(iter(self._commands))]
+        if isinstance(command_id, str) and _SHELL_SAFE_ID.fullmatch(command_id):
+            self._command_ids[task_id] = command_id
+            if len(self._command_ids) > MAX_COMMAND_IDS:
+                del self._command_ids[next(iter(self._command_ids))]
 
-    def _gathered(self, fields: Fields) -> Event | None:
+    def _translate_node_info(self, fields: Fields) -> Event | None:
         node_id = str(fields["node_id"])
         info = cast("Fields", fields["info"])
-        old_facts = self._facts.get(node_id) or _no_facts(node_id)
-        self._facts[node_id] = facts = NodeFacts.model_validate(dict(old_facts) | self._told(node_id, info))
+        old_facts = self._facts.get(node_id) or _make_empty_facts(node_id)
+        self._facts[node_id] = facts = NodeFacts.model_validate(
+            dict(old_facts) | self._extract_node_facts(node_id, info)
+        )
         return NodeGatheredInfo(node_id=node_id, facts=facts)
 
-    def _told(self, node_id: str, info: Fields) -> dict[str, object]:
+    def _extract_node_facts(self, node_id: str, info: Fields) -> dict[str, object]:
         memory = info if "ram_total" in info else cast("Fields", info.get("MacmonMetrics") or {}).get("memory")
         if memory:
             return {
@@ -311,54 +316,54 @@ class Translator:
         name, payload = next(iter(info.items()))
         match name:
             case "MiscData":
-                self._identities.add(node_id)
+                self._nodes_with_identity.add(node_id)
                 return {"name": str(payload["friendly_name"])[:128]}
             case "StaticNodeInformation":
-                self._identities.add(node_id)
+                self._nodes_with_identity.add(node_id)
                 return {"platform": f"{payload.get('model_id')} {payload.get('os_version')}"[:64]}
             case "NodeBackends":
-                self._identities.add(node_id)
+                self._nodes_with_identity.add(node_id)
                 return {"backends": tuple(str(backend) for backend in payload["backends"])}
             case _:
                 return {}
 
-    def _timed_out(self, fields: Fields) -> Event:
+    def _translate_node_timeout(self, fields: Fields) -> Event:
         node_id = str(fields["node_id"])
         self._facts.pop(node_id, None)
         # Upstream never removes a node's identity and backends, so it leaks one entry per node start.
-        self.notes["identities_left"] += node_id in self._identities
+        self.counters["identities_left"] += node_id in self._nodes_with_identity
         return NodeTimedOut(node_id=node_id)
 
-    def _status(self, fields: Fields) -> Event:
+    def _translate_runner_status(self, fields: Fields) -> Event:
         runner_id = str(fields["runner_id"])
-        kind, payload = tagged(fields["runner_status"])
+        kind, payload = split_tagged_union(fields["runner_status"])
         if kind not in TRANSITIONS:
             raise ValueError(f"{kind[:64]!a} is not a valid runner status")
         if kind == "RunnerReady":
-            self._note_port(runner_id, payload.get("prefill_server_port"))
+            self._track_prefill_port(runner_id, payload.get("prefill_server_port"))
         if kind == "RunnerShutdown":
-            self._ports.discard(runner_id)
+            self._runners_with_port.discard(runner_id)
         field_names = _STATUS_FIELDS.get(kind, ())
         status: dict[str, object] = {"type": kind, **{name: payload[name] for name in field_names if name in payload}}
         return RunnerStatusUpdated.model_validate({"runner_id": runner_id, "runner_status": status})
 
-    def _note_port(self, runner_id: str, port: object) -> None:
+    def _track_prefill_port(self, runner_id: str, port: object) -> None:
         if port is not None:
-            self._ports.add(runner_id)
-        elif runner_id in self._ports:
-            self.notes["ports_left"] += 1
+            self._runners_with_port.add(runner_id)
+        elif runner_id in self._runners_with_port:
+            self.counters["ports_left"] += 1
 
-    def _download(self, fields: Fields) -> Event:
-        kind, payload = tagged(fields["download_progress"])
-        _, shard = tagged(payload["shard_metadata"])
+    def _translate_download_progress(self, fields: Fields) -> Event:
+        kind, payload = split_tagged_union(fields["download_progress"])
+        _, shard = split_tagged_union(payload["shard_metadata"])
         model_id, node_id = str(shard["model_card"]["model_id"]), str(payload["node_id"])
         shard_key = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
         # Upstream merges two shards of the same model on one node into a single entry.
-        self.notes["downloads_merged"] += self._shards.get((node_id, model_id), shard_key) != shard_key
+        self.counters["downloads_merged"] += self._shards.get((node_id, model_id), shard_key) != shard_key
         self._shards[node_id, model_id] = shard_key
         sizes = payload.get("download_progress") or payload
-        total = n_bytes(sizes.get("total"))
-        downloaded_bytes = total if kind == DownloadKind.COMPLETED else n_bytes(sizes.get("downloaded"))
+        total = parse_byte_size(sizes.get("total"))
+        downloaded_bytes = total if kind == DownloadKind.COMPLETED else parse_byte_size(sizes.get("downloaded"))
         return NodeDownloadProgress(
             download_progress=DownloadProgress(
                 node_id=node_id,
@@ -371,16 +376,16 @@ class Translator:
         )
 
 
-def _no_facts(node_id: str) -> NodeFacts:
+def _make_empty_facts(node_id: str) -> NodeFacts:
     return NodeFacts(name=node_id[:128], version="", memory_bytes=0, memory_available_bytes=0, cores=1)
 
 
-def _created(_: Translator, fields: Fields) -> Event:
-    return InstanceCreated(instance=instance_of(fields["instance"]))
+def _translate_instance_created(_: UpstreamTranslator, fields: Fields) -> Event:
+    return InstanceCreated(instance=parse_instance(fields["instance"]))
 
 
-def _task(translator: Translator, fields: Fields) -> Event:
-    kind, payload = tagged(fields["task"])
+def _translate_task_created(translator: UpstreamTranslator, fields: Fields) -> Event:
+    kind, payload = split_tagged_union(fields["task"])
     translator.remember_command(str(payload["task_id"]), payload.get("command_id"))
     task: dict[str, object] = {
         "type": kind,
@@ -389,32 +394,32 @@ def _task(translator: Translator, fields: Fields) -> Event:
         "instance_id": payload["instance_id"],
     }
     for name in _TASK_FIELDS.get(kind, ()):
-        task[name] = _TASK_FACTS[name](payload)
+        task[name] = _TASK_FIELD_GETTERS[name](payload)
     return TaskCreated.model_validate({"task_id": fields["task_id"], "task": task})
 
 
-def _bound_runner(inner: Fields) -> object:
-    bound = inner.get("bound_instance") or {}
-    return inner.get("runner_id") or bound.get("bound_runner_id")
+def _get_task_runner_id(payload: Fields) -> object:
+    bound = payload.get("bound_instance") or {}
+    return payload.get("runner_id") or bound.get("bound_runner_id")
 
 
-def _task_status(_: Translator, fields: Fields) -> Event:
+def _translate_task_status(_: UpstreamTranslator, fields: Fields) -> Event:
     return TaskStatusUpdated(task_id=fields["task_id"], task_status=TaskStatus(fields["task_status"]))
 
 
-def _edge_created(_: Translator, fields: Fields) -> Event | None:
-    edge = edge_of(fields)
+def _translate_edge_created(_: UpstreamTranslator, fields: Fields) -> Event | None:
+    edge = parse_edge(fields)
     return TopologyEdgeCreated(edge=edge) if edge else None
 
 
-def _edge_deleted(_: Translator, fields: Fields) -> Event | None:
-    edge = edge_of(fields)
+def _translate_edge_deleted(_: UpstreamTranslator, fields: Fields) -> Event | None:
+    edge = parse_edge(fields)
     return TopologyEdgeDeleted(edge=edge) if edge else None
 
 
-_TASK_FACTS: dict[str, Callable[[Fields], object]] = {
-    "runner_id": _bound_runner,
-    "model_id": lambda payload: tagged(payload["shard_metadata"])[1]["model_card"]["model_id"],
+_TASK_FIELD_GETTERS: dict[str, Callable[[Fields], object]] = {
+    "runner_id": _get_task_runner_id,
+    "model_id": lambda payload: split_tagged_union(payload["shard_metadata"])[1]["model_card"]["model_id"],
     "cancelled_task_id": lambda payload: payload["cancelled_task_id"],
 }
 _TASK_FIELDS = {
@@ -430,22 +435,22 @@ _STATUS_FIELDS = {
     "RunnerLoading": ("layers_loaded", "total_layers"),
     "RunnerFailed": ("error_message",),
 }
-_MAKERS: dict[str, Callable[[Translator, Fields], Event | None]] = {
-    "TaskCreated": _task,
-    "TaskStatusUpdated": _task_status,
+_TRANSLATORS: dict[str, Callable[[UpstreamTranslator, Fields], Event | None]] = {
+    "TaskCreated": _translate_task_created,
+    "TaskStatusUpdated": _translate_task_status,
     "TaskDeleted": lambda _, fields: TaskDeleted(task_id=fields["task_id"]),
-    "InstanceCreated": _created,
+    "InstanceCreated": _translate_instance_created,
     "InstanceDeleted": lambda _, fields: InstanceDeleted(
         instance_id=fields["instance_id"], reason=DeleteReason.UNKNOWN
     ),
-    "RunnerStatusUpdated": Translator._status,
+    "RunnerStatusUpdated": UpstreamTranslator._translate_runner_status,
     # Logs from before March 2026 use this event instead of RunnerShutdown.
     "RunnerDeleted": lambda _, fields: RunnerStatusUpdated(
         runner_id=fields["runner_id"], runner_status=RunnerShutdown()
     ),
-    "NodeTimedOut": Translator._timed_out,
-    "NodeGatheredInfo": Translator._gathered,
-    "NodeDownloadProgress": Translator._download,
-    "TopologyEdgeCreated": _edge_created,
-    "TopologyEdgeDeleted": _edge_deleted,
+    "NodeTimedOut": UpstreamTranslator._translate_node_timeout,
+    "NodeGatheredInfo": UpstreamTranslator._translate_node_info,
+    "NodeDownloadProgress": UpstreamTranslator._translate_download_progress,
+    "TopologyEdgeCreated": _translate_edge_created,
+    "TopologyEdgeDeleted": _translate_edge_deleted,
 }

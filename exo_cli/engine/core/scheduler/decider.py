@@ -7,7 +7,7 @@ invalid transition never becomes an event. A repeated command gets the same resu
 from collections.abc import Collection, Iterator
 from typing import assert_never
 
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
     Event,
@@ -26,44 +26,44 @@ from exo_cli.engine.core.protocol.commands import (
     CordonNode,
     DeleteInstance,
     ForgetRunner,
-    KeepInstance,
-    MoveInstance,
+    MigrateInstance,
     PlaceInstance,
     PromoteNode,
     ReportDownload,
     ReportNode,
+    ReportNodeLost,
     ReportRunner,
-    ReportSilence,
     ReportTask,
     RestartInstance,
+    SetKeepAlive,
     UncordonNode,
     UnloadInstance,
 )
-from exo_cli.engine.core.runners import RunnerShutdown, may_follow
+from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
 from exo_cli.engine.core.scheduler import drainer, instances
 from exo_cli.engine.core.scheduler.instances import Decision
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import OPEN, GenerationTask, TaskStatus
-from exo_cli.engine.core.topology import changed_enough
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
+from exo_cli.engine.core.topology import is_significant_change
 
 
-def waiting(silent: list[str]) -> Refused:
+def reject_no_quorum(unreachable_voters: list[str]) -> Rejection:
     """Build the rejection that a strict cluster returns until it regains its quorum."""
-    reason = f"no quorum (unreachable voters: {', '.join(silent)}); this cluster was created with --strict"
-    return Refused("unavailable", reason, "exo node list", ExitCode.UNAVAILABLE)
+    reason = f"no quorum (unreachable voters: {', '.join(unreachable_voters)}); this cluster was created with --strict"
+    return Rejection("unavailable", reason, "exo node list", ExitCode.UNAVAILABLE)
 
 
-def promoted(state: State, wish: PromoteNode) -> Decision:
+def decide_promote(state: State, command: PromoteNode) -> Decision:
     """Start a leadership transfer. The target node starts an election when it applies the event."""
-    node = state.nodes.get(wish.node_id)
+    node = state.nodes.get(command.node_id)
     if node is None:
-        return Refused("not_found", f"node {wish.node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
-    if wish.node_id in (state.successor or state.master, ""):
+        return Rejection("not_found", f"node {command.node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
+    if command.node_id in (state.successor or state.master, ""):
         return ()
     if node.facts.votes is False:
-        reason = f"node {wish.node_id} ({node.facts.name}) was started with --no-vote and cannot become master"
-        return Refused("conflict", reason, "exo node list", ExitCode.CONFLICT)
-    return (SuccessorNamed(node_id=wish.node_id),)
+        reason = f"node {command.node_id} ({node.facts.name}) was started with --no-vote and cannot become master"
+        return Rejection("conflict", reason, "exo node list", ExitCode.CONFLICT)
+    return (SuccessorNamed(node_id=command.node_id),)
 
 
 def decide(state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
@@ -73,146 +73,148 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
     """
     match command:
         case PlaceInstance():
-            return instances.placed(state, command, command_id, busy)
+            return instances.decide_place(state, command, command_id, busy)
         case DeleteInstance():
-            return instances.deleted(state, command)
-        case KeepInstance():
-            return instances.kept(state, command)
+            return instances.decide_delete(state, command)
+        case SetKeepAlive():
+            return instances.decide_keep_alive(state, command)
         case UnloadInstance():
-            return instances.unloaded(state, command, busy)
+            return instances.decide_unload(state, command, busy)
         case CordonNode():
-            return drainer.cordoned(state, command)
+            return drainer.decide_cordon(state, command)
         case UncordonNode():
-            return drainer.uncordoned(state, command)
-        case MoveInstance():
-            return drainer.moved(state, command, command_id, busy)
+            return drainer.decide_uncordon(state, command)
+        case MigrateInstance():
+            return drainer.decide_migration_step(state, command, command_id, busy)
         case PromoteNode():
-            return promoted(state, command)
+            return decide_promote(state, command)
         case RestartInstance():
-            return instances.restarted(state, command)
+            return instances.decide_restart(state, command)
         case ForgetRunner():
-            return instances.forgotten(state, command)
+            return instances.decide_forget_runner(state, command)
         case ReportNode():
-            return _node(state, command)
-        case ReportSilence():
-            return _silence(state, command)
+            return _decide_node_report(state, command)
+        case ReportNodeLost():
+            return _decide_node_lost(state, command)
         case ReportRunner():
-            return _runner(state, command)
+            return _decide_runner_report(state, command)
         case ReportDownload():
-            return _download(state, command)
+            return _decide_download_report(state, command)
         case ReportTask():
-            return _task(state, command)
+            return _decide_task_report(state, command)
         case _:
             assert_never(command)
 
 
-def _orphaned(state: State, node_id: str, why: str) -> list[Event]:
+def _fail_node_tasks(state: State, node_id: str, reason: str) -> list[Event]:
     """Return events that fail and delete the tasks a node admitted as rank 0, since it can no longer report them."""
     events: list[Event] = []
     for task_id, task in state.tasks.items():
         instance = state.instances.get(task.instance_id)
         if instance is None or instance.shards[0].node_id != node_id:
             continue
-        if task.task_status in OPEN:
-            events.append(TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.FAILED, error_message=why))
+        if task.task_status in ACTIVE_TASK_STATUSES:
+            events.append(TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.FAILED, error_message=reason))
         events.append(TaskDeleted(task_id=task_id))
     return events
 
 
-def _runners_on(state: State, node_id: str) -> list[Event]:
+def _shut_down_node_runners(state: State, node_id: str) -> list[Event]:
     """Return a shutdown event for every runner on a node."""
     return [
-        instances.shutdown(runner_id, runner.attempt)
+        instances.runner_shutdown_event(runner_id, runner.attempt)
         for runner_id, runner in state.runners.items()
         if state.node_of_runner(runner_id) == node_id
     ]
 
 
-def _node(state: State, report: ReportNode) -> Decision:
+def _decide_node_report(state: State, report: ReportNode) -> Decision:
     current = state.nodes.get(report.node_id)
     if current is not None and current.incarnation > report.incarnation:
-        return Refused(
+        return Rejection(
             "stale", f"node {report.node_id} has already joined with a newer incarnation", None, ExitCode.CONFLICT
         )
     if current is not None and current.incarnation == report.incarnation:
-        if not changed_enough(current.facts, report.facts):
+        if not is_significant_change(current.facts, report.facts):
             return ()
         return (NodeGatheredInfo(node_id=report.node_id, facts=report.facts),)
     joined = NodeJoined(node_id=report.node_id, facts=report.facts, incarnation=report.incarnation)
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     return (
-        *_orphaned(state, report.node_id, f"node {report.node_id} restarted"),
-        *_runners_on(state, report.node_id),
+        *_fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted"),
+        *_shut_down_node_runners(state, report.node_id),
         joined,
     )
 
 
-def _silence(state: State, report: ReportSilence) -> Decision:
+def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
     if report.node_id not in state.nodes:
         return ()
-    events: list[Event] = _orphaned(state, report.node_id, f"node {report.node_id} was lost")
-    events += _runners_on(state, report.node_id)
+    events: list[Event] = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
+    events += _shut_down_node_runners(state, report.node_id)
     deleted_task_ids = {event.task_id for event in events if isinstance(event, TaskDeleted)}
     for instance in state.instances.values():
         if report.node_id in instance.node_ids:
-            deletion_events = instances.ended(state, instance.instance_id, DeleteReason.NODE_LOST)
+            deletion_events = instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)
             events += [event for event in deletion_events if getattr(event, "task_id", None) not in deleted_task_ids]
     # `NodeTimedOut` goes last, so that a torn write is retried.
     return (*events, NodeTimedOut(node_id=report.node_id, reason=report.reason))
 
 
-def _runner(state: State, report: ReportRunner) -> Decision:
+def _decide_runner_report(state: State, report: ReportRunner) -> Decision:
     current = state.runners.get(report.runner_id)
     shard = state.shard_of_runner(report.runner_id)
     is_shutdown = isinstance(report.status, RunnerShutdown)
     if current is None and is_shutdown:
-        return _stale(report, "unknown runner")
+        return _reject_stale_report(report, "unknown runner")
     if current is not None and current.attempt is not None and report.attempt < current.attempt:
-        return _stale(report, f"attempt {report.attempt} is older than {current.attempt}")
+        return _reject_stale_report(report, f"attempt {report.attempt} is older than {current.attempt}")
     if shard is None and not is_shutdown:
-        return _stale(report, "its instance was deleted")
+        return _reject_stale_report(report, "its instance was deleted")
     if shard is not None and shard.node_id != report.node_id:
-        return _stale(report, f"it belongs to node {shard.node_id}")
+        return _reject_stale_report(report, f"it belongs to node {shard.node_id}")
     if report.node_id not in state.nodes:
-        return _stale(report, f"node {report.node_id} is not a member")
+        return _reject_stale_report(report, f"node {report.node_id} is not a member")
     if current is not None and current.attempt == report.attempt:
         if current.status == report.status:
             return ()
-        if not may_follow(current.status.type, report.status.type):
-            return _stale(report, f"{report.status.type} cannot follow {current.status.type}")
+        if not is_valid_transition(current.status.type, report.status.type):
+            return _reject_stale_report(report, f"{report.status.type} cannot follow {current.status.type}")
     return (RunnerStatusUpdated(runner_id=report.runner_id, runner_status=report.status, attempt=report.attempt),)
 
 
-def _stale(report: ReportRunner, why: str) -> Refused:
-    return Refused("stale", f"{report.status.type} report for runner {report.runner_id} was rejected: {why}")
+def _reject_stale_report(report: ReportRunner, reason: str) -> Rejection:
+    return Rejection("stale", f"{report.status.type} report for runner {report.runner_id} was rejected: {reason}")
 
 
-def _download(state: State, report: ReportDownload) -> Decision:
+def _decide_download_report(state: State, report: ReportDownload) -> Decision:
     progress = report.progress
     if progress.node_id not in state.nodes:
-        return Refused("stale", f"node {progress.node_id} is not a member")
+        return Rejection("stale", f"node {progress.node_id} is not a member")
     if state.downloads.get(progress.node_id, {}).get(progress.model_id) == progress:
         return ()
     return (NodeDownloadProgress(download_progress=progress),)
 
 
-def _task(state: State, report: ReportTask) -> Decision:
+def _decide_task_report(state: State, report: ReportTask) -> Decision:
     """Log the start or end of a task. For a deleted instance, accept only reports that end the task."""
     task, task_id = report.task, report.task.task_id
     is_instance_deleted = task.instance_id not in state.instances
     if is_instance_deleted and task.instance_id not in state.past_instances:
-        return Refused("stale", f"task {task_id} refers to an unknown instance")
+        return Rejection("stale", f"task {task_id} refers to an unknown instance")
     if is_instance_deleted and not report.ends:
-        return Refused("stale", f"task {task_id} is running on a deleted instance")
+        return Rejection("stale", f"task {task_id} is running on a deleted instance")
     current = state.tasks.get(task_id)
     events: list[Event] = []
     if current is None:
         if not report.begins:
-            return Refused("stale", f"task {task_id} has already finished")
-        initial_task = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_NOT_YET}) if report.ends else task
+            return Rejection("stale", f"task {task_id} has already finished")
+        initial_task = (
+            task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS}) if report.ends else task
+        )
         events.append(TaskCreated(task_id=task_id, task=initial_task))
     if report.ends:
-        if current is None or current.task_status in OPEN:
+        if current is None or current.task_status in ACTIVE_TASK_STATUSES:
             events.append(
                 TaskStatusUpdated(
                     task_id=task_id,
@@ -227,10 +229,10 @@ def _task(state: State, report: ReportTask) -> Decision:
     return tuple(events)
 
 
-_NOT_YET = {"tokens": None, "seconds": None, "finish_reason": None, "error_message": None}
+_EMPTY_RESULT_FIELDS = {"tokens": None, "seconds": None, "finish_reason": None, "error_message": None}
 
 
-def unsettled(state: State) -> Iterator[tuple[str, Command]]:
+def orphan_cleanup_commands(state: State) -> Iterator[tuple[str, Command]]:
     """Yield `(ID, cleanup command)` for each runner and task whose instance was deleted."""
     for runner_id in state.runners:
         if state.instance_of_runner(runner_id) is None:

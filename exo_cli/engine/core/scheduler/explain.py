@@ -11,88 +11,90 @@ from datetime import datetime
 
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
-from exo_cli.engine.core.scheduler.planner import RULES, Local, LocalRunner, View
+from exo_cli.engine.core.scheduler.planner import RULES, LocalRunner, LocalState, PlannerView
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import OPEN, GenerationTask, TaskStatus
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
 
-_MOVING = frozenset({"RunnerConnecting", "RunnerLoading", "RunnerWarmingUp", "RunnerShuttingDown"})
+_TRANSIENT_STATUSES = frozenset({"RunnerConnecting", "RunnerLoading", "RunnerWarmingUp", "RunnerShuttingDown"})
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RuleVerdict:
     """Whether a planner rule fires for a runner, and why."""
 
     rule: str
-    acts: bool
-    why: str
+    fires: bool
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class _Case:
-    view: View
+class _RunnerContext:
+    view: PlannerView
     instance: Instance
     shard: Shard
 
     @property
-    def kind(self) -> str:
+    def status_name(self) -> str:
         """The runner's status name, for use in messages."""
-        return self.view.status_of(self.shard.runner_id) or "not in the state"
+        return self.view.runner_status(self.shard.runner_id) or "not in the state"
 
     def siblings(self) -> Iterator[Shard]:
         """Iterate over the shards of the instance's other ranks."""
         return (shard for shard in self.instance.shards if shard.runner_id != self.shard.runner_id)
 
-    def where(self, shard: Shard, which: str = "") -> str:
+    def describe_rank(self, shard: Shard, connective: str = "") -> str:
         """Describe a rank's runner, node and status. `connective` is inserted before the verb."""
         runner = self.view.state.runners.get(shard.runner_id)
         status = "not in the state" if runner is None else f"{runner.status.type} since record {runner.since_index}"
-        return f"{shard.runner_id} on node {shard.node_id}{which} is {status}"
+        return f"{shard.runner_id} on node {shard.node_id}{connective} is {status}"
 
-    def waits_for(self, allowed: frozenset[str]) -> str | None:
+    def describe_blocker(self, allowed: frozenset[str]) -> str | None:
         """Describe the first sibling whose status is not in `allowed`, or return None if there is none."""
         blocker = next(
-            (sibling for sibling in self.siblings() if self.view.status_of(sibling.runner_id) not in allowed), None
+            (sibling for sibling in self.siblings() if self.view.runner_status(sibling.runner_id) not in allowed), None
         )
-        return None if blocker is None else f"waits for {self.where(blocker, ', which')}"
+        return None if blocker is None else f"waits for {self.describe_rank(blocker, ', which')}"
 
 
-def reasons(state: State, runner_id: str, at: datetime | None, *, foreign: bool = False) -> list[Verdict]:
+def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstream: bool = False) -> list[RuleVerdict]:
     """Return each rule's verdict for a runner, in priority order. The list is empty if the runner has no instance."""
     instance = state.instance_of_runner(runner_id)
-    shard = instance.shard_of(runner_id) if instance is not None else None
+    shard = instance.shard_for_runner(runner_id) if instance is not None else None
     if instance is None or shard is None:
         return []
-    state = _alone(state, instance)
-    view = View(_local(state, shard.node_id, at), state, _admitted(state), at.timestamp() if at else 0.0)
-    context = _Case(view, instance, shard)
-    return [_judged(context, rule, foreign=foreign) for rule in RULES]
+    state = _restrict_to_instance(state, instance)
+    view = PlannerView(
+        _infer_local_state(state, shard.node_id, at), state, _generation_tasks(state), at.timestamp() if at else 0.0
+    )
+    context = _RunnerContext(view, instance, shard)
+    return [_evaluate_rule(context, rule, upstream=upstream) for rule in RULES]
 
 
-def _judged(case: _Case, rule: str, *, foreign: bool) -> Verdict:
-    runner_id, instance_id = case.shard.runner_id, case.instance.instance_id
+def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> RuleVerdict:
+    runner_id, instance_id = context.shard.runner_id, context.instance.instance_id
     actions = (
         candidate
-        for candidate in RULES[rule](case.view)
+        for candidate in RULES[rule](context.view)
         if (getattr(candidate, "runner_id", None) or runner_id) == runner_id and candidate.instance_id == instance_id
     )
     action = next(actions, None)
-    if action is None or (rule == "kill runner" and foreign and not _is_killed_there(case)):
-        return Verdict(rule, False, _FACTS[rule](case))
-    return Verdict(rule, True, f"{action.type} is next")
+    if action is None or (rule == "kill runner" and upstream and not _would_upstream_kill(context)):
+        return RuleVerdict(rule, False, _EXPLAINERS[rule](context))
+    return RuleVerdict(rule, True, f"{action.type} is next")
 
 
-def _is_killed_there(case: _Case) -> bool:
-    statuses = [case.view.status_of(runner_id) for runner_id in case.instance.runner_ids]
+def _would_upstream_kill(context: _RunnerContext) -> bool:
+    statuses = [context.view.runner_status(runner_id) for runner_id in context.instance.runner_ids]
     return "RunnerFailed" in statuses
 
 
-def _local(state: State, node_id: str, at: datetime | None) -> Local:
+def _infer_local_state(state: State, node_id: str, at: datetime | None) -> LocalState:
     """Reconstruct a node's local state, assuming that each logged runner is alive and each failure caused a backoff."""
-    local = Local(node_id)
+    local = LocalState(node_id)
     running_task_ids = {task_id for task_id, task in state.tasks.items() if task.task_status == TaskStatus.RUNNING}
     for instance in state.instances.values():
-        shard = instance.shard_on(node_id)
+        shard = instance.shard_on_node(node_id)
         runner = state.runners.get(shard.runner_id) if shard is not None else None
         if shard is not None and runner is not None:
             # A sibling that reported later is not the incarnation that this runner connected to.
@@ -102,21 +104,26 @@ def _local(state: State, node_id: str, at: datetime | None) -> Local:
                 if (member := state.runners.get(member_id)) is not None
             }
             local.runners[shard.runner_id] = LocalRunner(
-                shard.runner_id, instance, runner.attempt or 0, runner.status, group=group, forwarded=running_task_ids
+                shard.runner_id,
+                instance,
+                runner.attempt or 0,
+                runner.status,
+                group_attempts=group,
+                forwarded=running_task_ids,
             )
         failures = state.failures.get(instance.instance_id)
         if at is not None and failures is not None and failures.last_at is not None:
             for _ in range(failures.count):
-                local.starts.record_failure(instance.instance_id, failures.last_at.timestamp())
+                local.start_backoff.record_failure(instance.instance_id, failures.last_at.timestamp())
     for model_id, progress in state.downloads.get(node_id, {}).items():
         if progress.kind == DownloadKind.ONGOING:
             local.downloading.add(model_id)
         if progress.permanent:
-            local.downloads.forbid(model_id)
+            local.download_backoff.block(model_id)
     return local
 
 
-def _alone(state: State, instance: Instance) -> State:
+def _restrict_to_instance(state: State, instance: Instance) -> State:
     """Return the state without other instances. There may be thousands, and the rules treat them independently."""
     instance_id = instance.instance_id
     return State(
@@ -130,53 +137,58 @@ def _alone(state: State, instance: Instance) -> State:
     )
 
 
-def _admitted(state: State) -> dict[str, GenerationTask]:
+def _generation_tasks(state: State) -> dict[str, GenerationTask]:
     return {task_id: task for task_id, task in state.tasks.items() if isinstance(task, GenerationTask)}
 
 
-def _no_cancel(case: _Case) -> str:
-    cancelled = [task_id for task_id, task in case.view.admitted.items() if task.task_status == TaskStatus.CANCELLED]
+def _explain_no_cancel(context: _RunnerContext) -> str:
+    cancelled = [task_id for task_id, task in context.view.admitted.items() if task.task_status == TaskStatus.CANCELLED]
     return f"task {cancelled[0]} is cancelled but not on this runner" if cancelled else "no cancelled tasks"
 
 
-def _no_kill(case: _Case) -> str:
-    failures = case.view.state.failures.get(case.instance.instance_id)
+def _explain_no_kill(context: _RunnerContext) -> str:
+    failures = context.view.state.failures.get(context.instance.instance_id)
     if failures is not None and failures.terminal:
         summary = f"{failures.runner_id} failed {failures.count} times in a row"
-        return f"{summary}; restart or delete {case.instance.instance_id} to clear the failure"
-    return f"instance {case.instance.instance_id} is placed and no rank has failed"
+        return f"{summary}; restart or delete {context.instance.instance_id} to clear the failure"
+    return f"instance {context.instance.instance_id} is placed and no rank has failed"
 
 
-def _no_create(case: _Case) -> str:
-    state, instance_id = case.view.state, case.instance.instance_id
-    if case.shard.runner_id in case.view.local.runners:
-        return f"already exists: {case.where(case.shard)}"
+def _explain_no_create(context: _RunnerContext) -> str:
+    state, instance_id = context.view.state, context.instance.instance_id
+    if context.shard.runner_id in context.view.local.runners:
+        return f"already exists: {context.describe_rank(context.shard)}"
     failures = state.failures.get(instance_id)
     if failures is not None and failures.terminal:
         return f"instance {instance_id} failed {failures.count} times in a row; last error: {failures.last_error}"
     failed_sibling = next(
-        (sibling for sibling in case.siblings() if case.view.status_of(sibling.runner_id) == "RunnerFailed"), None
+        (sibling for sibling in context.siblings() if context.view.runner_status(sibling.runner_id) == "RunnerFailed"),
+        None,
     )
     if failed_sibling is not None:
-        return f"waits for {case.where(failed_sibling, ', which')}"
-    backoff_seconds = case.view.local.starts.until(instance_id) - case.view.now
+        return f"waits for {context.describe_rank(failed_sibling, ', which')}"
+    backoff_seconds = context.view.local.start_backoff.retry_at(instance_id) - context.view.now
     last_error = failures.last_error if failures is not None else None
     return f"retrying in {backoff_seconds:.1f} s; last error: {last_error}"
 
 
-def _no_download(case: _Case) -> str:
-    model_id, node_id = case.instance.model_card.model_id, case.shard.node_id
-    progress = case.view.state.downloads.get(node_id, {}).get(model_id)
-    if case.view.has_files(case.instance, node_id):
+def _explain_no_download(context: _RunnerContext) -> str:
+    model_id, node_id = context.instance.model_card.model_id, context.shard.node_id
+    progress = context.view.state.downloads.get(node_id, {}).get(model_id)
+    if context.view.has_files(context.instance, node_id):
         return f"{model_id} is on node {node_id}"
-    if case.shard.runner_id not in case.view.local.runners:
-        return f"runner is {case.kind}"
-    return _download(case, node_id) if progress is not None else f"runner is {case.kind}, past the download phase"
+    if context.shard.runner_id not in context.view.local.runners:
+        return f"runner is {context.status_name}"
+    return (
+        _describe_download(context, node_id)
+        if progress is not None
+        else f"runner is {context.status_name}, past the download phase"
+    )
 
 
-def _download(case: _Case, node_id: str) -> str:
-    model_id = case.instance.model_card.model_id
-    progress = case.view.state.downloads.get(node_id, {}).get(model_id)
+def _describe_download(context: _RunnerContext, node_id: str) -> str:
+    model_id = context.instance.model_card.model_id
+    progress = context.view.state.downloads.get(node_id, {}).get(model_id)
     if progress is None:
         return f"node {node_id} has reported no download of {model_id}"
     error = f": {progress.error_message}" if progress.error_message else ""
@@ -185,63 +197,74 @@ def _download(case: _Case, node_id: str) -> str:
     )
 
 
-def _no_connect(case: _Case) -> str:
-    if case.shard.world_size == 1:
+def _explain_no_connect(context: _RunnerContext) -> str:
+    if context.shard.world_size == 1:
         return "a single rank needs no group"
-    if case.kind != "RunnerIdle":
-        return f"runner is {case.kind}, not RunnerIdle"
-    if blocker := case.waits_for(frozenset({"RunnerIdle", "RunnerConnecting"})):
+    if context.status_name != "RunnerIdle":
+        return f"runner is {context.status_name}, not RunnerIdle"
+    if blocker := context.describe_blocker(frozenset({"RunnerIdle", "RunnerConnecting"})):
         return blocker
-    return f"the last rank connects last: {case.waits_for(frozenset({'RunnerConnecting'}))}"
+    return f"the last rank connects last: {context.describe_blocker(frozenset({'RunnerConnecting'}))}"
 
 
-def _no_load(case: _Case) -> str:
+def _explain_no_load(context: _RunnerContext) -> str:
     pending_node_id = next(
-        (candidate for candidate in case.instance.node_ids if not case.view.has_files(case.instance, candidate)), None
+        (
+            candidate
+            for candidate in context.instance.node_ids
+            if not context.view.has_files(context.instance, candidate)
+        ),
+        None,
     )
-    required_status = "RunnerIdle" if case.shard.world_size == 1 else "RunnerConnected"
-    if case.kind != required_status:
-        return f"runner is {case.kind}, not {required_status}"
+    required_status = "RunnerIdle" if context.shard.world_size == 1 else "RunnerConnected"
+    if context.status_name != required_status:
+        return f"runner is {context.status_name}, not {required_status}"
     if pending_node_id is not None:
-        shard = next(candidate for candidate in case.instance.shards if candidate.node_id == pending_node_id)
-        return f"waits for node {pending_node_id}: {case.where(shard)}; {_download(case, pending_node_id)}"
-    return case.waits_for(frozenset({"RunnerConnected", "RunnerLoading", "RunnerLoaded"})) or "not blocked"
+        shard = next(candidate for candidate in context.instance.shards if candidate.node_id == pending_node_id)
+        return (
+            f"waits for node {pending_node_id}: {context.describe_rank(shard)}; "
+            f"{_describe_download(context, pending_node_id)}"
+        )
+    return context.describe_blocker(frozenset({"RunnerConnected", "RunnerLoading", "RunnerLoaded"})) or "not blocked"
 
 
-def _no_warm_up(case: _Case) -> str:
-    if case.kind != "RunnerLoaded":
-        return f"runner is {case.kind}, not RunnerLoaded"
+def _explain_no_warm_up(context: _RunnerContext) -> str:
+    if context.status_name != "RunnerLoaded":
+        return f"runner is {context.status_name}, not RunnerLoaded"
     warm_statuses = frozenset({"RunnerWarmingUp", *SERVING})
-    return case.waits_for(warm_statuses if case.shard.rank == 0 else warm_statuses | {"RunnerLoaded"}) or "not blocked"
+    return (
+        context.describe_blocker(warm_statuses if context.shard.rank == 0 else warm_statuses | {"RunnerLoaded"})
+        or "not blocked"
+    )
 
 
-def _no_forward(case: _Case) -> str:
-    if not any(task.task_status in OPEN for task in case.view.admitted.values()):
+def _explain_no_forward(context: _RunnerContext) -> str:
+    if not any(task.task_status in ACTIVE_TASK_STATUSES for task in context.view.admitted.values()):
         return "no active tasks"
-    if case.kind not in SERVING:
-        return f"runner is {case.kind}, not RunnerReady"
-    return case.waits_for(SERVING) or "all active tasks were forwarded"
+    if context.status_name not in SERVING:
+        return f"runner is {context.status_name}, not RunnerReady"
+    return context.describe_blocker(SERVING) or "all active tasks were forwarded"
 
 
-_FACTS: dict[str, Callable[[_Case], str]] = {
-    "cancel tasks": _no_cancel,
-    "kill runner": _no_kill,
-    "create runner": _no_create,
-    "download model": _no_download,
-    "connect group": _no_connect,
-    "load model": _no_load,
-    "warm up": _no_warm_up,
-    "forward pending tasks": _no_forward,
+_EXPLAINERS: dict[str, Callable[[_RunnerContext], str]] = {
+    "cancel tasks": _explain_no_cancel,
+    "kill runner": _explain_no_kill,
+    "create runner": _explain_no_create,
+    "download model": _explain_no_download,
+    "connect group": _explain_no_connect,
+    "load model": _explain_no_load,
+    "warm up": _explain_no_warm_up,
+    "forward pending tasks": _explain_no_forward,
 }
 
 
-def is_stuck(state: State, instance: Instance, at: datetime | None, *, foreign: bool = False) -> bool:
+def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream: bool = False) -> bool:
     """Return whether an instance is deadlocked: it is not serving, nothing is in progress and no rule fires."""
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     statuses = [runner.status.type if runner is not None else None for runner in runners]
     failures = state.failures.get(instance.instance_id)
     is_terminal = failures is not None and failures.terminal
-    if is_terminal or all(status in SERVING for status in statuses) or _MOVING & set(statuses):
+    if is_terminal or all(status in SERVING for status in statuses) or _TRANSIENT_STATUSES & set(statuses):
         return False
     if any(runner is not None and isinstance(runner.status, RunnerFailed) for runner in runners):
         return False
@@ -251,12 +274,14 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, foreign: 
         if progress is not None and progress.kind == DownloadKind.ONGOING:
             return False
     return not any(
-        verdict.acts for runner_id in instance.runner_ids for verdict in reasons(state, runner_id, at, foreign=foreign)
+        verdict.fires
+        for runner_id in instance.runner_ids
+        for verdict in explain_runner(state, runner_id, at, upstream=upstream)
     )
 
 
-def reason_items(
-    state: State, wanted: str, at: datetime | None, *, node: str = "", foreign: bool = False
+def explain_matching_runners(
+    state: State, prefix: str, at: datetime | None, *, node: str = "", upstream: bool = False
 ) -> list[dict[str, object]]:
     """Return the rule verdicts, as JSON values, for each placed runner that matches `prefix`.
 
@@ -268,7 +293,7 @@ def reason_items(
             member = state.nodes.get(shard.node_id)
             node_name = member.facts.name if member is not None else ""
             names = (instance.instance_id, shard.runner_id, shard.node_id, node_name, instance.model_card.model_id)
-            if not any(name.startswith(wanted) for name in names) or not shard.node_id.startswith(node):
+            if not any(name.startswith(prefix) for name in names) or not shard.node_id.startswith(node):
                 continue
             runner = state.runners.get(shard.runner_id)
             rows.append(
@@ -276,10 +301,10 @@ def reason_items(
                     "runner_id": shard.runner_id,
                     "node_id": shard.node_id,
                     "status": runner.status.type if runner is not None else None,
-                    "stuck": is_stuck(state, instance, at, foreign=foreign),
+                    "stuck": is_stuck(state, instance, at, upstream=upstream),
                     "rules": [
-                        {"rule": verdict.rule, "acts": verdict.acts, "why": verdict.why}
-                        for verdict in reasons(state, shard.runner_id, at, foreign=foreign)
+                        {"rule": verdict.rule, "acts": verdict.fires, "why": verdict.reason}
+                        for verdict in explain_runner(state, shard.runner_id, at, upstream=upstream)
                     ],
                 }
             )

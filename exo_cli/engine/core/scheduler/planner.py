@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Literal
 
-from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerStatus, Value
+from exo_cli.engine.core.runners import SERVING, FrozenModel, RunnerFailed, RunnerStatus
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import (
-    OPEN,
+    ACTIVE_TASK_STATUSES,
     CancelTask,
     ConnectToGroup,
     CreateRunner,
@@ -31,7 +31,7 @@ Action = (
 )
 
 
-class CancelDownload(Value):
+class CancelDownload(FrozenModel):
     """Cancel a download that this node no longer needs, keeping the data received so far."""
 
     type: Literal["CancelDownload"] = "CancelDownload"
@@ -44,40 +44,40 @@ class KeyedBackoff:
 
     base_seconds: float = 0.5
     cap_seconds: float = 10.0
-    _failed: dict[str, tuple[int, float]] = field(default_factory=dict[str, tuple[int, float]])
+    _failures: dict[str, tuple[int, float]] = field(default_factory=dict[str, tuple[int, float]])
 
     def record_failure(self, key: str, now: float) -> None:
         """Count a failure at `now` (monotonic seconds)."""
         count = self.attempts(key) + 1
-        self._failed[key] = (count, now + min(self.cap_seconds, self.base_seconds * 2.0 ** min(count - 1, 60)))
+        self._failures[key] = (count, now + min(self.cap_seconds, self.base_seconds * 2.0 ** min(count - 1, 60)))
 
-    def forbid(self, key: str) -> None:
+    def block(self, key: str) -> None:
         """Record a permanent failure, which blocks retries until `reset`."""
-        self._failed[key] = (self.attempts(key) + 1, inf)
+        self._failures[key] = (self.attempts(key) + 1, inf)
 
     def may_proceed(self, key: str, now: float) -> bool:
         """Return whether the key's backoff has expired at `now`."""
-        return now >= self.until(key)
+        return now >= self.retry_at(key)
 
-    def until(self, key: str) -> float:
+    def retry_at(self, key: str) -> float:
         """Return the earliest time at which the key may be retried, or -inf if it has no failures."""
-        return self._failed[key][1] if key in self._failed else -inf
+        return self._failures[key][1] if key in self._failures else -inf
 
     def attempts(self, key: str) -> int:
         """Return the key's number of consecutive failures."""
-        return self._failed[key][0] if key in self._failed else 0
+        return self._failures[key][0] if key in self._failures else 0
 
     def reset(self, key: str) -> None:
         """Clear the key's failures."""
-        self._failed.pop(key, None)
+        self._failures.pop(key, None)
 
     def keys(self) -> set[str]:
         """Return the keys that have recorded failures."""
-        return set(self._failed)
+        return set(self._failures)
 
-    def next_time(self, now: float) -> float:
+    def next_retry_at(self, now: float) -> float:
         """Return the next time after `now` at which a backoff expires, or inf if there is none."""
-        return min((retry_at for _, retry_at in self._failed.values() if retry_at > now), default=inf)
+        return min((retry_at for _, retry_at in self._failures.values() if retry_at > now), default=inf)
 
 
 @dataclass(slots=True)
@@ -96,74 +96,76 @@ class LocalRunner:
     instance: Instance
     attempt: int
     status: RunnerStatus | None = None
-    asked: str | None = None
-    unsettled: int = 0
+    pending_command: str | None = None
+    unacked_reports: int = 0
     is_unknown: bool = False
-    group: dict[str, int | None] = field(default_factory=dict[str, int | None])
+    group_attempts: dict[str, int | None] = field(default_factory=dict[str, int | None])
     forwarded: set[str] = field(default_factory=set[str])
     cancelled: set[str] = field(default_factory=set[str])
 
     @property
     def shard(self) -> Shard:
         """The shard assigned to this runner."""
-        shard = self.instance.shard_of(self.runner_id)
+        shard = self.instance.shard_for_runner(self.runner_id)
         assert shard is not None, f"{self.runner_id} is no runner of {self.instance.instance_id}"
         return shard
 
     @property
-    def kind(self) -> str:
+    def status_name(self) -> str:
         """The runner's status name, or "starting" before its first report."""
         return self.status.type if self.status else "starting"
 
 
 @dataclass(slots=True)
-class Local:
+class LocalState:
     """A node's unreplicated state: runner processes, active downloads and backoff timers."""
 
     node_id: str
     runners: dict[str, LocalRunner] = field(default_factory=dict[str, LocalRunner])
     downloading: set[str] = field(default_factory=set[str])
-    downloads: KeyedBackoff = field(default_factory=KeyedBackoff)
-    starts: KeyedBackoff = field(default_factory=KeyedBackoff)
+    download_backoff: KeyedBackoff = field(default_factory=KeyedBackoff)
+    start_backoff: KeyedBackoff = field(default_factory=KeyedBackoff)
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class PlannerView:
     """The inputs to the planner rules. `now` is in monotonic seconds."""
 
-    local: Local
+    local: LocalState
     state: State
     admitted: Mapping[str, GenerationTask]
     now: float
 
-    def status_of(self, runner_id: str) -> str | None:
+    def runner_status(self, runner_id: str) -> str | None:
         """Return a runner's status name, preferring the local process over the cluster state, which lags behind."""
         if (local_runner := self.local.runners.get(runner_id)) is not None:
-            return local_runner.kind
+            return local_runner.status_name
         runner = self.state.runners.get(runner_id)
         return runner.status.type if runner else None
 
     def statuses(self, instance: Instance) -> list[str | None]:
         """Return the status names of an instance's runners in rank order, with None for unknown runners."""
-        return [self.status_of(runner_id) for runner_id in instance.runner_ids]
+        return [self.runner_status(runner_id) for runner_id in instance.runner_ids]
 
     def has_files(self, instance: Instance, node_id: str) -> bool:
         """Return whether a node has all the files for its shard of an instance."""
         progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
-        shard = instance.shard_on(node_id)
-        return progress is not None and progress.serves(shard.part if shard else None)
+        shard = instance.shard_on_node(node_id)
+        return progress is not None and progress.has_layers(shard.partial_layers if shard else None)
 
 
-def plan(local: Local, state: State, admitted: Mapping[str, GenerationTask], now: float) -> Action | None:
+def plan_next_action(
+    local: LocalState, state: State, admitted: Mapping[str, GenerationTask], now: float
+) -> Action | None:
     """Return the action of the first rule that fires, or None.
 
     `admitted` holds the tasks that this node admitted or that rank 0 announced to it.
     """
-    view = View(local, state, admitted, now)
+    view = PlannerView(local, state, admitted, now)
     return next((action for rule in RULES.values() for action in rule(view)), None)
 
 
-def _cancel_tasks(view: View) -> Iterator[Action]:
+def _cancel_tasks(view: PlannerView) -> Iterator[Action]:
     for task_id, task in view.admitted.items():
         if task.task_status != TaskStatus.CANCELLED:
             continue
@@ -173,26 +175,26 @@ def _cancel_tasks(view: View) -> Iterator[Action]:
                 yield CancelTask(instance_id=task.instance_id, cancelled_task_id=task_id, runner_id=runner.runner_id)
 
 
-def _kill_runner(view: View) -> Iterator[Action]:
+def _kill_runner(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
-        if runner.asked != "Shutdown" and _must_end(view, runner):
+        if runner.pending_command != "Shutdown" and _should_shut_down(view, runner):
             yield Shutdown(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
-def _must_end(view: View, runner: LocalRunner) -> bool:
+def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     instance_id = runner.instance.instance_id
     if not _is_placed(view, runner) or runner.is_unknown:
         return True
     failures = view.state.failures.get(instance_id)
     if isinstance(runner.status, RunnerFailed):
-        if runner.unsettled:
+        if runner.unacked_reports:
             return False  # whether the failure is terminal is known only once the report is logged
         # A terminally failed runner stays visible, without a process, until its instance is restarted or deleted.
         return failures is None or not failures.terminal or failures.runner_id != runner.runner_id
     siblings = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
-    if any(view.status_of(sibling_id) == "RunnerFailed" for sibling_id in siblings):
+    if any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in siblings):
         return True
-    if _is_left_behind(view, runner, siblings):
+    if _is_group_stale(view, runner, siblings):
         return True
     logged_runner = view.state.runners.get(runner.runner_id)
     return (
@@ -202,7 +204,7 @@ def _must_end(view: View, runner: LocalRunner) -> bool:
     )
 
 
-def _is_placed(view: View, runner: LocalRunner) -> bool:
+def _is_placed(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether the runner's instance still exists with the same shards.
 
     Instance IDs derive from command IDs, so a new master that lacks the log tail may place the same ID on other nodes.
@@ -211,23 +213,23 @@ def _is_placed(view: View, runner: LocalRunner) -> bool:
     return instance is not None and instance.shards == runner.instance.shards
 
 
-def _is_left_behind(view: View, runner: LocalRunner, siblings: Sequence[str]) -> bool:
+def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[str]) -> bool:
     """Return whether a sibling exited or restarted after this runner started connecting, which would deadlock it.
 
     An idle status may only mean that the sibling's reports lag. What counts is its attempt, and whether it is waiting
     for this runner to restart.
     """
     logged_runner = view.state.runners.get(runner.runner_id)
-    return runner.kind in _GROUPED and any(
+    return runner.status_name in _IN_GROUP_STATUSES and any(
         (sibling := view.state.runners.get(sibling_id)) is None
         or sibling.status.type == "RunnerShuttingDown"
-        or (sibling.status.type in _FORMING and sibling.attempt != runner.group.get(sibling_id))
-        or (logged_runner is not None and _is_later(sibling, logged_runner))
+        or (sibling.status.type in _FORMING_STATUSES and sibling.attempt != runner.group_attempts.get(sibling_id))
+        or (logged_runner is not None and _is_connecting_to_stale_group(sibling, logged_runner))
         for sibling_id in siblings
     )
 
 
-def _is_later(idle: Runner, connecting: Runner) -> bool:
+def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
     """Return whether `connecting` began to connect before `idle` started, and so targets an earlier process group.
 
     Both nodes evaluate this condition: the idle runner waits, and the connecting runner shuts down.
@@ -240,8 +242,8 @@ def _is_later(idle: Runner, connecting: Runner) -> bool:
     )
 
 
-_FORMING = frozenset({"RunnerIdle", "RunnerConnecting"})
-_GROUPED = frozenset(
+_FORMING_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting"})
+_IN_GROUP_STATUSES = frozenset(
     {
         "RunnerConnecting",
         "RunnerConnected",
@@ -254,48 +256,53 @@ _GROUPED = frozenset(
 )
 
 
-def _create_runner(view: View) -> Iterator[Action]:
+def _create_runner(view: PlannerView) -> Iterator[Action]:
     for instance in view.state.instances.values():
-        shard = instance.shard_on(view.local.node_id)
+        shard = instance.shard_on_node(view.local.node_id)
         if shard is None or shard.runner_id in view.local.runners:
             continue
         failures = view.state.failures.get(instance.instance_id)
         if failures is not None and failures.terminal:
             continue
-        own_status = view.status_of(shard.runner_id)
+        own_status = view.runner_status(shard.runner_id)
         sibling_statuses = [
-            view.status_of(runner_id) for runner_id in instance.runner_ids if runner_id != shard.runner_id
+            view.runner_status(runner_id) for runner_id in instance.runner_ids if runner_id != shard.runner_id
         ]
         if "RunnerFailed" in sibling_statuses and own_status != "RunnerFailed":
             continue
-        if not view.local.starts.may_proceed(instance.instance_id, view.now):
+        if not view.local.start_backoff.may_proceed(instance.instance_id, view.now):
             continue
         yield CreateRunner(instance_id=instance.instance_id, runner_id=shard.runner_id)
 
 
 # Ranks connect while downloading, so a failed download must also be retried after connecting.
-_BEFORE_LOADING = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
+_PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 
 
-def _download_model(view: View) -> Iterator[Action]:
+def _download_model(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
         instance_id, model_id = runner.instance.instance_id, runner.instance.model_card.model_id
         if not _is_placed(view, runner) or model_id in view.local.downloading:
             continue
-        if runner.kind not in _BEFORE_LOADING or view.has_files(runner.instance, view.local.node_id):
+        if runner.status_name not in _PRE_LOAD_STATUSES or view.has_files(runner.instance, view.local.node_id):
             continue
         # Check the backoff before anything is logged, so that a failing download cannot flood the log.
-        if view.local.downloads.may_proceed(model_id, view.now):
+        if view.local.download_backoff.may_proceed(model_id, view.now):
             yield DownloadModel(instance_id=instance_id, model_id=model_id)
 
 
-def _connect_group(view: View) -> Iterator[Action]:
+def _connect_group(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
         # Wait until reports are acknowledged: all ranks, including this one, read ring endpoints from the state.
-        if runner.asked or runner.unsettled or runner.kind != "RunnerIdle" or runner.shard.world_size == 1:
+        if (
+            runner.pending_command
+            or runner.unacked_reports
+            or runner.status_name != "RunnerIdle"
+            or runner.shard.world_size == 1
+        ):
             continue
         statuses = view.statuses(runner.instance)
-        if _waits_elsewhere(view, runner) or not all(status in _FORMING for status in statuses):
+        if _has_sibling_in_stale_group(view, runner) or not all(status in _FORMING_STATUSES for status in statuses):
             continue
         sibling_statuses = [status for rank, status in enumerate(statuses) if rank != runner.shard.rank]
         is_last = runner.shard.rank == runner.shard.world_size - 1
@@ -303,7 +310,7 @@ def _connect_group(view: View) -> Iterator[Action]:
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
-def _waits_elsewhere(view: View, runner: LocalRunner) -> bool:
+def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a sibling is still connecting to an earlier process group.
 
     Connecting to it would cause a livelock: its restart would force this runner to restart, and vice versa.
@@ -312,28 +319,28 @@ def _waits_elsewhere(view: View, runner: LocalRunner) -> bool:
     siblings = (runners.get(sibling) for sibling in runner.instance.runner_ids)
     logged_runner = runners.get(runner.runner_id)
     return logged_runner is not None and any(
-        sibling is not None and _is_later(logged_runner, sibling) for sibling in siblings
+        sibling is not None and _is_connecting_to_stale_group(logged_runner, sibling) for sibling in siblings
     )
 
 
-def _load_model(view: View) -> Iterator[Action]:
+def _load_model(view: PlannerView) -> Iterator[Action]:
     if not all(_is_placed(view, runner) for runner in view.local.runners.values()):
         return  # A deleted runner holds its memory until it exits, and that memory may already be reserved.
     for runner in view.local.runners.values():
         instance = runner.instance
-        if runner.asked or not all(view.has_files(instance, node_id) for node_id in instance.node_ids):
+        if runner.pending_command or not all(view.has_files(instance, node_id) for node_id in instance.node_ids):
             continue
-        is_single_rank_ready = runner.shard.world_size == 1 and runner.kind == "RunnerIdle"
-        is_group_ready = runner.kind == "RunnerConnected" and all(
+        is_single_rank_ready = runner.shard.world_size == 1 and runner.status_name == "RunnerIdle"
+        is_group_ready = runner.status_name == "RunnerConnected" and all(
             status in {"RunnerConnected", "RunnerLoading", "RunnerLoaded"} for status in view.statuses(instance)
         )
         if is_single_rank_ready or is_group_ready:
             yield LoadModel(instance_id=instance.instance_id, runner_id=runner.runner_id)
 
 
-def _warm_up(view: View) -> Iterator[Action]:
+def _warm_up(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
-        if runner.asked or runner.kind != "RunnerLoaded":
+        if runner.pending_command or runner.status_name != "RunnerLoaded":
             continue
         statuses = view.statuses(runner.instance)
         # If the engine's ranks are independent, some may have finished warming up already.
@@ -345,18 +352,18 @@ def _warm_up(view: View) -> Iterator[Action]:
             yield StartWarmup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
-def _forward_tasks(view: View) -> Iterator[Action]:
+def _forward_tasks(view: PlannerView) -> Iterator[Action]:
     for task_id, task in view.admitted.items():
-        if task.task_status not in OPEN:
+        if task.task_status not in ACTIVE_TASK_STATUSES:
             continue
         for runner in view.local.runners.values():
             if runner.instance.instance_id != task.instance_id or task_id in runner.forwarded:
                 continue
-            if runner.kind in SERVING and all(status in SERVING for status in view.statuses(runner.instance)):
+            if runner.status_name in SERVING and all(status in SERVING for status in view.statuses(runner.instance)):
                 yield task
 
 
-Rule = Callable[[View], Iterator[Action]]
+Rule = Callable[[PlannerView], Iterator[Action]]
 
 RULES: dict[str, Rule] = {
     "cancel tasks": _cancel_tasks,

@@ -13,37 +13,39 @@ if TYPE_CHECKING:
 class Strategy(Protocol):
     """The placement rules of a sharding strategy, implemented by a module."""
 
-    families: frozenset[str]
+    architectures: frozenset[str]
     """The architectures that the MLX engine can shard with this strategy."""
 
-    def fault(self, card: "ModelCard", n_nodes: int) -> str | None:
+    def validate(self, card: "ModelCard", n_nodes: int) -> str | None:
         """Return an error message if the model cannot be sharded across `n_nodes`, otherwise None."""
 
-    def parts(self, n_nodes: int) -> int:
+    def tensor_parallel_size(self, n_nodes: int) -> int:
         """Return the number of slices that each layer is split into on `n_nodes`."""
 
-    def together(self, counts: Iterable[int]) -> int:
+    def total_layer_capacity(self, capacities: Iterable[int]) -> int:
         """Return how many layers a group of nodes can hold, given each node's capacity in layers."""
 
-    def split(self, n_layers: int, weights: Sequence[float], most: Sequence[int]) -> list[range] | None:
+    def split(self, n_layers: int, weights: Sequence[float], capacities: Sequence[int]) -> list[range] | None:
         """Assign each node a layer range according to `weights` and within its capacity. Return None if infeasible."""
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class StrategyModules:
     """A strategy's module paths: `placement` implements `Strategy`, and `runtime` the distributed forward pass."""
 
-    rules: str
-    ranks: str
+    placement: str
+    runtime: str
 
 
-STRATEGIES: dict[str, Row] = {
-    "pipeline": Row("exo_cli.engine.core.strategies.pipeline", "exo_cli.engine.inference.mlx.parallel.pipeline"),
-    "tensor": Row("exo_cli.engine.core.strategies.tensor", "exo_cli.engine.inference.mlx.parallel.tensor"),
+STRATEGIES: dict[str, StrategyModules] = {
+    "pipeline": StrategyModules(
+        "exo_cli.engine.core.strategies.pipeline", "exo_cli.engine.inference.mlx.parallel.pipeline"
+    ),
+    "tensor": StrategyModules("exo_cli.engine.core.strategies.tensor", "exo_cli.engine.inference.mlx.parallel.tensor"),
 }
 
 
 @cache
-def rules_of(strategy: str) -> Strategy:
+def load_strategy(strategy: str) -> Strategy:
     """Import and return the placement rules of a registered strategy."""
-    return cast("Strategy", import_module(STRATEGIES[strategy].rules))
+    return cast("Strategy", import_module(STRATEGIES[strategy].placement))

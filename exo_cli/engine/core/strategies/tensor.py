@@ -7,12 +7,12 @@ boundaries.
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.models.architectures import FAMILIES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 
-families = frozenset(name for name, architecture in FAMILIES.items() if architecture.has_shard)
+architectures = frozenset(name for name, architecture in ARCHITECTURES.items() if architecture.supports_tensor_parallel)
 
 
-def fault(card: ModelCard, n_nodes: int) -> str | None:
+def validate(card: ModelCard, n_nodes: int) -> str | None:
     """Return an error message if the model's layers cannot be split evenly across `n_nodes`, otherwise None."""
     if n_nodes < 2:
         return "tensor parallelism requires at least two nodes"
@@ -36,18 +36,18 @@ def fault(card: ModelCard, n_nodes: int) -> str | None:
     return None
 
 
-def parts(n_nodes: int) -> int:
+def tensor_parallel_size(n_nodes: int) -> int:
     """Return `n_nodes`, because each node holds one slice of every layer."""
     return n_nodes
 
 
-def together(counts: Iterable[int]) -> int:
+def total_layer_capacity(capacities: Iterable[int]) -> int:
     """Return the smallest layer capacity, because each node holds a slice of every layer."""
-    return min(counts)
+    return min(capacities)
 
 
-def split(n_layers: int, weights: Sequence[float], most: Sequence[int]) -> list[range] | None:
+def split(n_layers: int, weights: Sequence[float], capacities: Sequence[int]) -> list[range] | None:
     """Assign all layers to every rank. Return None if there are fewer than two ranks or one lacks capacity."""
-    if len(weights) < 2 or n_layers < 1 or min(most) < n_layers:
+    if len(weights) < 2 or n_layers < 1 or min(capacities) < n_layers:
         return None
     return [range(n_layers)] * len(weights)

@@ -17,72 +17,83 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, ImageParams, Sampling
-from exo_cli.engine.inference import CalledOffError, Cancelled, EngineError, Loaded, Made, Progress, Result, Setting
-from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, Steps, Wording
-from exo_cli.engine.inference.model_files import model_headers
+from exo_cli.engine.inference import (
+    Cancelled,
+    EngineConfig,
+    EngineError,
+    EngineOutput,
+    GenerationResult,
+    LoadResult,
+    OperationCancelledError,
+    Progress,
+)
+from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, StepwiseCompletion, TokenizerMetadata
+from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.resources import memory_bytes
 
 if TYPE_CHECKING:
     import xllamacpp
 
-MOST_AT_WORK = 8
+MAX_CONCURRENT_REQUESTS = 8
 CHUNK_TOKENS = 96
 """Prefill chunk size on CPU, which bounds cancellation latency and decode stalls.
 
 Smaller chunks slow down prefill; larger ones make the first of many requests wait for the last.
 """
 _READ_BYTES = 16 << 20
-_WAIT_SECONDS = (0.01, 0.08)
+_POLL_SECONDS_RANGE = (0.01, 0.08)
 """Minimum and maximum poll interval, which bounds admission latency. Backing off leaves the CPU to long steps."""
-_ERRORS_ONLY = 1
+_LOG_LEVEL_ERROR = 1
 
 
 class LlamaCppEngine:
     """An `Engine` backed by llama.cpp, which is not imported until `load` because a download may take hours."""
 
-    def __init__(self, setting: Setting, argument: str) -> None:
+    def __init__(self, setting: EngineConfig, argument: str) -> None:
         if argument:
             raise EngineError(f"the llamacpp engine takes no argument, got {argument!a}", "no_engine")
         if setting.shard.world_size > 1:
             raise EngineError("the llamacpp engine does not support sharding", "unsupported_strategy")
-        self._setting = setting
+        self._config = setting
         self._context_tokens = setting.instance.context_tokens
-        self._cache_tokens = (ENGINES["llamacpp"].contexts - 1) * self._context_tokens
+        self._cache_tokens = (ENGINES["llamacpp"].n_contexts - 1) * self._context_tokens
         self._server: xllamacpp.Server | None = None
-        self._wording: Wording | None = None
-        self._made: queue.SimpleQueue[tuple[str, Made]] = queue.SimpleQueue()
-        self._at_work: dict[str, Request] = {}
-        self._wait_seconds = _WAIT_SECONDS[0]
+        self._tokenizer_metadata: TokenizerMetadata | None = None
+        self._outputs: queue.SimpleQueue[tuple[str, EngineOutput]] = queue.SimpleQueue()
+        self._running: dict[str, Request] = {}
+        self._poll_seconds = _POLL_SECONDS_RANGE[0]
 
     @property
     def seats(self) -> int:
         """The number of running requests, plus one if the KV cache has room for another full context."""
-        reserved_tokens, count = sum(request.most_tokens for request in self._at_work.values()), len(self._at_work)
-        return count + (count < MOST_AT_WORK and reserved_tokens + self._context_tokens <= self._cache_tokens)
+        reserved_tokens, count = sum(request.reserved_tokens for request in self._running.values()), len(self._running)
+        return count + (
+            count < MAX_CONCURRENT_REQUESTS and reserved_tokens + self._context_tokens <= self._cache_tokens
+        )
 
     @property
     def cache_bytes(self) -> int:
         """Size of the preallocated KV cache."""
-        layers = len(self._setting.shard.layers)
-        return self._setting.instance.model_card.kv_bytes(self._cache_tokens, layers, 2) if self._server else 0
+        layers = len(self._config.shard.layers)
+        return self._config.instance.model_card.kv_bytes(self._cache_tokens, layers, 2) if self._server else 0
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Do nothing: this engine has a single rank."""
 
-    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
+    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Prefetch the GGUF file into the page cache, then start the server."""
         if not model_path.is_file():
             raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
-        parts = list(model_headers(model_path))
-        _read_ahead(parts, len(self._setting.shard.layers), on_progress, cancelled)
+        parts = list(read_gguf_headers(model_path))
+        _prefetch_weights(parts, len(self._config.shard.layers), on_progress, cancelled)
         try:
             import xllamacpp
         except ImportError as error:
             raise EngineError(f"llama.cpp is missing ({error}): {install_command('llamacpp')}", "no_backend") from error
-        self._wording = Wording(model_path)
+        self._tokenizer_metadata = TokenizerMetadata(model_path)
         params = xllamacpp.CommonParams()
-        self._describe(params, model_path)
+        self._configure_server(params, model_path)
         model_bytes = sum(part.stat().st_size for part in parts)
         # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. A model that was forced onto
         # a node with too little memory stays mapped, so that it can be paged.
@@ -96,7 +107,7 @@ class LlamaCppEngine:
             except RuntimeError as error:
                 message = f"llama.cpp cannot load {model_path.name}: see the runner log for the cause"
                 raise EngineError(message, "bad_model") from error
-        return Loaded(model_bytes, "llama.cpp, weights as stored")
+        return LoadResult(model_bytes, "llama.cpp, weights as stored")
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Run a two-token request."""
@@ -104,12 +115,12 @@ class LlamaCppEngine:
             messages=(ChatMessage(role="user", content="Hello"),), sampling=Sampling(temperature=0, max_tokens=2)
         )
         self.begin("warm-up", params, cancelled)
-        while self._at_work:
+        while self._running:
             for _, output in self.step():
                 if isinstance(output, Exception):
                     raise output
         if cancelled():
-            raise CalledOffError("warm-up")
+            raise OperationCancelledError("warm-up")
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Validate a request and start its thread."""
@@ -117,26 +128,26 @@ class LlamaCppEngine:
             raise EngineError("the llamacpp engine does not support raw prompts: use --engine mlx", "unsupported")
         if isinstance(params, ImageParams):
             raise EngineError("the llamacpp engine does not support image generation", "unsupported")
-        if self._server is None or self._wording is None:
+        if self._server is None or self._tokenizer_metadata is None:
             raise EngineError("no model is loaded", "not_ready")
-        request = Request(task_id, params, cancelled, self._context_tokens, self._wording)
-        self._at_work[task_id], self._wait_seconds = request, _WAIT_SECONDS[0]
-        threading.Thread(target=self._follow, args=(self._server, task_id, request), daemon=True).start()
+        request = Request(task_id, params, cancelled, self._context_tokens, self._tokenizer_metadata)
+        self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
+        threading.Thread(target=self._run_request, args=(self._server, task_id, request), daemon=True).start()
 
-    def step(self) -> Iterator[tuple[str, Made]]:
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Drain the output queue, waiting briefly if it is empty."""
         try:
-            task_id, output = self._made.get(timeout=self._wait_seconds)
+            task_id, output = self._outputs.get(timeout=self._poll_seconds)
         except queue.Empty:
-            self._wait_seconds = min(2 * self._wait_seconds, _WAIT_SECONDS[1])
+            self._poll_seconds = min(2 * self._poll_seconds, _POLL_SECONDS_RANGE[1])
             return
-        self._wait_seconds = _WAIT_SECONDS[0]
+        self._poll_seconds = _POLL_SECONDS_RANGE[0]
         with suppress(queue.Empty):
             while True:
-                if isinstance(output, Result | Exception):
-                    del self._at_work[task_id]
+                if isinstance(output, GenerationResult | Exception):
+                    del self._running[task_id]
                 yield task_id, output
-                task_id, output = self._made.get_nowait()
+                task_id, output = self._outputs.get_nowait()
 
     def skip(self) -> None:
         """Do nothing: there are no other ranks to release."""
@@ -149,21 +160,21 @@ class LlamaCppEngine:
         """Release the server and its memory."""
         self._server = None
 
-    def _describe(self, params: "xllamacpp.CommonParams", model_path: Path) -> None:
+    def _configure_server(self, params: "xllamacpp.CommonParams", model_path: Path) -> None:
         """Configure a unified KV cache and error-only logging.
 
         Idle prompts move to a separate cache of one context length, because they slow every step in the unified cache.
         """
         params.model.path = str(model_path)
-        params.cpuparams.n_threads = params.cpuparams_batch.n_threads = self._setting.threads
-        params.n_parallel, params.kv_unified = MOST_AT_WORK, True
+        params.cpuparams.n_threads = params.cpuparams_batch.n_threads = self._config.threads
+        params.n_parallel, params.kv_unified = MAX_CONCURRENT_REQUESTS, True
         params.n_ctx, params.kv_unified_per_slot = self._cache_tokens, self._context_tokens
         if has_gpu_device():
             params.n_ubatch = ENGINES["llamacpp"].gpu_batch_tokens
         else:
             params.n_batch = params.n_ubatch = CHUNK_TOKENS
-        prompt_cache_bytes = self._setting.instance.model_card.kv_bytes(
-            self._context_tokens, len(self._setting.shard.layers), 2
+        prompt_cache_bytes = self._config.instance.model_card.kv_bytes(
+            self._context_tokens, len(self._config.shard.layers), 2
         )
         params.cache_ram_mib, params.cache_idle_slots, params.n_ctx_checkpoints = (
             1 + (prompt_cache_bytes >> 20),
@@ -171,34 +182,34 @@ class LlamaCppEngine:
             1,
         )
         params.fit_params, params.warmup, params.ui, params.n_threads_http = False, False, False, 1
-        params.verbosity = _ERRORS_ONLY
+        params.verbosity = _LOG_LEVEL_ERROR
         # Emit special tokens as text for the output parser.
         params.special = True
 
-    def _follow(self, server: "xllamacpp.Server", task_id: str, request: Request) -> None:
+    def _run_request(self, server: "xllamacpp.Server", task_id: str, request: Request) -> None:
         """Run a request to completion in its own thread, queuing its output."""
 
-        def take(chunk: Chunk) -> bool:
+        def on_chunk(chunk: Chunk) -> bool:
             try:
-                for output in request.take(chunk):
-                    self._made.put((task_id, output))
+                for output in request.process_chunk(chunk):
+                    self._outputs.put((task_id, output))
             except Exception as error:  # Exceptions do not propagate through the server's callback.
                 request.failure = error
-            return request.is_over
+            return request.is_finished
 
         try:
             try:
-                payload = request.ask()
+                payload = request.build_payload()
                 if PENALTIES[0] in payload:
-                    Steps(server.handle_completions, payload, take, self._context_tokens).run()
+                    StepwiseCompletion(server.handle_completions, payload, on_chunk, self._context_tokens).run()
                 else:
-                    server.handle_completions(payload, take)
+                    server.handle_completions(payload, on_chunk)
             except (RuntimeError, ValueError) as error:
                 raise EngineError(f"llama.cpp: {error}") from error
-            for output in request.close():
-                self._made.put((task_id, output))
+            for output in request.finish():
+                self._outputs.put((task_id, output))
         except Exception as error:
-            self._made.put((task_id, error))
+            self._outputs.put((task_id, error))
 
 
 def has_gpu_device() -> bool:
@@ -212,13 +223,13 @@ def has_gpu_device() -> bool:
     return any(device["type"] in gpus for device in xllamacpp.get_device_info())
 
 
-def _read_ahead(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
+def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
     """Read the weights into the page cache, since the server's own load has no progress reports or cancellation."""
     total, bytes_read, buffer = sum(part.stat().st_size for part in parts), 0, bytearray(_READ_BYTES)
     for part in parts:
         with part.open("rb", buffering=0) as source:
             while count := source.readinto(buffer):
                 if cancelled():
-                    raise CalledOffError("load")
+                    raise OperationCancelledError("load")
                 bytes_read += count
                 on_progress(bytes_read * layers // max(bytes_read, total), layers)

@@ -10,18 +10,18 @@ from importlib.util import find_spec
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.installation import backend_install_command
 
-_GLIBC_NEEDED = (2, 35)
-_READS, _READ_NUMBERS = 5, 1 << 23
+_MIN_GLIBC = (2, 35)
+_BANDWIDTH_TRIALS, _BANDWIDTH_ELEMENTS = 5, 1 << 23
 
 
-def backends() -> list[str]:
+def detect_backends() -> list[str]:
     """List the working MLX backends, the default first. Raises EngineError if there are none."""
     try:
         import mlx.core as mx
 
         mx.eval(mx.zeros((1,)) + 1)
     except (ImportError, RuntimeError, OSError) as error:
-        raise EngineError(_why_not(error), "no_backend") from error
+        raise EngineError(_explain_backend_error(error), "no_backend") from error
     names = ["mlx_cpu"]
     if sys.platform == "darwin" and mx.metal.is_available():
         names.insert(0, "mlx_metal")
@@ -30,16 +30,16 @@ def backends() -> list[str]:
     return names
 
 
-def bytes_per_second() -> int:
+def measure_memory_bandwidth() -> int:
     """Measure the default device's read bandwidth in bytes per second, which determines decode speed."""
     import mlx.core as mx
 
     # On CPU, use process time so that other processes do not skew the result.
     clock = time.perf_counter if on_gpu() else time.process_time
-    x = mx.ones(_READ_NUMBERS)
+    x = mx.ones(_BANDWIDTH_ELEMENTS)
     mx.eval(x)
     durations: list[float] = []
-    for _ in range(_READS):
+    for _ in range(_BANDWIDTH_TRIALS):
         start = clock()
         mx.eval(mx.sum(x))
         durations.append(clock() - start)
@@ -60,7 +60,7 @@ def working_set_bytes() -> int:
     return int(mx.device_info().get("max_recommended_working_set_size", 0))
 
 
-def keep_resident() -> None:
+def set_wired_limit() -> None:
     """Wire Metal memory so that macOS does not page out idle weights."""
     import mlx.core as mx
 
@@ -70,22 +70,22 @@ def keep_resident() -> None:
 
 def openblas_preloaded() -> bool:
     """Whether this process has an OpenBLAS in place of the reference BLAS that comes with mlx."""
-    return _openblas("openblas_set_num_threads") is not None
+    return _find_openblas_symbol("openblas_set_num_threads") is not None
 
 
 @cache
-def has_kernels() -> bool:
+def has_cpu_kernels() -> bool:
     """Whether the JIT-compiled kernels in `cpu.linear` can be used."""
     return not on_gpu() and openblas_preloaded() and find_spec("llvmlite") is not None
 
 
 def set_blas_threads(threads: int) -> None:
     """Set the thread count of a preloaded OpenBLAS, which has already read its environment variables."""
-    if function := _openblas("openblas_set_num_threads"):
+    if function := _find_openblas_symbol("openblas_set_num_threads"):
         function(ctypes.c_int(threads))
 
 
-def _openblas(symbol: str) -> "ctypes._NamedFuncPointer | None":
+def _find_openblas_symbol(symbol: str) -> "ctypes._NamedFuncPointer | None":
     if sys.platform != "linux":
         return None
     try:
@@ -94,14 +94,14 @@ def _openblas(symbol: str) -> "ctypes._NamedFuncPointer | None":
         return None
 
 
-def _why_not(error: Exception) -> str:
+def _explain_backend_error(error: Exception) -> str:
     """Explain in one line why MLX is unavailable and how to fix it."""
     machine, release = platform.machine(), platform.mac_ver()[0]
     if sys.platform == "darwin" and (machine != "arm64" or int(release.partition(".")[0] or 0) < 14):
         return f"mlx needs a Mac with Apple silicon and macOS 14 or newer (this is {machine}, macOS {release})"
     library, version = platform.libc_ver()
     if sys.platform == "linux":
-        if library != "glibc" or tuple(map(int, version.split(".")[:2])) < _GLIBC_NEEDED:
+        if library != "glibc" or tuple(map(int, version.split(".")[:2])) < _MIN_GLIBC:
             return f"mlx needs glibc 2.35 or newer (this system has {library or 'another libc'} {version})".rstrip()
         return f"no mlx backend is available ({type(error).__name__}: {error}): {backend_install_command()}"
     return f"mlx is unavailable ({type(error).__name__}: {error})"

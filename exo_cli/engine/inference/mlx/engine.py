@@ -10,275 +10,294 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from exo_cli.engine.core.models.weight_files import text_facts
-from exo_cli.engine.core.strategies import STRATEGIES, rules_of
+from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
 from exo_cli.engine.core.tasks import GenerationParams, ImageParams, Sampling
-from exo_cli.engine.inference import CalledOffError, Cancelled, EngineError, Loaded, Made, Progress, Result, Setting
+from exo_cli.engine.inference import (
+    Cancelled,
+    EngineConfig,
+    EngineError,
+    EngineOutput,
+    GenerationResult,
+    LoadResult,
+    OperationCancelledError,
+    Progress,
+)
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.text.structured_output import Joining
-from exo_cli.engine.system.resources import cores, memory_bytes
+from exo_cli.engine.inference.text.structured_output import GrammarQueue
+from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.loader import Folder, Precision
-    from exo_cli.engine.inference.mlx.model_runner import Forward, Share
-    from exo_cli.engine.inference.mlx.parallel import Ranks
-    from exo_cli.engine.inference.mlx.parallel.ring import Following, Ring
-    from exo_cli.engine.inference.mlx.prefix_cache import Saved
-    from exo_cli.engine.inference.mlx.scheduler import Batch, Limits
-    from exo_cli.engine.inference.text.tokenizer import Vocabulary
+    from exo_cli.engine.inference.mlx.loader import ModelDirectory, Precision
+    from exo_cli.engine.inference.mlx.model_runner import ModelRunner, StageSpec
+    from exo_cli.engine.inference.mlx.parallel import StrategyModule
+    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+    from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
+    from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
+    from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
-_SMALL_CHUNK = 2
-MOST_AT_WORK = 16
+_CPU_WARMUP_CHUNK_TOKENS = 2
+MAX_CONCURRENT_REQUESTS = 16
 """Up to this batch size, a decode step takes little longer than for a single request."""
 
 
 class MlxEngine:
     """An `Engine` that runs models with MLX."""
 
-    def __init__(self, setting: Setting, argument: str) -> None:
+    def __init__(self, setting: EngineConfig, argument: str) -> None:
         if argument:
             raise EngineError(f"the mlx engine takes no argument, got {argument!a}", "no_engine")
         if not setting.shard.layers:
             raise EngineError(f"rank {setting.shard.rank} has no layers", "bad_shard")
-        self._setting = setting
-        self._parts = rules_of(setting.instance.strategy).parts(setting.shard.world_size)
+        self._config = setting
+        self._tensor_parallel_size = load_strategy(setting.instance.strategy).tensor_parallel_size(
+            setting.shard.world_size
+        )
         self._ring: Ring | None = None
-        self._forward: Forward | None = None
-        self._follower: Following | None = None
-        self._vocabulary: Vocabulary | None = None
-        self._advice = Sampling()
-        self._batch: Batch | None = None
-        self._saved: Saved | None = None
+        self._model_runner: ModelRunner | None = None
+        self._follower: FollowerRank | None = None
+        self._tokenizer: ModelTokenizer | None = None
+        self._default_sampling = Sampling()
+        self._scheduler: Scheduler | None = None
+        self._disk_cache: DiskPrefixCache | None = None
         self.seats = 1
-        self._has_rows = False
-        self._given = self._over = 0
-        self._joining = Joining(lambda params: self._ready()[1].prepare(params))
+        self._supports_batching = False
+        self._tasks_received = self._tasks_finished = 0
+        self._grammar_queue = GrammarQueue(lambda params: self._require_loaded()[1].precompile_grammar(params))
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Join the ring, unless this is the only rank."""
-        if len(ring) != self._setting.shard.world_size:
-            raise EngineError(f"got {len(ring)} ring addresses for {self._setting.shard.world_size} ranks", "no_ring")
+        if len(ring) != self._config.shard.world_size:
+            raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
         if len(ring) > 1:
             from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
             self._ring = Ring(ring, rank)
 
-    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> Loaded:
+    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's layers, and the tokenizer on rank 0."""
         from exo_cli.engine.inference.mlx import loader
         from exo_cli.engine.inference.mlx.cpu import ops
-        from exo_cli.engine.inference.mlx.model_runner import Share
+        from exo_cli.engine.inference.mlx.model_runner import StageSpec
         from exo_cli.engine.inference.text import tokenizer
 
         # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
-        device.set_blas_threads(1 if self._ring else self._setting.threads)
-        device.keep_resident()
+        device.set_blas_threads(1 if self._ring else self._config.threads)
+        device.set_wired_limit()
         if not device.on_gpu():
-            ops.hasten()
-        shard = self._setting.shard
+            ops.install_cpu_ops()
+        shard = self._config.shard
         if shard.world_size > 1 and self._ring is None:
             raise EngineError("cannot load a shard before joining the ring", "no_ring")
-        trusts_code = self._setting.trusts_code
-        folder = loader.open_folder(model_path, self._setting.cache_folder, trusts_code=trusts_code)
-        _check_layers(folder, shard.n_layers)
-        if shard.world_size > 1 and not folder.known:
+        trusts_code = self._config.trusts_code
+        folder = loader.open_model_directory(model_path, self._config.cache_folder, trusts_code=trusts_code)
+        _check_layer_count(folder, shard.n_layers)
+        if shard.world_size > 1 and not folder.is_native:
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
         if shard.rank == 0:
-            self._vocabulary = tokenizer.open_vocabulary(folder.path, folder.config, trusts_code=trusts_code)
-        stage_spec = Share(shard.layers, leads=shard.rank == 0)
-        precision = self._choose()
-        model = loader.load_model(folder, stage_spec, precision, on_progress, cancelled, self._cut)
+            self._tokenizer = tokenizer.load_tokenizer(folder.path, folder.config, trusts_code=trusts_code)
+        stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
+        precision = self._negotiate_precision()
+        model = loader.load_model(folder, stage_spec, precision, on_progress, cancelled, self._shard_weights)
         model_bytes = loader.model_bytes(model)
-        eager, compute_mode = self._hasten(model, precision)
-        self._put_together(model, folder, stage_spec, at_once=eager)
-        self._saved = self._saved_for(folder.path, compute_mode)
-        self._advice, self._has_rows = folder.sampling, folder.has_rows
-        return Loaded(model_bytes, precision.note)
+        eager, compute_mode = self._install_cpu_kernels(model, precision)
+        self._create_model_runner(model, folder, stage_spec, eager=eager)
+        self._disk_cache = self._open_disk_cache(folder.path, compute_mode)
+        self._default_sampling, self._supports_batching = folder.sampling, folder.supports_batching
+        return LoadResult(model_bytes, precision.note)
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Prefill one chunk and decode a few tokens, driven by rank 0, then create the scheduler."""
-        if self._setting.shard.rank > 0:
+        if self._config.shard.rank > 0:
             self.follow()
             return
-        from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK, Batch, warm
+        from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK_TOKENS, Scheduler, run_warmup
 
-        model_runner, tokenizer, limits = self._ready()
-        if self._ring is None and limits.chunk_tokens == CPU_CHUNK:
+        model_runner, tokenizer, limits = self._require_loaded()
+        if self._ring is None and limits.chunk_tokens == CPU_CHUNK_TOKENS:
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
-            limits = replace(limits, chunk_tokens=_SMALL_CHUNK)
-        self._given += 1
+            limits = replace(limits, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
+        self._tasks_received += 1
         try:
-            warm(model_runner, tokenizer, limits, cancelled)
+            run_warmup(model_runner, tokenizer, limits, cancelled)
         finally:
-            model_runner.end(self._given)
+            model_runner.finish_tasks(self._tasks_received)
         if cancelled():
-            raise CalledOffError("warm-up")
-        self._batch = Batch(*self._ready())
-        if self._saved is not None:
-            self._batch.recall(self._saved)
-        if self._has_rows and model_runner.rows.can_join():
-            self.seats = MOST_AT_WORK
+            raise OperationCancelledError("warm-up")
+        self._scheduler = Scheduler(*self._require_loaded())
+        if self._disk_cache is not None:
+            self._scheduler.restore_prefixes(self._disk_cache)
+        if self._supports_batching and model_runner.kv_caches.supports_batching():
+            self.seats = MAX_CONCURRENT_REQUESTS
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a request to the scheduler, or to the grammar queue if it has a JSON schema."""
-        self._given += 1
+        self._tasks_received += 1
         try:
             if isinstance(params, ImageParams):
                 raise EngineError("the mlx engine does not support image generation", "unsupported")
-            resolved_params = params.model_copy(update={"sampling": params.sampling.or_else(self._advice)})
+            resolved_params = params.model_copy(
+                update={"sampling": params.sampling.with_defaults(self._default_sampling)}
+            )
             if resolved_params.json_schema is None:
-                self._at_work.begin(task_id, resolved_params, cancelled)
+                self._active_scheduler.add_request(task_id, resolved_params, cancelled)
             else:
-                self._joining.add(task_id, resolved_params, cancelled)
+                self._grammar_queue.add(task_id, resolved_params, cancelled)
         finally:
-            self._let_go()
+            self._release_ranks_if_idle()
 
-    def step(self) -> Iterator[tuple[str, Made]]:
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Admit requests whose grammars are ready, then run one scheduler step."""
-        yield from self._join()
-        yield from self._at_work.step()
-        self._let_go()
+        yield from self._admit_compiled_requests()
+        yield from self._active_scheduler.step()
+        self._release_ranks_if_idle()
 
     def skip(self) -> None:
         """Count a task as finished without running it."""
-        self._given += 1
-        self._let_go()
+        self._tasks_received += 1
+        self._release_ranks_if_idle()
 
     def follow(self) -> None:
         """Execute rank 0's commands until it goes idle, which may cover tasks this rank has not yet received."""
         if self._follower is None:
             raise EngineError("no model is loaded on this rank", "not_ready")
-        self._given += 1
-        while self._over < self._given:
-            self._over, failure = self._follower.follow()
+        self._tasks_received += 1
+        while self._tasks_finished < self._tasks_received:
+            self._tasks_finished, failure = self._follower.follow()
             if failure is not None:
                 raise failure
 
     @property
     def cache_bytes(self) -> int:
         """Size of this rank's KV caches."""
-        if self._forward is not None:
-            return self._forward.rows.size_bytes
+        if self._model_runner is not None:
+            return self._model_runner.kv_caches.size_bytes
         return 0 if self._follower is None else self._follower.rows.size_bytes
 
     def close(self) -> None:
         """Save the prefix cache and release the model and ring before the process exits."""
-        if self._batch is not None and self._saved is not None:
+        if self._scheduler is not None and self._disk_cache is not None:
             with suppress(Exception):  # Best effort: unsaved prefixes are recomputed.
-                self._batch.save(self._saved)
-        self._forward = self._follower = self._vocabulary = self._ring = self._batch = None
+                self._scheduler.save_prefixes(self._disk_cache)
+        self._model_runner = self._follower = self._tokenizer = self._ring = self._scheduler = None
 
-    def _cut(self, model: object) -> None:
+    def _shard_weights(self, model: object) -> None:
         if self._ring is not None:
-            self._ranks.cut(model, self._ring)
+            self._strategy_module.shard_model(model, self._ring)
 
-    def _join(self) -> Iterator[tuple[str, Made]]:
+    def _admit_compiled_requests(self) -> Iterator[tuple[str, EngineOutput]]:
         """Move requests whose grammars are compiled to the scheduler."""
-        for task_id, pending in self._joining.due(is_idle=not self._at_work.working):
+        for task_id, pending in self._grammar_queue.pop_ready(
+            is_idle=not self._active_scheduler.has_unfinished_requests
+        ):
             try:
                 if pending.failure is not None:
                     raise pending.failure
-                if pending.is_made.is_set():
-                    self._at_work.begin(task_id, pending.params, pending.cancelled)
+                if pending.done.is_set():
+                    self._active_scheduler.add_request(task_id, pending.params, pending.cancelled)
                 else:
-                    yield task_id, Result("cancelled")
+                    yield task_id, GenerationResult("cancelled")
             except Exception as error:  # Fail only this request.
                 yield task_id, error
 
-    def _choose(self) -> "Precision":
+    def _negotiate_precision(self) -> "Precision":
         """Select the weight and activation precision. Tensor-parallel ranks must agree on both."""
-        from exo_cli.engine.inference.mlx.loader import Precision, choose
+        from exo_cli.engine.inference.mlx.loader import Precision, select_precision
 
-        requested = self._setting.precision
-        if requested == "auto" and self._setting.cpu_dtype is not None and not device.on_gpu():
-            requested = self._setting.cpu_dtype
-        precision, float32_activations = choose(requested), not device.on_gpu()
-        if self._parts > 1 and self._ring is not None:
-            if not self._ring.agree(precision.float32) and precision.float32:
+        requested = self._config.precision
+        if requested == "auto" and self._config.cpu_dtype is not None and not device.on_gpu():
+            requested = self._config.cpu_dtype
+        precision, float32_activations = select_precision(requested), not device.on_gpu()
+        if self._tensor_parallel_size > 1 and self._ring is not None:
+            if not self._ring.all_agree(precision.float32) and precision.float32:
                 precision = Precision(False, "weights as stored: to match another rank")
-            float32_activations = self._ring.agree(device.has_kernels())
-        return replace(precision, wide=float32_activations)
+            float32_activations = self._ring.all_agree(device.has_cpu_kernels())
+        return replace(precision, float32_activations=float32_activations)
 
-    def _hasten(self, model: object, chosen: "Precision") -> tuple[bool, str]:
+    def _install_cpu_kernels(self, model: object, precision: "Precision") -> tuple[bool, str]:
         """Install CPU kernels if available. Return (whether decode is eager, compute mode for the disk cache key)."""
-        compute_mode = "float32" if chosen.float32 else "stored"
-        if not chosen.wide or not device.has_kernels():
+        compute_mode = "float32" if precision.float32 else "stored"
+        if not precision.float32_activations or not device.has_cpu_kernels():
             return False, compute_mode
-        from exo_cli.engine.inference.mlx.cpu.linear import hasten
+        from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
         device.set_blas_threads(1)
-        return hasten(model, self._cores()), f"{compute_mode}, by kernels"
+        return install_matmul_kernels(model, self._kernel_thread_count()), f"{compute_mode}, by kernels"
 
-    def _cores(self) -> int:
+    def _kernel_thread_count(self) -> int:
         """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
         if self._ring is not None:
-            return max(1, min(self._setting.threads, (cores() - 1) // self._ring.ranks_here))
+            return max(1, min(self._config.threads, (usable_cpu_count() - 1) // self._ring.local_ranks))
         # Use both cores of a two-core machine: one would usually idle, though concurrent runners will contend.
-        return 2 if cores() == 2 else self._setting.threads
+        return 2 if usable_cpu_count() == 2 else self._config.threads
 
-    def _put_together(self, model: object, folder: "Folder", share: "Share", *, at_once: bool) -> None:
-        from exo_cli.engine.inference.mlx.model_runner import Alone, Stage, Whole
-        from exo_cli.engine.inference.mlx_lm_imports import model_module
+    def _create_model_runner(
+        self, model: object, folder: "ModelDirectory", stage_spec: "StageSpec", *, eager: bool
+    ) -> None:
+        from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage
+        from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
-        if not folder.known:
-            self._forward = Alone(Whole(model, model_module("cache").make_prompt_cache), at_once=at_once)
+        if not folder.is_native:
+            self._model_runner = LocalModelRunner(
+                GenericModel(model, import_model_module("cache").make_prompt_cache), eager=eager
+            )
             return
-        stage = Stage(model, share)
+        stage = Stage(model, stage_spec)
         if self._ring is None:
-            self._forward = Alone(stage, at_once=at_once)
+            self._model_runner = LocalModelRunner(stage, eager=eager)
             return
         if self._ring.rank == 0:
-            self._forward = self._ranks.Lead(stage, self._ring)
+            self._model_runner = self._strategy_module.Leader(stage, self._ring)
         else:
-            self._follower = self._ranks.Follower(stage, self._ring)
+            self._follower = self._strategy_module.Follower(stage, self._ring)
 
-    def _saved_for(self, model: Path, how: str) -> "Saved | None":
+    def _open_disk_cache(self, model: Path, compute_mode: str) -> "DiskPrefixCache | None":
         """Return the on-disk prefix cache, or None if it is disabled or the KV cache is sharded across ranks."""
-        from exo_cli.engine.inference.mlx.prefix_cache import Saved
+        from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
 
-        folder = self._setting.prefixes_folder
+        folder = self._config.prefixes_folder
         if folder is None or self._ring is not None:
             return None
-        return Saved(folder, model, how, self._setting.prefixes_bytes)
+        return DiskPrefixCache(folder, model, compute_mode, self._config.prefixes_bytes)
 
-    def _let_go(self) -> None:
-        if not self._at_work.working and not self._joining.count:
-            self._ready()[0].end(self._given)
-
-    @property
-    def _ranks(self) -> "Ranks":
-        return cast("Ranks", import_module(STRATEGIES[self._setting.instance.strategy].ranks))
+    def _release_ranks_if_idle(self) -> None:
+        if not self._active_scheduler.has_unfinished_requests and not self._grammar_queue.count:
+            self._require_loaded()[0].finish_tasks(self._tasks_received)
 
     @property
-    def _placed_bytes(self) -> int:
+    def _strategy_module(self) -> "StrategyModule":
+        return cast("StrategyModule", import_module(STRATEGIES[self._config.instance.strategy].runtime))
+
+    @property
+    def _reserved_kv_bytes(self) -> int:
         """KV cache memory that placement reserved for this shard."""
-        instance = self._setting.instance
-        total_bytes = instance.model_card.kv_bytes(instance.context_tokens, len(self._setting.shard.layers))
-        return total_bytes // self._parts
+        instance = self._config.instance
+        total_bytes = instance.model_card.kv_bytes(instance.context_tokens, len(self._config.shard.layers))
+        return total_bytes // self._tensor_parallel_size
 
     @property
-    def _at_work(self) -> "Batch":
-        if self._batch is None:
+    def _active_scheduler(self) -> "Scheduler":
+        if self._scheduler is None:
             raise EngineError("no model is loaded", "not_ready")
-        return self._batch
+        return self._scheduler
 
-    def _ready(self) -> "tuple[Forward, Vocabulary, Limits]":
-        from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK, GPU_CHUNK, Limits
+    def _require_loaded(self) -> "tuple[ModelRunner, ModelTokenizer, SchedulerConfig]":
+        from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK_TOKENS, GPU_CHUNK_TOKENS, SchedulerConfig
 
-        if self._forward is None or self._vocabulary is None:
+        if self._model_runner is None or self._tokenizer is None:
             raise EngineError("no model is loaded", "not_ready")
-        context_tokens = self._setting.instance.context_tokens
-        chunk_tokens = GPU_CHUNK if device.on_gpu() else CPU_CHUNK
-        limits = Limits(context_tokens, chunk_tokens, self._placed_bytes, lambda: memory_bytes()[1])
-        return self._forward, self._vocabulary, limits
+        context_tokens = self._config.instance.context_tokens
+        chunk_tokens = GPU_CHUNK_TOKENS if device.on_gpu() else CPU_CHUNK_TOKENS
+        limits = SchedulerConfig(context_tokens, chunk_tokens, self._reserved_kv_bytes, lambda: memory_bytes()[1])
+        return self._model_runner, self._tokenizer, limits
 
 
-def _check_layers(folder: "Folder", n_layers: int) -> None:
-    actual_layers = text_facts(folder.config).get("num_hidden_layers")
-    if folder.known and actual_layers != n_layers:
+def _check_layer_count(folder: "ModelDirectory", n_layers: int) -> None:
+    actual_layers = get_text_config(folder.config).get("num_hidden_layers")
+    if folder.is_native and actual_layers != n_layers:
         raise EngineError(
             f"{folder.path.name} has {actual_layers} layers, but the instance expects {n_layers}", "bad_model"
         )

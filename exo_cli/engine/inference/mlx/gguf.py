@@ -23,66 +23,66 @@ from exo_cli.engine.core.models.gguf_mlx import (
     unsupported_feature,
 )
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.model_files import model_headers
+from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.store.gguf_cache import cache_name
 from exo_cli.engine.store.gguf_reader import read_header
-from exo_cli.engine.system.files import made_once
+from exo_cli.engine.system.files import create_once
 
-_NORMAL_BITS = 4
-_VOCABULARY = ("tokenizer.ggml.tokens", "tokenizer.ggml.merges", "tokenizer.ggml.token_type")
+_DEFAULT_BITS = 4
+_VOCABULARY_KEYS = ("tokenizer.ggml.tokens", "tokenizer.ggml.merges", "tokenizer.ggml.token_type")
 # Files often name only one of their stop tokens; llama.cpp recognizes the others by their text too.
 _STOP_TOKENS = frozenset({"<|eot_id|>", "<|eom_id|>", "<|end_of_text|>", "<|im_end|>"})
 _LLAMA3_ORIGINAL_CONTEXT = 8192
-_LLAMA3 = (
+_LLAMA3_SPLIT_PATTERN = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}|"
     r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
 
 
-def converted_in(cache_folder: Path, source: Path) -> Path:
+def convert_gguf_cached(cache_folder: Path, source: Path) -> Path:
     """Return the cached conversion of `source`, converting it if the entry is missing or stale."""
     # Format 1 decoded Q4_K incorrectly.
     shutil.rmtree(cache_folder / cache_name([source], 1), ignore_errors=True)
-    return converted(source, cache_folder / cache_name(list(model_headers(source))))
+    return convert_gguf(source, cache_folder / cache_name(list(read_gguf_headers(source))))
 
 
-def converted(source: Path, target: Path) -> Path:
+def convert_gguf(source: Path, target: Path) -> Path:
     """Convert `source` to the directory `target` unless it exists, atomically and under a lock."""
     if not source.is_file():
         raise EngineError(f"{source} is not a file", "bad_model")
-    made_once(target, lambda temp_dir: _convert(source, temp_dir))
+    create_once(target, lambda temp_dir: _convert(source, temp_dir))
     # glibc otherwise keeps the heap used to build the tokenizer, which is not part of the runner's reservation.
     if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         malloc_trim(ctypes.c_size_t(0))
     return target
 
 
-def _convert(source: Path, draft: Path) -> None:
+def _convert(source: Path, temp_dir: Path) -> None:
     from exo_cli.engine.inference.mlx.gguf_weights import write_safetensors
 
-    headers = model_headers(source)
+    headers = read_gguf_headers(source)
     if feature := unsupported_feature(list(headers.values())):
-        raise _unsupported(feature)
-    metadata = _Facts(read_header(source, _VOCABULARY).metadata)
-    draft.mkdir()
-    (draft / "config.json").write_text(json.dumps(_config(metadata, headers), indent=1))
-    _write_tokenizer(draft, metadata)
-    write_safetensors(headers, draft / "model.safetensors")
+        raise _unsupported_error(feature)
+    metadata = _Metadata(read_header(source, _VOCABULARY_KEYS).metadata)
+    temp_dir.mkdir()
+    (temp_dir / "config.json").write_text(json.dumps(_build_config(metadata, headers), indent=1))
+    _write_tokenizer(temp_dir, metadata)
+    write_safetensors(headers, temp_dir / "model.safetensors")
 
 
-def _unsupported(feature: str) -> EngineError:
+def _unsupported_error(feature: str) -> EngineError:
     return EngineError(
         f"the mlx engine does not support the GGUF {feature}: use --engine llamacpp", "unsupported_model"
     )
 
 
-class _Facts:
+class _Metadata:
     """Typed access to GGUF metadata."""
 
     def __init__(self, meta: Mapping[str, Any]) -> None:
         self._meta = meta
 
-    def number(self, key: str, default: float | None = None) -> Any:
+    def get_number(self, key: str, default: float | None = None) -> Any:
         value = self._meta.get(key)
         if not isinstance(value, int | float):
             if default is None:
@@ -90,56 +90,60 @@ class _Facts:
             return default
         return value
 
-    def text(self, key: str) -> str | None:
+    def get_string(self, key: str) -> str | None:
         value = self._meta.get(key)
         return value if isinstance(value, str) else None
 
-    def words(self, key: str) -> list[str]:
+    def get_strings(self, key: str) -> list[str]:
         value = self._meta.get(key)
         if not isinstance(value, list):
             raise EngineError(f"the GGUF file has no {key}", "bad_model")
         return value
 
-    def numbers(self, key: str) -> list[int]:
+    def get_ints(self, key: str) -> list[int]:
         value = self._meta.get(key)
         return value if isinstance(value, list) else []
 
 
-def _config(facts: _Facts, headers: Mapping[Path, Header]) -> dict[str, Any]:
+def _build_config(metadata: _Metadata, headers: Mapping[Path, Header]) -> dict[str, Any]:
     tensors = {tensor.name: tensor for header in headers.values() for tensor in header.tensors}
     quantized = {module_name(tensor): bits for tensor in tensors.values() if (bits := affine_bits(tensor))}
     overrides = {
-        name: {"group_size": GROUP_SIZE, "bits": bits} for name, bits in quantized.items() if bits != _NORMAL_BITS
+        name: {"group_size": GROUP_SIZE, "bits": bits} for name, bits in quantized.items() if bits != _DEFAULT_BITS
     }
-    quantization = {"group_size": GROUP_SIZE, "bits": _NORMAL_BITS, **overrides}
+    quantization = {"group_size": GROUP_SIZE, "bits": _DEFAULT_BITS, **overrides}
     config = {
         "model_type": "llama",
-        "hidden_size": facts.number("llama.embedding_length"),
-        "num_hidden_layers": facts.number("llama.block_count"),
-        "intermediate_size": facts.number("llama.feed_forward_length"),
-        "num_attention_heads": (heads := facts.number("llama.attention.head_count")),
-        "num_key_value_heads": facts.number("llama.attention.head_count_kv", heads),
-        "head_dim": facts.number("llama.attention.key_length", facts.number("llama.embedding_length") // heads),
-        "rms_norm_eps": facts.number("llama.attention.layer_norm_rms_epsilon"),
-        "vocab_size": len(facts.words("tokenizer.ggml.tokens")),
-        "rope_theta": facts.number("llama.rope.freq_base", 10000.0),
+        "hidden_size": metadata.get_number("llama.embedding_length"),
+        "num_hidden_layers": metadata.get_number("llama.block_count"),
+        "intermediate_size": metadata.get_number("llama.feed_forward_length"),
+        "num_attention_heads": (heads := metadata.get_number("llama.attention.head_count")),
+        "num_key_value_heads": metadata.get_number("llama.attention.head_count_kv", heads),
+        "head_dim": metadata.get_number(
+            "llama.attention.key_length", metadata.get_number("llama.embedding_length") // heads
+        ),
+        "rms_norm_eps": metadata.get_number("llama.attention.layer_norm_rms_epsilon"),
+        "vocab_size": len(metadata.get_strings("tokenizer.ggml.tokens")),
+        "rope_theta": metadata.get_number("llama.rope.freq_base", 10000.0),
         "rope_traditional": True,
         "tie_word_embeddings": "output.weight" not in tensors,
         "attention_bias": "blk.0.attn_q.bias" in tensors,
         "mlp_bias": "blk.0.ffn_up.bias" in tensors,
-        "max_position_embeddings": facts.number("llama.context_length"),
-        "eos_token_id": _stop_token_ids(facts),
-        "bos_token_id": facts.number("tokenizer.ggml.bos_token_id"),
+        "max_position_embeddings": metadata.get_number("llama.context_length"),
+        "eos_token_id": _stop_token_ids(metadata),
+        "bos_token_id": metadata.get_number("tokenizer.ggml.bos_token_id"),
     }
     if scaling := _rope_scaling(headers, config["rope_theta"], config["head_dim"]):
         config["rope_scaling"] = scaling
     return {**config, "quantization": quantization} if quantized else config
 
 
-def _stop_token_ids(facts: _Facts) -> list[int]:
-    eos = facts.number("tokenizer.ggml.eos_token_id")
-    declared_ids = (facts.number(f"tokenizer.ggml.{name}_token_id", eos) for name in ("eot", "eom"))
-    by_text = (index for index, token in enumerate(facts.words("tokenizer.ggml.tokens")) if token in _STOP_TOKENS)
+def _stop_token_ids(metadata: _Metadata) -> list[int]:
+    eos = metadata.get_number("tokenizer.ggml.eos_token_id")
+    declared_ids = (metadata.get_number(f"tokenizer.ggml.{name}_token_id", eos) for name in ("eot", "eom"))
+    by_text = (
+        index for index, token in enumerate(metadata.get_strings("tokenizer.ggml.tokens")) if token in _STOP_TOKENS
+    )
     return list(dict.fromkeys((eos, *declared_ids, *by_text)))
 
 
@@ -150,7 +154,7 @@ def _rope_scaling(headers: Mapping[Path, Header], theta: float, head_dim: int) -
         for tensor in header.tensors:
             if tensor.name == ROPE_FREQS:
                 if tensor.shape != (head_dim // 2,):
-                    raise _unsupported(f"tensor {ROPE_FREQS} of shape {tensor.shape}")
+                    raise _unsupported_error(f"tensor {ROPE_FREQS} of shape {tensor.shape}")
                 return _llama3_scaling(read_floats(file, header, tensor), theta)
     factor = linear_rope_factor(next(iter(headers.values())).metadata)
     return None if factor == 1 else {"rope_type": "linear", "factor": factor}
@@ -174,7 +178,7 @@ def _llama3_scaling(divisors: Any, theta: float) -> dict[str, Any] | None:
         high = low + width
     smooth = np.clip((rotations - low) / (high - low), 0, 1)
     if not (factor > 1 and 0 < low < high and np.allclose(1 / ((1 - smooth) / factor + smooth), divisors, rtol=1e-4)):
-        raise _unsupported(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
+        raise _unsupported_error(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
     return {
         "rope_type": "llama3",
         "factor": factor,
@@ -184,24 +188,24 @@ def _llama3_scaling(divisors: Any, theta: float) -> dict[str, Any] | None:
     }
 
 
-def _write_tokenizer(draft: Path, facts: _Facts) -> None:
+def _write_tokenizer(temp_dir: Path, metadata: _Metadata) -> None:
     from tokenizers import AddedToken, Tokenizer, decoders, models, processors
 
-    tokens = facts.words("tokenizer.ggml.tokens")
+    tokens = metadata.get_strings("tokenizer.ggml.tokens")
     vocabulary = {token: token_id for token_id, token in enumerate(tokens)}
     merges: list[tuple[str, str]] = []
-    for line in facts.words("tokenizer.ggml.merges"):
+    for line in metadata.get_strings("tokenizer.ggml.merges"):
         left, _, right = line.partition(" ")
         merges.append((left, right))
-    is_llama3 = facts.text("tokenizer.ggml.pre") == "llama-bpe"
+    is_llama3 = metadata.get_string("tokenizer.ggml.pre") == "llama-bpe"
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, ignore_merges=is_llama3))
-    if facts.number("tokenizer.ggml.add_bos_token", is_llama3):
-        bos = facts.number("tokenizer.ggml.bos_token_id")
+    if metadata.get_number("tokenizer.ggml.add_bos_token", is_llama3):
+        bos = metadata.get_number("tokenizer.ggml.bos_token_id")
         special_tokens = [(tokens[bos], bos)]
         tokenizer.post_processor = processors.TemplateProcessing([tokens[bos], "$A"], special_tokens=special_tokens)
-    tokenizer.pre_tokenizer = _pre_tokenizer(facts.text("tokenizer.ggml.pre") or "gpt-2")
+    tokenizer.pre_tokenizer = _build_pre_tokenizer(metadata.get_string("tokenizer.ggml.pre") or "gpt-2")
     tokenizer.decoder = decoders.ByteLevel()
-    token_types = facts.numbers("tokenizer.ggml.token_type")
+    token_types = metadata.get_ints("tokenizer.ggml.token_type")
     added_tokens = [
         (token, token_type)
         for token, token_type in zip(tokens, token_types, strict=False)
@@ -211,22 +215,22 @@ def _write_tokenizer(draft: Path, facts: _Facts) -> None:
         [AddedToken(t, special=True, normalized=False) for t, k in added_tokens if k == CONTROL]
     )
     tokenizer.add_tokens([AddedToken(t, special=False, normalized=False) for t, k in added_tokens if k == USER_DEFINED])
-    tokenizer.save(str(draft / "tokenizer.json"))
-    eos_token = tokens[facts.number("tokenizer.ggml.eos_token_id")]
+    tokenizer.save(str(temp_dir / "tokenizer.json"))
+    eos_token = tokens[metadata.get_number("tokenizer.ggml.eos_token_id")]
     tokenizer_config = {
         "tokenizer_class": "PreTrainedTokenizerFast",
-        "bos_token": tokens[facts.number("tokenizer.ggml.bos_token_id")],
+        "bos_token": tokens[metadata.get_number("tokenizer.ggml.bos_token_id")],
         "eos_token": eos_token,
         "pad_token": eos_token,
-        "chat_template": facts.text("tokenizer.chat_template"),
-        "model_max_length": facts.number("llama.context_length"),
+        "chat_template": metadata.get_string("tokenizer.chat_template"),
+        "model_max_length": metadata.get_number("llama.context_length"),
         "clean_up_tokenization_spaces": False,
     }
     tokenizer_config = {name: value for name, value in tokenizer_config.items() if value is not None}
-    (draft / "tokenizer_config.json").write_text(json.dumps(tokenizer_config, indent=1))
+    (temp_dir / "tokenizer_config.json").write_text(json.dumps(tokenizer_config, indent=1))
 
 
-def _pre_tokenizer(name: str) -> Any:
+def _build_pre_tokenizer(name: str) -> Any:
     from tokenizers import Regex, pre_tokenizers
 
     factories: dict[str, Callable[[], list[Any]]] = {
@@ -236,7 +240,7 @@ def _pre_tokenizer(name: str) -> Any:
             pre_tokenizers.ByteLevel(add_prefix_space=False),
         ],
         "llama-bpe": lambda: [
-            pre_tokenizers.Split(Regex(_LLAMA3), "isolated"),
+            pre_tokenizers.Split(Regex(_LLAMA3_SPLIT_PATTERN), "isolated"),
             pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
         ],
     }

@@ -12,139 +12,139 @@ from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
-Cache = list[Any]
+PromptCache = list[Any]
 """One mlx-lm cache per layer of the full model."""
 
 
 @dataclass(slots=True)
-class _Batch:
+class _BatchCache:
     """A batched KV cache with `count` rows."""
 
-    cache: Cache = field(default_factory=list)
+    cache: PromptCache = field(default_factory=list)
     count: int = 0
 
 
-class Rows:
+class KVCacheStore:
     """The batched and detached KV caches of one rank."""
 
-    def __init__(self, new_cache: Callable[[], Cache]) -> None:
+    def __init__(self, new_cache: Callable[[], PromptCache]) -> None:
         """Use `new_cache` to create an empty cache for a single request."""
         self._new_cache = new_cache
-        self._resting: dict[int, Cache] = {}
-        self._beginning: dict[int, list[tuple[Cache, int]]] = {}
-        self._batches: defaultdict[int, _Batch] = defaultdict(_Batch)
+        self._detached: dict[int, PromptCache] = {}
+        self._pending_forks: dict[int, list[tuple[PromptCache, int]]] = {}
+        self._batches: defaultdict[int, _BatchCache] = defaultdict(_BatchCache)
 
-    def fork(self, number: int, source: int, length: int) -> None:
+    def fork(self, cache_id: int, source: int, length: int) -> None:
         """Add a row to the new cache `cache_id`, sharing the first `length` positions of `source` copy-on-write.
 
         If `source` is 0, the row is empty and `length` is its left padding.
         """
         if source == 0:
-            self._beginning.setdefault(number, []).append((self._new_cache(), length))
+            self._pending_forks.setdefault(cache_id, []).append((self._new_cache(), length))
             return
-        clone = copy.deepcopy(self.at_rest(source))
+        clone = copy.deepcopy(self.get(source))
         for layer_cache in clone:
             if layer_cache.is_trimmable():
                 layer_cache.trim(layer_cache.size() - length)
-        self._beginning.setdefault(number, []).append((clone, 0))
+        self._pending_forks.setdefault(cache_id, []).append((clone, 0))
 
-    def put(self, number: int, cache: Cache) -> None:
+    def put(self, cache_id: int, cache: PromptCache) -> None:
         """Store an existing cache under `cache_id`."""
-        self._resting[number] = cache
+        self._detached[cache_id] = cache
 
-    def at_rest(self, number: int) -> Cache:
+    def get(self, cache_id: int) -> PromptCache:
         """Return a detached cache, first merging any pending forks into it."""
-        if number in self._beginning:
-            self._resting[number] = _side_by_side(*zip(*self._beginning.pop(number), strict=True))
-        return self._resting[number]
+        if cache_id in self._pending_forks:
+            self._detached[cache_id] = _merge_caches(*zip(*self._pending_forks.pop(cache_id), strict=True))
+        return self._detached[cache_id]
 
-    def batch(self, batch: int) -> Cache:
+    def batch_cache(self, batch: int) -> PromptCache:
         """Return the KV cache of a decode batch."""
         return self._batches[batch].cache
 
-    def count(self, batch: int) -> int:
+    def batch_size(self, batch: int) -> int:
         """Return the number of rows in a decode batch."""
         return self._batches[batch].count
 
-    def join(self, number: int, count: int, batch: int) -> None:
+    def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the `count` rows of a detached cache to the end of a batch."""
-        incoming, target = self.at_rest(number), self._batches[batch]
-        del self._resting[number]
+        incoming, target = self.get(cache_id), self._batches[batch]
+        del self._detached[cache_id]
         if target.count == 0:
             # An unbatched cache decodes faster than a batch of one.
             target.cache = incoming
         else:
-            target.cache = _as_rows(target.cache, target.count)
-            for layer_cache, new in zip(target.cache, _as_rows(incoming, count), strict=True):
+            target.cache = _to_batch_cache(target.cache, target.count)
+            for layer_cache, new in zip(target.cache, _to_batch_cache(incoming, count), strict=True):
                 layer_cache.extend(new)
         target.count += count
 
-    def leave(self, row: int, number: int, batch: int) -> None:
+    def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
         source = self._batches[batch]
-        if number:
-            self._resting[number] = source.cache if source.count == 1 else _row(source.cache, row)
+        if cache_id:
+            self._detached[cache_id] = source.cache if source.count == 1 else _extract_row(source.cache, row)
         remaining = [index for index in range(source.count) if index != row]
         if len(remaining) > 1:
             for layer_cache in source.cache:
                 layer_cache.filter(remaining)
         else:
-            source.cache = _row(source.cache, remaining[0]) if remaining else []
+            source.cache = _extract_row(source.cache, remaining[0]) if remaining else []
         source.count = len(remaining)
 
-    def drop(self, number: int) -> None:
+    def drop(self, cache_id: int) -> None:
         """Free a detached cache."""
-        self._resting.pop(number, None)
-        self._beginning.pop(number, None)
+        self._detached.pop(cache_id, None)
+        self._pending_forks.pop(cache_id, None)
 
     def clear(self) -> None:
         """Free all caches."""
-        self._resting, self._beginning = {}, {}
+        self._detached, self._pending_forks = {}, {}
         self._batches.clear()
 
-    def can_join(self) -> bool:
+    def supports_batching(self) -> bool:
         """Whether the model's caches can be merged into a batch."""
         return all(hasattr(layer_cache, "merge") for layer_cache in self._new_cache())
 
-    def can_begin_together(self) -> bool:
+    def supports_batched_prefill(self) -> bool:
         """Whether prompts can be prefilled together. Sliding-window caches miscount left-padded rows."""
-        return all(type(layer_cache) is model_module("cache").KVCache for layer_cache in self._new_cache())
+        return all(type(layer_cache) is import_model_module("cache").KVCache for layer_cache in self._new_cache())
 
-    def trims(self, number: int) -> bool:
+    def is_trimmable(self, cache_id: int) -> bool:
         """Whether the cache can be trimmed to a prefix. A sliding window that has advanced cannot."""
-        return all(layer_cache.is_trimmable() for layer_cache in self.at_rest(number))
+        return all(layer_cache.is_trimmable() for layer_cache in self.get(cache_id))
 
     @property
     def size_bytes(self) -> int:
         """Total size of all caches, counting shared buffers once per cache."""
         batches = (batch.cache for batch in self._batches.values())
-        return sum(layer_cache.nbytes for cache in (*batches, *self._resting.values()) for layer_cache in cache)
+        return sum(layer_cache.nbytes for cache in (*batches, *self._detached.values()) for layer_cache in cache)
 
-    def bytes_of(self, number: int) -> int:
+    def cache_bytes(self, cache_id: int) -> int:
         """Return the size of a detached cache."""
-        return sum(layer_cache.nbytes for layer_cache in self.at_rest(number))
+        return sum(layer_cache.nbytes for layer_cache in self.get(cache_id))
 
 
-def _row(cache: Cache, row: int) -> Cache:
+def _extract_row(cache: PromptCache, row: int) -> PromptCache:
     """Extract a row and evaluate it, because a lazy slice would keep the whole batch's buffers alive."""
     extracted = [layer_cache.extract(row) for layer_cache in cache]
     mx.eval([layer_cache.state for layer_cache in extracted])
     return extracted
 
 
-def _as_rows(cache: Cache, count: int) -> Cache:
+def _to_batch_cache(cache: PromptCache, count: int) -> PromptCache:
     """Wrap a single request's cache as a batch of one; return batched caches unchanged."""
     return [layer_cache.merge([layer_cache]) for layer_cache in cache] if count == 1 else cache
 
 
-def _side_by_side(caches: Sequence[Cache], later: tuple[int, ...]) -> Cache:
+def _merge_caches(caches: Sequence[PromptCache], left_padding: tuple[int, ...]) -> PromptCache:
     """Merge caches into a batch, with extra `left_padding` for each row."""
     if len(caches) == 1:
         return caches[0]
     merged = [layer_caches[0].merge(layer_caches) for layer_caches in zip(*caches, strict=True)]
     for layer_cache in merged:
-        layer_cache.left_padding += mx.array(later)
-        layer_cache.offset -= mx.array(later)
+        layer_cache.left_padding += mx.array(left_padding)
+        layer_cache.offset -= mx.array(left_padding)
     return merged

@@ -10,134 +10,138 @@ from typing import Any, Protocol
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.kv_cache import Cache, Rows
-from exo_cli.engine.inference.mlx_lm_imports import model_module, parts_of
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module
 
-Answer = Callable[[], mx.array]
+LogitsFuture = Callable[[], mx.array]
 """Blocks until a decode step's logits [B, V] are available."""
 
 
-class Forward(Protocol):
+class ModelRunner(Protocol):
     """Runs forward passes from rank 0 and keeps the KV caches of all ranks in sync.
 
     Each parallelism strategy implements this. `kv_caches` is the local store; modify it only through these methods.
     """
 
-    rows: Rows
-    batches: int
+    kv_caches: KVCacheStore
+    num_microbatches: int
     """Maximum number of decode batches in flight."""
 
     @property
-    def lazy(self) -> bool:
+    def is_lazy(self) -> bool:
         """Whether the next `decode` only builds a graph, so that it can be queued behind the previous one."""
 
-    def fork(self, number: int, source: int, length: int) -> None:
+    def fork(self, cache_id: int, source: int, length: int) -> None:
         """Fork a cache from a prefix of `source` on every rank; see `KVCacheStore.fork`."""
 
-    def read(self, number: int, tokens: mx.array, wanted: bool) -> mx.array | None:
+    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L] into a detached cache, optionally returning the last position's logits [B, V]."""
 
-    def join(self, number: int, count: int, batch: int) -> None:
+    def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the `count` rows of a detached cache into a batch with no step in flight."""
 
-    def step(self, tokens: mx.array, batch: int) -> Answer:
+    def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
         """Start a decode step with one token per row, [B, 1]."""
 
-    def leave(self, row: int, number: int, batch: int) -> None:
+    def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Detach a row as `cache_id` (0 discards it) from a batch with no step in flight."""
 
-    def drop(self, number: int) -> None:
+    def drop(self, cache_id: int) -> None:
         """Free a detached cache on every rank."""
 
     def clear(self) -> None:
         """Free all caches on every rank, which also recovers a rank from a failed forward pass."""
 
-    def end(self, tasks: int) -> None:
+    def finish_tasks(self, tasks: int) -> None:
         """Notify all ranks that the engine is idle and that their first `tasks` tasks have finished."""
 
 
-class Part(Protocol):
+class ModelAdapter(Protocol):
     """The forward-pass interface shared by `Stage` and `GenericModel`."""
 
-    def new_cache(self) -> Cache:
+    def new_cache(self) -> PromptCache:
         """Create an empty KV cache for one request."""
 
-    def cached(self, cache: Cache) -> list[mx.array]:
+    def cache_arrays(self, cache: PromptCache) -> list[mx.array]:
         """Return the arrays to evaluate in order to materialize `cache`."""
 
-    def from_tokens(self, tokens: mx.array, cache: Cache) -> mx.array:
+    def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Run tokens [B, L] through the model and return the input for `compute_logits`."""
 
-    def logits(self, hidden: mx.array) -> mx.array:
+    def compute_logits(self, hidden: mx.array) -> mx.array:
         """Return the last position's logits [B, V]."""
 
 
-class Whole:
+class GenericModel:
     """A `ModelAdapter` for any mlx-lm architecture, treated as a black box."""
 
     def __init__(self, model: Any, new_cache: Any) -> None:
         self._model, self._new_cache = model, new_cache
 
-    def new_cache(self) -> Cache:
+    def new_cache(self) -> PromptCache:
         """Create an empty KV cache for one request."""
         return list(self._new_cache(self._model))
 
-    def cached(self, cache: Cache) -> list[mx.array]:
+    def cache_arrays(self, cache: PromptCache) -> list[mx.array]:
         """Return the state of each layer's cache."""
         return [layer_cache.state for layer_cache in cache]
 
-    def from_tokens(self, tokens: mx.array, cache: Cache) -> mx.array:
+    def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Return the logits of all positions, [B, L, V]."""
         logits: mx.array = self._model(tokens, cache=cache)
         return logits
 
-    def logits(self, hidden: mx.array) -> mx.array:
+    def compute_logits(self, hidden: mx.array) -> mx.array:
         """Select the last position's logits [B, V]."""
         return hidden[:, -1, :]
 
 
-class Alone:
+class LocalModelRunner:
     """A `ModelRunner` for an unsharded model."""
 
-    batches = 1
+    num_microbatches = 1
 
-    def __init__(self, part: Part, *, at_once: bool = False) -> None:
+    def __init__(self, model: ModelAdapter, *, eager: bool = False) -> None:
         """Wrap a full model. `eager` means that its kernels compute single-token inputs immediately."""
-        self._part, self._at_once = part, at_once
-        self.rows = Rows(part.new_cache)
-        self.fork, self.join, self.leave = self.rows.fork, self.rows.join, self.rows.leave
-        self.drop, self.clear = self.rows.drop, self.rows.clear
+        self._model, self._eager = model, eager
+        self.kv_caches = KVCacheStore(model.new_cache)
+        self.fork, self.add_to_batch, self.remove_from_batch = (
+            self.kv_caches.fork,
+            self.kv_caches.add_to_batch,
+            self.kv_caches.remove_from_batch,
+        )
+        self.drop, self.clear = self.kv_caches.drop, self.kv_caches.clear
 
     @property
-    def lazy(self) -> bool:
+    def is_lazy(self) -> bool:
         """Whether the next decode step is evaluated lazily."""
-        return not self._at_once or self.rows.count(0) > 1
+        return not self._eager or self.kv_caches.batch_size(0) > 1
 
-    def read(self, number: int, tokens: mx.array, wanted: bool) -> mx.array | None:
+    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L], optionally returning the last position's logits [B, V]."""
-        cache = self.rows.at_rest(number)
-        hidden = self._part.from_tokens(tokens, cache)
-        if wanted:
-            return self._part.logits(hidden)
-        mx.eval(self._part.cached(cache))
+        cache = self.kv_caches.get(cache_id)
+        hidden = self._model.forward_tokens(tokens, cache)
+        if return_logits:
+            return self._model.compute_logits(hidden)
+        mx.eval(self._model.cache_arrays(cache))
         return None
 
-    def step(self, tokens: mx.array, batch: int) -> Answer:
+    def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
         """Start a decode step with one token per row, [B, 1]."""
-        logits = self._part.logits(self._part.from_tokens(tokens, self.rows.batch(batch)))
+        logits = self._model.compute_logits(self._model.forward_tokens(tokens, self.kv_caches.batch_cache(batch)))
         return lambda: logits
 
-    def end(self, tasks: int) -> None:
+    def finish_tasks(self, tasks: int) -> None:
         """Return unused MLX buffers to the system."""
         mx.clear_cache()
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class StageSpec:
     """The layers that a rank owns. The first rank also owns the embedding and LM head."""
 
     layers: range
-    leads: bool = True
+    is_first_rank: bool = True
 
 
 class Stage:
@@ -147,51 +151,51 @@ class Stage:
     because some architectures select masks by layer index, and masks and RoPE offsets come from those layers' caches.
     """
 
-    def __init__(self, model: Any, share: Share) -> None:
+    def __init__(self, model: Any, stage_spec: StageSpec) -> None:
         """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
-        self._model, self._layers = model, share.layers
-        parts = parts_of(model)
-        self._inner = parts.inner
-        self.hidden_size = int(parts.text.args.hidden_size)
+        self._model, self._layers = model, stage_spec.layers
+        parts = get_model_parts(model)
+        self._backbone = parts.backbone
+        self.hidden_size = int(parts.language_model.args.hidden_size)
         # The final norm runs with the LM head on rank 0, whichever rank has the last layer.
-        self._norm = self._inner.norm if share.leads else None
-        self._inner.norm = _passing
-        self._head = _head_of(parts.text, self._inner) if share.leads else None
-        self._entry = _Entry(self._inner.layers[share.layers.start])
-        self._inner.layers[share.layers.start] = self._entry
+        self._norm = self._backbone.norm if stage_spec.is_first_rank else None
+        self._backbone.norm = _identity
+        self._head = _extract_lm_head(parts.language_model, self._backbone) if stage_spec.is_first_rank else None
+        self._input_layer = _InputLayer(self._backbone.layers[stage_spec.layers.start])
+        self._backbone.layers[stage_spec.layers.start] = self._input_layer
 
     def new_cache(self) -> list[Any]:
         """Create an empty KV cache for one request."""
-        return list(model_module("cache").make_prompt_cache(self._model))
+        return list(import_model_module("cache").make_prompt_cache(self._model))
 
-    def cached(self, cache: list[Any]) -> list[mx.array]:
+    def cache_arrays(self, cache: list[Any]) -> list[mx.array]:
         """Return the allocated key and value arrays."""
         return [array for layer_cache in cache for array in (layer_cache.keys, layer_cache.values) if array is not None]
 
-    def counted(self, cache: list[Any]) -> list[mx.array]:
+    def placeholder_cache_arrays(self, cache: list[Any]) -> list[mx.array]:
         """Return the cache arrays of placeholder layers, which evaluating the output does not evaluate."""
         placeholders = [layer_cache for index, layer_cache in enumerate(cache) if index not in self._layers]
-        return self.cached(placeholders)
+        return self.cache_arrays(placeholders)
 
-    def from_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:
+    def forward_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:
         """Run tokens [B, L] through the embedding and local layers. Return [B, L, D] before the final norm."""
-        hidden: mx.array = self._inner(tokens, cache=cache)
+        hidden: mx.array = self._backbone(tokens, cache=cache)
         return hidden
 
-    def embedded(self, tokens: mx.array) -> mx.array:
+    def embed(self, tokens: mx.array) -> mx.array:
         """Embed tokens [B, L] as [B, L, D] (first rank only)."""
-        hidden: mx.array = self._inner.embed_tokens(tokens)
+        hidden: mx.array = self._backbone.embed_tokens(tokens)
         return hidden
 
-    def from_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
+    def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
         """Run hidden states [B, L, D] from another rank through the local layers."""
-        self._entry.incoming = hidden
+        self._input_layer.incoming = hidden
         try:
-            return self.from_tokens(mx.zeros(hidden.shape[:2], mx.int32), cache)
+            return self.forward_tokens(mx.zeros(hidden.shape[:2], mx.int32), cache)
         finally:
-            self._entry.incoming = None
+            self._input_layer.incoming = None
 
-    def logits(self, hidden: mx.array) -> mx.array:
+    def compute_logits(self, hidden: mx.array) -> mx.array:
         """Apply the final norm and LM head to the last position: [B, L, D] to [B, V] (first rank only)."""
         assert self._norm is not None, "norm and head are on the first rank"
         assert self._head is not None, "norm and head are on the first rank"
@@ -199,42 +203,44 @@ class Stage:
         return logits[:, -1, :]
 
 
-def narrow(model: Any, share: Share) -> None:
+def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
     """Replace other ranks' modules with placeholders. Call this before evaluating the weights."""
-    parts = parts_of(model)
-    backbone, all_layers = parts.inner, parts.inner.layers
-    backbone.layers = [layer if index in share.layers else _Elsewhere(layer) for index, layer in enumerate(all_layers)]
-    if not share.leads:
-        backbone.embed_tokens = _Blank(int(parts.text.args.hidden_size))
-        backbone.norm = _passing
-        parts.text.pop("lm_head", None)
+    parts = get_model_parts(model)
+    backbone, all_layers = parts.backbone, parts.backbone.layers
+    backbone.layers = [
+        layer if index in stage_spec.layers else _PlaceholderLayer(layer) for index, layer in enumerate(all_layers)
+    ]
+    if not stage_spec.is_first_rank:
+        backbone.embed_tokens = _PlaceholderEmbedding(int(parts.language_model.args.hidden_size))
+        backbone.norm = _identity
+        parts.language_model.pop("lm_head", None)
 
 
-def _passing(hidden: mx.array) -> mx.array:
+def _identity(hidden: mx.array) -> mx.array:
     return hidden
 
 
-def _head_of(text: Any, inner: Any) -> Any:
+def _extract_lm_head(language_model: Any, backbone: Any) -> Any:
     """Return whatever the architecture applies after its final norm, by replacing the backbone with an identity."""
-    head = copy.copy(text)
-    head.model = _Through(inner)
+    head = copy.copy(language_model)
+    head.model = _IdentityBackbone(backbone)
     return head
 
 
-class _Through:
+class _IdentityBackbone:
     """A backbone proxy that returns its input unchanged."""
 
-    def __init__(self, inner: Any) -> None:
-        self._inner = inner
+    def __init__(self, backbone: Any) -> None:
+        self._backbone = backbone
 
     def __call__(self, hidden: mx.array, *_args: Any, **_options: Any) -> mx.array:
         return hidden
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
+        return getattr(self._backbone, name)
 
 
-class _Blank:
+class _PlaceholderEmbedding:
     """A weightless embedding that returns zeros, for ranks that receive hidden states."""
 
     def __init__(self, hidden_size: int) -> None:
@@ -244,7 +250,7 @@ class _Blank:
         return mx.zeros((*tokens.shape, self._hidden_size))
 
 
-class _Elsewhere:
+class _PlaceholderLayer:
     """Replaces another rank's layer, and only advances the cache offset."""
 
     def __init__(self, layer: Any) -> None:
@@ -262,7 +268,7 @@ class _Elsewhere:
         return hidden
 
 
-class _Entry:
+class _InputLayer:
     """Wraps a rank's first layer and substitutes the `incoming` hidden states for its input, if set."""
 
     def __init__(self, layer: Any) -> None:

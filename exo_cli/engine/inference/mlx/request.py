@@ -7,11 +7,18 @@ from collections.abc import Iterator
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.inference import Cancelled, ContextOverflowError, EngineError, Result, check_tokens
-from exo_cli.engine.inference.mlx.sampler import Odds, Sampler, changes_for
-from exo_cli.engine.inference.text.output_parser import MARK_CHARACTERS, Said, Speech, listened, may_think, with_last
-from exo_cli.engine.inference.text.tokenizer import Vocabulary
-from exo_cli.engine.system.random_ids import fresh_seed
+from exo_cli.engine.inference import Cancelled, ContextOverflowError, EngineError, GenerationResult, check_tokens
+from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
+from exo_cli.engine.inference.text.output_parser import (
+    MAX_MARKER_CHARACTERS,
+    OutputParser,
+    ParsedOutput,
+    annotate_last_delta,
+    create_output_parser,
+    resolve_enable_thinking,
+)
+from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
+from exo_cli.engine.system.random_ids import random_seed
 
 _SLICE_CHARACTERS = 1 << 14
 
@@ -24,86 +31,92 @@ class Request:
     """
 
     def __init__(
-        self, task_id: str, params: ChatParams, cancelled: Cancelled, vocabulary: Vocabulary, context_tokens: int
+        self, task_id: str, params: ChatParams, cancelled: Cancelled, tokenizer: ModelTokenizer, context_tokens: int
     ) -> None:
         """Tokenize the prompt and set up sampling.
 
         Raises:
             EngineError: The prompt or schema is invalid, or the prompt is too long (`context_overflow`).
         """
-        self._began = time.perf_counter()
+        self._start_time = time.perf_counter()
         self.task_id, self.cancelled = task_id, cancelled
-        _precheck_length(params, vocabulary, context_tokens)
-        self.prompt, self._speech = (_raw if params.raw else _opened)(task_id, params, vocabulary)
-        if vocabulary.size is not None:
-            check_tokens("the prompt", self.prompt, vocabulary.size)
-        self.written: list[int] = []
-        self.number = self.at = self.cached_tokens = 0
-        self._limit = _token_limit(len(self.prompt), context_tokens, params.sampling.max_tokens)
-        self._seed = fresh_seed() if params.sampling.seed is None else params.sampling.seed
-        self._odds = None if params.top_logprobs is None else Odds(params.top_logprobs, vocabulary.word)
-        self._grammar = None if params.json_schema is None else vocabulary.grammar(params.json_schema, self.written)
-        processors = changes_for(params.sampling, params.logit_bias, self.prompt, self.written)
+        _precheck_length(params, tokenizer, context_tokens)
+        self.prompt, self._parser = (_prepare_raw_prompt if params.raw else _prepare_chat_prompt)(
+            task_id, params, tokenizer
+        )
+        if tokenizer.vocab_size is not None:
+            check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
+        self.output_tokens: list[int] = []
+        self.cache_id = self.num_computed_tokens = self.cached_tokens = 0
+        self._max_tokens = _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
+        self._seed = random_seed() if params.sampling.seed is None else params.sampling.seed
+        self._logprobs = (
+            None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
+        )
+        self._grammar = (
+            None if params.json_schema is None else tokenizer.create_grammar(params.json_schema, self.output_tokens)
+        )
+        processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
         processors += () if self._grammar is None else (self._grammar,)
-        self.sampler = Sampler(params.sampling, self._seed, processors, self._odds)
-        self.fault: Exception | None = None
-        self._ends, self._text = vocabulary.ends, vocabulary.stream()
+        self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
+        self.error: Exception | None = None
+        self._eos_token_ids, self._detokenizer = tokenizer.eos_token_ids, tokenizer.create_detokenizer()
         self._first_token_seconds: float | None = None
-        self._tokens = 0
-        self.reason: FinishReason | None = None
+        self._num_generated = 0
+        self.finish_reason: FinishReason | None = None
 
     @property
     def tokens(self) -> list[int]:
         """Prompt tokens followed by output tokens."""
-        return self.prompt + self.written
+        return self.prompt + self.output_tokens
 
     @property
-    def is_last(self) -> bool:
+    def is_last_step(self) -> bool:
         """Whether the next token reaches the token limit."""
-        return self._tokens + 1 >= self._limit
+        return self._num_generated + 1 >= self._max_tokens
 
-    def take(self, token: int) -> list[Said]:
+    def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
-        self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._began
-        self.written.append(token)
-        if token in self._ends:
-            self.reason = "stop"
+        self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
+        self.output_tokens.append(token)
+        if token in self._eos_token_ids:
+            self.finish_reason = "stop"
             return []
-        self._tokens += 1
-        text = self._text.add(token)
-        outputs = self._speech.take(text)
-        if self._speech.is_over or (self._grammar is not None and self._grammar.is_over):
-            self.reason = "stop"
-        elif self._tokens == self._limit:
-            self.reason = "length"
-        if self._odds is None:
+        self._num_generated += 1
+        text = self._detokenizer.add_token(token)
+        outputs = self._parser.feed_token(text)
+        if self._parser.is_finished or (self._grammar is not None and self._grammar.is_finished):
+            self.finish_reason = "stop"
+        elif self._num_generated == self._max_tokens:
+            self.finish_reason = "length"
+        if self._logprobs is None:
             return outputs
-        self._odds.add(token, text)
-        return with_last(outputs, logprobs=self._odds.free(self._speech.held_characters))
+        self._logprobs.add_token(token, text)
+        return annotate_last_delta(outputs, logprobs=self._logprobs.pop_ready(self._parser.buffered_characters))
 
-    def close(self, reason: FinishReason) -> Iterator[Said | Result]:
+    def finish(self, reason: FinishReason) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield any buffered output, then the result."""
-        outputs = [*self._speech.feed(self._text.rest()), *self._speech.close(is_whole=reason == "stop")]
-        logprobs = () if self._odds is None else self._odds.rest()
-        yield from with_last(outputs, logprobs=logprobs) if logprobs else outputs
+        outputs = [*self._parser.feed(self._detokenizer.flush()), *self._parser.close(is_complete=reason == "stop")]
+        logprobs = () if self._logprobs is None else self._logprobs.flush()
+        yield from annotate_last_delta(outputs, logprobs=logprobs) if logprobs else outputs
         usage = Usage(
             prompt_tokens=len(self.prompt),
             cached_tokens=self.cached_tokens,
-            tokens=self._tokens,
+            tokens=self._num_generated,
             first_token_seconds=self._first_token_seconds,
-            seconds=time.perf_counter() - self._began,
+            seconds=time.perf_counter() - self._start_time,
         )
-        reason = "stop" if self._speech.is_over else reason
-        yield Result(reason, usage, self._seed, stopped_by=self._speech.stopped_by)
+        reason = "stop" if self._parser.is_finished else reason
+        yield GenerationResult(reason, usage, self._seed, stopped_by=self._parser.stopped_by)
 
 
-def _precheck_length(params: ChatParams, vocabulary: Vocabulary, context_tokens: int) -> None:
+def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_tokens: int) -> None:
     """Reject text far beyond the context without tokenizing all of it, which would stall every other request.
 
     Slicing makes the count approximate, so anything up to twice the context is left to the exact check. Reasoning
     from earlier turns is not counted, because templates drop it.
     """
-    parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.offered]
+    parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.enabled_tools]
     for message in params.messages:
         parts.append(message.content.rpartition("</think>")[2] if message.role == "assistant" else message.content)
         parts.extend(call.arguments for call in message.calls)
@@ -111,22 +124,24 @@ def _precheck_length(params: ChatParams, vocabulary: Vocabulary, context_tokens:
     if len(text) <= LONG_PROMPT_CHARACTERS:
         return
     for start in range(0, len(text), _SLICE_CHARACTERS):
-        tokens += len(vocabulary.encode(text[start : start + _SLICE_CHARACTERS]))
+        tokens += len(tokenizer.encode(text[start : start + _SLICE_CHARACTERS]))
         if tokens > 2 * context_tokens:
             reason = f"the prompt has more than {2 * context_tokens} tokens; the context length is {context_tokens}"
             raise EngineError(reason, "context_overflow")
 
 
-def _opened(task_id: str, params: ChatParams, vocabulary: Vocabulary) -> tuple[list[int], Speech]:
+def _prepare_chat_prompt(task_id: str, params: ChatParams, tokenizer: ModelTokenizer) -> tuple[list[int], OutputParser]:
     """Return the prompt tokens, including any forced start of the response, and the output parser."""
-    prompt = vocabulary.prompt(params.messages, params.offered, may_think(params))
+    prompt = tokenizer.apply_chat_template(params.messages, params.enabled_tools, resolve_enable_thinking(params))
     # Nearly every token has at least one character, so this many tokens cover a marker.
-    prompt_end = vocabulary.decode(prompt[-MARK_CHARACTERS:])
-    prompt_suffix, parser = listened(task_id, params, prompt_end, vocabulary.thinking, vocabulary.writing)
-    return (prompt + vocabulary.encode(prompt_suffix) if prompt_suffix else prompt), parser
+    prompt_end = tokenizer.decode(prompt[-MAX_MARKER_CHARACTERS:])
+    prompt_suffix, parser = create_output_parser(
+        task_id, params, prompt_end, tokenizer.reasoning_markers, tokenizer.get_tool_format
+    )
+    return (prompt + tokenizer.encode(prompt_suffix) if prompt_suffix else prompt), parser
 
 
-def _token_limit(prompt_tokens: int, context_tokens: int, max_tokens: int | None) -> int:
+def _max_output_tokens(prompt_tokens: int, context_tokens: int, max_tokens: int | None) -> int:
     """Cap `max_tokens` at the remaining context. Raises EngineError if the prompt is empty or too long."""
     if prompt_tokens == 0:
         raise EngineError("the prompt is empty", "bad_request")
@@ -136,7 +151,7 @@ def _token_limit(prompt_tokens: int, context_tokens: int, max_tokens: int | None
     return remaining if max_tokens is None else min(remaining, max_tokens)
 
 
-def _raw(_task_id: str, params: ChatParams, vocabulary: Vocabulary) -> tuple[list[int], Speech]:
+def _prepare_raw_prompt(_task_id: str, params: ChatParams, tokenizer: ModelTokenizer) -> tuple[list[int], OutputParser]:
     """Return the prompt tokens without a chat template, and a parser that applies only stop strings."""
     text = "".join(message.content for message in params.messages)
-    return vocabulary.encode(text, begins=True), Speech(params.stop)
+    return tokenizer.encode(text, add_special_tokens=True), OutputParser(params.stop)

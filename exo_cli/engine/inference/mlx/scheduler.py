@@ -15,260 +15,282 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import FinishReason
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
-from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, Made, Piece
-from exo_cli.engine.inference.mlx.model_runner import Answer, Forward
-from exo_cli.engine.inference.mlx.prefix_cache import GROWTH_TOKENS, Keeper
+from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GroupLostError, TextDelta
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
+from exo_cli.engine.inference.mlx.prefix_cache import CACHE_GROWTH_TOKENS, KVCacheManager
 from exo_cli.engine.inference.mlx.request import Request
-from exo_cli.engine.inference.text.tokenizer import Vocabulary
+from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
-Picked = tuple[mx.array, mx.array]
+SampledTokens = tuple[mx.array, mx.array]
 """Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""
 
 
-def pick(rows: list[Request], logits: mx.array) -> Picked:
+def sample_batch(requests: list[Request], logits: mx.array) -> SampledTokens:
     """Sample each request's next token from `logits` [B, V] and start evaluating asynchronously."""
-    if all(request.sampler.is_plain for request in rows):
-        sampled = rows[0].sampler.pick(logits, 0)
+    if all(request.sampler.is_pure_greedy for request in requests):
+        sampled = requests[0].sampler.sample(logits, 0)
     else:
-        sampled = beside(*(_picked(row, logits[index : index + 1]) for index, row in enumerate(rows)))
+        sampled = concat_samples(
+            *(_sample_request(row, logits[index : index + 1]) for index, row in enumerate(requests))
+        )
     mx.async_eval(*sampled)  # type: ignore[no-untyped-call]  # its stub has no types
     return sampled
 
 
-def beside(*sampled: Picked) -> Picked:
+def concat_samples(*sampled: SampledTokens) -> SampledTokens:
     """Concatenate samples along the batch axis."""
     tokens, normalizers = zip(*sampled, strict=True)
     return mx.concatenate(list(tokens)), mx.concatenate(list(normalizers))
 
 
-def _picked(request: Request, logits: mx.array) -> Picked:
+def _sample_request(request: Request, logits: mx.array) -> SampledTokens:
     """Sample one request's token. On failure, store the error on the request and return a NaN normalizer."""
     try:
-        return request.sampler.pick(logits, len(request.written))
+        return request.sampler.sample(logits, len(request.output_tokens))
     except Exception as error:  # Fail only this request.
-        request.fault = error
+        request.error = error
         return mx.zeros(1, mx.uint32), mx.full((1, 1), math.nan)
 
 
-_GO_TOKENS = 10
+_FORWARD_OVERHEAD_TOKENS = 10
 """The fixed cost of a forward pass, in prefill tokens."""
-_CHUNKS = 2
+_MAX_PREFILL_BATCH_CHUNKS = 2
 """Size limit for a batch of short prompts. Batching is faster overall, but every prompt waits for the whole batch."""
 
 
-def next_readers(
-    reading: deque[Request], writing: Sequence[Request], keeper: Keeper, chunk_tokens: int
+def select_prefill_batch(
+    prefill_queue: deque[Request], decoding: Sequence[Request], cache_manager: KVCacheManager, chunk_tokens: int
 ) -> list[Request]:
     """Select, round-robin, either one partly prefilled request or a batch of new requests that fit in memory.
 
     A new request waits if another request will finish computing their shared prefix sooner than it could.
     """
-    prefilling = [other for other in reading if other.number]
-    running = [*prefilling, *writing]
-    for _ in range(len(reading)):
-        request = reading[0]
-        reading.rotate(-1)
-        if request.number:
+    prefilling = [other for other in prefill_queue if other.cache_id]
+    running = [*prefilling, *decoding]
+    for _ in range(len(prefill_queue)):
+        request = prefill_queue[0]
+        prefill_queue.rotate(-1)
+        if request.cache_id:
             return [request]
-        if any(len(other.tokens) - other.at <= keeper.gain(request, other) for other in prefilling):
+        if any(
+            len(other.tokens) - other.num_computed_tokens <= cache_manager.count_reusable_tokens(request, other)
+            for other in prefilling
+        ):
             continue
-        if keeper.has_room(request, running):
-            return _with_others(request, reading, running, keeper, chunk_tokens)
+        if cache_manager.can_admit(request, running):
+            return _extend_prefill_batch(request, prefill_queue, running, cache_manager, chunk_tokens)
     return []
 
 
-def _with_others(
-    request: Request, reading: deque[Request], at_work: list[Request], keeper: Keeper, chunk_tokens: int
+def _extend_prefill_batch(
+    request: Request,
+    prefill_queue: deque[Request],
+    running: list[Request],
+    cache_manager: KVCacheManager,
+    chunk_tokens: int,
 ) -> list[Request]:
     """Batch other new requests with `request` when the padding costs less than separate forward passes."""
-    if not keeper.begins_together:
+    if not cache_manager.supports_batched_prefill:
         return [request]
     candidates = [request]
-    for other in reading:
-        if other is request or other.number or keeper.gain(other, request) > _GO_TOKENS:
+    for other in prefill_queue:
+        if (
+            other is request
+            or other.cache_id
+            or cache_manager.count_reusable_tokens(other, request) > _FORWARD_OVERHEAD_TOKENS
+        ):
             continue
-        if keeper.has_room(other, at_work + candidates):
+        if cache_manager.can_admit(other, running + candidates):
             candidates.append(other)
     # Count uncached tokens only now, because admission may have evicted prefixes.
-    prefill_batch, lengths = [request], [keeper.unread(request)]
+    prefill_batch, lengths = [request], [cache_manager.count_uncached_tokens(request)]
     for other in candidates[1:]:
-        new_lengths = [*lengths, keeper.unread(other)]
+        new_lengths = [*lengths, cache_manager.count_uncached_tokens(other)]
         if max(new_lengths) * len(new_lengths) <= min(
-            _CHUNKS * chunk_tokens, sum(new_lengths) + _GO_TOKENS * len(lengths)
+            _MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _FORWARD_OVERHEAD_TOKENS * len(lengths)
         ):
             prefill_batch, lengths = [*prefill_batch, other], new_lengths
     return prefill_batch
 
 
-_NO_NUMBERS = "the model produced NaN or infinite logits"
+_NON_FINITE_LOGITS_MESSAGE = "the model produced NaN or infinite logits"
 
 
-class Writers:
+class DecodeBatch:
     """Requests that decode together, in KV cache row order. A sampling error fails only its own request.
 
     `_sampled` holds each row's next token, and the first `_num_emitted` rows have emitted theirs. `_in_flight` is the
     pending step of an eager runner; `_next_logits` is the step that a lazy runner queues while tokens are emitted.
     """
 
-    def __init__(self, forward: Forward, keeper: Keeper, batch: int) -> None:
-        self._forward, self._keeper, self._batch = forward, keeper, batch
+    def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_id: int) -> None:
+        self._model_runner, self._cache_manager, self._batch_id = model_runner, cache_manager, batch_id
         self.requests: list[Request] = []
-        self._picked: Picked | None = None
-        self._told = 0
-        self._ahead: mx.array | None = None
-        self._answer: Answer | None = None
+        self._sampled: SampledTokens | None = None
+        self._num_emitted = 0
+        self._next_logits: mx.array | None = None
+        self._in_flight: LogitsFuture | None = None
 
     def __len__(self) -> int:
         """Return the batch size."""
         return len(self.requests)
 
-    def join(self, requests: list[Request], picked: Picked) -> None:
+    def add_requests(self, requests: list[Request], sampled: SampledTokens) -> None:
         """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
-        self._forward.join(requests[0].number, len(requests), self._batch)
+        self._model_runner.add_to_batch(requests[0].cache_id, len(requests), self._batch_id)
         for request in requests:
-            request.number = 0
+            request.cache_id = 0
         self.requests += requests
-        self._picked = picked if self._picked is None else beside(self._picked, picked)
+        self._sampled = sampled if self._sampled is None else concat_samples(self._sampled, sampled)
 
-    def write(self) -> Iterator[tuple[str, Made]]:
+    def decode(self) -> Iterator[tuple[str, EngineOutput]]:
         """Start the next decode step and emit the tokens already sampled."""
-        if self._forward.lazy:
+        if self._model_runner.is_lazy:
             # Queue the next step before waiting for tokens, so that the device never idles.
-            is_last_step = not self._told and all(request.is_last for request in self.requests)
-            self._ahead = None if is_last_step else self._feed()()
-            if self._ahead is not None:
-                mx.async_eval(self._ahead)  # type: ignore[no-untyped-call]  # its stub has no types
-            yield from self.tell()
-            self._picked, self._told = None if self._ahead is None else pick(self.requests, self._ahead), 0
-            self._ahead = None
+            is_last_step = not self._num_emitted and all(request.is_last_step for request in self.requests)
+            self._next_logits = None if is_last_step else self._start_forward()()
+            if self._next_logits is not None:
+                mx.async_eval(self._next_logits)  # type: ignore[no-untyped-call]  # its stub has no types
+            yield from self.emit_tokens()
+            self._sampled, self._num_emitted = (
+                None if self._next_logits is None else sample_batch(self.requests, self._next_logits),
+                0,
+            )
+            self._next_logits = None
             return
-        yield from self.hear()
-        yield from self.tell()
+        yield from self.synchronize()
+        yield from self.emit_tokens()
         if self.requests:
-            self._answer = self._feed()
+            self._in_flight = self._start_forward()
 
-    def hear(self) -> Iterator[tuple[str, Made]]:
+    def synchronize(self) -> Iterator[tuple[str, EngineOutput]]:
         """Wait for the in-flight step, if any, and emit its tokens."""
-        if self._answer is not None:
-            logits_future, self._answer = self._answer, None
-            self._picked, self._told = pick(self.requests, logits_future()), 0
-            yield from self.tell()
+        if self._in_flight is not None:
+            logits_future, self._in_flight = self._in_flight, None
+            self._sampled, self._num_emitted = sample_batch(self.requests, logits_future()), 0
+            yield from self.emit_tokens()
 
-    def tell(self) -> Iterator[tuple[str, Made]]:
+    def emit_tokens(self) -> Iterator[tuple[str, EngineOutput]]:
         """Wait for sampled tokens not yet emitted, yield their output, and remove finished requests."""
-        if self._told == len(self.requests):
+        if self._num_emitted == len(self.requests):
             return
-        assert self._picked is not None, "the batch is not empty"
-        tokens, normalizers = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._picked)
+        assert self._sampled is not None, "the batch is not empty"
+        tokens, normalizers = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._sampled)
         finished_rows = []
-        for index, request in enumerate(self.requests[self._told :], self._told):
+        for index, request in enumerate(self.requests[self._num_emitted :], self._num_emitted):
             try:
                 if not math.isfinite(normalizers[index]):
-                    raise request.fault or EngineError(_NO_NUMBERS)
-                for output in request.take(tokens[index]):
+                    raise request.error or EngineError(_NON_FINITE_LOGITS_MESSAGE)
+                for output in request.append_token(tokens[index]):
                     yield request.task_id, output
             except Exception as error:  # Fail only this request.
                 yield request.task_id, error
                 # Its KV cache may be corrupt, so keep it out of the prefix cache.
-                request.at = 0
+                request.num_computed_tokens = 0
                 finished_rows.append(index)
             else:
-                if request.reason is not None:
-                    yield from closed(request, request.reason)
+                if request.finish_reason is not None:
+                    yield from finish_request(request, request.finish_reason)
                     finished_rows.append(index)
-        self._told = len(self.requests)
-        self._part_with(finished_rows)
+        self._num_emitted = len(self.requests)
+        self._release_rows(finished_rows)
 
-    def call_off(self) -> Iterator[tuple[str, Made]]:
+    def finish_cancelled(self) -> Iterator[tuple[str, EngineOutput]]:
         """Finish and remove cancelled requests."""
         if any(request.cancelled() for request in self.requests):
-            yield from self.hear()
+            yield from self.synchronize()
             finished_rows = [index for index, request in enumerate(self.requests) if request.cancelled()]
             for index in finished_rows:
-                yield from closed(self.requests[index], "cancelled")
-            self._part_with(finished_rows)
+                yield from finish_request(self.requests[index], "cancelled")
+            self._release_rows(finished_rows)
 
-    def put_off(self) -> Request:
+    def preempt_last(self) -> Request:
         """Remove the newest request and discard its KV cache, to be recomputed later. No step may be in flight."""
-        self.requests[-1].at = 0
-        return self._let_go(len(self) - 1)
+        self.requests[-1].num_computed_tokens = 0
+        return self._detach_row(len(self) - 1)
 
-    def take_over(self, others: "Writers") -> None:
+    def steal_request(self, source: "DecodeBatch") -> None:
         """Move the last request of `source` here. Both batches must be synchronized, with all tokens emitted."""
-        assert others._picked is not None, "the batch is not empty"
-        tokens, normalizers = others._picked
-        self.join([others._let_go(len(others) - 1)], (tokens[-1:], normalizers[-1:]))
-        self._told += 1
+        assert source._sampled is not None, "the batch is not empty"
+        tokens, normalizers = source._sampled
+        self.add_requests([source._detach_row(len(source) - 1)], (tokens[-1:], normalizers[-1:]))
+        self._num_emitted += 1
 
-    def _part_with(self, gone: Sequence[int]) -> None:
+    def _release_rows(self, finished_rows: Sequence[int]) -> None:
         """Remove finished rows and move their KV caches into the prefix cache."""
-        for index in reversed(gone):
-            self._keeper.close(self._let_go(index))
+        for index in reversed(finished_rows):
+            self._cache_manager.release(self._detach_row(index))
 
-    def _let_go(self, at: int) -> Request:
+    def _detach_row(self, index: int) -> Request:
         """Remove a row and its queued results. Return its request, with the KV cache detached under a new ID."""
-        remaining_rows = mx.array([row for row in range(len(self)) if row != at], mx.int32)
-        request = self.requests.pop(at)
-        request.number = self._keeper.number() if request.at else 0
-        self._forward.leave(at, request.number, self._batch)
-        self._told -= at < self._told
-        self._ahead = None if self._ahead is None or not self.requests else self._ahead[remaining_rows]
-        if self._picked is not None:
-            self._picked = (self._picked[0][remaining_rows], self._picked[1][remaining_rows]) if self.requests else None
+        remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
+        request = self.requests.pop(index)
+        request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
+        self._model_runner.remove_from_batch(index, request.cache_id, self._batch_id)
+        self._num_emitted -= index < self._num_emitted
+        self._next_logits = (
+            None if self._next_logits is None or not self.requests else self._next_logits[remaining_rows]
+        )
+        if self._sampled is not None:
+            self._sampled = (
+                (self._sampled[0][remaining_rows], self._sampled[1][remaining_rows]) if self.requests else None
+            )
         return request
 
-    def _feed(self) -> Answer:
+    def _start_forward(self) -> LogitsFuture:
         """Start a forward pass on the sampled tokens."""
-        assert self._picked is not None, "the batch is not empty"
-        logits_future = self._forward.step(self._picked[0][:, None], self._batch)
+        assert self._sampled is not None, "the batch is not empty"
+        logits_future = self._model_runner.decode(self._sampled[0][:, None], self._batch_id)
         for request in self.requests:
-            request.at += 1
+            request.num_computed_tokens += 1
         return logits_future
 
 
-def closed(request: Request, reason: FinishReason) -> Iterator[tuple[str, Made]]:
+def finish_request(request: Request, reason: FinishReason) -> Iterator[tuple[str, EngineOutput]]:
     """Yield a request's buffered output and result, paired with its task ID."""
-    for output in request.close(reason):
+    for output in request.finish(reason):
         yield request.task_id, output
 
 
-CPU_CHUNK, GPU_CHUNK = 64, 512
+CPU_CHUNK_TOKENS, GPU_CHUNK_TOKENS = 64, 512
 _CLEAR_EVERY_STEPS = 256
-_WARM_TOKENS = 2
+_WARMUP_TOKENS = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class SchedulerConfig:
     """Context length, prefill chunk size, and the memory limits for `KVCacheManager`."""
 
     context_tokens: int
     chunk_tokens: int
     cache_bytes: int
-    spare_bytes: Callable[[], int]
+    available_bytes: Callable[[], int]
 
 
-class Batch:
+class Scheduler:
     """Schedules a prefill queue and one decode batch per microbatch of the model runner."""
 
-    def __init__(self, forward: Forward, vocabulary: Vocabulary, limits: Limits) -> None:
-        self._forward, self._vocabulary, self._limits = forward, vocabulary, limits
-        self._keeper = Keeper(forward, limits.context_tokens, limits.cache_bytes, limits.spare_bytes)
-        self.recall, self.save = self._keeper.recall, self._keeper.save
-        self._reading: deque[Request] = deque()
-        self._begin_writing()
-        self._read_tokens = 0
+    def __init__(self, model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig) -> None:
+        self._model_runner, self._tokenizer, self._config = model_runner, tokenizer, config
+        self._cache_manager = KVCacheManager(
+            model_runner, config.context_tokens, config.cache_bytes, config.available_bytes
+        )
+        self.restore_prefixes, self.save_prefixes = self._cache_manager.restore, self._cache_manager.save
+        self._prefill_queue: deque[Request] = deque()
+        self._reset_decode_batches()
+        self._prefill_tokens_since_decode = 0
         self._steps = 0
 
     @property
-    def working(self) -> bool:
+    def has_unfinished_requests(self) -> bool:
         """Whether any request is waiting, prefilling or decoding."""
-        return bool(self._reading or self._writing)
+        return bool(self._prefill_queue or self._decoding)
 
-    def begin(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
+    def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
-        self._reading.append(Request(task_id, params, cancelled, self._vocabulary, self._limits.context_tokens))
+        self._prefill_queue.append(Request(task_id, params, cancelled, self._tokenizer, self._config.context_tokens))
 
-    def step(self) -> Iterator[tuple[str, Made]]:
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one prefill or decode step and yield (task ID, output) pairs.
 
         Raises:
@@ -276,135 +298,151 @@ class Batch:
         """
         prefill_batch: list[Request] = []
         try:
-            yield from self._call_off()
-            prefill_batch = self._next_readers()
-            sampled = self._read(prefill_batch) if prefill_batch else None
+            yield from self._finish_cancelled()
+            prefill_batch = self._schedule_prefill()
+            sampled = self._prefill(prefill_batch) if prefill_batch else None
             if prefill_batch and sampled is None:
-                yield prefill_batch[0].task_id, Piece("", 0)
+                yield prefill_batch[0].task_id, TextDelta("", 0)
                 return
             # From here on, an error fails all running requests.
             prefilled, prefill_batch = prefill_batch, []
-            yield from self._write() if sampled is None else self._join(prefilled, sampled)
+            yield from self._decode() if sampled is None else self._start_decoding(prefilled, sampled)
         except GroupLostError:
             raise
         except Exception as error:  # Keep the scheduler usable for later requests.
-            yield from self._fail(error, prefill_batch)
+            yield from self._fail_requests(error, prefill_batch)
 
     @property
-    def _writing(self) -> list[Request]:
-        return [request for decode_batch in self._writers for request in decode_batch.requests]
+    def _decoding(self) -> list[Request]:
+        return [request for decode_batch in self._decode_batches for request in decode_batch.requests]
 
-    def _begin_writing(self) -> None:
-        self._writers = [Writers(self._forward, self._keeper, index) for index in range(self._forward.batches)]
+    def _reset_decode_batches(self) -> None:
+        self._decode_batches = [
+            DecodeBatch(self._model_runner, self._cache_manager, index)
+            for index in range(self._model_runner.num_microbatches)
+        ]
 
-    def _call_off(self) -> Iterator[tuple[str, Made]]:
-        for request in [queued for queued in self._reading if queued.cancelled()]:
-            self._reading.remove(request)
-            self._keeper.close(request)
-            yield from closed(request, "cancelled")
-        for decode_batch in self._writers:
-            yield from decode_batch.call_off()
+    def _finish_cancelled(self) -> Iterator[tuple[str, EngineOutput]]:
+        for request in [queued for queued in self._prefill_queue if queued.cancelled()]:
+            self._prefill_queue.remove(request)
+            self._cache_manager.release(request)
+            yield from finish_request(request, "cancelled")
+        for decode_batch in self._decode_batches:
+            yield from decode_batch.finish_cancelled()
 
-    def _next_readers(self) -> list[Request]:
+    def _schedule_prefill(self) -> list[Request]:
         """Select the next prefill batch, or none if decode has already waited for a chunk's worth of tokens."""
-        decoding, chunk_tokens = self._writing, self._limits.chunk_tokens
-        has_budget = not decoding or self._read_tokens < chunk_tokens
-        prefill_batch = next_readers(self._reading, decoding, self._keeper, chunk_tokens) if has_budget else []
-        self._read_tokens = self._read_tokens if prefill_batch else 0
+        decoding, chunk_tokens = self._decoding, self._config.chunk_tokens
+        has_budget = not decoding or self._prefill_tokens_since_decode < chunk_tokens
+        prefill_batch = (
+            select_prefill_batch(self._prefill_queue, decoding, self._cache_manager, chunk_tokens) if has_budget else []
+        )
+        self._prefill_tokens_since_decode = self._prefill_tokens_since_decode if prefill_batch else 0
         return prefill_batch
 
-    def _read(self, readers: list[Request]) -> Picked | None:
+    def _prefill(self, prefill_batch: list[Request]) -> SampledTokens | None:
         """Prefill one chunk. After the last chunk, sample and return the first tokens."""
-        first = readers[0]
-        if not first.number:
-            self._keeper.open(readers)
-        chunks = [request.tokens[request.at : request.at + self._limits.chunk_tokens] for request in readers]
+        first = prefill_batch[0]
+        if not first.cache_id:
+            self._cache_manager.allocate(prefill_batch)
+        chunks = [
+            request.tokens[request.num_computed_tokens : request.num_computed_tokens + self._config.chunk_tokens]
+            for request in prefill_batch
+        ]
         longest = max(map(len, chunks))
-        is_last = first.at + len(chunks[0]) == len(first.tokens)
+        is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
-        logits = self._forward.read(first.number, input_ids, is_last)
-        for request, chunk in zip(readers, chunks, strict=True):
-            request.at += len(chunk)
-        self._read_tokens += input_ids.size
+        logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
+        for request, chunk in zip(prefill_batch, chunks, strict=True):
+            request.num_computed_tokens += len(chunk)
+        self._prefill_tokens_since_decode += input_ids.size
         if logits is None:
             return None
-        sampled = pick(readers, logits)
-        if len(readers) == 1:
-            self._keeper.note(first, [request for request in self._reading if not request.number])
+        sampled = sample_batch(prefill_batch, logits)
+        if len(prefill_batch) == 1:
+            self._cache_manager.snapshot_prompt(
+                first, [request for request in self._prefill_queue if not request.cache_id]
+            )
         return sampled
 
-    def _join(self, readers: list[Request], picked: Picked) -> Iterator[tuple[str, Made]]:
+    def _start_decoding(
+        self, prefill_batch: list[Request], sampled: SampledTokens
+    ) -> Iterator[tuple[str, EngineOutput]]:
         """Move prefilled requests to the smallest decode batch."""
-        decode_batch = min(self._writers, key=len)
-        yield from decode_batch.hear()
-        decode_batch.join(readers, picked)
-        for request in readers:
-            self._reading.remove(request)
-        if not self._forward.lazy:
-            yield from decode_batch.tell()
+        decode_batch = min(self._decode_batches, key=len)
+        yield from decode_batch.synchronize()
+        decode_batch.add_requests(prefill_batch, sampled)
+        for request in prefill_batch:
+            self._prefill_queue.remove(request)
+        if not self._model_runner.is_lazy:
+            yield from decode_batch.emit_tokens()
 
-    def _write(self) -> Iterator[tuple[str, Made]]:
+    def _decode(self) -> Iterator[tuple[str, EngineOutput]]:
         """Decode one token per request, overlapping each batch's forward pass with the output of the others."""
-        yield from self._relieve()
-        yield from self._even_out()
-        busy = [batch for batch in self._writers if batch]
+        yield from self._preempt_if_needed()
+        yield from self._rebalance()
+        busy = [batch for batch in self._decode_batches if batch]
         for decode_batch in busy:
-            yield from decode_batch.write()
+            yield from decode_batch.decode()
         if len(busy) == 1:
-            yield from busy[0].hear()
+            yield from busy[0].synchronize()
         self._steps += 1
         if self._steps % _CLEAR_EVERY_STEPS == 0:
             mx.clear_cache()
 
-    def _relieve(self) -> Iterator[tuple[str, Made]]:
+    def _preempt_if_needed(self) -> Iterator[tuple[str, EngineOutput]]:
         """Preempt the newest requests while the KV caches exceed the available memory."""
-        if self._steps % GROWTH_TOKENS:
+        if self._steps % CACHE_GROWTH_TOKENS:
             return
-        for decode_batch in self._writers:
-            yield from decode_batch.hear()
-        while len(decoding := self._writing) > 1 and not self._keeper.fits([request.at for request in decoding]):
+        for decode_batch in self._decode_batches:
+            yield from decode_batch.synchronize()
+        while len(decoding := self._decoding) > 1 and not self._cache_manager.ensure_capacity(
+            [request.num_computed_tokens for request in decoding]
+        ):
             # Among batches of equal size, the last one has the newest request.
-            self._reading.append(max(reversed(self._writers), key=len).put_off())
+            self._prefill_queue.append(max(reversed(self._decode_batches), key=len).preempt_last())
 
-    def _even_out(self) -> Iterator[tuple[str, Made]]:
+    def _rebalance(self) -> Iterator[tuple[str, EngineOutput]]:
         """Move a request from the largest batch to the smallest if their sizes differ by more than one."""
-        smallest, largest = min(self._writers, key=len), max(self._writers, key=len)
+        smallest, largest = min(self._decode_batches, key=len), max(self._decode_batches, key=len)
         if len(largest) - len(smallest) > 1:
-            yield from largest.hear()
-            yield from smallest.hear()
+            yield from largest.synchronize()
+            yield from smallest.synchronize()
             if len(largest) - len(smallest) > 1:
-                smallest.take_over(largest)
+                smallest.steal_request(largest)
 
-    def _fail(self, error: Exception, readers: list[Request]) -> Iterator[tuple[str, Made]]:
+    def _fail_requests(self, error: Exception, prefill_batch: list[Request]) -> Iterator[tuple[str, EngineOutput]]:
         """Fail only the prefill batch after a prefill error; otherwise fail all running requests."""
-        if readers and readers[0].number and getattr(error, "code", None) != "rank_failed":
-            for failed_request in readers:
-                self._reading.remove(failed_request)
-                self._keeper.drop(failed_request)
+        if prefill_batch and prefill_batch[0].cache_id and getattr(error, "code", None) != "rank_failed":
+            for failed_request in prefill_batch:
+                self._prefill_queue.remove(failed_request)
+                self._cache_manager.drop(failed_request)
                 yield failed_request.task_id, error
             return
-        for request in [*self._writing, *(request for request in self._reading if request.number)]:
+        for request in [*self._decoding, *(request for request in self._prefill_queue if request.cache_id)]:
             yield request.task_id, error
-        self._begin_writing()
-        self._reading = deque(request for request in self._reading if not request.number)
-        self._keeper.clear()
+        self._reset_decode_batches()
+        self._prefill_queue = deque(request for request in self._prefill_queue if not request.cache_id)
+        self._cache_manager.clear()
 
 
-def warm(forward: Forward, vocabulary: Vocabulary, limits: Limits, cancelled: Cancelled) -> None:
+def run_warmup(
+    model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig, cancelled: Cancelled
+) -> None:
     """Prefill one chunk plus one token, if the context allows, and decode two tokens.
 
     Raises:
         EngineError: The forward pass failed.
     """
     hello = ChatMessage(role="user", content="hello")
-    tokens = vocabulary.prompt((hello,)) or [0]
-    length = max(1, min(limits.chunk_tokens + 1, limits.context_tokens - 1))
+    tokens = tokenizer.apply_chat_template((hello,)) or [0]
+    length = max(1, min(config.chunk_tokens + 1, config.context_tokens - 1))
     prompt = (tokens * (length // len(tokens) + 1))[:length]
-    scheduler = Batch(forward, vocabulary.endless().saying(prompt), limits)
-    sampling = Sampling(max_tokens=_WARM_TOKENS, seed=0)
-    scheduler.begin("warm-up", ChatParams(messages=(hello,), sampling=sampling), cancelled)
-    while scheduler.working:
+    scheduler = Scheduler(model_runner, tokenizer.without_eos().with_fixed_prompt(prompt), config)
+    sampling = Sampling(max_tokens=_WARMUP_TOKENS, seed=0)
+    scheduler.add_request("warm-up", ChatParams(messages=(hello,), sampling=sampling), cancelled)
+    while scheduler.has_unfinished_requests:
         for _, output in scheduler.step():
             if isinstance(output, Exception):
                 raise output
-    forward.clear()
+    model_runner.clear()

@@ -20,21 +20,26 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.tool_parser import ID_LETTERS, arguments_of, described, short_id
+from exo_cli.engine.inference.text.tool_parser import (
+    CALL_ID_LENGTH,
+    derive_call_id,
+    parse_call_arguments,
+    to_openai_tools,
+)
 
-_LARGEST = 1 << 20
+_MAX_RESULT_SIZE = 1 << 20
 
 
 class ChatTemplate:
     """A compiled chat template and its default variables, such as special tokens."""
 
-    def __init__(self, source: str, names: Mapping[str, object]) -> None:
+    def __init__(self, source: str, variables: Mapping[str, object]) -> None:
         """Compile `source`. Raises EngineError if the template is invalid."""
-        environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _Generation])
+        environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag])
         environment.filters["tojson"] = _tojson
-        environment.globals["raise_exception"] = _refuse
+        environment.globals["raise_exception"] = _raise_template_error
         environment.globals["strftime_now"] = time.strftime
-        self._names = dict(names)
+        self._variables = dict(variables)
         try:
             self._template = environment.from_string(source)
         except jinja2.TemplateError as error:
@@ -43,12 +48,14 @@ class ChatTemplate:
     def render(self, messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> str:
         """Render the messages and the generation prompt. Raises EngineError if the template rejects them."""
         # The variable's name differs between architectures.
-        variables = self._names if think is None else {**self._names, "enable_thinking": think, "thinking": think}
-        template_messages = words_of(messages)
-        with refusing():
+        variables = (
+            self._variables if think is None else {**self._variables, "enable_thinking": think, "thinking": think}
+        )
+        template_messages = to_template_messages(messages)
+        with convert_template_errors():
             return self._template.render(
                 messages=template_messages,
-                tools=described(tools) or None,
+                tools=to_openai_tools(tools) or None,
                 documents=None,
                 add_generation_prompt=True,
                 **variables,
@@ -56,7 +63,7 @@ class ChatTemplate:
 
 
 @contextmanager
-def refusing() -> Iterator[None]:
+def convert_template_errors() -> Iterator[None]:
     """Convert any exception from a template to a `bad_request` EngineError."""
     try:
         yield
@@ -71,12 +78,12 @@ class _Sandbox(ImmutableSandboxedEnvironment):
 
     def call_binop(self, context: Context, operator: str, left: Any, right: Any) -> Any:
         """Apply the operator, or raise SecurityError if the result would be too large."""
-        if _size(operator, left, right) > _LARGEST:
+        if _estimate_result_size(operator, left, right) > _MAX_RESULT_SIZE:
             raise SecurityError(f"the result of {operator} is too large")
         return super().call_binop(context, operator, left, right)
 
 
-def _size(operator: str, left: Any, right: Any) -> int:
+def _estimate_result_size(operator: str, left: Any, right: Any) -> int:
     """Estimate the result's size: bits for an integer, items for a repeated sequence."""
     match left, right:
         case int(), int():
@@ -89,7 +96,7 @@ def _size(operator: str, left: Any, right: Any) -> int:
             return 0
 
 
-class _Generation(Extension):
+class _GenerationTag(Extension):
     """Accepts `{% generation %}`, which marks assistant tokens for training and does not affect prompts."""
 
     tags: ClassVar = {"generation"}  # type: ignore[misc]  # jinja2 types this class attribute as an instance one
@@ -100,17 +107,17 @@ class _Generation(Extension):
         return parser.parse_statements(("name:endgeneration",), drop_needle=True)
 
 
-def words_of(messages: Sequence[ChatMessage]) -> list[dict[str, Any]]:
+def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]]:
     """Convert messages to the transformers format, adding the tool name to each tool result.
 
     Raises:
         EngineError: A tool call's arguments are not a JSON object.
     """
     tool_names = {call.id: call.name for message in messages for call in message.calls}
-    return [_words_of(message, tool_names) for message in messages]
+    return [_to_template_message(message, tool_names) for message in messages]
 
 
-def _words_of(message: ChatMessage, names: Mapping[str, str]) -> dict[str, Any]:
+def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:
     # Templates do not support the developer role.
     role = "system" if message.role == "developer" else message.role
     fields: dict[str, Any] = {"role": role, "content": message.content}
@@ -122,25 +129,27 @@ def _words_of(message: ChatMessage, names: Mapping[str, str]) -> dict[str, Any]:
     if message.calls:
         fields["tool_calls"] = [
             {
-                "id": _id_for(call.id),
+                "id": _normalize_call_id(call.id),
                 "type": "function",
-                "function": {"name": call.name, "arguments": arguments_of(call)},
+                "function": {"name": call.name, "arguments": parse_call_arguments(call)},
             }
             for call in message.calls
         ]
     if message.call_id is not None:
-        fields |= {"tool_call_id": _id_for(message.call_id), "name": names.get(message.call_id, "")}
+        fields |= {"tool_call_id": _normalize_call_id(message.call_id), "name": tool_names.get(message.call_id, "")}
     return fields
 
 
-def _id_for(given: str) -> str:
+def _normalize_call_id(call_id: str) -> str:
     """Return a call ID that strict templates accept, since the original may come from another model."""
-    return given if ":" in given or (given.isalnum() and len(given) == ID_LETTERS) else short_id(given)
+    return (
+        call_id if ":" in call_id or (call_id.isalnum() and len(call_id) == CALL_ID_LENGTH) else derive_call_id(call_id)
+    )
 
 
 def _tojson(value: Any, ensure_ascii: bool = False, indent: int | None = None, sort_keys: bool = False) -> str:
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, sort_keys=sort_keys)
 
 
-def _refuse(message: str) -> NoReturn:
+def _raise_template_error(message: str) -> NoReturn:
     raise jinja2.TemplateError(message)

@@ -2,33 +2,33 @@
 
 from collections import deque
 
-from exo_cli.engine.core.chunks import Chosen
+from exo_cli.engine.core.chunks import SampledTokenLogprob
 
-LEAST = -9999.0
+MIN_LOGPROB = -9999.0
 """Replaces negative infinity, which JSON cannot represent."""
 
 
-class Due:
+class LogprobBuffer:
     """Holds one request's logprobs until the output parser releases their text."""
 
     def __init__(self) -> None:
-        self._waiting: deque[tuple[int, Chosen]] = deque()
-        self._written = 0
+        self._pending: deque[tuple[int, SampledTokenLogprob]] = deque()
+        self._text_length = 0
 
-    def wait(self, chosen: Chosen, text: str) -> None:
+    def push(self, logprob: SampledTokenLogprob, text: str) -> None:
         """Buffer the logprob of a token that decoded to `text`."""
         # A token without text is part of a character that ends at least one position later.
-        self._waiting.append((self._written + (len(text) or 1), chosen))
-        self._written += len(text)
+        self._pending.append((self._text_length + (len(text) or 1), logprob))
+        self._text_length += len(text)
 
-    def free(self, held_characters: int) -> tuple[Chosen, ...]:
+    def pop_ready(self, buffered_characters: int) -> tuple[SampledTokenLogprob, ...]:
         """Pop the logprobs of all text except the last `buffered_characters`."""
         ready = []
-        while self._waiting and self._waiting[0][0] <= self._written - held_characters:
-            ready.append(self._waiting.popleft()[1])
+        while self._pending and self._pending[0][0] <= self._text_length - buffered_characters:
+            ready.append(self._pending.popleft()[1])
         return tuple(ready)
 
-    def rest(self) -> tuple[Chosen, ...]:
+    def flush(self) -> tuple[SampledTokenLogprob, ...]:
         """Pop all remaining logprobs at the end of the output."""
-        ready, self._waiting = tuple(logprob for _, logprob in self._waiting), deque()
+        ready, self._pending = tuple(logprob for _, logprob in self._pending), deque()
         return ready

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from exo_cli.engine.core.chunks import Chosen
+from exo_cli.engine.core.chunks import SampledTokenLogprob
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.inference import EngineError, Piece
-from exo_cli.engine.inference.text.tool_parser import TO_FUNCTIONS, CallReader, Writing
+from exo_cli.engine.inference import EngineError, TextDelta
+from exo_cli.engine.inference.text.tool_parser import TO_FUNCTIONS, ToolCallFormat, ToolCallParser
 
 
 class StopFilter:
@@ -22,40 +22,40 @@ class StopFilter:
 
     def __init__(self, stops: Sequence[str]) -> None:
         self._stops = tuple(stops)
-        self._longest = max(map(len, stops), default=0)
-        self._held = ""
+        self._max_stop_length = max(map(len, stops), default=0)
+        self._buffer = ""
         self.stopped = False
-        self.found = self.after = ""
+        self.matched_stop = self.remainder = ""
         """The stop string that matched and the text after it."""
 
     @property
-    def held_characters(self) -> int:
+    def buffered_characters(self) -> int:
         """Length of the buffered partial match."""
-        return len(self._held)
+        return len(self._buffer)
 
     def feed(self, text: str) -> str:
         """Return the text that is safe to emit. A match sets `stopped` and suppresses all later text."""
         if self.stopped or not self._stops:
             return "" if self.stopped else text
-        pending = self._held + text
+        pending = self._buffer + text
         matches = [(index + len(stop), index) for stop in self._stops if (index := pending.find(stop)) >= 0]
         if matches:
             end, start = min(matches)
-            self.stopped, self._held = True, ""
-            self.found, self.after = pending[start:end], pending[end:]
+            self.stopped, self._buffer = True, ""
+            self.matched_stop, self.remainder = pending[start:end], pending[end:]
             return pending[:start]
-        buffered = self._beginning(pending)
-        self._held = pending[len(pending) - buffered :]
+        buffered = self._partial_match_length(pending)
+        self._buffer = pending[len(pending) - buffered :]
         return pending[: len(pending) - buffered]
 
-    def release(self) -> str:
+    def flush(self) -> str:
         """Return and clear the buffer when the stream ends without a match."""
-        text, self._held = self._held, ""
+        text, self._buffer = self._buffer, ""
         return text
 
-    def _beginning(self, text: str) -> int:
+    def _partial_match_length(self, text: str) -> int:
         """Return the length of the longest suffix of `text` that is a prefix of a stop string."""
-        for length in range(min(self._longest - 1, len(text)), 0, -1):
+        for length in range(min(self._max_stop_length - 1, len(text)), 0, -1):
             tail = text[len(text) - length :]
             if any(stop.startswith(tail) for stop in self._stops):
                 return length
@@ -63,46 +63,46 @@ class StopFilter:
 
 
 @dataclass(frozen=True, slots=True)
-class Thinking:
+class ReasoningMarkers:
     """Delimiters of a model's reasoning. `ignored` markers wrap the content, and `content_start` opens it."""
 
     start: str = "<think>"
     end: str = "</think>"
-    answer: str = ""
-    silent: tuple[str, ...] = ()
+    content_start: str = ""
+    ignored: tuple[str, ...] = ()
 
 
-CHANNELS = Thinking("<|channel|>analysis<|message|>", "<|end|>", "<|channel|>final<|message|>")
+HARMONY_MARKERS = ReasoningMarkers("<|channel|>analysis<|message|>", "<|end|>", "<|channel|>final<|message|>")
 """The Harmony format of gpt-oss, in which each message names its channel."""
-_KIMI3 = Thinking(
+_KIMI3_MARKERS = ReasoningMarkers(
     "<|open|>think<|sep|>",
     "<|close|>think<|sep|>",
     "<|open|>response<|sep|>",
     ("<|open|>response<|sep|>", "<|close|>response<|sep|>", "<|close|>message<|sep|>"),
 )
-_BY_TOKEN = {
-    "<|channel|>": CHANNELS,
-    "<think>": Thinking(),
-    "<longcat_think>": Thinking("<longcat_think>", "</longcat_think>"),
-    "\u25c1think\u25b7": Thinking("\u25c1think\u25b7", "\u25c1/think\u25b7"),
-    "<|think:start|>": Thinking("<|think:start|>", "<|think:end|>"),
-    "<|channel>": Thinking("<|channel>thought", "<channel|>"),
-    "<|end_of_msg|>": _KIMI3,
+_MARKERS_BY_TOKEN = {
+    "<|channel|>": HARMONY_MARKERS,
+    "<think>": ReasoningMarkers(),
+    "<longcat_think>": ReasoningMarkers("<longcat_think>", "</longcat_think>"),
+    "\u25c1think\u25b7": ReasoningMarkers("\u25c1think\u25b7", "\u25c1/think\u25b7"),
+    "<|think:start|>": ReasoningMarkers("<|think:start|>", "<|think:end|>"),
+    "<|channel>": ReasoningMarkers("<|channel>thought", "<channel|>"),
+    "<|end_of_msg|>": _KIMI3_MARKERS,
 }
 """Keyed by a token unique to each format. mlx-lm exposes these markers only through its tokenizers."""
 
 
-def thinking_of(has_token: Callable[[str], bool], template: str) -> Thinking | None:
+def detect_reasoning_markers(has_token: Callable[[str], bool], template: str) -> ReasoningMarkers | None:
     """Detect reasoning markers from the vocabulary or chat template. Return None for non-reasoning models."""
-    detected = next((markers for token, markers in _BY_TOKEN.items() if has_token(token)), None)
-    return detected or (Thinking() if Thinking().end in template else None)
+    detected = next((markers for token, markers in _MARKERS_BY_TOKEN.items() if has_token(token)), None)
+    return detected or (ReasoningMarkers() if ReasoningMarkers().end in template else None)
 
 
-Said = Piece | ToolCall
-State = Literal["text", "reasoning", "call"]
+ParsedOutput = TextDelta | ToolCall
+ParserState = Literal["text", "reasoning", "call"]
 
 
-class Speech:
+class OutputParser:
     """Incremental parser for one response. Input is ignored once `is_finished` is set.
 
     Whitespace after a marker is dropped. Stop strings apply only to content. A truncated or malformed tool call is
@@ -112,135 +112,150 @@ class Speech:
     def __init__(
         self,
         stops: Sequence[str],
-        thinking: Thinking | None = None,
-        calls: CallReader | None = None,
+        reasoning_markers: ReasoningMarkers | None = None,
+        tool_parser: ToolCallParser | None = None,
         *,
-        begins: State = "text",
-        several_calls: bool = True,
+        initial_state: ParserState = "text",
+        parallel_tool_calls: bool = True,
     ) -> None:
         """Start in `initial_state`, the section that the prompt left open."""
-        self._thinking, self._calls, self._several_calls = thinking, calls, several_calls
-        self._stops = StopFilter(stops)
-        self.is_over = False
-        self._state: State = begins
-        self._call = [calls.opening] if calls and begins == "call" else []
-        self._is_behind_mark = begins == "reasoning"
-        self._has_answered = False
-        self._watch = self._watch_for_marks()
+        self._reasoning_markers, self._tool_parser, self._parallel_tool_calls = (
+            reasoning_markers,
+            tool_parser,
+            parallel_tool_calls,
+        )
+        self._stop_filter = StopFilter(stops)
+        self.is_finished = False
+        self._state: ParserState = initial_state
+        self._call_parts = [tool_parser.call_prefix] if tool_parser and initial_state == "call" else []
+        self._is_after_marker = initial_state == "reasoning"
+        self._has_content = False
+        self._marker_filter = self._create_marker_filter()
 
     @property
-    def held_characters(self) -> int:
+    def buffered_characters(self) -> int:
         """Number of characters received but not yet emitted."""
-        return self._watch.held_characters + self._stops.held_characters + sum(map(len, self._call))
+        return (
+            self._marker_filter.buffered_characters
+            + self._stop_filter.buffered_characters
+            + sum(map(len, self._call_parts))
+        )
 
     @property
     def stopped_by(self) -> str | None:
         """The stop string that matched, if any."""
-        return self._stops.found or None
+        return self._stop_filter.matched_stop or None
 
-    def feed(self, text: str) -> Iterator[Said]:
+    def feed(self, text: str) -> Iterator[ParsedOutput]:
         """Consume `text` and yield the outputs it completes."""
-        while not self.is_over:
-            yield from self._say(self._watch.feed(text))
-            if not self._watch.stopped:
+        while not self.is_finished:
+            yield from self._on_text(self._marker_filter.feed(text))
+            if not self._marker_filter.stopped:
                 return
-            marker, text = self._watch.found, self._watch.after
-            yield from self._turn(marker)
-            self._watch = self._watch_for_marks()
+            marker, text = self._marker_filter.matched_stop, self._marker_filter.remainder
+            yield from self._on_marker(marker)
+            self._marker_filter = self._create_marker_filter()
 
-    def take(self, text: str) -> list[Said]:
+    def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""
-        return with_last(list(self.feed(text)), tokens=1)
+        return annotate_last_delta(list(self.feed(text)), tokens=1)
 
-    def close(self, *, is_whole: bool) -> Iterator[Said]:
+    def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
-        if self.is_over:
+        if self.is_finished:
             return
-        yield from self._say(self._watch.release())
+        yield from self._on_text(self._marker_filter.flush())
         if self._state == "call":
-            yield from self._end_call(is_whole=is_whole)
-        yield from self._release()
+            yield from self._finish_tool_call(is_complete=is_complete)
+        yield from self._flush_stop_filter()
 
-    def _watch_for_marks(self) -> StopFilter:
+    def _create_marker_filter(self) -> StopFilter:
         markers = set[str]()
-        if self._thinking and self._state != "call":
-            markers.add(self._thinking.start if self._state == "text" else self._thinking.end)
-            markers.update(self._thinking.silent)
-        if self._calls:
-            markers.add(self._calls.end if self._state == "call" else self._calls.start)
+        if self._reasoning_markers and self._state != "call":
+            markers.add(self._reasoning_markers.start if self._state == "text" else self._reasoning_markers.end)
+            markers.update(self._reasoning_markers.ignored)
+        if self._tool_parser:
+            markers.add(self._tool_parser.end if self._state == "call" else self._tool_parser.start)
         return StopFilter(sorted(markers - {""}))
 
-    def _turn(self, mark: str) -> Iterator[Said]:
+    def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
         """Apply the state transition for `marker`."""
         if self._state == "call":
-            self._call.append(mark)
-            if self._calls and mark == self._calls.end:
-                yield from self._end_call(is_whole=True)
+            self._call_parts.append(marker)
+            if self._tool_parser and marker == self._tool_parser.end:
+                yield from self._finish_tool_call(is_complete=True)
             return
-        yield from self._release()
-        self._is_behind_mark = True
-        if self._calls and mark == self._calls.start:
-            self._state, self._call = "call", [mark]
-        elif self._thinking and mark in self._thinking.silent:
+        yield from self._flush_stop_filter()
+        self._is_after_marker = True
+        if self._tool_parser and marker == self._tool_parser.start:
+            self._state, self._call_parts = "call", [marker]
+        elif self._reasoning_markers and marker in self._reasoning_markers.ignored:
             self._state = "text"
         else:
             self._state = "reasoning" if self._state == "text" else "text"
 
-    def _say(self, text: str) -> Iterator[Said]:
+    def _on_text(self, text: str) -> Iterator[ParsedOutput]:
         """Route marker-free text to the current tool call, reasoning or content."""
         if self._state == "call":
-            self._call.append(text)
+            self._call_parts.append(text)
             return
-        if self._is_behind_mark:
+        if self._is_after_marker:
             text = text.lstrip()
-            self._is_behind_mark = not text
+            self._is_after_marker = not text
         if not text:
             return
         if self._state == "reasoning":
-            yield Piece(text, 0, "reasoning")
-        elif self._calls and not self._calls.start and not self._has_answered and text.startswith(self._calls.opening):
-            self._state, self._call = "call", [text]
+            yield TextDelta(text, 0, "reasoning")
+        elif (
+            self._tool_parser
+            and not self._tool_parser.start
+            and not self._has_content
+            and text.startswith(self._tool_parser.call_prefix)
+        ):
+            self._state, self._call_parts = "call", [text]
         else:
-            yield from self._answer(text)
+            yield from self._emit_content(text)
 
-    def _answer(self, text: str) -> Iterator[Said]:
-        self._has_answered = True
-        if content := self._stops.feed(text):
-            yield Piece(content, 0)
-        self.is_over = self._stops.stopped
+    def _emit_content(self, text: str) -> Iterator[ParsedOutput]:
+        self._has_content = True
+        if content := self._stop_filter.feed(text):
+            yield TextDelta(content, 0)
+        self.is_finished = self._stop_filter.stopped
 
-    def _release(self) -> Iterator[Said]:
+    def _flush_stop_filter(self) -> Iterator[ParsedOutput]:
         """Emit buffered content, since a stop string cannot span reasoning or a tool call."""
-        if buffered := self._stops.release():
-            yield Piece(buffered, 0)
+        if buffered := self._stop_filter.flush():
+            yield TextDelta(buffered, 0)
 
-    def _end_call(self, *, is_whole: bool) -> Iterator[Said]:
-        text, self._call, self._state = "".join(self._call), [], "text"
-        assert self._calls is not None, "the call state requires a tool parser"
-        tool_calls = self._calls.read(text) if is_whole else []
-        self._is_behind_mark = bool(tool_calls)
+    def _finish_tool_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
+        text, self._call_parts, self._state = "".join(self._call_parts), [], "text"
+        assert self._tool_parser is not None, "the call state requires a tool parser"
+        tool_calls = self._tool_parser.parse(text) if is_complete else []
+        self._is_after_marker = bool(tool_calls)
         if not tool_calls:
-            yield from self._answer(text)
-        elif self._several_calls:
+            yield from self._emit_content(text)
+        elif self._parallel_tool_calls:
             yield from tool_calls
         else:
             yield tool_calls[0]
-            self.is_over = True
+            self.is_finished = True
 
 
-def with_last(said: Sequence[Said], *, tokens: int = 0, logprobs: tuple[Chosen, ...] = ()) -> list[Said]:
+def annotate_last_delta(
+    outputs: Sequence[ParsedOutput], *, tokens: int = 0, logprobs: tuple[SampledTokenLogprob, ...] = ()
+) -> list[ParsedOutput]:
     """Attach a token count and logprobs to the final text delta, appending an empty delta if needed."""
-    if said and isinstance(last := said[-1], Piece):
-        return [*said[:-1], replace(last, tokens=last.tokens + tokens, logprobs=logprobs)]
-    return [*said, Piece("", tokens, logprobs=logprobs)]
+    if outputs and isinstance(last := outputs[-1], TextDelta):
+        return [*outputs[:-1], replace(last, tokens=last.tokens + tokens, logprobs=logprobs)]
+    return [*outputs, TextDelta("", tokens, logprobs=logprobs)]
 
 
 _MESSAGE = "<|message|>"
-_MARKS = ("<|start|>", "<|channel|>", _MESSAGE, "<|end|>", "<|call|>", "<|return|>")
+_HARMONY_TOKENS = ("<|start|>", "<|channel|>", _MESSAGE, "<|end|>", "<|call|>", "<|return|>")
 _RECIPIENT = "to="
 
 
-class Channels(Speech):
+class HarmonyParser(OutputParser):
     """Parser for the Harmony format of gpt-oss, in which each message has a channel header.
 
         <|channel|>analysis<|message|>reasoning<|end|><|start|>assistant<|channel|>final<|message|>content
@@ -252,79 +267,79 @@ class Channels(Speech):
     def __init__(
         self,
         stops: Sequence[str],
-        calls: CallReader | None,
+        tool_parser: ToolCallParser | None,
         *,
         header: str | None = "",
-        several_calls: bool = True,
+        parallel_tool_calls: bool = True,
     ) -> None:
         """Continue the partial `header` that ends the prompt. None means that content comes next."""
-        super().__init__(stops, None, calls, several_calls=several_calls)
+        super().__init__(stops, None, tool_parser, parallel_tool_calls=parallel_tool_calls)
         self._header = header
 
     @property
-    def held_characters(self) -> int:
+    def buffered_characters(self) -> int:
         """Number of characters not yet emitted, including a partial header."""
-        return super().held_characters + len(self._header or "")
+        return super().buffered_characters + len(self._header or "")
 
-    def close(self, *, is_whole: bool) -> Iterator[Said]:
+    def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text, including a partial header that is plain text or a truncated tool call."""
-        yield from super().close(is_whole=is_whole)
-        if self._header and not self.is_over and (self._header[0] != "<" or TO_FUNCTIONS in self._header):
+        yield from super().close(is_complete=is_complete)
+        if self._header and not self.is_finished and (self._header[0] != "<" or TO_FUNCTIONS in self._header):
             text, self._header = self._header, None
-            yield from self._answer(text)
-            yield from self._release()
+            yield from self._emit_content(text)
+            yield from self._flush_stop_filter()
 
-    def _watch_for_marks(self) -> StopFilter:
-        return StopFilter(_MARKS)
+    def _create_marker_filter(self) -> StopFilter:
+        return StopFilter(_HARMONY_TOKENS)
 
-    def _turn(self, mark: str) -> Iterator[Said]:
+    def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
         if self._header is not None:
-            if mark == _MESSAGE:
-                self._open(self._header + mark)
+            if marker == _MESSAGE:
+                self._start_message(self._header + marker)
             else:
-                self._header += mark
-        elif mark != _MESSAGE:
+                self._header += marker
+        elif marker != _MESSAGE:
             if self._state == "call":
-                yield from self._end_call(is_whole=True)
-            yield from self._release()
-            self._header = mark
+                yield from self._finish_tool_call(is_complete=True)
+            yield from self._flush_stop_filter()
+            self._header = marker
 
-    def _open(self, header: str) -> None:
+    def _start_message(self, header: str) -> None:
         """Select the parser state from a complete header."""
-        self._header, self._is_behind_mark = None, True
-        if self._calls and TO_FUNCTIONS in header:
-            self._state, self._call = "call", [header]
+        self._header, self._is_after_marker = None, True
+        if self._tool_parser and TO_FUNCTIONS in header:
+            self._state, self._call_parts = "call", [header]
         else:
             self._state = "reasoning" if "<|channel|>analysis" in header else "text"
 
-    def _say(self, text: str) -> Iterator[Said]:
+    def _on_text(self, text: str) -> Iterator[ParsedOutput]:
         if self._header is None:
-            yield from super()._say(text)
+            yield from super()._on_text(text)
             return
         self._header += text
         stripped = self._header.lstrip()
         if stripped and stripped[0] != "<" and not stripped.startswith(_RECIPIENT[: len(stripped)]):
             # The model is not using the Harmony format.
-            text, self._header, self._is_behind_mark = self._header, None, True
-            yield from super()._say(text)
+            text, self._header, self._is_after_marker = self._header, None, True
+            yield from super()._on_text(text)
 
 
-MARK_CHARACTERS = 64
+MAX_MARKER_CHARACTERS = 64
 """Maximum length of a marker at the end of a prompt, including trailing whitespace."""
 
 
-def may_think(params: ChatParams) -> bool | None:
+def resolve_enable_thinking(params: ChatParams) -> bool | None:
     """Return the chat template's `enable_thinking` value; None keeps the model's default."""
     return False if params.json_schema is not None else params.think
 
 
-def listened(
+def create_output_parser(
     task_id: str,
     params: ChatParams,
     prompt_end: str,
-    thinking: Thinking | None,
-    writing: Callable[[], Writing | None],
-) -> tuple[str, Speech]:
+    reasoning_markers: ReasoningMarkers | None,
+    get_tool_format: Callable[[], ToolCallFormat | None],
+) -> tuple[str, OutputParser]:
     """Return a suffix to append to the prompt and the parser for the response.
 
     The suffix starts the response in order to force a tool call or skip reasoning.
@@ -332,48 +347,54 @@ def listened(
     Raises:
         EngineError: The requested tools cannot be used.
     """
-    tool_parser = _reader(task_id, params, writing)
-    if thinking == CHANNELS:
-        return _on_channels(params, prompt_end, tool_parser)
-    initial_state: State = "text"
+    tool_parser = _create_tool_parser(task_id, params, get_tool_format)
+    if reasoning_markers == HARMONY_MARKERS:
+        return _create_harmony_parser(params, prompt_end, tool_parser)
+    initial_state: ParserState = "text"
     prompt_suffix = ""
-    if thinking:
+    if reasoning_markers:
         # Check only the end of the prompt, because messages may quote the marker.
-        if prompt_end.rstrip().endswith(thinking.start):
+        if prompt_end.rstrip().endswith(reasoning_markers.start):
             initial_state = "reasoning"
-        if initial_state == "reasoning" and (params.must_call or may_think(params) is False):
-            initial_state, prompt_suffix = "text", f"\n{thinking.end}\n\n{thinking.answer}"
+        if initial_state == "reasoning" and (params.must_call or resolve_enable_thinking(params) is False):
+            initial_state, prompt_suffix = "text", f"\n{reasoning_markers.end}\n\n{reasoning_markers.content_start}"
     if tool_parser is not None and params.must_call:
-        initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.opening
+        initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.call_prefix
     # Markers inside JSON strings are data.
-    markers = None if params.json_schema is not None else thinking
-    return prompt_suffix, Speech(
-        params.stop, markers, tool_parser, begins=initial_state, several_calls=params.several_calls
+    markers = None if params.json_schema is not None else reasoning_markers
+    return prompt_suffix, OutputParser(
+        params.stop, markers, tool_parser, initial_state=initial_state, parallel_tool_calls=params.several_calls
     )
 
 
-def _reader(task_id: str, params: ChatParams, writing: Callable[[], Writing | None]) -> CallReader | None:
-    if params.must_call and not params.offered:
+def _create_tool_parser(
+    task_id: str, params: ChatParams, get_tool_format: Callable[[], ToolCallFormat | None]
+) -> ToolCallParser | None:
+    if params.must_call and not params.enabled_tools:
         raise EngineError(f"tool_choice {params.tool_choice!a} does not match any tool", "bad_request")
-    if not params.offered:
+    if not params.enabled_tools:
         return None
     if params.json_schema is not None:
         raise EngineError("tools cannot be combined with a JSON schema", "bad_request")
-    if (tool_format := writing()) is None:
+    if (tool_format := get_tool_format()) is None:
         raise EngineError("this model's chat template does not support tools", "bad_request")
-    return CallReader(task_id, tool_format, params.offered)
+    return ToolCallParser(task_id, tool_format, params.enabled_tools)
 
 
-def _on_channels(params: ChatParams, prompt_end: str, calls: CallReader | None) -> tuple[str, Speech]:
+def _create_harmony_parser(
+    params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None
+) -> tuple[str, OutputParser]:
     parallel_tool_calls = params.several_calls
-    if calls is not None and params.must_call:
-        return calls.opening, Channels(params.stop, calls, header=calls.opening, several_calls=parallel_tool_calls)
-    if prompt_end.rstrip().endswith(CHANNELS.answer):
+    if tool_parser is not None and params.must_call:
+        return tool_parser.call_prefix, HarmonyParser(
+            params.stop, tool_parser, header=tool_parser.call_prefix, parallel_tool_calls=parallel_tool_calls
+        )
+    if prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start):
         prompt_suffix = ""
-    elif may_think(params) is False:
-        prompt_suffix = CHANNELS.answer
+    elif resolve_enable_thinking(params) is False:
+        prompt_suffix = HARMONY_MARKERS.content_start
     else:
-        return "", Channels(params.stop, calls, several_calls=parallel_tool_calls)
+        return "", HarmonyParser(params.stop, tool_parser, parallel_tool_calls=parallel_tool_calls)
     if params.json_schema is not None:
-        return prompt_suffix, Speech(params.stop)
-    return prompt_suffix, Channels(params.stop, calls, header=None, several_calls=parallel_tool_calls)
+        return prompt_suffix, OutputParser(params.stop)
+    return prompt_suffix, HarmonyParser(params.stop, tool_parser, header=None, parallel_tool_calls=parallel_tool_calls)

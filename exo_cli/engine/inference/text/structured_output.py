@@ -24,25 +24,33 @@ if TYPE_CHECKING:
 
 
 _LEAP_YEAR = "(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:[02468][048]|[13579][26])00)"
-_DAY = f"(?:[0-9]{{4}}-(?:0[13-9]|1[0-2])-..|[0-9]{{4}}-02-(?:[01].|2[0-8])|{_LEAP_YEAR}-02-29)"
+_DATE = f"(?:[0-9]{{4}}-(?:0[13-9]|1[0-2])-..|[0-9]{{4}}-02-(?:[01].|2[0-8])|{_LEAP_YEAR}-02-29)"
 _TIME = "..:..:[0-5]"
-_PART = "(?:[^.]{1,3}|[^.]{2}(?:[^-.][^.]|-[^-.])[^.]*|[xX][nN]--[^.]+)"
-_PATTERNS = {
-    "date": f"^{_DAY}$",
-    "date-time": f"^{_DAY}.{_TIME}",
+_HOST_LABEL = "(?:[^.]{1,3}|[^.]{2}(?:[^-.][^.]|-[^-.])[^.]*|[xX][nN]--[^.]+)"
+_FORMAT_PATTERNS = {
+    "date": f"^{_DATE}$",
+    "date-time": f"^{_DATE}.{_TIME}",
     "time": f"^{_TIME}",
     "email": "^[!-?A-~]{1,64}@",
-    "hostname": rf"^{_PART}(?:\.{_PART})*$",
+    "hostname": rf"^{_HOST_LABEL}(?:\.{_HOST_LABEL})*$",
 }
-_STANDARD = {"date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"}
-_STANDARD |= {"idn-email", "idn-hostname", "iri", "iri-reference", "json-pointer", "regex", "relative-json-pointer"}
-_STANDARD |= {"uri-reference", "uri-template"}
+_STANDARD_FORMATS = {"date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"}
+_STANDARD_FORMATS |= {
+    "idn-email",
+    "idn-hostname",
+    "iri",
+    "iri-reference",
+    "json-pointer",
+    "regex",
+    "relative-json-pointer",
+}
+_STANDARD_FORMATS |= {"uri-reference", "uri-template"}
 """Other formats, such as "password" from pydantic and OpenAPI, do not constrain the value."""
-_VALUES = frozenset({"const", "default", "enum", "examples"})
-_NAMED = frozenset({"$defs", "definitions", "dependentSchemas", "patternProperties", "properties"})
+_LITERAL_KEYWORDS = frozenset({"const", "default", "enum", "examples"})
+_SCHEMA_MAP_KEYWORDS = frozenset({"$defs", "definitions", "dependentSchemas", "patternProperties", "properties"})
 
 
-def exact(schema: str) -> str:
+def tighten_formats(schema: str) -> str:
     """Add patterns that enforce string formats more strictly than llguidance does.
 
     They allow February 29 only in leap years, exclude leap seconds, limit an email's local part to 64 characters (RFC
@@ -52,48 +60,51 @@ def exact(schema: str) -> str:
         ValueError: The schema is not valid JSON.
         RecursionError: The schema is nested too deeply.
     """
-    return json.dumps(_exact(json.loads(schema)))
+    return json.dumps(_tighten_schema(json.loads(schema)))
 
 
-def _exact(schema: Any) -> Any:
+def _tighten_schema(schema: Any) -> Any:
     if isinstance(schema, list):
-        return [_exact(item) for item in schema]
+        return [_tighten_schema(item) for item in schema]
     if not isinstance(schema, Mapping):
         return schema
-    tightened = {name: _inside(name, value) for name, value in schema.items()}
+    tightened = {name: _tighten_keyword(name, value) for name, value in schema.items()}
     format_name = schema.get("format")
-    if isinstance(format_name, str) and format_name not in _STANDARD:
+    if isinstance(format_name, str) and format_name not in _STANDARD_FORMATS:
         del tightened["format"]
-    pattern, all_of = _PATTERNS.get(str(format_name)), tightened.get("allOf", [])
+    pattern, all_of = _FORMAT_PATTERNS.get(str(format_name)), tightened.get("allOf", [])
     if pattern and isinstance(all_of, list):  # llguidance rejects an allOf that is not a list.
         tightened["allOf"] = [*all_of, {"pattern": pattern}]
     return tightened
 
 
-def _inside(name: str, part: Any) -> Any:
-    if name in _VALUES:
-        return part
-    if name in _NAMED and isinstance(part, Mapping):
-        return {key: _exact(subschema) for key, subschema in part.items()}
-    return _exact(part)
+def _tighten_keyword(keyword: str, value: Any) -> Any:
+    if keyword in _LITERAL_KEYWORDS:
+        return value
+    if keyword in _SCHEMA_MAP_KEYWORDS and isinstance(value, Mapping):
+        return {key: _tighten_schema(subschema) for key, subschema in value.items()}
+    return _tighten_schema(value)
 
 
-_AS_THEY_ARE = (*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100))
-_OTHERS = [byte for byte in range(256) if byte not in _AS_THEY_ARE]
-_BYTES = {**{byte: byte for byte in _AS_THEY_ARE}, **{256 + i: byte for i, byte in enumerate(_OTHERS)}}
+_PRINTABLE_BYTES = (*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100))
+_UNPRINTABLE_BYTES = [byte for byte in range(256) if byte not in _PRINTABLE_BYTES]
+_UNICODE_TO_BYTE = {
+    **{byte: byte for byte in _PRINTABLE_BYTES},
+    **{256 + i: byte for i, byte in enumerate(_UNPRINTABLE_BYTES)},
+}
 """The inverse of GPT-2's byte-to-Unicode mapping."""
-_NO_TEXT = b"\xff"
+_SPECIAL_TOKEN_PREFIX = b"\xff"
 """Marks special tokens for llguidance. This byte never occurs in UTF-8."""
 
 
-class Letters:
+class ByteLevelVocabulary:
     """The bytes of each token in a byte-level BPE vocabulary, in the form llguidance's `TokenizerWrapper` expects."""
 
     bos_token_id = None
 
-    def __init__(self, tokenizer: Any, end: int) -> None:
+    def __init__(self, tokenizer: Any, eos_token_id: int) -> None:
         """Extract token bytes from a `tokenizers.Tokenizer`."""
-        self._tokenizer, self.eos_token_id = tokenizer, end
+        self._tokenizer, self.eos_token_id = tokenizer, eos_token_id
         added = tokenizer.get_added_tokens_decoder()
         # Some tokenizer files do not flag their special tokens.
         special_by_id = {
@@ -104,16 +115,16 @@ class Letters:
         self.tokens = [b""] * (max(vocab.values()) + 1)
         for text, token_id in vocab.items():
             if token_id in added:
-                self.tokens[token_id] = (_NO_TEXT if special_by_id[token_id] else b"") + text.encode()
+                self.tokens[token_id] = (_SPECIAL_TOKEN_PREFIX if special_by_id[token_id] else b"") + text.encode()
             else:
-                self.tokens[token_id] = text.translate(_BYTES).encode("latin-1")
+                self.tokens[token_id] = text.translate(_UNICODE_TO_BYTE).encode("latin-1")
 
     def __call__(self, text: str) -> list[int]:
         """Encode `text` without adding special tokens."""
         return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
 
 
-def letters_of(tokenizer: Any, end: int) -> Letters | str:
+def export_vocabulary(tokenizer: Any, eos_token_id: int) -> ByteLevelVocabulary | str:
     """Export token bytes for llguidance, or tokenizer.json if the tokenizer is not byte-level.
 
     Loading tokenizer.json takes three times as long and holds the GIL.
@@ -121,29 +132,29 @@ def letters_of(tokenizer: Any, end: int) -> Letters | str:
     from tokenizers import decoders
 
     is_byte_level = isinstance(tokenizer.decoder, decoders.ByteLevel)
-    return Letters(tokenizer, end) if is_byte_level else str(tokenizer.to_str())
+    return ByteLevelVocabulary(tokenizer, eos_token_id) if is_byte_level else str(tokenizer.to_str())
 
 
-_WAIT_SECONDS = 0.005
+_POLL_SECONDS = 0.005
 """Bounds admission and cancellation latency while the engine is idle."""
 
 
 @dataclass(slots=True)
-class Waiting:
+class PendingGrammar:
     """A request waiting for its grammar. `done` is set when compilation succeeds or sets `failure`."""
 
     params: ChatParams
     cancelled: Cancelled
-    is_made: threading.Event = field(default_factory=threading.Event)
+    done: threading.Event = field(default_factory=threading.Event)
     failure: Exception | None = None
 
 
-class Joining:
+class GrammarQueue:
     """Compiles grammars one at a time in the background, so that running requests keep decoding."""
 
-    def __init__(self, make: Callable[[ChatParams], object]) -> None:
-        self._make, self._is_making = make, threading.Lock()
-        self._waiting: dict[str, Waiting] = {}
+    def __init__(self, compile_grammar: Callable[[ChatParams], object]) -> None:
+        self._compile_grammar, self._compile_lock = compile_grammar, threading.Lock()
+        self._waiting: dict[str, PendingGrammar] = {}
 
     @property
     def count(self) -> int:
@@ -152,35 +163,35 @@ class Joining:
 
     def add(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request and start compiling its grammar."""
-        self._waiting[task_id] = Waiting(params, cancelled)
-        threading.Thread(target=self._prepare, args=(task_id,), daemon=True).start()
+        self._waiting[task_id] = PendingGrammar(params, cancelled)
+        threading.Thread(target=self._compile, args=(task_id,), daemon=True).start()
 
-    def due(self, *, is_idle: bool) -> Iterator[tuple[str, Waiting]]:
+    def pop_ready(self, *, is_idle: bool) -> Iterator[tuple[str, PendingGrammar]]:
         """Pop requests that finished compiling or were cancelled. Wait briefly if the engine `is_idle`."""
         for task_id, pending in list(self._waiting.items()):
-            if pending.is_made.wait(_WAIT_SECONDS if is_idle else 0) or pending.cancelled():
+            if pending.done.wait(_POLL_SECONDS if is_idle else 0) or pending.cancelled():
                 del self._waiting[task_id]
                 yield task_id, pending
 
-    def _prepare(self, task_id: str) -> None:
-        with self._is_making:
+    def _compile(self, task_id: str) -> None:
+        with self._compile_lock:
             # A cancelled request may already have been popped, and its cancellation flag discarded.
             pending = self._waiting.get(task_id)
             if pending is None or pending.cancelled():
                 return
             try:
                 with convert_panics():
-                    self._make(pending.params)
+                    self._compile_grammar(pending.params)
             except Exception as error:  # Fail only this request.
                 pending.failure = error
-        pending.is_made.set()
+        pending.done.set()
 
 
-_NEVER = -float("inf")
-_KEPT = 16
+_NEG_INF = -float("inf")
+_GRAMMAR_CACHE_SIZE = 16
 """Equals the engine's concurrency, so that no grammar is evicted before its request is admitted."""
 # These override a schema's own "x-guidance" options.
-_OPTIONS: "JsonCompileOptions" = {
+_COMPILE_OPTIONS: "JsonCompileOptions" = {
     "whitespace_flexible": True,
     "whitespace_pattern": r" |\n {0,20}",
     "lenient": False,
@@ -191,13 +202,13 @@ _OPTIONS: "JsonCompileOptions" = {
 class Grammar:
     """A logits processor that enforces a JSON schema. The caller appends to `output_tokens` while decoding."""
 
-    def __init__(self, matcher: "LLMatcher", written: Sequence[int]) -> None:
-        self._matcher, self._written, self._read = matcher, written, 0
+    def __init__(self, matcher: "LLMatcher", output_tokens: Sequence[int]) -> None:
+        self._matcher, self._output_tokens, self._num_consumed = matcher, output_tokens, 0
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the value is complete and no token may follow. Raises EngineError if the matcher fails."""
-        self._follow()
+        self._consume_new_tokens()
         return self._matcher.is_stopped()
 
     def __call__(self, logits: "mx.array") -> "mx.array":
@@ -208,97 +219,99 @@ class Grammar:
         """
         import mlx.core as mx  # The llama.cpp engine uses this class without MLX.
 
-        self._follow()
-        if not (mask_bytes := _allowed(self._matcher)):
-            raise self._lost()
+        self._consume_new_tokens()
+        if not (mask_bytes := _compute_token_mask(self._matcher)):
+            raise self._matcher_error()
         allowed = mx.array(cast("Any", memoryview(mask_bytes)))[: logits.shape[-1]]  # the stub omits buffers
         padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
-        return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEVER)
+        return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEG_INF)
 
-    def _follow(self) -> None:
-        self._matcher.consume_tokens(list(self._written[self._read :]))
-        self._read = len(self._written)
+    def _consume_new_tokens(self) -> None:
+        self._matcher.consume_tokens(list(self._output_tokens[self._num_consumed :]))
+        self._num_consumed = len(self._output_tokens)
         if self._matcher.is_error():
-            raise self._lost()
+            raise self._matcher_error()
 
-    def _lost(self) -> EngineError:
-        return EngineError(f"cannot enforce the JSON schema: {_fault(self._matcher)}")
+    def _matcher_error(self) -> EngineError:
+        return EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
 
 
-class Grammars:
+class GrammarCompiler:
     """Compiles and caches JSON schema grammars for one vocabulary."""
 
-    def __init__(self, letters: Callable[[], Letters | str], ends: Iterable[int]) -> None:
-        self._letters, self._ends = letters, sorted(ends)
-        self._kept = lru_cache(_KEPT)(self._made)
+    def __init__(self, get_vocabulary: Callable[[], ByteLevelVocabulary | str], eos_token_ids: Iterable[int]) -> None:
+        self._get_vocabulary, self._eos_token_ids = get_vocabulary, sorted(eos_token_ids)
+        self._compile_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_uncached)
 
     @cached_property
     def _tokenizer(self) -> "LLTokenizer":
         """The llguidance tokenizer, built on first use because it holds the GIL twice for about 0.1 s."""
         from llguidance import LLTokenizer, TokenizerWrapper
 
-        vocabulary = self._letters()
+        vocabulary = self._get_vocabulary()
         source = vocabulary if isinstance(vocabulary, str) else TokenizerWrapper(vocabulary)
-        tokenizer = LLTokenizer(source, eos_token=self._ends or None, slices=[])
+        tokenizer = LLTokenizer(source, eos_token=self._eos_token_ids or None, slices=[])
         # Slices make masking five times faster. A separate call lets other threads run in between.
         return tokenizer.with_slices(LLTokenizer.json_slices())
 
-    def of(self, schema: str, written: Sequence[int]) -> Grammar:
+    def create_grammar(self, schema: str, output_tokens: Sequence[int]) -> Grammar:
         """Create one request's grammar. Raises EngineError if the schema is rejected."""
-        return Grammar(self.make(schema).deep_copy(), written)
+        return Grammar(self.compile(schema).deep_copy(), output_tokens)
 
-    def make(self, schema: str) -> "LLMatcher":
+    def compile(self, schema: str) -> "LLMatcher":
         """Compile and cache a schema, from any thread. Raises EngineError if the schema is rejected."""
-        return self._kept(schema)[0]
+        return self._compile_cached(schema)[0]
 
-    def as_made(self, schema: str) -> str:
+    def effective_schema(self, schema: str) -> str:
         """Return the schema as compiled, with any added format patterns. Raises EngineError if it is rejected."""
-        return self._kept(schema)[1]
+        return self._compile_cached(schema)[1]
 
-    def _made(self, schema: str) -> "tuple[LLMatcher, str]":
+    def _compile_uncached(self, schema: str) -> "tuple[LLMatcher, str]":
         """Compile the schema with tightened formats, falling back to the original if that fails."""
         try:
-            tightened = exact(schema)
-            return self._matcher(tightened), tightened
+            tightened = tighten_formats(schema)
+            return self._build_matcher(tightened), tightened
         except (EngineError, ValueError, RecursionError):
-            return self._matcher(schema), schema
+            return self._build_matcher(schema), schema
 
-    def _matcher(self, schema: str) -> "LLMatcher":
+    def _build_matcher(self, schema: str) -> "LLMatcher":
         from llguidance import LLMatcher, LLParserLimits
 
         try:
-            grammar = LLMatcher.grammar_from_json_schema(schema, overrides=_OPTIONS)
+            grammar = LLMatcher.grammar_from_json_schema(schema, overrides=_COMPILE_OPTIONS)
         except ValueError as error:
-            raise _refused(str(error)) from None
+            raise _schema_error(str(error)) from None
         # Verbose errors would include the whole schema and the output so far.
         matcher = LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
-        if not _allowed(matcher):
-            raise _refused(_fault(matcher))
+        if not _compute_token_mask(matcher):
+            raise _schema_error(_format_matcher_error(matcher))
         return matcher
 
 
-def of_letters(schema: str, written: Sequence[int]) -> Grammar:
+def create_byte_grammar(schema: str, output_tokens: Sequence[int]) -> Grammar:
     """Create a grammar over bytes, to track output sampled elsewhere. Raises EngineError if the schema is rejected."""
-    return _over_letters().of(schema, written)
+    return _get_byte_compiler().create_grammar(schema, output_tokens)
 
 
 @cache
-def _over_letters() -> Grammars:
-    return Grammars(lambda: "byte", ())
+def _get_byte_compiler() -> GrammarCompiler:
+    return GrammarCompiler(lambda: "byte", ())
 
 
-def as_text(schema: str) -> str:
+def to_llamacpp_grammar(schema: str) -> str:
     """Validate a schema and convert it for llama.cpp, which bundles a different llguidance version."""
     from llguidance import LLMatcher
 
-    compiled = LLMatcher.grammar_from_json_schema(_over_letters().as_made(schema), overrides=_OPTIONS)
+    compiled = LLMatcher.grammar_from_json_schema(
+        _get_byte_compiler().effective_schema(schema), overrides=_COMPILE_OPTIONS
+    )
     [grammar] = json.loads(compiled)["grammars"]
     if _sum_array_bounds(grammar["json_schema"]) > MAX_LLAMACPP_ARRAY_ITEMS:
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
         raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
     # That version allows unbounded whitespace unless the separators are fixed.
     whitespace = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-    options = {name: value for name, value in _OPTIONS.items() if name != "whitespace_pattern"} | whitespace
+    options = {name: value for name, value in _COMPILE_OPTIONS.items() if name != "whitespace_pattern"} | whitespace
     annotated_schema = {**grammar["json_schema"], "x-guidance": options}
     return f"%llguidance {{}}\nstart: %json {json.dumps(annotated_schema)}"
 
@@ -312,16 +325,16 @@ def _sum_array_bounds(schema: object) -> float:
     return max([0, *bounds]) + sum(map(_sum_array_bounds, schema.values()))
 
 
-def _refused(why: str) -> EngineError:
-    return EngineError(f"invalid or unsupported JSON schema: {' '.join(why.split())}", "bad_request")
+def _schema_error(reason: str) -> EngineError:
+    return EngineError(f"invalid or unsupported JSON schema: {' '.join(reason.split())}", "bad_request")
 
 
-def _allowed(matcher: "LLMatcher") -> bytes:
+def _compute_token_mask(matcher: "LLMatcher") -> bytes:
     """Return one byte per token (0 if disallowed), or empty bytes if no token is allowed."""
     allowed = b"" if matcher.is_error() else matcher.compute_logit_bias()
     return b"" if matcher.is_error() or allowed.count(0) == len(allowed) else allowed
 
 
-def _fault(matcher: "LLMatcher") -> str:
+def _format_matcher_error(matcher: "LLMatcher") -> str:
     message = matcher.get_error().partition("<non-verbose/>")[0].strip()
     return "no value satisfies the schema" if not message or message.startswith("NoExtension") else message

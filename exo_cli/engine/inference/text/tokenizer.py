@@ -9,23 +9,23 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from exo_cli.engine.core.models.weight_files import is_known, text_facts
+from exo_cli.engine.core.models.weight_files import get_text_config, is_known_architecture
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import EngineError, model_files
-from exo_cli.engine.inference.mlx_lm_imports import whole_mlx_lm
-from exo_cli.engine.inference.model_files import json_if_any
-from exo_cli.engine.inference.text.chat_template import ChatTemplate, refusing, words_of
-from exo_cli.engine.inference.text.output_parser import Thinking, thinking_of
-from exo_cli.engine.inference.text.structured_output import Grammar, Grammars, letters_of
-from exo_cli.engine.inference.text.tool_parser import Writing, described, writing_in
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
+from exo_cli.engine.inference.model_files import load_optional_model_json
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, convert_template_errors, to_template_messages
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, detect_reasoning_markers
+from exo_cli.engine.inference.text.structured_output import Grammar, GrammarCompiler, export_vocabulary
+from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, detect_tool_format, to_openai_tools
 
-_SPECIAL = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
-_UNFINISHED = "\N{REPLACEMENT CHARACTER}"
-_LONGEST_CHARACTER_TOKENS = 16
+_SPECIAL_TOKEN_KEYS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
+_REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
+_MAX_TOKENS_PER_CHARACTER = 16
 
 
-class Prompt(Protocol):
+class ChatEncoder(Protocol):
     """Applies the chat template and tokenizes the result. `think=None` keeps the model's default."""
 
     def __call__(
@@ -34,112 +34,119 @@ class Prompt(Protocol):
         """Return the prompt's token IDs. Raises EngineError if the template rejects the messages."""
 
 
-class Encode(Protocol):
+class TextEncoder(Protocol):
     """Tokenizes plain text."""
 
-    def __call__(self, text: str, /, *, begins: bool = False) -> list[int]:
+    def __call__(self, text: str, /, *, add_special_tokens: bool = False) -> list[int]:
         """Return token IDs. `add_special_tokens` has no effect if the text already starts with BOS."""
 
 
 @dataclass(frozen=True, slots=True)
-class Vocabulary:
+class ModelTokenizer:
     """A model's tokenizer, chat template and output formats.
 
     `get_tool_format` returns None if the model does not support tools. `grammar_compiler` is None without a
     tokenizer.json. `vocab_size` comes from the model config and may differ from the tokenizer's.
     """
 
-    prompt: Prompt
-    encode: Encode
+    apply_chat_template: ChatEncoder
+    encode: TextEncoder
     decode: Callable[[list[int]], str]
-    ends: frozenset[int]
-    thinking: Thinking | None
-    writing: Callable[[], Writing | None]
-    grammars: Grammars | None
-    size: int | None = None
+    eos_token_ids: frozenset[int]
+    reasoning_markers: ReasoningMarkers | None
+    get_tool_format: Callable[[], ToolCallFormat | None]
+    grammar_compiler: GrammarCompiler | None
+    vocab_size: int | None = None
 
-    def endless(self) -> "Vocabulary":
+    def without_eos(self) -> "ModelTokenizer":
         """Return a copy with no EOS tokens."""
-        return replace(self, ends=frozenset())
+        return replace(self, eos_token_ids=frozenset())
 
-    def saying(self, prompt: list[int]) -> "Vocabulary":
+    def with_fixed_prompt(self, prompt: list[int]) -> "ModelTokenizer":
         """Return a copy that encodes every chat as `prompt`."""
-        return replace(self, prompt=lambda _messages, _tools=(), _think=None: list(prompt))
+        return replace(self, apply_chat_template=lambda _messages, _tools=(), _think=None: list(prompt))
 
-    def stream(self) -> "TokenText":
+    def create_detokenizer(self) -> "StreamingDetokenizer":
         """Create a streaming detokenizer for one request."""
-        return TokenText(self.decode)
+        return StreamingDetokenizer(self.decode)
 
-    def word(self, token: int) -> str:
+    def decode_token(self, token: int) -> str:
         """Decode a token as it appears mid-text, keeping a leading space that some tokenizers would strip."""
         return self.decode([token, token])[len(self.decode([token])) :]
 
-    def grammar(self, schema: str, written: Sequence[int]) -> Grammar:
+    def create_grammar(self, schema: str, output_tokens: Sequence[int]) -> Grammar:
         """Create a grammar that constrains the growing `output_tokens` to `schema`.
 
         Raises:
             EngineError: The schema is rejected, or the tokenizer does not support structured output.
         """
-        return self._made(schema).of(schema, written)
+        return self._compile_schema(schema).create_grammar(schema, output_tokens)
 
-    def prepare(self, params: ChatParams) -> None:
+    def precompile_grammar(self, params: ChatParams) -> None:
         """Compile the request's schema ahead of time, from any thread. Raises like `create_grammar`."""
         if params.json_schema is not None:
-            self._made(params.json_schema)
+            self._compile_schema(params.json_schema)
 
-    def _made(self, schema: str) -> Grammars:
-        if self.grammars is None or not self.ends:
+    def _compile_schema(self, schema: str) -> GrammarCompiler:
+        if self.grammar_compiler is None or not self.eos_token_ids:
             raise EngineError("this model's tokenizer does not support JSON schemas", "bad_request")
-        self.grammars.make(schema)
-        return self.grammars
+        self.grammar_compiler.compile(schema)
+        return self.grammar_compiler
 
 
-class TokenText:
+class StreamingDetokenizer:
     """Decodes tokens one at a time, buffering incomplete multi-token characters."""
 
     def __init__(self, decode: Callable[[list[int]], str]) -> None:
         self._decode = decode
         self._window: list[int] = []
-        self._shown = 0
+        self._read_offset = 0
 
-    def add(self, token: int) -> str:
+    def add_token(self, token: int) -> str:
         """Append a token and return the newly completed text."""
         self._window.append(token)
         # A token's text can depend on the previous token, so decode both.
-        prefix_text, full_text = self._decode(self._window[: self._shown]), self._decode(self._window)
-        unfinished = full_text.endswith(_UNFINISHED) and len(self._window) - self._shown < _LONGEST_CHARACTER_TOKENS
+        prefix_text, full_text = self._decode(self._window[: self._read_offset]), self._decode(self._window)
+        unfinished = (
+            full_text.endswith(_REPLACEMENT_CHARACTER)
+            and len(self._window) - self._read_offset < _MAX_TOKENS_PER_CHARACTER
+        )
         if unfinished or len(full_text) <= len(prefix_text):
             return ""
-        self._window = self._window[self._shown :]
-        self._shown = len(self._window)
+        self._window = self._window[self._read_offset :]
+        self._read_offset = len(self._window)
         return full_text[len(prefix_text) :]
 
-    def rest(self) -> str:
+    def flush(self) -> str:
         """Return the buffered text, even if its last character is incomplete."""
-        return self._decode(self._window)[len(self._decode(self._window[: self._shown])) :]
+        return self._decode(self._window)[len(self._decode(self._window[: self._read_offset])) :]
 
 
-def open_vocabulary(folder: Path, config: dict[str, Any], *, trusts_code: bool = False) -> Vocabulary:
+def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = False) -> ModelTokenizer:
     """Load the tokenizer from a model directory whose config.json is `config`.
 
     Raises:
         EngineError: The tokenizer is unreadable or needs untrusted remote code.
     """
-    tokenizer_config = json_if_any(folder, "tokenizer_config.json")
+    tokenizer_config = load_optional_model_json(folder, "tokenizer_config.json")
     if has_remote_code := "auto_map" in tokenizer_config:
-        model_files.check(folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code)
-    eos_token_ids = _numbers(config.get("eos_token_id"))
-    source = _template_source(folder, tokenizer_config)
-    is_native = not has_remote_code and "chat_template_type" not in tokenizer_config and is_known(config)
+        model_files.check_remote_code(
+            folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code
+        )
+    eos_token_ids = _to_id_set(config.get("eos_token_id"))
+    source = _read_chat_template(folder, tokenizer_config)
+    is_native = not has_remote_code and "chat_template_type" not in tokenizer_config and is_known_architecture(config)
     if is_native and (folder / "tokenizer.json").is_file():
-        tokenizer = _quick(folder, tokenizer_config, source, eos_token_ids)
+        tokenizer = _load_tokenizer_json(folder, tokenizer_config, source, eos_token_ids)
     else:
-        tokenizer = _through_mlx_lm(folder, eos_token_ids, runs_code=has_remote_code)
-    size = text_facts(config).get("vocab_size")
-    return replace(tokenizer, size=size if isinstance(size, int) else None)
+        tokenizer = _load_with_mlx_lm(folder, eos_token_ids, trust_remote_code=has_remote_code)
+    size = get_text_config(config).get("vocab_size")
+    return replace(tokenizer, vocab_size=size if isinstance(size, int) else None)
 
 
-def _quick(folder: Path, settings: dict[str, Any], source: str | None, ends: set[int]) -> Vocabulary:
+def _load_tokenizer_json(
+    folder: Path, tokenizer_config: dict[str, Any], source: str | None, eos_token_ids: set[int]
+) -> ModelTokenizer:
     from tokenizers import AddedToken, Tokenizer
 
     try:
@@ -149,22 +156,26 @@ def _quick(folder: Path, settings: dict[str, Any], source: str | None, ends: set
     # Settings left over from training would silently truncate prompts.
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    for added_token in settings.get("added_tokens_decoder", {}).values():
+    for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():
         if tokenizer.token_to_id(added_token["content"]) is None:
             tokenizer.add_tokens([AddedToken(added_token["content"], special=added_token.get("special", False))])
-    special_tokens = {name: _content(settings[name]) for name in _SPECIAL if settings.get(name)}
+    special_tokens = {
+        name: _token_content(tokenizer_config[name]) for name in _SPECIAL_TOKEN_KEYS if tokenizer_config.get(name)
+    }
     eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
     if eos_token_id is not None:
-        ends.add(eos_token_id)
+        eos_token_ids.add(eos_token_id)
     # Like mlx-lm, enable reasoning by default if the model supports it.
     supports_reasoning = tokenizer.token_to_id("<think>") is not None and tokenizer.token_to_id("</think>") is not None
     template = ChatTemplate(source, {**special_tokens, "enable_thinking": supports_reasoning}) if source else None
 
-    def encode(text: str, *, begins: bool = False) -> list[int]:
+    def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
         has_bos = "bos_token" in special_tokens and text.startswith(special_tokens["bos_token"])
-        return list(tokenizer.encode(text, add_special_tokens=begins and not has_bos).ids)
+        return list(tokenizer.encode(text, add_special_tokens=add_special_tokens and not has_bos).ids)
 
-    def prompt(messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> list[int]:
+    def apply_chat_template(
+        messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None
+    ) -> list[int]:
         if template is None:
             return list(tokenizer.encode("\n".join(message.content for message in messages)).ids)
         return encode(template.render(messages, tools, think))
@@ -172,64 +183,81 @@ def _quick(folder: Path, settings: dict[str, Any], source: str | None, ends: set
     def decode(tokens: list[int]) -> str:
         return str(tokenizer.decode(tokens, skip_special_tokens=False))
 
-    reasoning_markers = thinking_of(lambda token: tokenizer.token_to_id(token) is not None, source or "")
-    compiler = Grammars(lambda: letters_of(tokenizer, min(ends)), ends)
-    return Vocabulary(
-        prompt, encode, decode, frozenset(ends), reasoning_markers, lambda: writing_in(source or ""), compiler
+    reasoning_markers = detect_reasoning_markers(lambda token: tokenizer.token_to_id(token) is not None, source or "")
+    compiler = GrammarCompiler(lambda: export_vocabulary(tokenizer, min(eos_token_ids)), eos_token_ids)
+    return ModelTokenizer(
+        apply_chat_template,
+        encode,
+        decode,
+        frozenset(eos_token_ids),
+        reasoning_markers,
+        lambda: detect_tool_format(source or ""),
+        compiler,
     )
 
 
-def _through_mlx_lm(folder: Path, ends: set[int], *, runs_code: bool) -> Vocabulary:
+def _load_with_mlx_lm(folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool) -> ModelTokenizer:
     # Always pass this option, or transformers prompts on the terminal.
-    trust = {"trust_remote_code": runs_code}
-    tokenizer = whole_mlx_lm("utils").load_tokenizer(folder, trust, eos_token_ids=list(ends) or None)
+    trust = {"trust_remote_code": trust_remote_code}
+    tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust, eos_token_ids=list(eos_token_ids) or None)
 
-    def prompt(messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> list[int]:
+    def apply_chat_template(
+        messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None
+    ) -> list[int]:
         if not tokenizer.has_chat_template:
             return list(tokenizer.encode("\n".join(message.content for message in messages)))
         template_kwargs = {} if think is None else {"enable_thinking": think}
-        template_messages = words_of(messages)
-        with refusing():
+        template_messages = to_template_messages(messages)
+        with convert_template_errors():
             return list(
                 tokenizer.apply_chat_template(
-                    template_messages, tools=described(tools) or None, add_generation_prompt=True, **template_kwargs
+                    template_messages,
+                    tools=to_openai_tools(tools) or None,
+                    add_generation_prompt=True,
+                    **template_kwargs,
                 )
             )
 
-    def encode(text: str, *, begins: bool = False) -> list[int]:
+    def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
         has_bos = bool(tokenizer.bos_token) and text.startswith(tokenizer.bos_token)
-        return list(tokenizer.encode(text, add_special_tokens=begins and not has_bos))
+        return list(tokenizer.encode(text, add_special_tokens=add_special_tokens and not has_bos))
 
     source = tokenizer.chat_template if isinstance(tokenizer.chat_template, str) else ""
-    reasoning_markers = thinking_of(tokenizer.get_vocab().__contains__, source)
+    reasoning_markers = detect_reasoning_markers(tokenizer.get_vocab().__contains__, source)
 
-    def written() -> Writing | None:
+    def get_tool_format() -> ToolCallFormat | None:
         if tokenizer.has_tool_calling:
-            return Writing(tokenizer.tool_call_start, tokenizer.tool_call_end, tokenizer.tool_parser)
-        return writing_in(source)
+            return ToolCallFormat(tokenizer.tool_call_start, tokenizer.tool_call_end, tokenizer.tool_parser)
+        return detect_tool_format(source)
 
     all_eos_ids = frozenset(tokenizer.eos_token_ids)
     backend = getattr(tokenizer, "backend_tokenizer", None)
-    compiler = None if backend is None else Grammars(lambda: letters_of(backend, min(all_eos_ids)), all_eos_ids)
-    return Vocabulary(prompt, encode, tokenizer.decode, all_eos_ids, reasoning_markers, written, compiler)
+    compiler = (
+        None if backend is None else GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
+    )
+    return ModelTokenizer(
+        apply_chat_template, encode, tokenizer.decode, all_eos_ids, reasoning_markers, get_tool_format, compiler
+    )
 
 
-def _template_source(folder: Path, settings: dict[str, Any]) -> str | None:
+def _read_chat_template(folder: Path, tokenizer_config: dict[str, Any]) -> str | None:
     """Read the default chat template from its own file or from the tokenizer config."""
     if (file := folder / "chat_template.jinja").is_file():
         return file.read_text("utf-8")
-    template = settings.get("chat_template") or json_if_any(folder, "chat_template.json").get("chat_template")
+    template = tokenizer_config.get("chat_template") or load_optional_model_json(folder, "chat_template.json").get(
+        "chat_template"
+    )
     if isinstance(template, list):
         templates = {entry["name"]: entry["template"] for entry in template}
         return templates.get("default")
     return template
 
 
-def _content(token: Any) -> str:
+def _token_content(token: Any) -> str:
     return token["content"] if isinstance(token, dict) else str(token)
 
 
-def _numbers(value: Any) -> set[int]:
+def _to_id_set(value: Any) -> set[int]:
     if value is None:
         return set()
     return set(value) if isinstance(value, list) else {value}

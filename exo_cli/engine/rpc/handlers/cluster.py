@@ -6,47 +6,47 @@ from typing import TYPE_CHECKING
 import trio
 
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UnavailableError, WaitTimeoutError
-from exo_cli.engine.core.ids import instance_id_in
-from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportSilence, UncordonNode
-from exo_cli.engine.core.protocol.invitation import Handover
+from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportNodeLost, UncordonNode
+from exo_cli.engine.core.protocol.invitation import ClusterCredentials
 from exo_cli.engine.core.protocol.views import Item
-from exo_cli.engine.core.scheduler.drainer import Hindrance, hindrances
+from exo_cli.engine.core.scheduler.drainer import DrainBlocker, find_drain_blockers
 from exo_cli.engine.net.addresses import join_address, split_address
-from exo_cli.engine.net.pairing import Door
+from exo_cli.engine.net.pairing import PairingServer
 from exo_cli.engine.rpc.context import ClusterView, NodeAdmin
-from exo_cli.engine.rpc.handlers.instances import Wishes
-from exo_cli.engine.rpc.params import chosen, chosen_node, seconds, text
-from exo_cli.engine.rpc.server import Method, Params, Tell
-from exo_cli.engine.rpc.views import link_item, no_master, node_items
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.params import resolve_item, resolve_node, str_param, timeout_param
+from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
+from exo_cli.engine.rpc.views import master_link_item, no_master_error, node_items
 
 if TYPE_CHECKING:
-    from exo_cli.engine.core.protocol.messages import Answer
+    from exo_cli.engine.core.protocol.messages import CommandResult
 
 
-ENDING_SECONDS = 30.0
+FORCE_GRACE_SECONDS = 30.0
 """Extra time for runners to exit after a forced drain times out."""
 
 
-class Draining:
+class DrainHandlers:
     """Handlers that drain and uncordon nodes.
 
     The master performs the drain and the handler only observes it, so cancelling the call does not stop the drain.
     """
 
-    def __init__(self, node: ClusterView, wishes: Wishes) -> None:
-        self._node, self._wishes = node, wishes
+    def __init__(self, node: ClusterView, commands: InstanceHandlers) -> None:
+        self._node, self._commands = node, commands
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {"drain": self.drain, "uncordon": self.uncordon}
 
-    async def uncordon(self, params: Params, _tell: Tell) -> Item:
+    async def uncordon(self, params: Params, _emit: Emit) -> Item:
         """Uncordon `node_id` (ID or name) and return the node; `changed` reports whether it was cordoned."""
-        node_id = self._named(params)
-        result = await self._wishes.submit(UncordonNode(node_id=node_id), params)
-        await self._wishes.followed(result)
-        return self._result(node_id, result)
+        node_id = self._resolve_node_id(params)
+        result = await self._commands.submit(UncordonNode(node_id=node_id), params)
+        await self._commands.wait_applied(result)
+        return self._node_response(node_id, result)
 
-    async def drain(self, params: Params, tell: Tell) -> Item:
+    async def drain(self, params: Params, emit: Emit) -> Item:
         """Cordon `node_id` (ID or name), wait until it has no runners, and return the node.
 
         Emits `cordoned`, then `progress`. With `force`, instances that remain after `timeout_seconds` are deleted, even
@@ -56,195 +56,202 @@ class Draining:
             WaitTimeoutError: instances remain after the timeout.
             InfeasibleError: no remaining instance can migrate.
         """
-        node_id, timeout, force = self._named(params), seconds(params, 600.0), bool(params.get("force"))
+        node_id, timeout, force = self._resolve_node_id(params), timeout_param(params, 600.0), bool(params.get("force"))
         command = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
-        result = await self._wishes.submit(command, params)
-        await self._wishes.followed(result)
-        await tell({"type": "cordoned", "item": self._result(node_id, result)["item"]})
-        with trio.move_on_after(timeout + ENDING_SECONDS * force):
-            await self._emptied(node_id, tell, is_patient=force)
-            return self._result(node_id, result)
-        blockers = hindrances(self._node.state, node_id)
+        result = await self._commands.submit(command, params)
+        await self._commands.wait_applied(result)
+        await emit({"type": "cordoned", "item": self._node_response(node_id, result)["item"]})
+        with trio.move_on_after(timeout + FORCE_GRACE_SECONDS * force):
+            await self._wait_drained(node_id, emit, force=force)
+            return self._node_response(node_id, result)
+        blockers = find_drain_blockers(self._node.state, node_id)
         raise WaitTimeoutError(
-            _told(f"node {node_id} is cordoned but not drained after {timeout:g} s", blockers),
+            _format_blockers(f"node {node_id} is cordoned but not drained after {timeout:g} s", blockers),
             f"exo node drain {node_id}  # keep waiting",
             f"exo node drain {node_id} --force --timeout 0  # delete the remaining instances",
-            details={"left": list(map(_item, blockers))},
+            details={"left": list(map(_blocker_item, blockers))},
         )
 
-    async def _emptied(self, node_id: str, tell: Tell, *, is_patient: bool) -> None:
+    async def _wait_drained(self, node_id: str, emit: Emit, *, force: bool) -> None:
         """Emit progress until the node has no runners. Without `force`, fail if none can migrate."""
         blocking_ids, last_progress = set[str](), list[Item]()
         index = -1
         while True:
             state = self._node.state
             if index != state.index:
-                index, blockers = state.index, hindrances(state, node_id)
+                index, blockers = state.index, find_drain_blockers(state, node_id)
                 blocking_ids |= {blocker.instance.instance_id for blocker in blockers}
                 deleted_ids = blocking_ids - state.instances.keys()
-                if not blockers and not any(instance_id_in(runner_id) in deleted_ids for runner_id in state.runners):
+                if not blockers and not any(
+                    instance_id_from_runner_id(runner_id) in deleted_ids for runner_id in state.runners
+                ):
                     return
-                if blockers and all(blocker.lasts for blocker in blockers) and not is_patient:
-                    raise _stuck(node_id, blockers)
-                if (items := list(map(_item, blockers))) != last_progress:
+                if blockers and all(blocker.is_permanent for blocker in blockers) and not force:
+                    raise _drain_blocked_error(node_id, blockers)
+                if (items := list(map(_blocker_item, blockers))) != last_progress:
                     last_progress = items
                     for item in items:
-                        await tell({"type": "progress", "item": item})
+                        await emit({"type": "progress", "item": item})
             await self._node.wait_changed(1.0)
 
-    def _named(self, params: Params) -> str:
+    def _resolve_node_id(self, params: Params) -> str:
         """Resolve the `node_id` parameter. A cordoned node that is offline matches only by ID."""
         items = node_items(self._node)
         absent_ids = self._node.state.cordons.keys() - {item["node_id"] for item in items}
         items += [{"node_id": node_id, "name": node_id} for node_id in sorted(absent_ids)]
-        query = text(params, "node_id") or ""
-        return str(chosen_node(query, items)["node_id"])
+        query = str_param(params, "node_id") or ""
+        return str(resolve_node(query, items)["node_id"])
 
-    def _result(self, node_id: str, answer: "Answer") -> Item:
+    def _node_response(self, node_id: str, result: "CommandResult") -> Item:
         node_item = next((item for item in node_items(self._node) if item["node_id"] == node_id), {"node_id": node_id})
-        return {"revision": self._node.state.index, "item": {**node_item, "changed": answer.changed}}
+        return {"revision": self._node.state.index, "item": {**node_item, "changed": result.changed}}
 
 
-def _item(left: Hindrance) -> Item:
+def _blocker_item(blocker: DrainBlocker) -> Item:
     """Describe an instance that blocks the drain, for a `progress` event."""
-    instance = left.instance
+    instance = blocker.instance
     return {
         "instance_id": instance.instance_id,
         "model": instance.model_card.model_id,
-        "status": "moving" if not left.lasts else "stays",
-        "progress": left.why,
+        "status": "moving" if not blocker.is_permanent else "stays",
+        "progress": blocker.reason,
     }
 
 
-def _stuck(node_id: str, left: list[Hindrance]) -> InfeasibleError:
+def _drain_blocked_error(node_id: str, blockers: list[DrainBlocker]) -> InfeasibleError:
     return InfeasibleError(
-        _told(f"node {node_id} is cordoned, but some of its instances cannot migrate", left),
+        _format_blockers(f"node {node_id} is cordoned, but some of its instances cannot migrate", blockers),
         f"exo node drain {node_id} --force --timeout 0  # delete the remaining instances",
         f"exo node uncordon {node_id}",
-        details={"left": list(map(_item, left))},
+        details={"left": list(map(_blocker_item, blockers))},
     )
 
 
-def _told(what: str, left: list[Hindrance]) -> str:
+def _format_blockers(summary: str, blockers: list[DrainBlocker]) -> str:
     lines = (
-        f"{blocker.instance.instance_id} ({blocker.instance.model_card.model_id}) {blocker.why}" for blocker in left
+        f"{blocker.instance.instance_id} ({blocker.instance.model_card.model_id}) {blocker.reason}"
+        for blocker in blockers
     )
-    return "\n  ".join([what, *lines])
+    return "\n  ".join([summary, *lines])
 
 
-_ADDRESSES = 32
+_MAX_HANDOVER_ADDRESSES = 32
 _LOOPBACK = {"127.0.0.1", "::1"}
-_BEGIN_SECONDS = 5.0
+_CLUSTER_INIT_SECONDS = 5.0
 
 
-class Joining:
+class MembershipHandlers:
     """Handlers that show the cluster and invite, remove or stop its nodes."""
 
-    def __init__(self, node: NodeAdmin, nursery: trio.Nursery, wishes: Wishes) -> None:
+    def __init__(self, node: NodeAdmin, nursery: trio.Nursery, commands: InstanceHandlers) -> None:
         """The pairing listener starts in `nursery` with the first invitation."""
-        self._node, self._nursery, self._wishes = node, nursery, wishes
-        self._door: Door | None = None
+        self._node, self._nursery, self._commands = node, nursery, commands
+        self._pairing_listener: PairingServer | None = None
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {"cluster": self.cluster, "invite": self.invite, "dismiss": self.dismiss, "stop": self.stop}
 
-    async def cluster(self, _params: Params, _tell: Tell) -> Item:
+    async def cluster(self, _params: Params, _emit: Emit) -> Item:
         """Return the cluster's nodes, secret fingerprint and open invitation."""
         secret, state = self._node.secret, self._node.state
         item: Item = {
             "cluster_id": state.cluster_id or None,
             "fingerprint": secret.fingerprint if secret else None,
             "master": state.master or None,
-            **{key: value for key, value in link_item(self._node).items() if key in {"phase", "master_address"}},
+            **{key: value for key, value in master_link_item(self._node).items() if key in {"phase", "master_address"}},
             "nodes": node_items(self._node),
-            "invitation": self._invitation(),
-            "refused": self._door.refused if self._door else 0,
+            "invitation": self._invitation_item(),
+            "refused": self._pairing_listener.rejection_count if self._pairing_listener else 0,
         }
         return {"revision": state.index, "item": item}
 
-    async def invite(self, _params: Params, _tell: Tell) -> Item:
+    async def invite(self, _params: Params, _emit: Emit) -> Item:
         """Create a single-use join `code` and return it with the pairing address."""
         if self._node.secret is None:
             raise ConflictError(
                 "cannot create a join code: this node has no cluster secret",
                 "exo node stop && exo cluster init",
             )
-        with trio.move_on_after(_BEGIN_SECONDS):
+        with trio.move_on_after(_CLUSTER_INIT_SECONDS):
             while not self._node.state.cluster_id:  # the node has only just started
                 await self._node.wait_changed(0.5)
-        if error := no_master(self._node):
+        if error := no_master_error(self._node):
             raise error
-        if self._door is None:
-            self._door = Door(self._nursery, self._handover, self._node.count_dropped)
-        invitation = await self._door.invite(self._bound)
+        if self._pairing_listener is None:
+            self._pairing_listener = PairingServer(self._nursery, self._build_handover, self._node.count_dropped)
+        invitation = await self._pairing_listener.invite(self._bind_host)
         return {
             "revision": self._node.state.index,
-            "item": {"code": invitation.code.said, **(self._invitation() or {})},
+            "item": {"code": invitation.code.display_text, **(self._invitation_item() or {})},
         }
 
-    async def dismiss(self, params: Params, _tell: Tell) -> Item:
+    async def dismiss(self, params: Params, _emit: Emit) -> Item:
         """Remove the departed node `node_id` and its instances without waiting for its heartbeat to time out."""
         nodes = node_items(self._node)
-        item = chosen(text(params, "node_id") or "", nodes, ("node_id",), "node", "exo node list")
-        await self._wishes.submit(ReportSilence(node_id=str(item["node_id"]), reason="left"), params)
+        item = resolve_item(str_param(params, "node_id") or "", nodes, ("node_id",), "node", "exo node list")
+        await self._commands.submit(ReportNodeLost(node_id=str(item["node_id"]), reason="left"), params)
         return {"revision": self._node.state.index, "item": item}
 
-    async def stop(self, _params: Params, _tell: Tell) -> Item:
+    async def stop(self, _params: Params, _emit: Emit) -> Item:
         """Start a graceful shutdown of this node and return its `pid`."""
         self._node.request_stop()
         return {"pid": os.getpid()}
 
     @property
-    def _host(self) -> str:
+    def _advertised_host(self) -> str:
         return split_address(self._node.address)[0]
 
     @property
-    def _bound(self) -> str:
+    def _bind_host(self) -> str:
         """The host that the pairing listener binds to: the same interfaces as the node."""
         if self._node.options.listen is not None:
             return split_address(self._node.options.listen)[0]
-        return self._host if self._host in _LOOPBACK else "0.0.0.0"
+        return self._advertised_host if self._advertised_host in _LOOPBACK else "0.0.0.0"
 
-    def _invitation(self) -> Item | None:
+    def _invitation_item(self) -> Item | None:
         """Describe the open invitation, if any, without its code."""
-        if self._door is None or self._door.port is None or (invitation := self._door.invitation) is None:
+        if (
+            self._pairing_listener is None
+            or self._pairing_listener.port is None
+            or (invitation := self._pairing_listener.invitation) is None
+        ):
             return None
         return {
-            "address": join_address(self._host, self._door.port),
-            "seconds_left": round(invitation.ends_at - trio.current_time()),
-            "tries_left": invitation.tries,
+            "address": join_address(self._advertised_host, self._pairing_listener.port),
+            "seconds_left": round(invitation.expires_at - trio.current_time()),
+            "tries_left": invitation.attempts_left,
         }
 
-    def _handover(self) -> Handover:
+    def _build_handover(self) -> ClusterCredentials:
         secret, state = self._node.secret, self._node.state
         assert secret is not None, "an invitation requires a secret"
         peer_addresses = (
             node.facts.addresses[:1] for node_id, node in state.nodes.items() if node_id != self._node.node_id
         )
-        return Handover(
+        return ClusterCredentials(
             secret=secret.text,
             cluster_id=state.cluster_id,
             port=split_address(self._node.address)[1],
-            addresses=tuple(address for addresses in peer_addresses for address in addresses)[:_ADDRESSES],
+            addresses=tuple(address for addresses in peer_addresses for address in addresses)[:_MAX_HANDOVER_ADDRESSES],
         )
 
 
-class Ruling:
+class LeadershipHandlers:
     """The handler for leadership transfer."""
 
-    def __init__(self, node: ClusterView, wishes: Wishes) -> None:
-        self._node, self._wishes = node, wishes
+    def __init__(self, node: ClusterView, commands: InstanceHandlers) -> None:
+        self._node, self._commands = node, commands
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {"promote": self.promote}
 
-    async def promote(self, params: Params, tell: Tell) -> Item:
+    async def promote(self, params: Params, emit: Emit) -> Item:
         """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`."""
-        query, timeout = text(params, "node_id") or "", seconds(params, 15.0)
-        item = chosen_node(query, node_items(self._node))
+        query, timeout = str_param(params, "node_id") or "", timeout_param(params, 15.0)
+        item = resolve_node(query, node_items(self._node))
         node_id, changed = str(item["node_id"]), "unchanged" if item["master"] else "changed"
-        await self._wishes.submit(PromoteNode(node_id=node_id), params)
-        await tell({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
+        await self._commands.submit(PromoteNode(node_id=node_id), params)
+        await emit({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):
             while self._node.state.master != node_id:
                 if node_id not in self._node.state.nodes:

@@ -14,44 +14,55 @@ from exo_cli.engine.core.errors import (
     ExoError,
     InfeasibleError,
     NotFoundError,
-    Refused,
+    Rejection,
     UnavailableError,
     UsageError,
-    error_for,
+    rejection_to_error,
 )
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.gguf import Header
-from exo_cli.engine.core.ids import model_name_fault
+from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
-from exo_cli.engine.core.placement import Plan, choose, fit_of, fit_of_placed, kinds
+from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
-from exo_cli.engine.core.placement.explain import command_of
+from exo_cli.engine.core.placement.explain import format_place_command
 from exo_cli.engine.core.protocol.commands import (
     Command,
     DeleteInstance,
     ForgetRunner,
-    KeepInstance,
     PlaceInstance,
     RestartInstance,
+    SetKeepAlive,
     Submission,
 )
-from exo_cli.engine.core.protocol.messages import Answer
-from exo_cli.engine.core.protocol.views import Item, going_items, instance_item, instance_items, runner_items
-from exo_cli.engine.core.scheduler.instances import fitting, planned, unchanged, with_engine
+from exo_cli.engine.core.protocol.messages import CommandResult
+from exo_cli.engine.core.protocol.views import (
+    Item,
+    deleting_instance_items,
+    instance_item,
+    instance_items,
+    runner_items,
+)
+from exo_cli.engine.core.scheduler.instances import (
+    find_existing_instance,
+    matching_instances,
+    plan_with_evictions,
+    select_engine,
+)
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import rules_of
-from exo_cli.engine.probe import runs_family
+from exo_cli.engine.core.strategies import load_strategy
+from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
-from exo_cli.engine.rpc.handlers.presets import meant, preset_of
-from exo_cli.engine.rpc.params import chosen, chosen_instance, chosen_node, text
-from exo_cli.engine.rpc.server import Params, Tell
-from exo_cli.engine.rpc.views import link_item, no_majority, no_master, node_items
+from exo_cli.engine.rpc.handlers.presets import find_preset, resolve_model_name
+from exo_cli.engine.rpc.params import resolve_instance, resolve_item, resolve_node, str_param
+from exo_cli.engine.rpc.server import Emit, Params
+from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.installation import install_command
-from exo_cli.engine.system.random_ids import fresh_id
+from exo_cli.engine.system.random_ids import random_id
 
-_OPTIONS = {
+_PARAM_FLAGS = {
     "layers": "--layers",
     "min_nodes": "--min-nodes",
     "context_tokens": "--context",
@@ -62,7 +73,7 @@ _OPTIONS = {
 }
 
 
-def wish_of(
+def build_place_command(
     params: Params, card: ModelCard, engine: str, nodes: list[Item], keep_alive_seconds: int | None = None
 ) -> PlaceInstance:
     """Build a placement command from RPC params, resolving node names to IDs.
@@ -73,10 +84,10 @@ def wish_of(
         UsageError: an option is invalid; the message names its flag.
         ConflictError: a node in a saved plan no longer exists.
     """
-    fields = {name: params[name] for name in (*_OPTIONS, "new", "force", "evict") if params.get(name) is not None}
+    fields = {name: params[name] for name in (*_PARAM_FLAGS, "new", "force", "evict") if params.get(name) is not None}
     fields["keep_alive_seconds"] = fields.get("keep_alive_seconds", keep_alive_seconds) or None
     if isinstance(node_names := fields.get("nodes"), list):
-        fields["nodes"] = [_node(str(name), nodes, fields) for name in cast("list[object]", node_names)]
+        fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
     context = fields.get("context_tokens")
     if isinstance(context, int) and context > card.context_length:
         raise UsageError(
@@ -87,14 +98,14 @@ def wish_of(
         return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine})
     except ValidationError as error:
         problem = error.errors()[0]
-        option = _OPTIONS.get(str(problem["loc"][0]), str(problem["loc"][0]))
+        option = _PARAM_FLAGS.get(str(problem["loc"][0]), str(problem["loc"][0]))
         raise UsageError(
             f"{option}: {problem['msg'].removeprefix('Value error, ')} (got {problem['input']!a:.60})",
             "exo place --help",
         ) from None
 
 
-async def gguf_headers(card: ModelCard) -> list[Header]:
+async def read_gguf_headers(card: ModelCard) -> list[Header]:
     """Return the headers of a GGUF model's parts, or an empty list for any other model."""
     if card.source != "gguf" or card.path is None:
         return []
@@ -109,11 +120,11 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
     """
     card, feature = request.model_card, unsupported_feature(headers) if headers else None
     if request.engine == AUTO:
-        request = with_engine(state, request, mlx_supported=feature is None)
-    refuse_unknown(request)
+        request = select_engine(state, request, mlx_supported=feature is None)
+    check_architecture(request)
     if request.engine == "llamacpp" and card.source != "gguf":
         reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
-        hint = f"{command_of(PlaceInstance(model_card=card))} --engine mlx"
+        hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx"
         raise InfeasibleError(reason, hint, code="unsupported_model")
     if request.engine != "mlx" or not headers:
         return request
@@ -126,45 +137,50 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
     return request.model_copy(update={"model_card": converted_card(card, headers)})
 
 
-def refuse_unknown(wish: PlaceInstance) -> None:
+def check_architecture(command: PlaceInstance) -> None:
     """Raise InfeasibleError if mlx-lm cannot load the model's architecture, before anything is downloaded."""
-    card = wish.model_card
-    if wish.engine == "mlx" and card.source != "gguf" and not card.own_code and not runs_family(card.family):
+    card = command.model_card
+    if (
+        command.engine == "mlx"
+        and card.source != "gguf"
+        and not card.own_code
+        and not supports_architecture(card.family)
+    ):
         reason = f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support"
         raise InfeasibleError(reason, "exo models search", code="unsupported_model")
 
 
-def _node(name: str, nodes: list[Item], asked: dict[str, object]) -> str:
+def _resolve_node_id(name: str, nodes: list[Item], fields: dict[str, object]) -> str:
     try:
-        return str(chosen_node(name, nodes)["node_id"])
+        return str(resolve_node(name, nodes)["node_id"])
     except ExoError as error:
-        if (revision := asked.get("planned_at")) is not None:
+        if (revision := fields.get("planned_at")) is not None:
             reason = f"the plan from revision {revision} is stale: {error.message}"
             raise ConflictError(reason, *error.hints) from None
-        option = "--layers" if "layers" in asked else "--nodes"
+        option = "--layers" if "layers" in fields else "--nodes"
         code = error.code if isinstance(error, UsageError) else None
         raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
 
 
-def plan_item(state: State, wish: PlaceInstance, name: str) -> Item:
+def plan_item(state: State, command: PlaceInstance, name: str) -> Item:
     """Describe a dry run: the planned instance, its memory figures, and the params that apply it (`wish`).
 
     Raises:
         InfeasibleError: the model does not fit; the details carry the same figures.
     """
     evicted: tuple[Instance, ...] = ()
-    if existing := unchanged(state, wish):
-        instance, fit = existing, fit_of_placed(state, existing)
+    if existing := find_existing_instance(state, command):
+        instance, fit = existing, explain_instance(state, existing)
     else:
-        evicted, plan = planned(state, wish)
-        if isinstance(plan, Refused):
-            raise error_for(plan)
-        instance, fit = plan.instance("dry-run"), fit_of(plan)
+        evicted, plan = plan_with_evictions(state, command)
+        if isinstance(plan, Rejection):
+            raise rejection_to_error(plan)
+        instance, fit = plan.to_instance("dry-run"), explain_plan(plan)
     return {
         **instance_item(state, instance),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
-        "fitting": [other.instance_id for other in fitting(state, wish)],
+        "fitting": [other.instance_id for other in matching_instances(state, command)],
         "shards": [
             {
                 "node_id": shard.node_id,
@@ -174,67 +190,70 @@ def plan_item(state: State, wish: PlaceInstance, name: str) -> Item:
             }
             for shard in instance.shards
         ],
-        **fit.figures,
-        "wish": _wish_item(instance, wish, name),
+        **fit.json_fields,
+        "wish": _pinned_params(instance, command, name),
         **({"evicted": [other.instance_id for other in evicted]} if evicted else {}),
     }
 
 
-def _wish_item(planned: Instance, wish: PlaceInstance, name: str) -> Item:
+def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Item:
     """Return the `place` params that reproduce a planned instance exactly."""
-    splits_by_layer = rules_of(planned.strategy).parts(len(planned.shards)) == 1
+    splits_by_layer = load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards)) == 1
     return {
         "model": name,
-        "engine": planned.engine,
-        "strategy": planned.strategy,
-        "nodes": list(planned.node_ids),
-        "min_nodes": len(planned.shards),
-        "layers": [len(shard.layers) for shard in planned.shards] if splits_by_layer else None,
-        "context_tokens": planned.context_tokens,
-        "new": wish.new,
-        "force": wish.force,
-        "evict": wish.evict,
-        "keep_alive_seconds": wish.keep_alive_seconds or 0,
+        "engine": instance.engine,
+        "strategy": instance.strategy,
+        "nodes": list(instance.node_ids),
+        "min_nodes": len(instance.shards),
+        "layers": [len(shard.layers) for shard in instance.shards] if splits_by_layer else None,
+        "context_tokens": instance.context_tokens,
+        "new": command.new,
+        "force": command.force,
+        "evict": command.evict,
+        "keep_alive_seconds": command.keep_alive_seconds or 0,
     }
 
 
-def kind_items(state: State, wish: PlaceInstance) -> list[Item]:
+def plan_alternative_items(state: State, command: PlaceInstance) -> list[Item]:
     """List each placement alternative and why it is infeasible, if so (`--dry-run --all`)."""
-    return [{"model": wish.model_card.model_id, **kind.model_dump(mode="json")} for kind in kinds(state, wish)]
+    return [
+        {"model": command.model_card.model_id, **kind.model_dump(mode="json")}
+        for kind in list_plan_options(state, command)
+    ]
 
 
-def missing_bytes(state: State, wish: PlaceInstance) -> int:
+def memory_shortfall_bytes(state: State, command: PlaceInstance) -> int:
     """Return the bytes by which a forced placement overcommits memory, or 0."""
-    plan = choose(state, wish) if wish.force else None
+    plan = choose_plan(state, command) if command.force else None
     return plan.missing_bytes if isinstance(plan, Plan) else 0
 
 
-class Wishes:
+class InstanceHandlers:
     """Handlers that change instances by submitting commands to the master."""
 
     def __init__(self, node: CommandSubmitter) -> None:
         self._node = node
 
-    def _single(self, item: Item) -> Item:
+    def _item_response(self, item: Item) -> Item:
         return {"revision": self._node.state.index, "item": item}
 
-    async def submit(self, command: Command, params: Params) -> Answer:
+    async def submit(self, command: Command, params: Params) -> CommandResult:
         """Submit a command and return the master's result. Raises ExoError on rejection or timeout."""
         origin = By(
             node=self._node.node_id,
-            client=(text(params, "client") or "unknown")[:64],
-            user=(text(params, "user") or "")[:64] or None,
+            client=(str_param(params, "client") or "unknown")[:64],
+            user=(str_param(params, "user") or "")[:64] or None,
         )
-        if (error := no_majority(self._node)) is not None:
+        if (error := no_quorum_error(self._node)) is not None:
             raise error
-        command_id = text(params, "command_id") or fresh_id("x")
+        command_id = str_param(params, "command_id") or random_id("x")
         result = await self._node.submit(Submission(command_id=command_id, by=origin, command=command))
         if result.status == "refused" and result.refusal is not None:
-            raise error_for(result.refusal)
+            raise rejection_to_error(result.refusal)
         if result.status == "unknown":
-            if (error := no_master(self._node)) is not None:
+            if (error := no_master_error(self._node)) is not None:
                 raise error
-            master_address = link_item(self._node).get("master_address") or "address unknown"
+            master_address = master_link_item(self._node).get("master_address") or "address unknown"
             raise UnavailableError(
                 f"no response from the master ({master_address}): the command may still be applied",
                 "exo node list",
@@ -243,7 +262,7 @@ class Wishes:
             )
         return result
 
-    async def place(self, params: Params, _tell: Tell) -> Item:
+    async def place(self, params: Params, _emit: Emit) -> Item:
         """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
 
         A preset is resolved locally to its model and context size, so peers need not know it.
@@ -253,27 +272,30 @@ class Wishes:
             again: default to the keep-alive of the model's last instance, unless a user deleted it.
             dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
-        name = text(params, "model") or ""
-        if preset := await preset_of(self._node, name):
+        name = str_param(params, "model") or ""
+        if preset := await find_preset(self._node, name):
             name = preset.model
             params = {**params, "context_tokens": params.get("context_tokens") or preset.context_tokens}
-        engine = self._node.engine_name(text(params, "engine"))
-        card = await self._card(name, engine)
-        headers = await gguf_headers(card)
+        engine = self._node.engine_name(str_param(params, "engine"))
+        card = await self._resolve_card(name, engine)
+        headers = await read_gguf_headers(card)
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
-        last_deletion = state.last_ending(card.model_id) if params.get("again") else None
+        last_deletion = state.latest_tombstone(card.model_id) if params.get("again") else None
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
-        command = wish_of(params, card, engine, node_items(self._node), default_keep_alive)
+        command = build_place_command(params, card, engine, node_items(self._node), default_keep_alive)
         command = resolve_engine(state, command, headers)
         if params.get("dry_run"):
             if params.get("all"):
-                return {"revision": state.index, "items": kind_items(state, command)}
-            return self._single(plan_item(state, command, name))
-        shortfall, evicted = missing_bytes(state, command), planned(state, command)[0] if command.evict else ()
+                return {"revision": state.index, "items": plan_alternative_items(state, command)}
+            return self._item_response(plan_item(state, command, name))
+        shortfall, evicted = (
+            memory_shortfall_bytes(state, command),
+            plan_with_evictions(state, command)[0] if command.evict else (),
+        )
         result = await self.submit(command, params)
-        await self.followed(result)
-        instance = self._placed(result)
+        await self.wait_applied(result)
+        instance = self._get_placed_instance(result)
         item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}
         item |= {"preset": preset.name} if preset else {}
         if result.changed == "created":
@@ -281,73 +303,77 @@ class Wishes:
             item |= {"evicted": [other.instance_id for other in evicted]} if evicted else {}
         elif params.get("keep_alive_seconds") is not None:
             keep_alive_result = await self.submit(
-                KeepInstance(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),
+                SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),
                 {**params, "command_id": None},
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
-        return self._single(item)
+        return self._item_response(item)
 
-    async def followed(self, answer: Answer) -> None:
+    async def wait_applied(self, result: CommandResult) -> None:
         """Wait up to 5 seconds for the local state to reach a command's commit index."""
         with trio.move_on_after(5.0):
-            while self._node.state.index < (answer.index or 0):
+            while self._node.state.index < (result.index or 0):
                 await self._node.wait_changed(0.5)
 
-    def _placed(self, answer: Answer) -> Instance:
-        state, instance_id = self._node.state, answer.subject or ""
+    def _get_placed_instance(self, result: CommandResult) -> Instance:
+        state, instance_id = self._node.state, result.subject or ""
         if (instance := state.instances.get(instance_id)) is not None:
             return instance
-        if state.index < (answer.index or 0):
+        if state.index < (result.index or 0):
             reason = self._node.log_write_error
             lag_reason = f"this node has not replicated it yet{reason and f': it cannot write its log ({reason})'}"
             raise UnavailableError(f"instance {instance_id} was placed, but {lag_reason}", "exo status", code="behind")
         raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
 
-    async def _card(self, name: str, engine: str) -> ModelCard:
+    async def _resolve_card(self, name: str, engine: str) -> ModelCard:
         if engine.startswith("scripted:"):
-            if error := model_name_fault(name):
+            if error := validate_model_name(name):
                 raise UsageError(error, "exo place smollm2")
             return scripted_card(name)
         return await self._node.store.resolve(name)
 
-    async def delete(self, params: Params, _tell: Tell) -> Item:
+    async def delete(self, params: Params, _emit: Emit) -> Item:
         """Delete `instance_id` and return the instance with status `deleting`."""
-        query = await meant(self._node, text(params, "instance_id") or "")
-        items = [*instance_items(self._node.state), *going_items(self._node.state)]
-        item = chosen_instance(query, items)
+        query = await resolve_model_name(self._node, str_param(params, "instance_id") or "")
+        items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
+        item = resolve_instance(query, items)
         instance_id = str(item["instance_id"])
         result = await self.submit(DeleteInstance(instance_id=instance_id), params)
-        return self._single({**item, "status": "deleting", "changed": result.changed, "replicated": result.replicated})
+        return self._item_response(
+            {**item, "status": "deleting", "changed": result.changed, "replicated": result.replicated}
+        )
 
-    async def keep(self, params: Params, _tell: Tell) -> Item:
+    async def set_keep_alive(self, params: Params, _emit: Emit) -> Item:
         """Set the idle timeout of `instance_id` to `keep_alive_seconds` (0: none) and return the instance."""
-        query, seconds = text(params, "instance_id") or "", params.get("keep_alive_seconds")
-        item = chosen(query, instance_items(self._node.state), ("instance_id",), "instance", "exo runners")
-        command = KeepInstance.model_validate(
+        query, seconds = str_param(params, "instance_id") or "", params.get("keep_alive_seconds")
+        item = resolve_item(query, instance_items(self._node.state), ("instance_id",), "instance", "exo runners")
+        command = SetKeepAlive.model_validate(
             {"instance_id": item["instance_id"], "keep_alive_seconds": seconds or None}
         )
         result = await self.submit(command, params)
         updates: Item = {"keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
-        return self._single({**item, **updates, "replicated": result.replicated})
+        return self._item_response({**item, **updates, "replicated": result.replicated})
 
-    async def forget(self, params: Params, _tell: Tell) -> Item:
+    async def forget_runner(self, params: Params, _emit: Emit) -> Item:
         """Remove `runner_id` from the state and return its last known item."""
         items = runner_items(self._node.state)
-        item = chosen(text(params, "runner_id") or "", items, ("runner_id",), "runner", "exo runners")
+        item = resolve_item(str_param(params, "runner_id") or "", items, ("runner_id",), "runner", "exo runners")
         result = await self.submit(ForgetRunner(runner_id=str(item["runner_id"])), params)
-        return self._single({**item, "changed": result.changed, "replicated": result.replicated})
+        return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
 
-    async def restart(self, params: Params, _tell: Tell) -> Item:
+    async def restart(self, params: Params, _emit: Emit) -> Item:
         """Restart the instance selected by `instance_id` or `runner_id`; return it or one of its runners."""
-        query = await meant(self._node, text(params, "instance_id") or text(params, "runner_id") or "")
+        query = await resolve_model_name(
+            self._node, str_param(params, "instance_id") or str_param(params, "runner_id") or ""
+        )
         items = runner_items(self._node.state)
         keys = ("runner_id", "instance_id")
         try:
-            item = chosen(query, items, keys, "runner", "exo runners", identity="instance_id")
+            item = resolve_item(query, items, keys, "runner", "exo runners", identity="instance_id")
         except NotFoundError:
-            item = chosen_instance(query, instance_items(self._node.state))
+            item = resolve_instance(query, instance_items(self._node.state))
         result = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
-        return self._single({**item, "changed": result.changed, "replicated": result.replicated})
+        return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
 
 
 def scripted_card(name: str) -> ModelCard:

@@ -11,48 +11,48 @@ import trio
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.rpc.context import LogFileContext
-from exo_cli.engine.rpc.handlers.status import runner_list
-from exo_cli.engine.rpc.params import chosen, chosen_node, text
-from exo_cli.engine.rpc.peers import address_of, answer_of
-from exo_cli.engine.rpc.server import Method, Params, Tell
+from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
+from exo_cli.engine.rpc.params import resolve_item, resolve_node, str_param
+from exo_cli.engine.rpc.peers import call_peer, peer_address
+from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import node_items
 from exo_cli.engine.runner.supervisor import log_path
-from exo_cli.engine.system.log_files import Place, lines_behind
+from exo_cli.engine.system.log_files import LogCursor, read_lines_after
 
-LOST_SECONDS = 60.0
-_HERE_SECONDS, _ELSEWHERE_SECONDS = 0.25, 1.0
-_NODE = "node"
+UNREACHABLE_TIMEOUT_SECONDS = 60.0
+_LOCAL_POLL_SECONDS, _REMOTE_POLL_SECONDS = 0.25, 1.0
+_NODE_SUBJECT = "node"
 
 
-class Logs:
+class LogFileHandlers:
     """Handlers for node and runner log output."""
 
     def __init__(self, node: LogFileContext) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, Method]:
-        return {"runner_logs": self.runner_logs, "node_logs": self.node_logs, "own_lines": self.own_lines}
+    def methods(self) -> dict[str, RpcMethod]:
+        return {"runner_logs": self.runner_logs, "node_logs": self.node_logs, "own_lines": self.local_lines}
 
-    async def runner_logs(self, params: Params, tell: Tell) -> Item:
+    async def runner_logs(self, params: Params, emit: Emit) -> Item:
         """Emit the last `lines` log lines of `runner_id`; with `follow`, keep emitting new lines."""
         on_disk: list[Item] = [
             {"runner_id": path.stem, "node_id": self._node.node_id}
             for path in sorted(self._node.runner_log_dir.glob("*.log"))
         ]
-        runners = {str(item["runner_id"]): item for item in [*on_disk, *runner_list(self._node)]}
-        query = text(params, "runner_id") or ""
-        item = chosen(query, list(runners.values()), ("runner_id",), "runner", "exo runners")
-        return await self._tell_all(str(item["runner_id"]), str(item["node_id"]), params, tell)
+        runners = {str(item["runner_id"]): item for item in [*on_disk, *runner_items_with_logs(self._node)]}
+        query = str_param(params, "runner_id") or ""
+        item = resolve_item(query, list(runners.values()), ("runner_id",), "runner", "exo runners")
+        return await self._stream_lines(str(item["runner_id"]), str(item["node_id"]), params, emit)
 
-    async def node_logs(self, params: Params, tell: Tell) -> Item:
+    async def node_logs(self, params: Params, emit: Emit) -> Item:
         """Emit the log of `node_id` (ID or name; default: this node), like `runner_logs`."""
-        query = text(params, "node_id")
+        query = str_param(params, "node_id")
         if query is None:
-            return await self._tell_all(_NODE, self._node.node_id, params, tell)
-        item = chosen_node(query, node_items(self._node))
-        return await self._tell_all(_NODE, str(item["node_id"]), params, tell)
+            return await self._stream_lines(_NODE_SUBJECT, self._node.node_id, params, emit)
+        item = resolve_node(query, node_items(self._node))
+        return await self._stream_lines(_NODE_SUBJECT, str(item["node_id"]), params, emit)
 
-    async def own_lines(self, params: Params, _tell: Tell) -> Item:
+    async def local_lines(self, params: Params, _emit: Emit) -> Item:
         """Read a local log file and return its new `lines` and the next cursor (`place`).
 
         Params:
@@ -60,61 +60,63 @@ class Logs:
             place: the cursor from the previous response.
             whole: include an unterminated last line.
         """
-        return await self._own(params)
+        return await self._read_local(params)
 
-    async def _own(self, params: Params) -> Item:
-        cursor = _place(params.get("place"))
-        path, include_partial = self._path(text(params, "of") or _NODE), bool(params.get("whole"))
-        lines, next_cursor = await trio.to_thread.run_sync(lambda: lines_behind(path, cursor, whole=include_partial))
+    async def _read_local(self, params: Params) -> Item:
+        cursor = _parse_cursor(params.get("place"))
+        path, include_partial = self._log_path(str_param(params, "of") or _NODE_SUBJECT), bool(params.get("whole"))
+        lines, next_cursor = await trio.to_thread.run_sync(
+            lambda: read_lines_after(path, cursor, include_partial=include_partial)
+        )
         return {"lines": lines, "place": next_cursor and list(next_cursor)}
 
-    def _path(self, subject: str) -> Path:
-        if subject == _NODE:
+    def _log_path(self, subject: str) -> Path:
+        if subject == _NODE_SUBJECT:
             return self._node.node_log_path
         # Use only the base name, to prevent path traversal.
         return log_path(self._node.runner_log_dir, Path(subject).name)
 
-    async def _tell_all(self, subject: str, node_id: str, params: Params, tell: Tell) -> Item:
+    async def _stream_lines(self, subject: str, node_id: str, params: Params, emit: Emit) -> Item:
         count, follow = int(cast("int", params.get("lines", 50))), bool(params.get("follow"))
         request: Params = {"of": subject, "whole": not follow}
-        response = await self._look(node_id, request)
-        for line in _lines(response)[-count:] if count > 0 else ():
-            await tell({"type": "line", "text": line})
+        response = await self._fetch_lines(node_id, request)
+        for line in _extract_lines(response)[-count:] if count > 0 else ():
+            await emit({"type": "line", "text": line})
         unreachable_since: float | None = None
         while follow:
-            await trio.sleep(_HERE_SECONDS if node_id == self._node.node_id else _ELSEWHERE_SECONDS)
+            await trio.sleep(_LOCAL_POLL_SECONDS if node_id == self._node.node_id else _REMOTE_POLL_SECONDS)
             try:
-                response = await self._look(node_id, {**request, "place": response.get("place")})
+                response = await self._fetch_lines(node_id, {**request, "place": response.get("place")})
             except UnavailableError:
                 unreachable_since = unreachable_since or trio.current_time()
-                if trio.current_time() - unreachable_since > LOST_SECONDS:
+                if trio.current_time() - unreachable_since > UNREACHABLE_TIMEOUT_SECONDS:
                     raise
                 continue
             unreachable_since = None
-            for line in _lines(response):
-                await tell({"type": "line", "text": line})
+            for line in _extract_lines(response):
+                await emit({"type": "line", "text": line})
         return {}
 
-    async def _look(self, node_id: str, params: Params) -> Item:
+    async def _fetch_lines(self, node_id: str, params: Params) -> Item:
         """Read log lines from the node that owns the file. Raises UnavailableError if it is unreachable."""
         if node_id == self._node.node_id:
-            return await self._own(params)
+            return await self._read_local(params)
         try:
-            return await answer_of(self._node, address_of(self._node, node_id), "own_lines", params)
+            return await call_peer(self._node, peer_address(self._node, node_id), "own_lines", params)
         except UnavailableError as error:
             message = f"cannot reach node {node_id}, which stores this log: {error.message}"
             raise UnavailableError(message, *error.hints) from None
 
 
-def _place(given: object) -> Place | None:
-    match given:
+def _parse_cursor(value: object) -> LogCursor | None:
+    match value:
         case [int(inode), int(offset)] if offset >= 0:
-            return Place(inode, offset)
+            return LogCursor(inode, offset)
         case _:
             return None
 
 
-def _lines(said: Item) -> list[str]:
+def _extract_lines(response: Item) -> list[str]:
     """Return the string entries of `lines` from an untrusted peer response."""
-    lines = said.get("lines")
+    lines = response.get("lines")
     return [line for line in cast("list[object]", lines) if isinstance(line, str)] if isinstance(lines, list) else []

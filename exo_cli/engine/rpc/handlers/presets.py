@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 import trio
 from pydantic import ValidationError
 
-from exo_cli.engine.core.errors import ConflictError, UsageError, first_problem
+from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.rpc.context import ModelHost
-from exo_cli.engine.rpc.params import text
-from exo_cli.engine.rpc.server import Method, Params, Tell
-from exo_cli.engine.store.catalogue import repository_of
-from exo_cli.engine.store.presets import Preset, plain_name_fault
+from exo_cli.engine.rpc.params import str_param
+from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
+from exo_cli.engine.store.catalogue import resolve_short_name
+from exo_cli.engine.store.presets import Preset, validate_preset_name
 
 if TYPE_CHECKING:
     from exo_cli.engine.store.inventory import StoredModel
@@ -24,44 +24,44 @@ _HELP = "exo models add --help"
 _SETTINGS = ("context_tokens", "sampling", "logit_bias", "system")
 
 
-async def preset_of(node: ModelHost, name: str | None) -> Preset | None:
+async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
     """Return the preset called `name`, or None if there is none."""
     return await trio.to_thread.run_sync(node.store.presets.get, name) if name else None
 
 
-async def meant(node: ModelHost, name: str) -> str:
+async def resolve_model_name(node: ModelHost, name: str) -> str:
     """Return a preset's base model, or `name` unchanged if it is not a preset."""
-    preset = await preset_of(node, name)
+    preset = await find_preset(node, name)
     return preset.model if preset else name
 
 
-def answers_for(instance: Instance, model: str | None, context_tokens: int | None = None) -> bool:
+def serves_model(instance: Instance, model: str | None, context_tokens: int | None = None) -> bool:
     """Return whether an instance runs `model` (name or path; None: any) with at least `context_tokens` of context."""
     card = instance.model_card
-    matches = model is None or model == card.path or repository_of(model) == repository_of(card.model_id)
+    matches = model is None or model == card.path or resolve_short_name(model) == resolve_short_name(card.model_id)
     return matches and instance.context_tokens >= (context_tokens or 1)
 
 
-class Presets:
+class PresetHandlers:
     """The handler that creates presets."""
 
     def __init__(self, node: ModelHost) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {"add_preset": self.add_preset}
 
-    async def add_preset(self, params: Params, _tell: Tell) -> Item:
+    async def add_preset(self, params: Params, _emit: Emit) -> Item:
         """Create the preset `name` from the settings in `params` and return its model list item.
 
         `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
         """
-        name, source, store = text(params, "name") or "", text(params, "from") or "", self._node.store
-        if name_error := plain_name_fault(name):
+        name, source, store = str_param(params, "name") or "", str_param(params, "from") or "", self._node.store
+        if name_error := validate_preset_name(name):
             raise UsageError(name_error, _HELP)
-        existing, parent = await preset_of(self._node, name), await preset_of(self._node, source)
+        existing, parent = await find_preset(self._node, name), await find_preset(self._node, source)
         if existing is None:
-            await trio.to_thread.run_sync(store.check_new, name)
+            await trio.to_thread.run_sync(store.check_name_available, name)
         elif not params.get("replace"):
             raise ConflictError(
                 f"preset {name} already exists (for {existing.model})",
@@ -71,42 +71,42 @@ class Presets:
         # Store the name the cluster uses, so that the preset means the same model on another machine.
         model = parent.model if parent else source if source == card.model_id else card.path or card.model_id
         try:
-            requested = Preset.model_validate({"name": name, "model": model, **_given(params)})
+            requested = Preset.model_validate({"name": name, "model": model, **_preset_settings(params)})
         except ValidationError as error:
-            raise UsageError(first_problem(error), _HELP) from None
-        preset = _inherited(requested, parent) if parent else requested
+            raise UsageError(format_validation_error(error), _HELP) from None
+        preset = _merge_with_parent(requested, parent) if parent else requested
         if (context := preset.context_tokens or 1) > card.context_length:
             raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
-        await trio.to_thread.run_sync(store.presets.keep, preset)
+        await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
 
 
-def _given(params: Params) -> Params:
+def _preset_settings(params: Params) -> Params:
     return {key: params[key] for key in _SETTINGS if params.get(key) is not None}
 
 
-def _inherited(preset: Preset, parent: Preset) -> Preset:
+def _merge_with_parent(preset: Preset, parent: Preset) -> Preset:
     """Fill a preset's unset fields from its parent."""
     settings = parent.model_dump(exclude_none=True) | preset.model_dump(exclude_none=True)
-    return Preset.model_validate(settings | {"sampling": preset.sampling.or_else(parent.sampling)})
+    return Preset.model_validate(settings | {"sampling": preset.sampling.with_defaults(parent.sampling)})
 
 
 async def preset_items(node: ModelHost, name: str | None) -> list[Item]:
     """List the named preset (None: all), with its settings and the model copy it would run."""
 
-    def found() -> "list[tuple[Preset, list[StoredModel]]]":
+    def load_presets() -> "list[tuple[Preset, list[StoredModel]]]":
         presets = node.store.presets.all() if name is None else [node.store.presets.get(name)]
         return [(preset, node.store.models(preset.name)) for preset in presets if preset]
 
-    return [_item(node, preset, copies) for preset, copies in await trio.to_thread.run_sync(found)]
+    return [_preset_item(node, preset, copies) for preset, copies in await trio.to_thread.run_sync(load_presets)]
 
 
-def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
+def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
     instance_ids = [
         instance.instance_id
         for instance in node.state.instances.values()
-        if instance.shard_on(node.node_id) and answers_for(instance, preset.model, preset.context_tokens)
+        if instance.shard_on_node(node.node_id) and serves_model(instance, preset.model, preset.context_tokens)
     ]
     absent: Item = {
         "status": "absent",
@@ -117,7 +117,7 @@ def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
         "path": None,
     }
     return {
-        **(stored_item(copies[0]) if copies else absent),
+        **(stored_model_item(copies[0]) if copies else absent),
         "model": preset.name,
         "keeper": "preset",
         "instances": instance_ids,
@@ -129,15 +129,15 @@ def _item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
     }
 
 
-def stored_item(stored: "StoredModel") -> Item:
+def stored_model_item(stored: "StoredModel") -> Item:
     """Describe a local model copy. `keeper` is the kind of store that holds it, and `whole` means complete."""
     return {
         "model": stored.name,
-        "status": "whole" if stored.is_whole else "partial",
+        "status": "whole" if stored.is_complete else "partial",
         "layers": [list(layer_range) for layer_range in stored.layers],
-        "here_bytes": stored.here_bytes,
+        "here_bytes": stored.present_bytes,
         "total_bytes": stored.total_bytes,
-        "keeper": stored.place.kind,
+        "keeper": stored.location.kind,
         "commit": stored.commit,
         "missing": list(stored.missing),
         "path": str(stored.folder),

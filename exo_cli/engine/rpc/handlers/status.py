@@ -9,34 +9,34 @@ from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.views import Item, instance_items, instance_status, runner_items
-from exo_cli.engine.core.scheduler.explain import reason_items
+from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import EventLogReader, RunnerView, StatusContext
-from exo_cli.engine.rpc.handlers.presets import answers_for, meant
-from exo_cli.engine.rpc.params import chosen_node, text
-from exo_cli.engine.rpc.server import Method, Params, Tell
-from exo_cli.engine.rpc.views import cluster_item, node_items, own_item
+from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
+from exo_cli.engine.rpc.params import resolve_node, str_param
+from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
+from exo_cli.engine.rpc.views import cluster_status_item, local_node_item, node_items
 from exo_cli.engine.runner.supervisor import log_path
-from exo_cli.engine.store.catalogue import repository_of, short_names
+from exo_cli.engine.store.catalogue import resolve_short_name, short_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class OfLog:
+class EventLogHandlers:
     """Handlers that expose the raw state and event log."""
 
     def __init__(self, node: EventLogReader) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {"events": self.events, "state": self.state}
 
-    async def state(self, _params: Params, _tell: Tell) -> Item:
+    async def state(self, _params: Params, _emit: Emit) -> Item:
         """Return the committed state in the snapshot format of a log segment header."""
         return {"revision": self._node.state.index, "item": self._node.state.dump()}
 
-    async def events(self, params: Params, tell: Tell) -> Item:
+    async def events(self, params: Params, emit: Emit) -> Item:
         """Emit `begun` with the starting index, then a `record` event for each later committed record.
 
         Params:
@@ -48,18 +48,18 @@ class OfLog:
         after = params.get("after", oldest if params.get("whole") else newest)
         if not isinstance(after, int) or after < -1:
             raise UsageError("after must be a record index or -1")
-        await tell({"type": "begun", "after": after})
+        await emit({"type": "begun", "after": after})
         while True:
-            records = await self._records(after + 1)
+            records = await self._read_records(after + 1)
             for record in records:
                 after = record.index
-                await tell({"type": "record", "record": _item(record)})
+                await emit({"type": "record", "record": _record_item(record)})
             if not records:
                 if not params.get("follow"):
                     return {"revision": after}
                 await self._node.wait_changed(1.0)
 
-    async def _records(self, first_index: int) -> list[Record]:
+    async def _read_records(self, first_index: int) -> list[Record]:
         try:
             return await self._node.read_records(first_index)
         except NotFoundError:
@@ -69,14 +69,14 @@ class OfLog:
             ) from None
 
 
-def _item(record: Record) -> Item:
+def _record_item(record: Record) -> Item:
     """Serialize a record as in the log, without its checksum."""
     item: Item = json.loads(encode_record(record))
     del item["crc"]
     return item
 
 
-def runner_list(node: RunnerView, state: State | None = None) -> list[Item]:
+def runner_items_with_logs(node: RunnerView, state: State | None = None) -> list[Item]:
     """List the runners in `state` (default: the current state), with `log_path` set for local ones."""
     directory = node.runner_log_dir
     return [
@@ -88,67 +88,74 @@ def runner_list(node: RunnerView, state: State | None = None) -> list[Item]:
     ]
 
 
-class Reads:
+class StatusHandlers:
     """Handlers that list and describe nodes, runners and instances."""
 
     def __init__(self, node: StatusContext) -> None:
         self._node = node
 
-    def _listed(self, items: list[Item]) -> Item:
+    def _list_response(self, items: list[Item]) -> Item:
         return {"revision": self._node.state.index, "items": items}
 
-    def _single(self, item: Item) -> Item:
+    def _item_response(self, item: Item) -> Item:
         return {"revision": self._node.state.index, "item": item}
 
-    async def status(self, _params: Params, _tell: Tell) -> Item:
+    async def status(self, _params: Params, _emit: Emit) -> Item:
         """Return this node's summary of the cluster."""
-        return self._single(cluster_item(self._node))
+        return self._item_response(cluster_status_item(self._node))
 
-    async def nodes(self, _params: Params, _tell: Tell) -> Item:
+    async def nodes(self, _params: Params, _emit: Emit) -> Item:
         """List the cluster's nodes."""
-        return self._listed(node_items(self._node))
+        return self._list_response(node_items(self._node))
 
-    async def node_item(self, params: Params, _tell: Tell) -> Item:
+    async def show_node(self, params: Params, _emit: Emit) -> Item:
         """Describe `node_id` (ID or name; default: this node). The local node has extra fields."""
-        query = text(params, "node_id")
+        query = str_param(params, "node_id")
         items = node_items(self._node)
         if query is None:
-            return self._single(own_item(self._node))
-        item = chosen_node(query, items)
-        return self._single(own_item(self._node) if item["node_id"] == self._node.node_id else item)
+            return self._item_response(local_node_item(self._node))
+        item = resolve_node(query, items)
+        return self._item_response(local_node_item(self._node) if item["node_id"] == self._node.node_id else item)
 
-    async def runners(self, _params: Params, _tell: Tell) -> Item:
+    async def runners(self, _params: Params, _emit: Emit) -> Item:
         """List the runners, including orphaned ones. `memory` is set only for local runners."""
         # A runner leaves the state when its process exits; one that never started is derived from its instance.
         memory_by_runner = {
             runner_id: memory.model_dump(exclude={"type"}) for runner_id, memory in self._node.runner_memory.items()
         }
-        return self._listed(
-            [{**item, "memory": memory_by_runner.get(str(item["runner_id"]))} for item in runner_list(self._node)]
+        return self._list_response(
+            [
+                {**item, "memory": memory_by_runner.get(str(item["runner_id"]))}
+                for item in runner_items_with_logs(self._node)
+            ]
         )
 
-    async def instances(self, _params: Params, _tell: Tell) -> Item:
+    async def instances(self, _params: Params, _emit: Emit) -> Item:
         """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""
         presets, state = await trio.to_thread.run_sync(self._node.store.presets.all), self._node.state
         aliases = {
             instance_id: [
-                *(preset.name for preset in presets if answers_for(instance, preset.model, preset.context_tokens)),
+                *(preset.name for preset in presets if serves_model(instance, preset.model, preset.context_tokens)),
                 *short_names(instance.model_card.model_id),
             ]
             for instance_id, instance in state.instances.items()
         }
-        return self._listed([{**item, "presets": aliases[str(item["instance_id"])]} for item in instance_items(state)])
+        return self._list_response(
+            [{**item, "presets": aliases[str(item["instance_id"])]} for item in instance_items(state)]
+        )
 
-    async def why(self, params: Params, _tell: Tell) -> Item:
+    async def explain(self, params: Params, _emit: Emit) -> Item:
         """List each planner rule's verdict for the runner, instance or node `id` (default: all)."""
-        query = await meant(self._node, text(params, "id") or "")
+        query = await resolve_model_name(self._node, str_param(params, "id") or "")
         now = self._node.now().at
-        items = reason_items(self._node.state, query, now) or reason_items(self._node.state, repository_of(query), now)
+        items = explain_matching_runners(self._node.state, query, now) or explain_matching_runners(
+            self._node.state, resolve_short_name(query), now
+        )
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")
-        return self._listed(items)
+        return self._list_response(items)
 
-    async def complete(self, params: Params, _tell: Tell) -> Item:
+    async def complete(self, params: Params, _emit: Emit) -> Item:
         """Return shell completions for `kind` (instance, node, runner, model) as `VALUE<tab>DESCRIPTION` lines."""
         state, kind = self._node.state, str(params.get("kind"))
         stored = await trio.to_thread.run_sync(self._node.store.names) if kind == "model" else set[str]()
@@ -159,7 +166,7 @@ class Reads:
             ],
             "node": lambda: [f"{node_id}\t{node.facts.name}" for node_id, node in state.nodes.items()],
             "runner": lambda: [
-                f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runner_list(self._node)
+                f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runner_items_with_logs(self._node)
             ],
             "model": lambda: sorted({instance.model_card.model_id for instance in state.instances.values()} | stored),
         }

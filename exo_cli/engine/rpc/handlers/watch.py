@@ -22,26 +22,32 @@ from exo_cli.engine.core.errors import (
     WaitTimeoutError,
 )
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.ids import instance_id_in, model_name_fault
-from exo_cli.engine.core.lib.json_values import at
-from exo_cli.engine.core.protocol.views import Item, going_items, instance_item, instance_items, runner_items
+from exo_cli.engine.core.ids import instance_id_from_runner_id, validate_model_name
+from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.protocol.views import (
+    Item,
+    deleting_instance_items,
+    instance_item,
+    instance_items,
+    runner_items,
+)
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State, load
-from exo_cli.engine.core.tasks import GENERATIONS, OPEN, GenerationTask, TaskStatus
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
-from exo_cli.engine.rpc.handlers.presets import answers_for, meant
-from exo_cli.engine.rpc.handlers.router import was_deleted
-from exo_cli.engine.rpc.handlers.status import runner_list
-from exo_cli.engine.rpc.params import chosen, chosen_instance, seconds, text
-from exo_cli.engine.rpc.server import Method, Params, Tell
+from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
+from exo_cli.engine.rpc.handlers.router import instance_deleted_error
+from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
+from exo_cli.engine.rpc.params import resolve_instance, resolve_item, str_param, timeout_param
+from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import node_items
 
-_ENDING = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
-_AT_WORK = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
+_STOPPED_RUNNER_STATUSES = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
+_STARTED_TASK_STATUSES = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
 
 
-class Kind(NamedTuple):
+class ResourceKind(NamedTuple):
     """How to list and evaluate one kind of resource that clients can wait for.
 
     `keys` are the identifying fields, ID first. Every item has a `status`. `terminal_error` takes the ID and the item
@@ -53,23 +59,25 @@ class Kind(NamedTuple):
     items: Callable[[ClusterView, State], list[Item]]
     is_ready: Callable[[Item, State], bool]
     is_running: Callable[[Item, State], bool]
-    fault: Callable[[str, Item | None, State], ExoError | None]
+    terminal_error: Callable[[str, Item | None, State], ExoError | None]
 
 
-def _runs(runner_id: str, state: State) -> bool:
+def _is_runner_running(runner_id: str, state: State) -> bool:
     runner = state.runners.get(runner_id)
-    return runner is not None and runner.status.type not in _ENDING
+    return runner is not None and runner.status.type not in _STOPPED_RUNNER_STATUSES
 
 
-def _is_running_whole(item: Item, state: State) -> bool:
+def _is_instance_running(item: Item, state: State) -> bool:
     runner_ids = cast("list[str]", item["runners"])
-    return item["instance_id"] in state.instances and all(_runs(runner_id, state) for runner_id in runner_ids)
+    return item["instance_id"] in state.instances and all(
+        _is_runner_running(runner_id, state) for runner_id in runner_ids
+    )
 
 
-def _fault_of_instance(instance_id: str, _item: Item | None, state: State) -> ExoError | None:
+def _instance_error(instance_id: str, _item: Item | None, state: State) -> ExoError | None:
     instance = state.instances.get(instance_id)
     if instance is None:
-        return was_deleted(instance_id)
+        return instance_deleted_error(instance_id)
     item = instance_item(state, instance)
     if item["status"] != "failed":
         return None
@@ -87,7 +95,7 @@ def _fault_of_instance(instance_id: str, _item: Item | None, state: State) -> Ex
 
 def _task_items(_node: ClusterView, state: State) -> list[Item]:
     """List the generation tasks in the replicated state, which has their outcome but no live progress."""
-    generations = (cast("GenerationTask", task) for task in state.tasks.values() if type(task) in GENERATIONS)
+    generations = (cast("GenerationTask", task) for task in state.tasks.values() if type(task) in GENERATION_TYPES)
     return [
         {
             "task_id": task.task_id,
@@ -103,10 +111,10 @@ def _task_items(_node: ClusterView, state: State) -> list[Item]:
     ]
 
 
-def _fault_of_task(task_id: str, item: Item | None, _state: State) -> ExoError | None:
+def _task_error(task_id: str, item: Item | None, _state: State) -> ExoError | None:
     if item is None:
         return BadStateError(f"task {task_id} has already ended", "exo tasks", code="task_over")
-    if item["status"] in {*OPEN, TaskStatus.COMPLETE}:
+    if item["status"] in {*ACTIVE_TASK_STATUSES, TaskStatus.COMPLETE}:
         return None
     reason = f": {item['error']}" if item["error"] else ""
     return BadStateError(f"task {task_id} is {item['status']}{reason}", "exo tasks", code="task_failed")
@@ -116,32 +124,32 @@ def _node_items(node: ClusterView, state: State) -> list[Item]:
     return [{**item, "status": item["cordon"] or item["state"]} for item in node_items(node, state)]
 
 
-KINDS: Mapping[str, Kind] = {
-    "instance": Kind(
+RESOURCE_KINDS: Mapping[str, ResourceKind] = {
+    "instance": ResourceKind(
         ("instance_id",),
         "exo runners",
-        lambda _node, state: [*instance_items(state), *going_items(state)],
+        lambda _node, state: [*instance_items(state), *deleting_instance_items(state)],
         lambda item, _state: item["status"] == "ready",
-        _is_running_whole,
-        _fault_of_instance,
+        _is_instance_running,
+        _instance_error,
     ),
-    "runner": Kind(
+    "runner": ResourceKind(
         ("runner_id",),
         "exo runners",
         lambda _node, state: runner_items(state),
         lambda item, _state: item["status"] in SERVING,
-        lambda item, state: _runs(str(item["runner_id"]), state),
-        lambda runner_id, _item, state: _fault_of_instance(instance_id_in(runner_id), None, state),
+        lambda item, state: _is_runner_running(str(item["runner_id"]), state),
+        lambda runner_id, _item, state: _instance_error(instance_id_from_runner_id(runner_id), None, state),
     ),
-    "task": Kind(
+    "task": ResourceKind(
         ("task_id",),
         "exo tasks",
         _task_items,
-        lambda item, _state: item["status"] in _AT_WORK,
-        lambda item, _state: item["status"] in _AT_WORK,
-        _fault_of_task,
+        lambda item, _state: item["status"] in _STARTED_TASK_STATUSES,
+        lambda item, _state: item["status"] in _STARTED_TASK_STATUSES,
+        _task_error,
     ),
-    "node": Kind(
+    "node": ResourceKind(
         ("node_id", "name"),
         "exo node list",
         _node_items,
@@ -153,7 +161,7 @@ KINDS: Mapping[str, Kind] = {
 """A name without a kind is resolved in this order."""
 
 
-class Passing:
+class StateCursor:
     """Steps through the committed state one record at a time, starting at the current state.
 
     The node mutates its state in place and in batches, so the cursor reapplies the records to a copy. `has_gap` is set
@@ -162,55 +170,57 @@ class Passing:
 
     def __init__(self, node: EventLogReader) -> None:
         self._node = node
-        self._ahead = deque[Record]()
+        self._pending_records = deque[Record]()
         self.has_gap = False
-        self._begin(node.state, node.state.copy())
+        self._reset(node.state, node.state.copy())
 
-    def _begin(self, whole: State, state: State) -> None:
+    def _reset(self, live_state: State, state: State) -> None:
         # The node replaces its state object when it installs a snapshot; `advance` detects that by identity.
-        self._whole, self.state = whole, state
-        self._ahead.clear()
+        self._live_state, self.state = live_state, state
+        self._pending_records.clear()
 
-    def _skip(self) -> None:
-        self._begin(self._node.state, self._node.state.copy())
+    def _skip_to_latest(self) -> None:
+        self._reset(self._node.state, self._node.state.copy())
         self.has_gap = True
 
-    async def go_on(self) -> bool:
+    async def advance(self) -> bool:
         """Apply the next record, or return False if there is none yet."""
-        if not self._ahead:
+        if not self._pending_records:
             try:
-                self._ahead.extend(await self._node.read_records(self.state.index + 1))
+                self._pending_records.extend(await self._node.read_records(self.state.index + 1))
             except NotFoundError:  # the log no longer retains these records
-                self._skip()
+                self._skip_to_latest()
                 return True
-        if self._node.state is not self._whole:
-            self._skip()
+        if self._node.state is not self._live_state:
+            self._skip_to_latest()
             return True
-        if not self._ahead:
+        if not self._pending_records:
             return False
-        apply(self.state, self._ahead.popleft())
+        apply(self.state, self._pending_records.popleft())
         return True
 
-    async def return_to(self, index: int, term: int) -> None:
+    async def seek(self, index: int, term: int) -> None:
         """Move to the state after record (`index`, `term`), or to the latest with a gap if it cannot be rebuilt."""
         live_state, header = self._node.state, self._node.event_log.header
         if header.base_index <= index <= live_state.index:
-            self._begin(live_state, load(header.state))
+            self._reset(live_state, load(header.state))
             while self.state.index < index and not self.has_gap:
-                await self.go_on()
+                await self.advance()
         if (self.state.index, self.state.term) != (index, term):
-            self._skip()
+            self._skip_to_latest()
 
 
-GOALS = ("ready", "running", "created", "deleted")
+WAIT_CONDITIONS = ("ready", "running", "created", "deleted")
 
 
-def _is_model(kind: str, target: str) -> bool:
+def _is_model_reference(kind: str, target: str) -> bool:
     """Return whether `target` is a model path or org/name, rather than a misspelled kind such as instances/ID."""
-    return target.startswith("/") or not (model_name_fault(target) or get_close_matches(kind, (*KINDS, "model")))
+    return target.startswith("/") or not (
+        validate_model_name(target) or get_close_matches(kind, (*RESOURCE_KINDS, "model"))
+    )
 
 
-class Awaited:
+class WaitTarget:
     """A resource and the condition that a client waits for.
 
     The condition is `created`, `running` (its processes or request have started), `ready` (all runners serve, or the
@@ -218,67 +228,70 @@ class Awaited:
     first seen and ignores later resources of the same name. `error` is set if the condition can never be met.
     """
 
-    fault: ExoError | None = None
+    error: ExoError | None = None
     is_done = False
 
-    def __init__(self, node: RunnerView, target: str, goal: str, *, was_there: bool = False) -> None:
+    def __init__(self, node: RunnerView, target: str, condition: str, *, existed: bool = False) -> None:
         """Parse the target and condition. With `existed`, the target is a full ID and absence means deletion.
 
         Raises:
             UsageError: the target or condition is malformed.
         """
         kind, slash, name = target.partition("/") if "/" in target else ("", "", target)
-        if slash and kind not in KINDS and _is_model(kind, target):
-            cards = (instance.model_card for instance in node.state.instances.values() if answers_for(instance, target))
-            kind, name = "instance", next((card.model_id for card in cards), target)
-        if (slash and kind not in KINDS) or not name:
-            valid_forms = ", ".join(f"{prefix}/ID" for prefix in KINDS)
-            raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
-        path, equals, self._value = goal.partition("=")
-        if goal not in GOALS and not (equals and path.strip(".")):
-            raise UsageError(
-                f"invalid condition {goal!a}: expected {', '.join(GOALS)} or PATH=VALUE", "exo wait --help"
+        if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
+            cards = (
+                instance.model_card for instance in node.state.instances.values() if serves_model(instance, target)
             )
-        self.goal, self._path = goal, path
+            kind, name = "instance", next((card.model_id for card in cards), target)
+        if (slash and kind not in RESOURCE_KINDS) or not name:
+            valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
+            raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
+        path, equals, self._expected_value = condition.partition("=")
+        if condition not in WAIT_CONDITIONS and not (equals and path.strip(".")):
+            raise UsageError(
+                f"invalid condition {condition!a}: expected {', '.join(WAIT_CONDITIONS)} or PATH=VALUE",
+                "exo wait --help",
+            )
+        self.condition, self._path = condition, path
         self.item: Item = {"status": "absent"}
         self._node, self._target, self._name = node, target, name
-        self._kinds = (kind,) if slash else tuple(KINDS)
-        self._id = name if was_there else None
+        self._kinds = (kind,) if slash else tuple(RESOURCE_KINDS)
+        self._id = name if existed else None
 
-    def look(self, state: State, *, must_exist: bool) -> None:
+    def evaluate(self, state: State, *, must_exist: bool) -> None:
         """Update `item`, `is_done` and `error` from `state`, unless the outcome is already final.
 
         Raises:
             UsageError: the name is ambiguous.
             NotFoundError: nothing matches and `must_exist` is set.
         """
-        if self.is_done or self.fault is not None:
+        if self.is_done or self.error is not None:
             return
-        item = self._found(state)
+        item = self._find_item(state)
         if item is not None:
             self.item = item
         elif self._id is not None:
-            key = KINDS[self._kinds[0]].keys[0]
+            key = RESOURCE_KINDS[self._kinds[0]].keys[0]
             status = "deleting" if self._node.has_runner_process(self._id) else "deleted"
             self.item = {key: self._id, **self.item, "status": status, "progress": None}
         elif must_exist:
-            raise NotFoundError(f"{self._target!a} not found", KINDS[self._kinds[0]].hint)
-        self.is_done = self._is_so(item, state)
-        if not self.is_done and self._id is not None and self.goal not in {"created", "deleted"}:
-            self.fault = KINDS[self._kinds[0]].fault(self._id, item, state)
+            raise NotFoundError(f"{self._target!a} not found", RESOURCE_KINDS[self._kinds[0]].hint)
+        self.is_done = self._is_satisfied(item, state)
+        if not self.is_done and self._id is not None and self.condition not in {"created", "deleted"}:
+            self.error = RESOURCE_KINDS[self._kinds[0]].terminal_error(self._id, item, state)
 
-    def _found(self, state: State) -> Item | None:
+    def _find_item(self, state: State) -> Item | None:
         """Look up the target's item, binding the target to its ID on the first match."""
         for name in self._kinds:
-            kind = KINDS[name]
+            kind = RESOURCE_KINDS[name]
             items = kind.items(self._node, state)
             if self._id is not None:
                 return next((item for item in items if item[kind.keys[0]] == self._id), None)
             try:
                 item = (
-                    chosen_instance(self._name, items)
+                    resolve_instance(self._name, items)
                     if name == "instance"
-                    else chosen(self._name, items, kind.keys, name, kind.hint)
+                    else resolve_item(self._name, items, kind.keys, name, kind.hint)
                 )
             except NotFoundError:
                 continue
@@ -288,22 +301,22 @@ class Awaited:
             self._kinds, self._id = ("instance",), self._name
         return None
 
-    def _is_so(self, found: Item | None, state: State) -> bool:
-        match self.goal:
+    def _is_satisfied(self, item: Item | None, state: State) -> bool:
+        match self.condition:
             case "created":
                 return self._id is not None
             case "deleted":
-                return found is None and not self._node.has_runner_process(self._id or self._name)
+                return item is None and not self._node.has_runner_process(self._id or self._name)
             case "ready":
-                return found is not None and KINDS[self._kinds[0]].is_ready(found, state)
+                return item is not None and RESOURCE_KINDS[self._kinds[0]].is_ready(item, state)
             case "running":
-                return found is not None and KINDS[self._kinds[0]].is_running(found, state)
+                return item is not None and RESOURCE_KINDS[self._kinds[0]].is_running(item, state)
             case _:
-                actual = at(found, self._path)
-                return self._value == (actual if isinstance(actual, str) else json.dumps(actual))
+                actual = get_json_path(item, self._path)
+                return self._expected_value == (actual if isinstance(actual, str) else json.dumps(actual))
 
     @property
-    def told(self) -> Item:
+    def progress_item(self) -> Item:
         """The latest item, with the `target` reference that resumes the wait."""
         return {"target": self._target if self._id is None else f"{self._kinds[0]}/{self._id}", **self.item}
 
@@ -311,74 +324,74 @@ class Awaited:
     def hint(self) -> str:
         """The command that shows what is blocking the target."""
         is_placed = self._id is not None and self._kinds[0] in {"instance", "runner"}
-        return "exo runners why" if is_placed else KINDS[self._kinds[0]].hint
+        return "exo runners why" if is_placed else RESOURCE_KINDS[self._kinds[0]].hint
 
     @property
-    def standing(self) -> str:
+    def status_line(self) -> str:
         """A one-line summary of the target's status."""
-        item = self.told
+        item = self.progress_item
         if self._id is None:
             return f"{item['target']} does not exist"
         return f"{item['target']} is {item['status']}" + (f": {item['progress']}" if item.get("progress") else "")
 
 
-_LOOK_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 
 
-class Watching:
+class WatchHandlers:
     """Handlers for the `watch` and `wait` methods."""
 
-    def __init__(self, node: WatchContext, tasks: Callable[[Params, Tell], Awaitable[Item]]) -> None:
+    def __init__(self, node: WatchContext, list_tasks: Callable[[Params, Emit], Awaitable[Item]]) -> None:
         """`list_tasks` queries all nodes for live task progress, which the log does not contain."""
-        self._node, self._tasks = node, tasks
+        self._node, self._list_tasks = node, list_tasks
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {"watch": self.watch, "wait": self.wait}
 
-    async def watch(self, params: Params, tell: Tell) -> Item:
+    async def watch(self, params: Params, emit: Emit) -> Item:
         """Emit `changed` with the full list of `what` (runners, instances, nodes, tasks), now and on every change.
 
         Runs until cancelled. `after` and `term` resume from an earlier event; `gap` marks skipped changes.
         """
         sources: dict[str, Callable[[State], list[Item]]] = {
-            "runners": lambda state: runner_list(self._node, state),
+            "runners": lambda state: runner_items_with_logs(self._node, state),
             "instances": instance_items,
             "nodes": lambda state: node_items(self._node, state),
         }
         resource = str(params.get("what"))
         if resource == "tasks":
-            return await self._watch_tasks(tell)
+            return await self._watch_tasks(emit)
         if resource not in sources:
             raise UsageError(f"cannot watch {resource!a}", "exo runners --watch")
-        cursor, last_items = await self._from(params), None
+        cursor, last_items = await self._open_cursor(params), None
         while True:
             items = sources[resource](cursor.state)
             if items != last_items or cursor.has_gap:
                 last_items, gap, cursor.has_gap = items, cursor.has_gap, False
-                await tell(_changed(cursor.state, items, gap=gap))
-            if not await cursor.go_on():
-                await self._node.wait_changed(_LOOK_SECONDS)
+                await emit(_changed_event(cursor.state, items, gap=gap))
+            if not await cursor.advance():
+                await self._node.wait_changed(_POLL_SECONDS)
 
-    async def _watch_tasks(self, tell: Tell) -> Item:
+    async def _watch_tasks(self, emit: Emit) -> Item:
         """Poll the task list once per second. Tasks that start and end between polls are missed."""
         last_items: object = None
         while True:
-            items = cast("list[Item]", (await self._tasks({}, tell))["items"])
+            items = cast("list[Item]", (await self._list_tasks({}, emit))["items"])
             if items != last_items:
                 last_items = items
-                await tell(_changed(self._node.state, items, gap=False))
-            await trio.sleep(_LOOK_SECONDS)
+                await emit(_changed_event(self._node.state, items, gap=False))
+            await trio.sleep(_POLL_SECONDS)
 
-    async def _from(self, params: Params) -> Passing:
-        cursor = Passing(self._node)
+    async def _open_cursor(self, params: Params) -> StateCursor:
+        cursor = StateCursor(self._node)
         match params.get("after"), params.get("term"):
             case int(index), int(term):
-                await cursor.return_to(index, term)
+                await cursor.seek(index, term)
             case _:
                 pass
         return cursor
 
-    async def wait(self, params: Params, tell: Tell) -> Item:
+    async def wait(self, params: Params, emit: Emit) -> Item:
         """Wait until targets meet a condition; return those that do as `items`, and the first as `item`.
 
         Emits `begun`, whose `after` and `term` resume the same wait, then `progress`.
@@ -391,69 +404,71 @@ class Watching:
             must_exist: fail if a target does not exist.
             timeout_seconds: the time limit; 0 checks once.
         """
-        started_at, timeout = trio.current_time(), seconds(params, 600.0)
-        targets = await self._awaited(params)
-        cursor = await self._from(params)
-        await tell({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
+        started_at, timeout = trio.current_time(), timeout_param(params, 600.0)
+        targets = await self._parse_targets(params)
+        cursor = await self._open_cursor(params)
+        await emit({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
         last_items: list[Item | None] = [None] * len(targets)
         while True:
             for target in targets:
-                target.look(cursor.state, must_exist=bool(params.get("must_exist")))
-            if satisfied := _done(targets, is_any=bool(params.get("any"))):
-                items = [target.told for target in satisfied]
+                target.evaluate(cursor.state, must_exist=bool(params.get("must_exist")))
+            if satisfied := _satisfied_targets(targets, is_any=bool(params.get("any"))):
+                items = [target.progress_item for target in satisfied]
                 return {"revision": cursor.state.index, "item": satisfied[0].item, "items": items}
             for position, target in enumerate(targets):
-                if target.told != last_items[position]:
-                    last_items[position] = target.told
-                    await tell({"type": "progress", "item": target.told})
-            if not await cursor.go_on():
+                if target.progress_item != last_items[position]:
+                    last_items[position] = target.progress_item
+                    await emit({"type": "progress", "item": target.progress_item})
+            if not await cursor.advance():
                 remaining_seconds = started_at + timeout - trio.current_time()
                 if remaining_seconds <= 0:
-                    raise _too_late(targets, seconds({"timeout_seconds": params.get("of_seconds")}, timeout))
-                await self._node.wait_changed(min(remaining_seconds, _LOOK_SECONDS))
+                    raise _timeout_error(targets, timeout_param({"timeout_seconds": params.get("of_seconds")}, timeout))
+                await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
 
-    async def _awaited(self, params: Params) -> list[Awaited]:
-        condition = text(params, "for") or "ready"
-        if (instance_id := text(params, "instance_id")) is not None:
-            return [Awaited(self._node, f"instance/{instance_id}", condition, was_there=True)]
+    async def _parse_targets(self, params: Params) -> list[WaitTarget]:
+        condition = str_param(params, "for") or "ready"
+        if (instance_id := str_param(params, "instance_id")) is not None:
+            return [WaitTarget(self._node, f"instance/{instance_id}", condition, existed=True)]
         targets = params.get("targets")
         if not isinstance(targets, list) or not targets:
             raise UsageError("no targets to wait for", "exo wait --help")
-        names = [await meant(self._node, str(name)) for name in cast("list[object]", targets)]
-        return [Awaited(self._node, name, condition) for target in names for name in self._replicas(target)]
+        names = [await resolve_model_name(self._node, str(name)) for name in cast("list[object]", targets)]
+        return [WaitTarget(self._node, name, condition) for target in names for name in self._expand_replicas(target)]
 
-    def _replicas(self, target: str) -> list[str]:
+    def _expand_replicas(self, target: str) -> list[str]:
         """Expand a model with several instances into one target per current instance."""
         replicas = [
             f"instance/{instance_id}"
             for instance_id, instance in self._node.state.instances.items()
-            if answers_for(instance, target)
+            if serves_model(instance, target)
         ]
         return replicas if len(replicas) > 1 else [target]
 
 
-def _changed(state: State, items: list[Item], *, gap: bool) -> Item:
+def _changed_event(state: State, items: list[Item], *, gap: bool) -> Item:
     return {"type": "changed", "revision": state.index, "term": state.term, "gap": gap, "items": items}
 
 
-def _done(awaited: list[Awaited], *, is_any: bool) -> list[Awaited]:
+def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitTarget]:
     """Return the satisfied targets if they complete the wait, else []. Raise the first error if it cannot succeed."""
-    satisfied = [target for target in awaited if target.is_done]
-    errors = [target.fault for target in awaited if target.fault is not None]
-    if errors and (not is_any or len(errors) == len(awaited)):
+    satisfied = [target for target in targets if target.is_done]
+    errors = [target.error for target in targets if target.error is not None]
+    if errors and (not is_any or len(errors) == len(targets)):
         raise errors[0]
-    return satisfied if is_any or len(satisfied) == len(awaited) else []
+    return satisfied if is_any or len(satisfied) == len(targets) else []
 
 
-def _too_late(awaited: list[Awaited], timeout_seconds: float) -> ExoError:
+def _timeout_error(targets: list[WaitTarget], timeout_seconds: float) -> ExoError:
     """Build the timeout error, listing the status of each unsatisfied target."""
-    unsatisfied = [target for target in awaited if not target.is_done]
+    unsatisfied = [target for target in targets if not target.is_done]
     lines, hints = (
-        "".join(f"\n  {target.standing}" for target in unsatisfied),
+        "".join(f"\n  {target.status_line}" for target in unsatisfied),
         dict.fromkeys(target.hint for target in unsatisfied),
     )
-    details: dict[str, object] = {"items": [target.told for target in unsatisfied]}
+    details: dict[str, object] = {"items": [target.progress_item for target in unsatisfied]}
     if timeout_seconds == 0:
-        message = f"not {unsatisfied[0].goal} yet{lines}"
+        message = f"not {unsatisfied[0].condition} yet{lines}"
         return FailedError(message, *hints, code="pending", exit_code=ExitCode.PENDING, details=details)
-    return WaitTimeoutError(f"not {unsatisfied[0].goal} after {timeout_seconds:g} s{lines}", *hints, details=details)
+    return WaitTimeoutError(
+        f"not {unsatisfied[0].condition} after {timeout_seconds:g} s{lines}", *hints, details=details
+    )

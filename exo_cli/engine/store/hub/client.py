@@ -13,16 +13,16 @@ from typing import Literal, cast
 
 import trio
 
-from exo_cli.engine.core.errors import FailedError, kind_of
+from exo_cli.engine.core.errors import FailedError, error_class_for_exit_code
 
-CHILD = (sys.executable, "-P", "-m", "exo_cli.engine.store.hub")
+HUB_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.store.hub")
 _REAP_SECONDS = 5.0
 _LOG = logging.getLogger(__name__)
-_PASSING: dict[str, object] = {"permanent": False}
+_TRANSIENT: dict[str, object] = {"permanent": False}
 
 
-async def ask(
-    what: Literal["config", "files", "search"],
+async def call_hub(
+    operation: Literal["config", "files", "search"],
     repository: str,
     environment: Mapping[str, str],
     *arguments: str | Path,
@@ -35,7 +35,7 @@ async def ask(
     Raises:
         ExoError: the operation failed; `details["permanent"]` is false if a retry may succeed.
     """
-    command = [*CHILD, what, repository, *map(str, arguments)]
+    command = [*HUB_COMMAND, operation, repository, *map(str, arguments)]
     try:
         process = await trio.lowlevel.open_process(
             command,
@@ -46,16 +46,16 @@ async def ask(
             start_new_session=True,
         )
     except OSError as error:
-        raise FailedError(f"cannot start hub request for {repository}: {error.strerror}", details=_PASSING) from None
+        raise FailedError(f"cannot start hub request for {repository}: {error.strerror}", details=_TRANSIENT) from None
     try:
-        response = await _hear(process, on_progress)
+        response = await _read_response(process, on_progress)
         code = await process.wait()
     finally:
-        await _clean_up(process)
-    return _judged(response, repository, code)
+        await _kill_and_reap(process)
+    return _unwrap_response(response, repository, code)
 
 
-def rising(on_progress: Callable[[int, int], None]) -> Callable[[int, int], None]:
+def monotonic_progress(on_progress: Callable[[int, int], None]) -> Callable[[int, int], None]:
     """Wrap a progress callback so that the byte count never decreases, even when a file restarts."""
     max_bytes = -1
 
@@ -68,7 +68,7 @@ def rising(on_progress: Callable[[int, int], None]) -> Callable[[int, int], None
     return report
 
 
-async def _hear(process: trio.Process, on_progress: Callable[[int, int], None]) -> object:
+async def _read_response(process: trio.Process, on_progress: Callable[[int, int], None]) -> object:
     """Forward progress and log messages until EOF, then return the final response. Skip non-JSON library output."""
     assert process.stdout is not None, "started with a pipe"
     buffer, response = b"", cast("object", None)
@@ -89,7 +89,7 @@ async def _hear(process: trio.Process, on_progress: Callable[[int, int], None]) 
     return response
 
 
-async def _clean_up(process: trio.Process) -> None:
+async def _kill_and_reap(process: trio.Process) -> None:
     process.kill()
     with trio.move_on_after(_REAP_SECONDS, shield=True):
         await process.wait()
@@ -99,8 +99,8 @@ async def _clean_up(process: trio.Process) -> None:
                 await trio.aclose_forcefully(stream)
 
 
-def _judged(said: object, repository: str, code: int) -> dict[str, object]:
-    match said:
+def _unwrap_response(response: object, repository: str, code: int) -> dict[str, object]:
+    match response:
         case {"answer": dict() as result}:
             return result
         case {
@@ -112,8 +112,8 @@ def _judged(said: object, repository: str, code: int) -> dict[str, object]:
                 "details": dict(),
             } as error
         }:
-            raise kind_of(exit_code)(
+            raise error_class_for_exit_code(exit_code)(
                 error["message"], *map(str, error["hints"]), code=error["code"], details=error["details"]
             )
         case _:
-            raise FailedError(f"hub request for {repository} exited with code {code}", details=_PASSING)
+            raise FailedError(f"hub request for {repository} exited with code {code}", details=_TRANSIENT)

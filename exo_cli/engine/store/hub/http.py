@@ -26,7 +26,7 @@ from exo_cli.engine.core.errors import AuthError, ExoError, FailedError, NotFoun
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class RetryPolicy:
     """Connection timeouts and retry limits.
 
     A connection is dropped after `stall_seconds` without data, or if it delivers less than `slow_bytes` in
@@ -36,61 +36,61 @@ class Patience:
     stall_seconds: float = 20.0
     slow_seconds: float = 30.0
     slow_bytes: int = 30_000
-    tries: int = 5
-    first_wait_seconds: float = 0.5
-    longest_wait_seconds: float = 300.0
+    max_attempts: int = 5
+    initial_backoff_seconds: float = 0.5
+    max_retry_after_seconds: float = 300.0
 
 
-class PassingError(Exception):
+class TransientError(Exception):
     """A failure that a retry may fix."""
 
-    def __init__(self, why: str, *, status: int = 0, wait_seconds: float = 0.0) -> None:
+    def __init__(self, reason: str, *, status: int = 0, retry_after_seconds: float = 0.0) -> None:
         """Record the user-facing reason, the HTTP status and the delay the server requested."""
-        super().__init__(why)
-        self.why, self.status, self.wait_seconds = why, status, wait_seconds
+        super().__init__(reason)
+        self.reason, self.status, self.retry_after_seconds = reason, status, retry_after_seconds
 
 
-class Tries:
+class Retrier:
     """Retry state of one operation. Only consecutive failures without progress count toward the limit."""
 
-    def __init__(self, subject: str, patience: Patience, note: Callable[[str], None], hint: str) -> None:
+    def __init__(self, subject: str, retry_policy: RetryPolicy, log: Callable[[str], None], hint: str) -> None:
         """Report retried failures to `log`, and attach `hint` to the final error."""
-        self._subject, self._patience, self._note, self._hint = subject, patience, note, hint
-        self._count = 0
+        self._subject, self._retry_policy, self._log, self._hint = subject, retry_policy, log, hint
+        self._failures = 0
 
-    def failed(self, error: PassingError, *, moved: bool = False) -> None:
+    def back_off(self, error: TransientError, *, made_progress: bool = False) -> None:
         """Record a failed attempt and sleep until the next one.
 
         Raises:
             UnavailableError: no attempts remain.
         """
-        self._count = 1 if moved else self._count + 1
-        if self._count >= self._patience.tries:
+        self._failures = 1 if made_progress else self._failures + 1
+        if self._failures >= self._retry_policy.max_attempts:
             details: dict[str, object] = {"permanent": False, "status": error.status or None}
-            raise UnavailableError(f"{self._subject}: {error.why}", self._hint, details=details) from None
-        backoff_seconds = self._patience.first_wait_seconds * 2 ** (self._count - 1)
+            raise UnavailableError(f"{self._subject}: {error.reason}", self._hint, details=details) from None
+        backoff_seconds = self._retry_policy.initial_backoff_seconds * 2 ** (self._failures - 1)
         # Jitter keeps rate-limited nodes from retrying in lockstep.
         seconds = random.uniform(1.0, 1.25) * max(
-            backoff_seconds, min(error.wait_seconds, self._patience.longest_wait_seconds)
+            backoff_seconds, min(error.retry_after_seconds, self._retry_policy.max_retry_after_seconds)
         )
-        self._note(f"{self._subject}: {error.why}; retrying in {seconds:.1f} s")
+        self._log(f"{self._subject}: {error.reason}; retrying in {seconds:.1f} s")
         time.sleep(seconds)
 
 
-_PIECE_BYTES = 1 << 18
+_CHUNK_BYTES = 1 << 18
 T = TypeVar("T")
 _PERMANENT: dict[str, object] = {"permanent": True}
 
 
-class Answer:
+class HubResponse:
     """A streaming response with a file or a byte range of it."""
 
-    def __init__(self, response: Any, told: Message, host: str) -> None:
+    def __init__(self, response: Any, hub_headers: Message, host: str) -> None:
         """Wrap a response. `hub_headers` come from the endpoint itself, even after a redirect to a CDN."""
-        self._response, self._host, self.told = response, host, told
+        self._response, self._host, self.hub_headers = response, host, hub_headers
 
     @property
-    def start(self) -> int:
+    def start_offset(self) -> int:
         """The file offset at which the body starts."""
         match = re.match(r"bytes (\d+)-", self._response.headers.get("Content-Range", ""))
         return int(match[1]) if self._response.status == 206 and match else 0
@@ -108,15 +108,15 @@ class Answer:
         Raises:
             TransientError: the connection stalled or broke.
         """
-        with _passing(self._host):
-            chunk: bytes = self._response.read1(_PIECE_BYTES)
+        with _translate_network_errors(self._host):
+            chunk: bytes = self._response.read1(_CHUNK_BYTES)
         return chunk
 
 
-class Endpoint:
+class HubEndpoint:
     """The Hugging Face hub or a mirror."""
 
-    def __init__(self, address: str, token: str | None, patience: Patience, note: Callable[[str], None]) -> None:
+    def __init__(self, address: str, token: str | None, retry_policy: RetryPolicy, log: Callable[[str], None]) -> None:
         """Validate the settings without connecting. Retried failures are reported to `log`.
 
         Raises:
@@ -129,9 +129,9 @@ class Endpoint:
             error = "the hub token contains invalid characters"
         if error:
             raise UsageError(error, "env | grep ^HF_  # on the downloading node", details=_PERMANENT)
-        self.address, self._token, self.patience, self.note = address, token, patience, note
+        self.address, self._token, self.retry_policy, self.log = address, token, retry_policy, log
         self._host = urlsplit(address).netloc
-        self._opener = urllib.request.build_opener(_Redirects, _Https)
+        self._opener = urllib.request.build_opener(_RedirectHandler, _LazyHttpsHandler)
 
     def read(self, name: str, path: str, limit_bytes: int) -> bytes:
         """Download a small resource into memory, with retries. `name` identifies the model in errors.
@@ -142,33 +142,33 @@ class Endpoint:
         """
 
         def read() -> bytes:
-            with self.ask(name, path) as response:
+            with self.get(name, path) as response:
                 body = b""
                 while chunk := response.read():
                     body += chunk
                     if len(body) > limit_bytes:
                         raise ValueError(f"{path.rpartition('/')[2]} exceeds {limit_bytes} bytes")
                 if len(body) < (response.total_bytes or 0):
-                    raise PassingError(f"{self._host} closed the connection")
+                    raise TransientError(f"{self._host} closed the connection")
                 return body
 
-        return self.patiently(name, read)
+        return self.with_retries(name, read)
 
-    def patiently(self, subject: str, attempt: Callable[[], T]) -> T:
+    def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
         """Call `attempt` and return its result, retrying transient errors."""
-        retrier = self.tries(subject)
+        retrier = self.new_retrier(subject)
         while True:
             try:
                 return attempt()
-            except PassingError as error:
-                retrier.failed(error)
+            except TransientError as error:
+                retrier.back_off(error)
 
-    def tries(self, subject: str) -> Tries:
+    def new_retrier(self, subject: str) -> Retrier:
         """Create the retry state for one operation on this endpoint."""
-        return Tries(subject, self.patience, self.note, f"curl -sSI {self.address}  # on the downloading node")
+        return Retrier(subject, self.retry_policy, self.log, f"curl -sSI {self.address}  # on the downloading node")
 
     @contextlib.contextmanager
-    def ask(self, name: str, path: str, span: str = "") -> Iterator[Answer]:
+    def get(self, name: str, path: str, byte_range: str = "") -> Iterator[HubResponse]:
         """Send a GET request and yield the response. `byte_range` is "FIRST-" or "FIRST-LAST".
 
         Raises:
@@ -176,33 +176,33 @@ class Endpoint:
             TransientError: a retry may succeed.
         """
         request = _Request(self.address + quote(path, safe="/?=&"), headers={"User-Agent": f"exo-cli/{__version__}"})
-        if span:
-            request.add_header("Range", f"bytes={span}")
+        if byte_range:
+            request.add_header("Range", f"bytes={byte_range}")
         if self._token:
             # An unredirected header keeps the token from reaching redirect targets.
             request.add_unredirected_header("Authorization", f"Bearer {self._token}")
         try:
-            with _passing(self._host):
-                response = self._opener.open(request, timeout=self.patience.stall_seconds)
+            with _translate_network_errors(self._host):
+                response = self._opener.open(request, timeout=self.retry_policy.stall_seconds)
         except urllib.error.HTTPError as error:
             with error:
-                raise self._refused(name, error) from None
+                raise self._classify_http_error(name, error) from None
         with response:
             if response.status not in {200, 206} or response.headers.get("Content-Encoding", "identity") != "identity":
-                raise PassingError(f"{self._host} returned an unexpected status or encoding")
+                raise TransientError(f"{self._host} returned an unexpected status or encoding")
             direct_headers: Message = response.headers if _origin(response.url) == _origin(self.address) else Message()
-            yield Answer(response, request.hub_headers or direct_headers, self._host)
+            yield HubResponse(response, request.hub_headers or direct_headers, self._host)
 
-    def _refused(self, name: str, error: urllib.error.HTTPError) -> Exception:
+    def _classify_http_error(self, name: str, error: urllib.error.HTTPError) -> Exception:
         """Map an HTTP error to an exception. Errors from a redirect target are transient: signed URLs expire."""
         if _origin(error.url) == _origin(self.address) and (
-            permanent := self._refusal(name, error.code, error.headers)
+            permanent := self._permanent_error(name, error.code, error.headers)
         ):
             return permanent
         reason = f"{urlsplit(error.url).netloc} returned HTTP {error.code}"
-        return PassingError(reason, status=error.code, wait_seconds=_asked_to_wait(error.headers))
+        return TransientError(reason, status=error.code, retry_after_seconds=_retry_after_seconds(error.headers))
 
-    def _refusal(self, name: str, status: int, headers: Message) -> ExoError | None:
+    def _permanent_error(self, name: str, status: int, headers: Message) -> ExoError | None:
         page = f"{self.address}/{name.partition('@')[0]}"
         details: dict[str, object] = {"permanent": True, "status": status}
         match status:
@@ -232,7 +232,7 @@ class _Request(urllib.request.Request):
     hub_headers: Message | None = None
 
 
-class _Https(urllib.request.HTTPSHandler):
+class _LazyHttpsHandler(urllib.request.HTTPSHandler):
     """An HTTPS handler that loads certificates on first use; loading takes longer than a plain HTTP request."""
 
     context: ssl.SSLContext | None = None
@@ -241,11 +241,11 @@ class _Https(urllib.request.HTTPSHandler):
         urllib.request.AbstractHTTPHandler.__init__(self)
 
     def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
-        self.context = self.context or _trust()
+        self.context = self.context or _create_ssl_context()
         return self.do_open(http.client.HTTPSConnection, req, context=self.context)
 
 
-class _Redirects(urllib.request.HTTPRedirectHandler):
+class _RedirectHandler(urllib.request.HTTPRedirectHandler):
     """A redirect handler that rejects HTTPS downgrades and forwards the token only within one origin."""
 
     def redirect_request(self, req: Any, fp: Any, code: int, msg: str, headers: Any, newurl: str) -> Any:
@@ -262,7 +262,7 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
 
 
 @contextlib.contextmanager
-def _passing(host: str) -> Iterator[None]:
+def _translate_network_errors(host: str) -> Iterator[None]:
     """Convert network errors to `TransientError`, dropping library messages that may contain the token."""
     try:
         yield
@@ -274,12 +274,12 @@ def _passing(host: str) -> Iterator[None]:
             message = f"the certificate of {host} is not trusted: {cause.verify_message}"
             raise FailedError(message, "export SSL_CERT_FILE=...  # to trust your own CA", details=_PERMANENT) from None
         if isinstance(cause, TimeoutError):
-            raise PassingError(f"{host} timed out") from None
+            raise TransientError(f"{host} timed out") from None
         reason = getattr(cause, "strerror", None) or type(cause).__name__
-        raise PassingError(f"{host} cannot be reached ({reason})") from None
+        raise TransientError(f"{host} cannot be reached ({reason})") from None
 
 
-def _asked_to_wait(headers: Message) -> float:
+def _retry_after_seconds(headers: Message) -> float:
     """Parse the requested delay from `Retry-After` (seconds or a date), else from the `t` field of `RateLimit`."""
     retry_after = headers.get("Retry-After", "").strip()
     if retry_after.isdecimal():
@@ -302,7 +302,7 @@ def _origin(address: str) -> tuple[str, str, int | None] | None:
         return None
 
 
-def _trust() -> ssl.SSLContext:
+def _create_ssl_context() -> ssl.SSLContext:
     """Create a TLS context from the CA certificates in the environment, else from the system trust store."""
     if os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR"):
         return ssl.create_default_context()
@@ -311,7 +311,7 @@ def _trust() -> ssl.SSLContext:
     return truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
-def the_hub(patience: Patience, note: Callable[[str], None]) -> Endpoint:
+def default_hub(retry_policy: RetryPolicy, log: Callable[[str], None]) -> HubEndpoint:
     """Create the endpoint with the address and token that `huggingface_hub` would use."""
     from huggingface_hub import constants
 
@@ -323,4 +323,4 @@ def the_hub(patience: Patience, note: Callable[[str], None]) -> Endpoint:
         from huggingface_hub import get_token
 
         token = get_token() or ""
-    return Endpoint(constants.ENDPOINT, token or None, patience, note)
+    return HubEndpoint(constants.ENDPOINT, token or None, retry_policy, log)

@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from exo_cli.engine.core.consensus.effects import PeersDiscovered
-from exo_cli.engine.core.consensus.identity import BACK_SECONDS
+from exo_cli.engine.core.consensus.identity import MERGE_TIMEOUT_SECONDS
 from exo_cli.engine.core.protocol.commands import CordonNode
 from exo_cli.engine.core.protocol.messages import GetSnapshot, Hello, Welcome
 from tests.engine.core.consensus.scenarios.harness import Actor, Stage
@@ -87,7 +87,7 @@ def test_who_gave_its_cluster_up_for_one_that_is_gone_goes_on_with_it():
     node.answer(Hello, welcome, other)
     assert not node.replica.is_master
     node.answer(GetSnapshot, None, other)
-    while node.seconds < BACK_SECONDS:
+    while node.seconds < MERGE_TIMEOUT_SECONDS:
         node.tick()
         assert not node.replica.is_master
     node.tick(1.0)

@@ -10,14 +10,14 @@ from exo_cli.engine.core.consensus.effects import (
     SendRequest,
     SendResponse,
 )
-from exo_cli.engine.core.consensus.election import APART_SECONDS, HANDOVER_SECONDS
+from exo_cli.engine.core.consensus.election import ELECTION_STAGGER_SECONDS, TRANSFER_TIMEOUT_SECONDS
 from exo_cli.engine.core.consensus.membership import LOST_SECONDS
-from exo_cli.engine.core.consensus.terms import epoch_above, epoch_of, term_said
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.consensus.terms import format_term, next_epoch_term, term_epoch
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeTimedOut, SuccessorNamed
 from exo_cli.engine.core.protocol.commands import PromoteNode
-from exo_cli.engine.core.protocol.messages import AskVote, Pulse, Vote, Voted
-from exo_cli.engine.core.reducer import applied
+from exo_cli.engine.core.protocol.messages import PeerHeartbeat, Vote, VoteRequest, VoteResponse
+from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Node as Member
 from exo_cli.engine.core.state import State
@@ -27,10 +27,12 @@ from tests.support.replica_harness import LATER, Node, a_log, a_voter
 
 def ask(node: Node, *, term=4, last_term=3, last_index=20, trial=False, source="b") -> bool:
     """Whether a node gets the vote. It is on the disk before anybody hears of it."""
-    question = AskVote(term=term, last_term=last_term, last_index=last_index, trial=trial)
-    effects = node.replica.step(RequestReceived(Node(source, (), a_log()).replica.envelope(question), "q"), node._now())
+    question = VoteRequest(term=term, last_term=last_term, last_index=last_index, trial=trial)
+    effects = node.replica.step(
+        RequestReceived(Node(source, (), a_log()).replica.build_envelope(question), "q"), node._now()
+    )
     (answer,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answer, Voted)
+    assert isinstance(answer, VoteResponse)
     assert (effects.vote is not None) == (answer.granted and not trial)
     return answer.granted
 
@@ -44,7 +46,7 @@ def ask(node: Node, *, term=4, last_term=3, last_index=20, trial=False, source="
         ({"last_term": 4, "last_index": 1}, True),
         ({"last_term": 2, "last_index": 99}, False),
         ({"term": 3}, False),
-        ({"term": epoch_above(3, "b")}, False),
+        ({"term": next_epoch_term(3, "b")}, False),
     ],
 )
 def test_a_vote_is_for_a_log_that_is_not_behind_and_a_later_term(question, granted):
@@ -59,7 +61,7 @@ def test_there_is_one_vote_a_term_also_after_a_restart():
     assert ask(node, source="b"), "the answer may have been lost"
     assert not ask(node, source="c")
     again = Node("a", (), a_log(), life=2)
-    again.replica.election.voted = node.replica.election.voted
+    again.replica.election.last_vote = node.replica.election.last_vote
     again.start()
     again.seconds = LATER
     assert not ask(again, source="c")
@@ -68,33 +70,35 @@ def test_there_is_one_vote_a_term_also_after_a_restart():
 
 def test_who_hears_a_master_gives_no_vote():
     node = a_voter()
-    node.replica.context.led(node.seconds)
+    node.replica.context.record_master_contact(node.seconds)
     assert not ask(node, trial=True)
     assert not ask(node)
 
 
-def votes(effects: Effects) -> list[AskVote]:
+def votes(effects: Effects) -> list[VoteRequest]:
     return [
-        each.message for each in effects.messages if isinstance(each, SendRequest) and isinstance(each.message, AskVote)
+        each.message
+        for each in effects.messages
+        if isinstance(each, SendRequest) and isinstance(each.message, VoteRequest)
     ]
 
 
 def grant(node: Node, source: str) -> Effects:
     """The answer of a voter to the last question."""
     (last,) = [
-        each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, AskVote)
+        each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, VoteRequest)
     ][-1:]
-    assert isinstance(last.message, AskVote)
-    answer = Voted(term=last.message.term, trial=last.message.trial, granted=True)
-    return node.step(ResponseReceived(last.request_id, Node(source, (), a_log()).replica.envelope(answer)))
+    assert isinstance(last.message, VoteRequest)
+    answer = VoteResponse(term=last.message.term, trial=last.message.trial, granted=True)
+    return node.step(ResponseReceived(last.request_id, Node(source, (), a_log()).replica.build_envelope(answer)))
 
 
 def test_a_silent_master_is_replaced_after_a_trial_and_a_vote():
     node = a_voter()
     assert [each.trial for each in votes(node.tick())] == [True, True]
-    assert node.replica.election.voted == Vote(), "a trial costs nothing"
+    assert node.replica.election.last_vote == Vote(), "a trial costs nothing"
     assert [each.trial for each in votes(grant(node, "b"))] == [False, False]
-    assert node.replica.election.voted == Vote(term=4, candidate="a")
+    assert node.replica.election.last_vote == Vote(term=4, candidate="a")
     assert not node.replica.is_master
     grant(node, "b")
     assert node.replica.is_master
@@ -106,11 +110,11 @@ def test_an_answer_to_an_earlier_question_counts_for_nothing():
     node = a_voter()
     node.tick()
     (late,) = [
-        each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, AskVote)
+        each for each in node.all.messages if isinstance(each, SendRequest) and isinstance(each.message, VoteRequest)
     ][-1:]
     grant(node, "b")
-    answer = Voted(term=4, trial=True, granted=True)
-    node.step(ResponseReceived(late.request_id, Node("c", (), a_log()).replica.envelope(answer)))
+    answer = VoteResponse(term=4, trial=True, granted=True)
+    node.step(ResponseReceived(late.request_id, Node("c", (), a_log()).replica.build_envelope(answer)))
     assert not node.replica.is_master
 
 
@@ -119,13 +123,15 @@ def test_who_is_left_alone_goes_on_in_an_epoch_of_its_own():
     while not node.replica.is_master and node.seconds < 60:
         node.tick()
     assert LOST_SECONDS < node.seconds < LOST_SECONDS + 2
-    assert epoch_of(node.replica.state.term) != epoch_of(3)
+    assert term_epoch(node.replica.state.term) != term_epoch(3)
     assert node.replica.state.voters == ("a",)
 
 
 def pulse(term: int, *, leads: int = 0, source: str = "b", head: int = 20, since: int | None = None) -> MessageReceived:
-    body = Pulse(address=f"{source}:7101", term=term, head=head, leads=leads, since=term if since is None else since)
-    return MessageReceived(Node(source, (), a_log()).replica.envelope(body))
+    body = PeerHeartbeat(
+        address=f"{source}:7101", term=term, head=head, leads=leads, since=term if since is None else since
+    )
+    return MessageReceived(Node(source, (), a_log()).replica.build_envelope(body))
 
 
 def test_of_two_nodes_that_are_left_the_one_with_the_longer_log_goes_on():
@@ -154,9 +160,9 @@ def a_master(*, followers: tuple[str, ...]) -> Node:
         ((), 5, 1, False),  # elected after it
         (("b", "c"), 5, 1, False),
         (("b",), 3, 2, True),
-        (("b",), epoch_above(3, "c"), 1, True),  # took over alone, and is alone
-        ((), epoch_above(3, "c"), 1, True),  # as many: then the one that did not go away
-        ((), epoch_above(3, "c"), 2, False),
+        (("b",), next_epoch_term(3, "c"), 1, True),  # took over alone, and is alone
+        ((), next_epoch_term(3, "c"), 1, True),  # as many: then the one that did not go away
+        ((), next_epoch_term(3, "c"), 2, False),
     ],
 )
 def test_of_two_masters_one_goes_on_and_its_term_is_above_both(followers, term, leads, stays):
@@ -164,14 +170,14 @@ def test_of_two_masters_one_goes_on_and_its_term_is_above_both(followers, term, 
     node.step(pulse(term, leads=leads, source="c" if "c" not in followers else "b"))
     assert node.replica.is_master == stays
     if stays:
-        assert node.replica.context.consensus.term >= max(4, term)
+        assert node.replica.context.log.term >= max(4, term)
 
 
 def test_who_went_on_already_is_not_outdone_for_its_higher_term():
     """Of two that each take a term above the other's none would ever follow."""
     for since, stays in ((3, False), (5, True)):
         node = a_master(followers=())
-        node.step(pulse(epoch_above(4, "c"), leads=1, source="c", since=since))
+        node.step(pulse(next_epoch_term(4, "c"), leads=1, source="c", since=since))
         assert node.replica.is_master == stays
 
 
@@ -185,13 +191,13 @@ def test_a_master_that_slept_looks_around_before_it_goes_on():
 
 
 def test_terms_for_people():
-    assert [term_said(each) for each in (0, 7, epoch_above(7, "a"), epoch_above(7, "a") + 2)] == [
+    assert [format_term(each) for each in (0, 7, next_epoch_term(7, "a"), next_epoch_term(7, "a") + 2)] == [
         "0",
         "7",
         "1.0",
         "1.2",
     ]
-    assert epoch_above(epoch_above(7, "a"), "b") > epoch_above(7, "a") > 7
+    assert next_epoch_term(next_epoch_term(7, "a"), "b") > next_epoch_term(7, "a") > 7
 
 
 # Handing over --------------------------------------------------------------------------------------------------------
@@ -207,7 +213,7 @@ def a_named(name="b", **log) -> State:
 def test_who_is_named_stands_at_once_and_gets_the_vote_though_there_is_a_master():
     node = Node("b", (), a_named(voters=("a",), master="a")).start()
     node.replica.follower.link.phase = "following"
-    node.replica.context.led(node.seconds)
+    node.replica.context.record_master_contact(node.seconds)
     assert [each.trial for each in votes(node.tick())] == [True]
     assert [each.trial for each in votes(grant(node, "a"))] == [False]
     grant(node, "a")
@@ -229,12 +235,12 @@ def test_a_master_makes_room_for_who_is_named_and_for_nobody_else(candidate, gra
 
 def test_nobody_stands_beside_who_is_named_and_a_lost_one_is_named_no_more():
     node = Node("a", (), a_named(voters=("a",), master="a")).start()
-    for _ in range(int(HANDOVER_SECONDS / 0.5)):
+    for _ in range(int(TRANSFER_TIMEOUT_SECONDS / 0.5)):
         node.tick()
         assert not node.replica.is_master
     node.tick()
     assert node.replica.is_master
-    state = applied(a_named(), a_record(NodeTimedOut(node_id="b"), 21))
+    state = apply_to_copy(a_named(), a_record(NodeTimedOut(node_id="b"), 21))
     assert state.successor == ""
 
 
@@ -246,7 +252,7 @@ def test_where_who_is_named_is_lost_the_others_stand_one_after_another():
         while not votes(node.tick(0.1)):
             assert node.seconds < LOST_SECONDS
         began.append(node.seconds)
-    assert HANDOVER_SECONDS < began[0] < began[1] - APART_SECONDS / 2
+    assert TRANSFER_TIMEOUT_SECONDS < began[0] < began[1] - ELECTION_STAGGER_SECONDS / 2
 
 
 def test_who_may_be_named():
@@ -256,7 +262,7 @@ def test_who_may_be_named():
     assert decide(state, PromoteNode(node_id="a"), "c") == ()
     for name, code in (("x", ExitCode.NOT_FOUND), ("c", ExitCode.CONFLICT)):
         refused = decide(state, PromoteNode(node_id=name), "c")
-        assert isinstance(refused, Refused)
+        assert isinstance(refused, Rejection)
         assert refused.exit_code == code
 
 
@@ -274,9 +280,9 @@ def test_who_is_left_of_a_strict_cluster_waits():
     while node.seconds < 4 * LOST_SECONDS:
         node.tick()
     assert not node.replica.is_master
-    assert node.replica.waits_for(node.seconds) == ["b", "c"]
+    assert node.replica.blocking_voters(node.seconds) == ["b", "c"]
     node.step(pulse(3))
-    assert node.replica.waits_for(node.seconds) == [], "two of three are there"
+    assert node.replica.blocking_voters(node.seconds) == [], "two of three are there"
 
 
 def test_a_strict_master_without_most_voters_grants_nothing_and_is_none_any_more():

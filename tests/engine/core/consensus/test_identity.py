@@ -12,7 +12,7 @@ from exo_cli.engine.core.consensus.effects import (
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
-from exo_cli.engine.core.protocol.messages import Envelope, Hello, Refusal, Welcome
+from exo_cli.engine.core.protocol.messages import Envelope, ErrorResponse, Hello, Welcome
 from exo_cli.engine.core.state import Node, State
 from tests.support.builders import BEGAN, a_node, a_state, an_instance
 
@@ -43,7 +43,7 @@ def said(replica, ask, body, seconds, source="b"):
 
 
 def taken(address="b:1", **details):
-    return Refusal(code="duplicate_id", reason="node id a is in use", details={"address": address, **details})
+    return ErrorResponse(code="duplicate_id", reason="node id a is in use", details={"address": address, **details})
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_of_two_that_began_together_and_ask_each_other_one_leaves(address, leave
     hello = Hello(address="b:1", facts=a_node("a"))
     greeting = Envelope(cluster="", source="a", incarnation=2, version="1", body=hello)
     answered = replica.step(RequestReceived(greeting, "b"), now(seconds))
-    assert any(isinstance(each, SendResponse) and isinstance(each.message, Refusal) for each in answered.messages)
+    assert any(isinstance(each, SendResponse) and isinstance(each.message, ErrorResponse) for each in answered.messages)
     effects = said(replica, ask, taken(uptime_seconds=0.2), seconds, source="a")
     assert (effects.stop is not None) == leaves
 
@@ -96,7 +96,7 @@ def test_itself_is_named_as_that_once_and_asked_no_more():
     effects = said(replica, ask, taken("a:1", uptime_seconds=1.0), seconds, source="a")
     assert effects.stop is None
     assert [note.fields["why"] for note in effects.journal] == ["it is the address of this node itself"]
-    assert "localhost:1" in replica.follower.link.met
+    assert "localhost:1" in replica.follower.link.contacted
 
 
 def test_where_it_was_before_it_asks_once_and_says_nothing():
@@ -105,7 +105,7 @@ def test_where_it_was_before_it_asks_once_and_says_nothing():
     ask, seconds = question(replica, 0.5)
     assert ask.address == "a:7101"
     effects = replica.step(ResponseReceived(ask.request_id, None, "nobody there"), now(seconds))
-    assert (effects.journal, replica.follower.link.tried) == ([], {})
+    assert (effects.journal, replica.follower.link.peer_errors) == ([], {})
     with pytest.raises(AssertionError, match="it greets nobody"):
         question(replica, seconds + 1.0)
 
@@ -116,5 +116,5 @@ def test_who_wakes_and_finds_a_copy_in_its_place_leaves(address, incarnation, le
     state = a_state(nodes=("b",))
     state.nodes["a"] = Node(facts=a_node("a", addresses=(address,)), incarnation=incarnation)
     effects = Effects()
-    a_replica(state=state).identity.give_way(effects)
+    a_replica(state=state).identity.stop_if_superseded(effects)
     assert (effects.stop is not None) == leaves

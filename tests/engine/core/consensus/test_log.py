@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.log import Consensus
+from exo_cli.engine.core.consensus.log import ReplicaLog
 from exo_cli.engine.core.events import By, TaskDeleted
 from tests.support.builders import a_record, at
 
@@ -14,8 +14,8 @@ def events(*names):
 
 
 def a_master(term=3, last_index=9):
-    consensus = Consensus("a", term, last_index)
-    consensus.take_over(consensus.term + 1)
+    consensus = ReplicaLog("a", term, last_index)
+    consensus.become_master(consensus.term + 1)
     return consensus
 
 
@@ -30,46 +30,46 @@ def test_places_follow_without_gap():
 
 def test_only_the_master_gives_places():
     with pytest.raises(AssertionError, match="only the master"):
-        Consensus("a", 1, 0).propose(events("x"), BY, at(0))
+        ReplicaLog("a", 1, 0).propose(events("x"), BY, at(0))
 
 
 def test_a_record_counts_once_it_is_durable():
     consensus = a_master()
     x, y, z = consensus.propose(events("x", "y", "z"), BY, at(0))
-    assert consensus.appended(9) == []
-    assert consensus.appended(11) == [x, y]
-    assert consensus.appended(11) == []
-    assert consensus.appended(12) == [z]
+    assert consensus.mark_durable(9) == []
+    assert consensus.mark_durable(11) == [x, y]
+    assert consensus.mark_durable(11) == []
+    assert consensus.mark_durable(12) == [z]
 
 
 def test_a_tail_that_was_not_written_gives_its_places_back():
     consensus = a_master()
     consensus.propose(events("x"), BY, at(0))
-    consensus.appended(10)
+    consensus.mark_durable(10)
     lost = consensus.propose(events("y", "z"), BY, at(0))
-    assert consensus.drop_tail() == lost
+    assert consensus.drop_unstable() == lost
     assert [each.index for each in consensus.propose(events("again"), BY, at(0))] == [11]
 
 
 def test_terms_only_grow():
-    follower = Consensus("b", 2, 9)
-    follower.accept([a_record(events("x")[0], 10, term=5)])
-    follower.accept([a_record(events("y")[0], 11, term=5)])
+    follower = ReplicaLog("b", 2, 9)
+    follower.append([a_record(events("x")[0], 10, term=5)])
+    follower.append([a_record(events("y")[0], 11, term=5)])
     assert follower.term == 5
-    follower.take_over(follower.term + 1)
+    follower.become_master(follower.term + 1)
     assert follower.term == 6
 
 
 def test_what_does_not_follow_is_a_bug():
     with pytest.raises(AssertionError, match="record 12 does not follow 9"):
-        Consensus("b", 2, 9).accept([a_record(events("x")[0], 12)])
+        ReplicaLog("b", 2, 9).append([a_record(events("x")[0], 12)])
 
 
 def test_another_history_is_adopted_whole():
     consensus = a_master()
     consensus.propose(events("x"), BY, at(0))
-    consensus.adopt(7, 100)
-    assert (consensus.is_master, consensus.term, consensus.last_index, consensus.tail) == (False, 7, 100, [])
+    consensus.restore(7, 100)
+    assert (consensus.is_master, consensus.term, consensus.last_index, consensus.unstable) == (False, 7, 100, [])
 
 
 def test_times_are_as_fine_as_they_are_written():

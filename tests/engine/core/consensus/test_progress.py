@@ -3,11 +3,11 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import Effects, MessageReceived
-from exo_cli.engine.core.consensus.progress import STEADY_SECONDS
-from exo_cli.engine.core.consensus.reconciler import Reports
+from exo_cli.engine.core.consensus.progress import MIN_STABLE_SECONDS
+from exo_cli.engine.core.consensus.reconciler import ReportTracker
 from exo_cli.engine.core.events import By
-from exo_cli.engine.core.protocol.commands import ReportSilence
-from exo_cli.engine.core.protocol.messages import Pulse
+from exo_cli.engine.core.protocol.commands import ReportNodeLost
+from exo_cli.engine.core.protocol.messages import PeerHeartbeat
 from tests.support.builders import a_node, a_state, a_wish
 from tests.support.replica_harness import Node
 
@@ -30,13 +30,13 @@ def hear(
     effects = Effects()
     for name in names:
         state = node.replica.state
-        body = Pulse(
+        body = PeerHeartbeat(
             address=f"{name}:7101",
             term=state.term if term is None else term,
             head=state.index if head is None else head,
             misses=tuple(state.nodes.keys() - {"a", *names}) if misses is None else misses,
         )
-        heard = node.step(MessageReceived(Node(name, (), state).replica.envelope(body)))
+        heard = node.step(MessageReceived(Node(name, (), state).replica.build_envelope(body)))
         effects.responses += heard.responses
     return effects
 
@@ -79,14 +79,14 @@ def test_a_log_of_an_earlier_term_proves_nothing():
     node = a_master("b", "c")
     hear(node, "b", "c", term=3, head=1000)
     assert replicated(node.wish(a_wish())) == [False], "nobody follows yet"
-    assert node.replica.replication.heads(node.seconds) == {"a": node.replica.state.index}
+    assert node.replica.progress.match_indexes(node.seconds) == {"a": node.replica.state.index}
 
 
 def test_voters_come_one_by_one_each_when_the_one_before_is_safe():
     node = a_master("b", "c", "d")
     seen = [node.replica.state.voters]
-    while node.seconds < 3 * STEADY_SECONDS:
-        hear(node, "b", "c", "d", head=None if node.seconds < STEADY_SECONDS + 3 or len(seen) > 2 else 0)
+    while node.seconds < 3 * MIN_STABLE_SECONDS:
+        hear(node, "b", "c", "d", head=None if node.seconds < MIN_STABLE_SECONDS + 3 or len(seen) > 2 else 0)
         node.tick(0.2)
         if node.replica.state.voters != seen[-1]:
             seen.append(node.replica.state.voters)
@@ -104,18 +104,18 @@ def test_a_lost_voter_is_replaced_and_two_nodes_need_no_vote():
 
 
 def test_a_report_is_kept_until_every_node_has_what_came_of_it():
-    reports = Reports("r")
-    first, second, third = (reports.add(ReportSilence(node_id=name), By(node="a")) for name in "xyz")
-    reports.answered(first.command_id, 5)
-    reports.answered(second.command_id, 9)
+    reports = ReportTracker("r")
+    first, second, third = (reports.add(ReportNodeLost(node_id=name), By(node="a")) for name in "xyz")
+    reports.acknowledge(first.command_id, 5)
+    reports.acknowledge(second.command_id, 9)
     assert [each.node_id for each in reports.take_settled(7)] == ["x"]
-    assert reports.again(after=7) == [second, third], "of the second nothing is sure any more"
-    assert reports.again(after=3) == [first, second, third]
+    assert reports.reopen_after(after_index=7) == [second, third], "of the second nothing is sure any more"
+    assert reports.reopen_after(after_index=3) == [first, second, third]
     for each in (first, second, third):
-        reports.answered(each.command_id, 12)
+        reports.acknowledge(each.command_id, 12)
     assert [each.node_id for each in reports.take_settled(12)] == ["y", "z"], "none counts twice"
-    reports.held(12)
-    assert reports.again(after=-1) == []
+    reports.discard_replicated(12)
+    assert reports.reopen_after(after_index=-1) == []
 
 
 def without_a_vote(node: Node, *names: str) -> None:
@@ -145,10 +145,10 @@ def test_who_comes_and_goes_never_votes():
 def test_a_master_that_comes_and_goes_names_one_that_stays():
     node = a_master("b", "c")
     without_a_vote(node, "a", "b")
-    node.replica.context.facts = node.replica.mastery.reported_facts = a_node("a", votes=False)
-    live(node, "b", seconds=2 * STEADY_SECONDS)
+    node.replica.context.facts = node.replica.master_role.reported_facts = a_node("a", votes=False)
+    live(node, "b", seconds=2 * MIN_STABLE_SECONDS)
     assert node.replica.state.successor == ""
-    live(node, "b", "c", seconds=2 * STEADY_SECONDS)
+    live(node, "b", "c", seconds=2 * MIN_STABLE_SECONDS)
     assert node.replica.state.successor == "c"
 
 
@@ -172,7 +172,7 @@ def test_a_node_says_whom_it_misses():
     node = Node("b", (), a_state(nodes=("a", "b", "c", "d", "e"))).replica
     node.state.master, node.state.term = "a", 3
     for name, term, misses in (("a", 3, ()), ("c", 3, ()), ("d", 4, ()), ("e", 3, ("a",))):
-        sign = node.membership.hear(name, 1, f"{name}:7101", 0.0)
-        sign.term, sign.misses = term, frozenset(misses)
-    assert node.membership.misses(node.state, "b", 1.0) == ["d", "e"]
-    assert node.membership.misses(node.state, "b", 5.0) == ["a", "c", "d", "e"]
+        sign = node.membership.record_contact(name, 1, f"{name}:7101", 0.0)
+        sign.term, sign.unreachable_peers = term, frozenset(misses)
+    assert node.membership.unreachable_peers(node.state, "b", 1.0) == ["d", "e"]
+    assert node.membership.unreachable_peers(node.state, "b", 5.0) == ["a", "c", "d", "e"]

@@ -23,16 +23,16 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import (
-    Answers,
-    Batch,
+    ErrorResponse,
+    GetLogTail,
     GetSnapshot,
-    GetTail,
     Heartbeat,
     Hello,
-    Refusal,
+    LogBatch,
+    LogTail,
     Snapshot,
-    Submit,
-    Tail,
+    SubmitRequest,
+    SubmitResponse,
     Welcome,
 )
 from exo_cli.engine.core.reducer import apply
@@ -51,9 +51,9 @@ def events(records: list[Record]) -> list[str]:
     return [each.event.type for each in records]
 
 
-def a_tail(master: Node, first: int) -> Tail:
+def a_tail(master: Node, first: int) -> LogTail:
     lines = tuple(encode_record(each).decode().rstrip("\n") for each in master.log if each.index >= first)
-    return Tail(lines=lines, head=master.replica.state.index, term=master.replica.context.consensus.term)
+    return LogTail(lines=lines, head=master.replica.state.index, term=master.replica.context.log.term)
 
 
 # Joining and following -----------------------------------------------------------------------------------------------
@@ -64,22 +64,22 @@ def test_a_newcomer_asks_for_a_snapshot_in_the_name_of_the_cluster_that_welcomed
     follower.tick()
     cluster = master.replica.state.cluster_id
     follower.answer(Hello, Welcome(cluster_id=cluster, master="a", master_address="a:7101", term=1, head=2), master)
-    assert follower.replica.envelope(GetSnapshot()).cluster == cluster
-    reply = master.step(RequestReceived(follower.replica.envelope(GetSnapshot()), "q"))
+    assert follower.replica.build_envelope(GetSnapshot()).cluster == cluster
+    reply = master.step(RequestReceived(follower.replica.build_envelope(GetSnapshot()), "q"))
     assert [type(each.message) for each in reply.messages if isinstance(each, SendResponse)] == [Snapshot]
 
 
 def test_a_follower_joins_by_its_own_report():
     _, follower = a_pair()
     (submit,) = follower.asks()
-    assert isinstance(submit, Submit)
+    assert isinstance(submit, SubmitRequest)
     assert isinstance(submit.submissions[0].command, ReportNode)
 
 
 def test_a_gap_is_asked_for_once():
     master, follower = a_pair()
     master.wish(a_wish())
-    assert follower.asks(follower.beat(3, master)) == [GetTail(first_index=3, previous_term=1)]
+    assert follower.asks(follower.beat(3, master)) == [GetLogTail(first_index=3, previous_term=1)]
     assert follower.asks(follower.beat(3, master)) == []
     follower.beat(3, master)
     assert follower.replica.follower.link.phase == "following"
@@ -91,11 +91,11 @@ def test_a_snapshot_that_comes_while_a_tail_is_asked_for_does_not_leave_it_joini
     master.wish(a_wish())
     follower.beat(3, master)
     tail_asked = follower.all
-    follower.replica.follower.want_snapshot(effects := Effects())
+    follower.replica.follower.request_snapshot(effects := Effects())
     (ask,) = [each for each in effects.messages if isinstance(each, SendRequest)]
-    follower.step(ResponseReceived(ask.request_id, master.replica.envelope(a_snapshot(master))))
+    follower.step(ResponseReceived(ask.request_id, master.replica.build_envelope(a_snapshot(master))))
     (tail_ask,) = [each for each in tail_asked.messages if isinstance(each, SendRequest)]
-    follower.step(ResponseReceived(tail_ask.request_id, master.replica.envelope(a_tail(master, 3))))
+    follower.step(ResponseReceived(tail_ask.request_id, master.replica.build_envelope(a_tail(master, 3))))
     follower.beat(3, master)
     assert follower.replica.follower.link.phase == "following"
     assert follower.replica.state.index == 3
@@ -106,11 +106,11 @@ def test_a_snapshot_older_than_the_log_is_left_alone():
     old = a_snapshot(master)
     master.wish(a_wish())
     follower.beat(3, master)
-    follower.answer(GetTail, a_tail(master, 3), master)
-    follower.replica.follower.want_snapshot(effects := Effects())
+    follower.answer(GetLogTail, a_tail(master, 3), master)
+    follower.replica.follower.request_snapshot(effects := Effects())
     (ask,) = [each for each in effects.messages if isinstance(each, SendRequest)]
     follower.replica.follower.link.phase = "following"  # a welcome let it go on by a tail meanwhile
-    assert follower.step(ResponseReceived(ask.request_id, master.replica.envelope(old))).reset_log is None
+    assert follower.step(ResponseReceived(ask.request_id, master.replica.build_envelope(old))).reset_log is None
     assert follower.replica.state.index == 3
 
 
@@ -118,11 +118,11 @@ def test_what_a_master_that_lost_the_end_of_its_log_publishes_is_not_put_behind_
     """Its indexes fit, its events do not: the follower asks before it takes anything, and takes the state."""
     master, follower = a_pair()
     master.wish(a_wish(), "c1")
-    follower.step(MessageReceived(master.replica.envelope(Batch(term=1, lines=a_tail(master, 3).lines))))
+    follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=1, lines=a_tail(master, 3).lines))))
     assert follower.replica.state.index == 3
-    effects = follower.step(MessageReceived(master.replica.envelope(Batch(term=2, lines=("not looked at",)))))
+    effects = follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=2, lines=("not looked at",)))))
     assert effects.records == []
-    assert follower.asks(effects) == [GetTail(first_index=4, previous_term=1)]
+    assert follower.asks(effects) == [GetLogTail(first_index=4, previous_term=1)]
     assert follower.replica.follower.link.phase == "catching"
 
 
@@ -144,8 +144,8 @@ def test_published_records_come_once_and_in_order():
     master.wish(a_wish(new=True), "c2")
     lines = [encode_record(each).decode().rstrip("\n") for each in master.log[3:]]
     for order in ([1], [1, 0], [0]):
-        batch = Batch(term=1, lines=tuple(lines[each] for each in order))
-        follower.step(MessageReceived(master.replica.envelope(batch)))
+        batch = LogBatch(term=1, lines=tuple(lines[each] for each in order))
+        follower.step(MessageReceived(master.replica.build_envelope(batch)))
     assert [each.index for each in follower.log] == [3, 4]
     assert follower.replica.state.hash() == master.replica.state.hash()
 
@@ -153,11 +153,11 @@ def test_published_records_come_once_and_in_order():
 def test_a_foreign_message_is_dropped():
     master, follower = a_pair()
     other = Node("x").start()
-    effects = follower.step(MessageReceived(other.replica.envelope(Heartbeat(term=9, master="x", head=99))))
+    effects = follower.step(MessageReceived(other.replica.build_envelope(Heartbeat(term=9, master="x", head=99))))
     assert effects.messages == []
     assert effects.journal[0].kind == "dropped"
     assert (
-        master.step(RequestReceived(other.replica.envelope(GetSnapshot()), "q")).messages[0].message.code
+        master.step(RequestReceived(other.replica.build_envelope(GetSnapshot()), "q")).messages[0].message.code
         == "other_cluster"
     )  # type: ignore[union-attr]
 
@@ -166,9 +166,9 @@ def test_a_copied_folder_is_refused():
     master, _ = a_pair()
     for address, source in (("z:1", Node("b")), ("z:2", Node("b"))):
         hello = Hello(address=address, facts=a_node("b"))
-        effects = master.step(RequestReceived(source.replica.envelope(hello), "q"))
+        effects = master.step(RequestReceived(source.replica.build_envelope(hello), "q"))
         last = next(each.message for each in effects.messages if isinstance(each, SendResponse))
-    assert isinstance(last, Refusal)
+    assert isinstance(last, ErrorResponse)
     assert last.code == "duplicate_id"
     assert last.hint
 
@@ -180,7 +180,7 @@ def refused(node: Node, *, seeks: bool, fresh: bool, other: Node) -> bool:
     """Whether a node begins when the other says that it knows no master."""
     node.tick(20.0)
     details: dict[str, object] = {"seeks": seeks, "fresh": fresh}
-    node.answer(Hello, Refusal(code="no_master", reason="none", details=details), other)
+    node.answer(Hello, ErrorResponse(code="no_master", reason="none", details=details), other)
     return node.replica.is_master
 
 
@@ -215,7 +215,7 @@ def test_a_term_that_could_not_be_written_begins_later():
     node.start()
     assert said(node.wish(a_wish())) == ["me refused unchanged"]
     hello = Hello(address="b:7101", facts=a_node("b"))
-    greeted = node.step(RequestReceived(Node("b").replica.envelope(hello), "q"))
+    greeted = node.step(RequestReceived(Node("b").replica.build_envelope(hello), "q"))
     assert [each.message.code for each in greeted.messages if isinstance(each, SendResponse)] == ["no_master"]  # type: ignore[union-attr]
     assert [each for each in node.tick(2.0).messages if isinstance(each, Publish) and each.topic == "events"] == []
     node.is_full = False
@@ -227,7 +227,7 @@ def test_a_term_that_could_not_be_written_begins_later():
 def test_reports_wait_in_order_until_the_disk_takes_them():
     node = Node("a").start()
     node.wish(a_wish())
-    (runner_id,) = node.replica.tending.local.runners
+    (runner_id,) = node.replica.reconciler.local.runners
     node.is_full = True
     for status in ("Idle", "Loading", "Loaded"):
         node.step(RunnerChanged(runner_id, 3, a_status(status)))
@@ -246,9 +246,11 @@ def test_of_two_wishes_at_once_that_fit_alone_the_second_is_refused_with_the_fig
     submissions = tuple(
         Submission(command_id=wish.model_card.model_id, by=By(node="b"), command=wish) for wish in wishes
     )
-    effects = master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=submissions)), "q"))
+    effects = master.step(
+        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=submissions)), "q")
+    )
     (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answers, Answers)
+    assert isinstance(answers, SubmitResponse)
     first, second = answers.answers
     assert (first.changed, second.status) == ("created", "refused")
     assert second.refusal is not None
@@ -271,14 +273,18 @@ def test_unchanged_is_answered_once_what_it_rests_on_is_durable():
     master, follower = a_pair()
     wishes = [Submission(command_id=f"c{each}", by=By(node="b"), command=a_wish()) for each in (1, 2)]
     master.is_full = True
-    effects = master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=tuple(wishes))), "q"))
+    effects = master.step(
+        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(wishes))), "q")
+    )
     (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answers, Answers)
+    assert isinstance(answers, SubmitResponse)
     assert [each.status for each in answers.answers] == ["refused", "refused"]
     master.is_full = False
-    effects = master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=tuple(wishes))), "q"))
+    effects = master.step(
+        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(wishes))), "q")
+    )
     (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answers, Answers)
+    assert isinstance(answers, SubmitResponse)
     assert [each.changed for each in answers.answers] == ["created", "unchanged"]
     assert answers.answers[0].subject == answers.answers[1].subject
 
@@ -346,7 +352,9 @@ def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
             )
             for each in statuses
         ]
-        master.step(RequestReceived(follower.replica.envelope(Submit(term=1, submissions=tuple(reports))), "q"))
+        master.step(
+            RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(reports))), "q")
+        )
 
     submit("Running", "Ready")
     submit("Running")
@@ -356,18 +364,18 @@ def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
 def test_an_answer_counts_once_the_own_state_holds_it():
     """Sim seed 82: a follower shut its runner down before it knew that the failure was the last one."""
     master, follower = a_pair()
-    answers = master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
+    answers = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
     (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
-    follower.answer(Submit, reply, master)
-    follower.replica.tending.local.downloading.add("tiny")
+    follower.answer(SubmitRequest, reply, master)
+    follower.replica.reconciler.local.downloading.add("tiny")
     follower.step(DownloadChanged(a_download("b")))
-    answers = master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
+    answers = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
     (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
-    follower.answer(Submit, reply, master)
-    assert follower.replica.tending.local.downloading == {"tiny"}
+    follower.answer(SubmitRequest, reply, master)
+    assert follower.replica.reconciler.local.downloading == {"tiny"}
     follower.beat(4, master)
-    follower.answer(GetTail, a_tail(master, 3), master)
-    assert follower.replica.tending.local.downloading == set()
+    follower.answer(GetLogTail, a_tail(master, 3), master)
+    assert follower.replica.reconciler.local.downloading == set()
 
 
 # Looking after -------------------------------------------------------------------------------------------------------
@@ -375,7 +383,7 @@ def test_an_answer_counts_once_the_own_state_holds_it():
 
 def test_a_member_that_was_never_heard_is_found_silent():
     master, follower = a_pair()
-    master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
+    master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
     assert "b" in master.replica.state.nodes
     for _ in range(30):
         master.tick()
@@ -384,7 +392,7 @@ def test_a_member_that_was_never_heard_is_found_silent():
 
 def test_a_master_that_slept_loses_nobody():
     master, follower = a_pair()
-    master.step(RequestReceived(follower.replica.envelope(follower.asks()[0]), "q"))
+    master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
     master.tick()
     master.tick(120.0)
     assert "b" in master.replica.state.nodes

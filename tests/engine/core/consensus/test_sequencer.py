@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.consensus.log import WAITING_MAX, Sequencer
+from exo_cli.engine.core.consensus.log import MAX_BUFFERED_RECORDS, ReorderBuffer
 from exo_cli.engine.core.events import TaskDeleted
 from tests.support.builders import a_record
 
@@ -17,27 +17,27 @@ def out(sequencer, *indexes):
 
 
 def test_fresh():
-    sequencer = Sequencer(0)
+    sequencer = ReorderBuffer(0)
     assert (sequencer.next_index, out(sequencer)) == (0, [])
 
 
 def test_in_order():
-    sequencer = Sequencer(0)
+    sequencer = ReorderBuffer(0)
     assert (out(sequencer, 0, 1, 2), sequencer.next_index) == ([0, 1, 2], 3)
 
 
 def test_shuffled():
-    assert out(Sequencer(0), 2, 0, 1) == [0, 1, 2]
+    assert out(ReorderBuffer(0), 2, 0, 1) == [0, 1, 2]
 
 
 def test_a_gap_waits():
-    sequencer = Sequencer(0)
+    sequencer = ReorderBuffer(0)
     assert (out(sequencer, 0, 2), sequencer.next_index) == ([0], 1)
     assert (out(sequencer, 1), sequencer.next_index) == ([1, 2], 3)
 
 
 def test_the_first_of_two_different_ones_wins():
-    sequencer = Sequencer(0)
+    sequencer = ReorderBuffer(0)
     assert sequencer.offer(records(1, mark="first")) == []
     assert sequencer.offer(records(1, mark="second")) == []
     given_out = sequencer.offer(records(0))
@@ -45,7 +45,7 @@ def test_the_first_of_two_different_ones_wins():
 
 
 def test_what_came_out_is_ignored():
-    sequencer = Sequencer(0)
+    sequencer = ReorderBuffer(0)
     assert out(sequencer, 0, 1) == [0, 1]
     assert out(sequencer, 0, 1) == []
     assert sequencer.offer(records(1, mark="other")) == []
@@ -54,15 +54,15 @@ def test_what_came_out_is_ignored():
 
 
 def test_what_is_missing():
-    sequencer = Sequencer(3)
-    assert sequencer.missing(2) is None
-    assert sequencer.missing(3) == 3
+    sequencer = ReorderBuffer(3)
+    assert sequencer.first_missing_index(2) is None
+    assert sequencer.first_missing_index(3) == 3
     out(sequencer, 5)
-    assert sequencer.missing(5) == 3
+    assert sequencer.first_missing_index(5) == 3
 
 
 def test_a_snapshot_lets_go_of_what_it_covers():
-    sequencer = Sequencer(0)
+    sequencer = ReorderBuffer(0)
     out(sequencer, 3, 6, 7)
     sequencer.reset(5)
     assert out(sequencer, 3, 4) == []
@@ -70,16 +70,16 @@ def test_a_snapshot_lets_go_of_what_it_covers():
 
 
 def test_the_buffer_is_bounded():
-    sequencer = Sequencer(0)
-    sequencer.offer(records(*range(1, WAITING_MAX + 50)))
+    sequencer = ReorderBuffer(0)
+    sequencer.offer(records(*range(1, MAX_BUFFERED_RECORDS + 50)))
     came = out(sequencer, 0)
-    assert len(came) == WAITING_MAX + 1
-    assert sequencer.missing(WAITING_MAX + 49) == WAITING_MAX + 1
+    assert len(came) == MAX_BUFFERED_RECORDS + 1
+    assert sequencer.first_missing_index(MAX_BUFFERED_RECORDS + 49) == MAX_BUFFERED_RECORDS + 1
 
 
 @given(st.lists(st.integers(0, 12), max_size=60), st.integers(1, 4))
 def test_once_in_order_without_gaps(order, at_once):
-    sequencer, came = Sequencer(0), []
+    sequencer, came = ReorderBuffer(0), []
     for start in range(0, len(order), at_once):
         came += out(sequencer, *order[start : start + at_once])
     assert came == list(range(len(came)))

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from exo_cli.engine.core.consensus.master import SETTLE_SECONDS
-from exo_cli.engine.core.errors import Refused
+from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import (
     InstanceCreated,
     InstanceDeleted,
@@ -23,9 +23,15 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
-from exo_cli.engine.core.invariants.checker import ENDED_KEPT, SETTLED, STORY_KEPT, Checks, Stories
-from exo_cli.engine.core.invariants.convergence import LINKING, RULES, Links, broken
-from exo_cli.engine.core.invariants.findings import FINDINGS_KEPT, Findings
+from exo_cli.engine.core.invariants.checker import (
+    CONVERGENCE_TIMEOUT,
+    MAX_REMOVED_TRACES,
+    MAX_TRACE_EVENTS,
+    EventTraces,
+    InvariantChecker,
+)
+from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES, INDEX_UPDATERS, ReverseIndex, scan_violations
+from exo_cli.engine.core.invariants.findings import MAX_RESOLVED_FINDINGS, Findings
 from exo_cli.engine.core.protocol import commands as protocol_commands
 from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.scheduler.decider import decide
@@ -35,7 +41,7 @@ from exo_cli.engine.core.topology import Edge
 from tests.support.builders import a_download, a_node, a_record, a_status, a_task, a_wish, an_instance
 from tests.support.builders import at as time_at
 
-LONG = SETTLED.total_seconds() + 1
+LONG = CONVERGENCE_TIMEOUT.total_seconds() + 1
 
 
 def joined(node_id="a", incarnation=1):
@@ -82,26 +88,26 @@ def checked(*events, timed=True, state=None):
     """Findings of a log, as (kind, id, since, until). A number among the events lets so many seconds pass."""
     return [
         (each.kind, each.id, each.since_index, each.until_index)
-        for each in findings_of(*events, timed=timed, state=state).in_order()
+        for each in findings_of(*events, timed=timed, state=state).sorted_by_index()
     ]
 
 
 def findings_of(*events, timed=True, state=None):
     state = state or State()
     findings = Findings()
-    checks = Checks(state, findings, timed=timed)
+    checks = InvariantChecker(state, findings, timed=timed)
     seconds = 0.0
     for event in events:
         if isinstance(event, int | float):
             seconds += event
             continue
         index, at = state.index + 1, time_at(seconds) if timed else None
-        touched = checks.before(state, event, index, at)
+        touched = checks.before_apply(state, event, index, at)
         state.index = index
         fold_event(state, event, index, at)
-        checks.after(state, touched, event, index, at)
-        assert checks.broken == broken(state)
-    checks.end(state)
+        checks.after_apply(state, touched, event, index, at)
+        assert checks.violations == scan_violations(state)
+    checks.finish(state)
     return findings
 
 
@@ -166,8 +172,10 @@ HARD = {
 @pytest.mark.parametrize(("log", "finding"), HARD.values(), ids=HARD)
 def test_a_wrong_event_is_a_finding_at_its_index(log, finding):
     findings = findings_of(*log)
-    assert [(each.kind, each.id, each.since_index, each.until_index) for each in findings.in_order()] == [finding]
-    assert findings.is_grave
+    assert [(each.kind, each.id, each.since_index, each.until_index) for each in findings.sorted_by_index()] == [
+        finding
+    ]
+    assert findings.fails_check
 
 
 HEALTHY = {
@@ -236,14 +244,14 @@ def test_a_healthy_log_has_no_findings(log):
 
 def test_what_was_late_is_over_and_fails_no_check():
     findings = findings_of(*UP, deleted(), LONG, gathered(), status("Shutdown"))
-    (finding,) = findings.in_order()
+    (finding,) = findings.sorted_by_index()
     assert (finding.kind, finding.since_index, finding.until_index) == ("stale_runner", 4, 6)
-    assert not findings.is_grave
+    assert not findings.fails_check
 
 
 def test_a_finding_says_which_events_name_it_why_and_what_to_run():
     findings = findings_of(*UP, status("Failed"), deleted(), LONG, gathered())
-    assert findings.in_order()[0].item() == {
+    assert findings.sorted_by_index()[0].to_dict() == {
         "kind": "stale_runner",
         "id": "i-0",
         "since_index": 5,
@@ -290,7 +298,9 @@ SAID = [
 
 @pytest.mark.parametrize(("log", "sentence"), SAID, ids=[sentence for _, sentence in SAID])
 def test_a_finding_says_how_it_came_to_that(log, sentence):
-    [finding] = [each for each in findings_of(*log, LONG, gathered("z")).in_order() if each.why.startswith(sentence)]
+    [finding] = [
+        each for each in findings_of(*log, LONG, gathered("z")).sorted_by_index() if each.why.startswith(sentence)
+    ]
     assert f"record {finding.since_index}" not in finding.why, "that stands beside it"
     assert len(finding.why) < 200
 
@@ -298,12 +308,12 @@ def test_a_finding_says_how_it_came_to_that(log, sentence):
 def test_what_was_wrong_before_the_log_has_no_event_to_name():
     base = State()
     findings_of(*UP, deleted(), state=base)
-    [finding] = findings_of(gathered(), LONG, gathered(), state=base).in_order()
+    [finding] = findings_of(gathered(), LONG, gathered(), state=base).sorted_by_index()
     assert finding.why == "runner i-0 was RunnerReady when its instance had gone, and no RunnerShutdown came"
 
 
 def test_what_comes_back_has_its_past_with_it():
-    (finding,) = findings_of(*UP, deleted(), status("Shutdown"), status("Idle")).in_order()
+    (finding,) = findings_of(*UP, deleted(), status("Shutdown"), status("Idle")).sorted_by_index()
     assert finding.events == [2, 3, 5, 6]
 
 
@@ -314,7 +324,7 @@ def test_the_kind_follows_what_is_wrong_now():
 
 def test_a_remedy_is_a_command_that_mends_or_a_sentence_with_one_that_shows():
     for log, _ in [*LASTING.values(), *HARD.values()]:
-        for finding in findings_of(*log).in_order():
+        for finding in findings_of(*log).sorted_by_index():
             assert (finding.look is None) == finding.remedy.startswith("exo ")
             assert finding.remedy != "exo node list"
             assert "{" not in finding.remedy
@@ -367,46 +377,46 @@ def test_what_was_wrong_before_the_log_has_its_deadline_from_its_first_record():
 
 def test_another_state_ends_what_it_does_not_have():
     findings, state = Findings(), State()
-    checks = Checks(state, findings)
+    checks = InvariantChecker(state, findings)
     for index, event in enumerate([joined(), status("Ready", "x-0"), gathered("z")]):
-        touched = checks.before(state, event, index, time_at(0))
+        touched = checks.before_apply(state, event, index, time_at(0))
         apply(state, a_record(event, index))
-        checks.after(state, touched, event, index, time_at(0))
-    assert len(findings.lasting) == 2
-    checks.adopt(State(index=9))
-    assert not findings.lasting
-    assert [each.until_index for each in findings.in_order()] == [9, 9]
+        checks.after_apply(state, touched, event, index, time_at(0))
+    assert len(findings.active) == 2
+    checks.install_snapshot(State(index=9))
+    assert not findings.active
+    assert [each.until_index for each in findings.sorted_by_index()] == [9, 9]
 
 
 # Memory --------------------------------------------------------------------------------------------------------------
 
 
 def test_findings_that_are_over_are_kept_up_to_a_number_and_counted_from_there():
-    findings = findings_of(*UP, *[status("Idle"), status("Ready")] * (FINDINGS_KEPT + 5))
-    assert len(findings.over) == FINDINGS_KEPT
-    assert findings.left_out == 5
-    assert findings.is_grave
+    findings = findings_of(*UP, *[status("Idle"), status("Ready")] * (MAX_RESOLVED_FINDINGS + 5))
+    assert len(findings.resolved) == MAX_RESOLVED_FINDINGS
+    assert findings.n_omitted == 5
+    assert findings.fails_check
 
 
 def test_a_story_keeps_its_beginning_and_its_end():
-    stories = Stories()
+    stories = EventTraces()
     for index in range(10_000):
         stories.add(("runner", "r"), index)
-    story = stories.of(("runner", "r"))
-    assert len(story) <= STORY_KEPT
+    story = stories.get_trace(("runner", "r"))
+    assert len(story) <= MAX_TRACE_EVENTS
     assert story[:16] == list(range(16))
     assert story[-32:] == list(range(10_000 - 32, 10_000))
 
 
 def test_only_the_last_ended_stories_are_remembered():
-    stories = Stories()
-    for number in range(ENDED_KEPT + 10):
+    stories = EventTraces()
+    for number in range(MAX_REMOVED_TRACES + 10):
         stories.add(("task", str(number)), number)
-        stories.end([("task", str(number))], number)
-    assert stories.of(("task", "9")) == []
-    assert stories.of(("task", "10")) == [10]
+        stories.mark_removed([("task", str(number))], number)
+    assert stories.get_trace(("task", "9")) == []
+    assert stories.get_trace(("task", "10")) == [10]
     stories.add(("task", "10"), 5000)
-    assert stories.of(("task", "10")) == [10, 5000]
+    assert stories.get_trace(("task", "10")) == [10, 5000]
 
 
 # Laws ----------------------------------------------------------------------------------------------------------------
@@ -441,17 +451,17 @@ ANY_EVENT = st.one_of(
 def test_what_is_touched_and_the_full_scan_agree_after_every_event(log, timed):
     state = State()
     findings = findings_of(*log, timed=timed, state=state)
-    of_the_state = {key for key in findings.lasting if key in broken(state)}
-    by_facts_alone = {key for key in findings.lasting if key[0] == "ghost_node"}
-    assert set(findings.lasting) <= of_the_state | by_facts_alone, "only what is still wrong lasts"
-    links, read = Links(State()), Links(state)
+    of_the_state = {key for key in findings.active if key in scan_violations(state)}
+    by_facts_alone = {key for key in findings.active if key[0] == "ghost_node"}
+    assert set(findings.active) <= of_the_state | by_facts_alone, "only what is still wrong lasts"
+    links, read = ReverseIndex(State()), ReverseIndex(state)
     follow = State()
     for event in log:
         if not isinstance(event, int):
-            LINKING.get(type(event), lambda *_: None)(links, follow, event)
+            INDEX_UPDATERS.get(type(event), lambda *_: None)(links, follow, event)
             fold_event(follow, event, 0, None)
-    assert links.tasks_of == read.tasks_of
-    assert links.runners_on == read.runners_on
+    assert links.tasks_by_instance == read.tasks_by_instance
+    assert links.runners_by_node == read.runners_by_node
 
 
 SOME = "i-which"
@@ -475,7 +485,7 @@ WISHES = st.one_of(
         st.sampled_from(NODES),
         st.integers(1, 3),
     ),
-    st.builds(lambda node: protocol_commands.ReportSilence(node_id=node), st.sampled_from(NODES)),
+    st.builds(lambda node: protocol_commands.ReportNodeLost(node_id=node), st.sampled_from(NODES)),
     st.builds(lambda node: protocol_commands.ReportDownload(progress=a_download(node)), st.sampled_from(NODES)),
     st.builds(
         lambda task_id, state, begins, ends: protocol_commands.ReportTask(
@@ -493,16 +503,16 @@ WISHES = st.one_of(
 @given(st.lists(st.tuples(REPORTS, REPORTS, WISHES, st.integers(0, 9), st.integers(0, 9)), min_size=3, max_size=40))
 def test_no_log_of_our_decider_has_findings(steps):
     state, findings, numbers = State(), Findings(), count()
-    checks = Checks(state, findings)
+    checks = InvariantChecker(state, findings)
     seconds, since = 0.0, {}
 
     def say(command):
         decision = decide(state, command, f"c-{next(numbers)}")
-        for event in () if isinstance(decision, Refused) else decision:
+        for event in () if isinstance(decision, Rejection) else decision:
             record = a_record(event, state.index + 1, seconds=seconds)
-            touched = checks.before(state, event, record.index, record.at)
+            touched = checks.before_apply(state, event, record.index, record.at)
             apply(state, record)
-            checks.after(state, touched, event, record.index, record.at)
+            checks.after_apply(state, touched, event, record.index, record.at)
 
     for node in NODES:
         say(protocol_commands.ReportNode(node_id=node, incarnation=1, facts=a_node(node)))
@@ -510,7 +520,7 @@ def test_no_log_of_our_decider_has_findings(steps):
     for *commands, pause, pick in steps:
         seconds += pause
         # What the master and the supervisors see to: nothing stays on its way out for ever.
-        going = {each for _, each in broken(state) if each in state.runners}
+        going = {each for _, each in scan_violations(state) if each in state.runners}
         since = {each: since.get(each, seconds) for each in going}
         for each, began in list(since.items()):
             if seconds - began > SETTLE_SECONDS and each in state.runners:
@@ -518,7 +528,7 @@ def test_no_log_of_our_decider_has_findings(steps):
                 if instance is None:
                     say(protocol_commands.ForgetRunner(runner_id=each))
                 else:
-                    node_id, attempt = instance.shard_of(each).node_id, state.runners[each].attempt
+                    node_id, attempt = instance.shard_for_runner(each).node_id, state.runners[each].attempt
                     say(
                         protocol_commands.ReportRunner(
                             node_id=node_id, runner_id=each, attempt=attempt, status=a_status("Shutdown")
@@ -526,7 +536,7 @@ def test_no_log_of_our_decider_has_findings(steps):
                     )
         for command in commands:
             say(aimed(command, state, pick))
-        assert not [each.item() for each in findings.in_order()]
+        assert not [each.to_dict() for each in findings.sorted_by_index()]
 
 
 def aimed(command, state, pick):
@@ -536,12 +546,14 @@ def aimed(command, state, pick):
     if not isinstance(plain, protocol_commands.ReportRunner) or pick == 9:
         return plain
     instance = state.instance_of_runner(plain.runner_id)
-    return plain.model_copy(update={"node_id": instance.shard_of(plain.runner_id).node_id}) if instance else plain
+    return (
+        plain.model_copy(update={"node_id": instance.shard_for_runner(plain.runner_id).node_id}) if instance else plain
+    )
 
 
 def test_the_master_settles_before_the_deadline():
-    assert SETTLED.total_seconds() >= SETTLE_SECONDS * 2
+    assert CONVERGENCE_TIMEOUT.total_seconds() >= SETTLE_SECONDS * 2
 
 
 def test_every_rule_can_be_found_by_a_table_above():
-    assert {rule.kind for rule in RULES} <= {kind for _, (kind, *_) in LASTING.values()}
+    assert {rule.kind for rule in CONVERGENCE_RULES} <= {kind for _, (kind, *_) in LASTING.values()}

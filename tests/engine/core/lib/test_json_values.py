@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.lib.json_values import at
+from exo_cli.engine.core.lib.json_values import get_json_path
 
 THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7}
 
@@ -23,4 +23,4 @@ THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7
     ],
 )
 def test_it_is_found(path, found):
-    assert at(THING, path) == found
+    assert get_json_path(THING, path) == found

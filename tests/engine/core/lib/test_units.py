@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.lib.units import bytes_of
+from exo_cli.engine.core.lib.units import parse_bytes
 
 
 @pytest.mark.parametrize(
@@ -13,4 +13,4 @@ from exo_cli.engine.core.lib.units import bytes_of
     ],
 )  # fmt: skip
 def test_bytes_are_read_as_people_write_them(text, size):
-    assert bytes_of(text) == size
+    assert parse_bytes(text) == size

@@ -2,11 +2,11 @@
 
 import pytest
 
-from exo_cli.engine.core.errors import Refused
-from exo_cli.engine.core.placement import choose, kinds, nearest
-from exo_cli.engine.core.placement.engines import OF_OTHERS, engine_facts, runs_on
-from exo_cli.engine.core.placement.memory import cost_of, node_memory
-from exo_cli.engine.core.scheduler.instances import with_engine
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.placement import choose_plan, list_plan_options, suggest_alternative
+from exo_cli.engine.core.placement.engines import PLUGIN_PROFILE, engine_profile, runs_on
+from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
+from exo_cli.engine.core.scheduler.instances import select_engine
 from tests.support.builders import MIB, a_card, a_node, a_state, a_wish, an_instance
 
 CARD = a_card(source="gguf", path="/m.gguf")
@@ -19,7 +19,7 @@ def a_cluster(**backends):
 
 
 def chosen(nodes, wish, *instances):
-    return with_engine(a_state(nodes=nodes, instances=instances), wish).engine
+    return select_engine(a_state(nodes=nodes, instances=instances), wish).engine
 
 
 def test_a_whole_gguf_file_goes_to_llamacpp_where_no_gpu_is():
@@ -41,8 +41,8 @@ def test_a_whole_gguf_file_goes_to_llamacpp_where_no_gpu_is():
 )
 def test_llamacpp_is_preferred_where_it_can_use_the_hardware(backends, engine):
     state = a_state(nodes={"a": a_node(backends=backends, engines=BOTH)})
-    assert with_engine(state, a_wish(CARD)).engine == engine
-    assert with_engine(state, a_wish(CARD), mlx_supported=False).engine == "llamacpp"
+    assert select_engine(state, a_wish(CARD)).engine == engine
+    assert select_engine(state, a_wish(CARD), mlx_supported=False).engine == "llamacpp"
 
 
 @pytest.mark.parametrize(("build", "uses_vram"), [("llamacpp_cpu", False), ("llamacpp_gpu", True)])
@@ -51,9 +51,9 @@ def test_only_a_gpu_build_of_llamacpp_is_charged_against_vram(build, uses_vram):
     nodes = {
         "a": a_node(backends=("mlx_cuda", build), engines=BOTH, model_memory_bytes=vram, memory_available_bytes=ram)
     }
-    plan = choose(a_state(nodes=nodes), a_wish(CARD, engine="llamacpp"))
-    assert plan.offer.memory["a"].free_bytes == (vram if uses_vram else ram)
-    state, size = a_state(nodes=nodes, instances=[plan.instance("x")]), plan.parts[0].memory_bytes
+    plan = choose_plan(a_state(nodes=nodes), a_wish(CARD, engine="llamacpp"))
+    assert plan.problem.memory["a"].free_bytes == (vram if uses_vram else ram)
+    state, size = a_state(nodes=nodes, instances=[plan.to_instance("x")]), plan.shards[0].memory_bytes
     assert node_memory(state, "llamacpp")["a"].reserved_bytes == size
     assert node_memory(state, "mlx")["a"].reserved_bytes == (size if uses_vram else 0)
 
@@ -75,8 +75,8 @@ def test_what_is_placed_already_stays_with_its_engine(engine):
 
 
 def reason(wish, **facts):
-    refusal = choose(a_state(nodes={"a": a_node(**facts)}), wish)
-    assert isinstance(refusal, Refused)
+    refusal = choose_plan(a_state(nodes={"a": a_node(**facts)}), wish)
+    assert isinstance(refusal, Rejection)
     return refusal.reason, refusal.hint
 
 
@@ -84,39 +84,39 @@ def test_a_node_without_the_engine_is_no_candidate():
     wish = a_wish(CARD, engine="llamacpp")
     assert reason(wish, engines=("mlx",)) == ("no node has the engine llamacpp", "pip install 'exo-cli[llamacpp]'")
     nodes = {"a": a_node("a"), **a_cluster(b="mlx_cpu")}
-    plan = choose(a_state(nodes=nodes), wish)
-    assert [part.node_id for part in plan.parts] == ["b"]
+    plan = choose_plan(a_state(nodes=nodes), wish)
+    assert [part.node_id for part in plan.shards] == ["b"]
 
 
 def test_an_engine_that_cannot_split_is_offered_one_node():
     wish = a_wish(CARD, engine="llamacpp")
     state = a_state(nodes=a_cluster(a="mlx_cpu", b="mlx_cpu"))
-    assert "cannot split" in choose(state, wish.model_copy(update={"min_nodes": 2})).reason
-    told = {(kind.strategy, kind.n_nodes): kind.why_not for kind in kinds(state, wish)}
+    assert "cannot split" in choose_plan(state, wish.model_copy(update={"min_nodes": 2})).reason
+    told = {(kind.strategy, kind.n_nodes): kind.why_not for kind in list_plan_options(state, wish)}
     assert told["pipeline", 1] is None
     assert "cannot split" in told["pipeline", 2]
 
 
 def test_an_engine_of_another_package_goes_where_a_node_says_it_is():
     wish = a_wish(CARD, engine="theirs:x")
-    assert engine_facts("theirs:x") is OF_OTHERS
+    assert engine_profile("theirs:x") is PLUGIN_PROFILE
     assert reason(wish)[0] == "there is no engine 'theirs': no node has it"
     assert runs_on("theirs:x", a_node(engines=("theirs",)))
-    assert len(choose(a_state(nodes={"a": a_node(engines=("theirs",))}), wish).parts) == 1
+    assert len(choose_plan(a_state(nodes={"a": a_node(engines=("theirs",))}), wish).shards) == 1
 
 
 def test_the_cache_of_llamacpp_is_charged_with_its_room_for_others_and_what_they_leave():
-    one, two = (cost_of(CARD, engine, 512).layer_bytes for engine in ("mlx", "llamacpp"))
+    one, two = (estimate_memory(CARD, engine, 512).layer_bytes for engine in ("mlx", "llamacpp"))
     assert two - one == CARD.kv_bytes(3 * 512, 1, 2) - CARD.kv_bytes(512, 1, 4)
 
 
 def test_the_nearest_thing_keeps_the_engine():
     wish = a_wish(CARD, engine="llamacpp", min_nodes=2)
-    near = nearest(a_state(nodes=a_cluster(a="mlx_cpu")), wish)
+    near = suggest_alternative(a_state(nodes=a_cluster(a="mlx_cpu")), wish)
     assert near.command == "exo place tiny --engine llamacpp"
 
 
 def test_cpu_working_memory_has_a_floor_for_short_contexts():
     card = a_card(context_length=8192)
-    short, medium, long = (cost_of(card, "mlx", tokens).runner_bytes for tokens in (256, 4096, 8192))
+    short, medium, long = (estimate_memory(card, "mlx", tokens).runner_bytes for tokens in (256, 4096, 8192))
     assert short == medium < long

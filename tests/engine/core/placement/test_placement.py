@@ -2,27 +2,27 @@
 
 import pytest
 
-from exo_cli.engine.core.errors import ExitCode, Refused
-from exo_cli.engine.core.placement import Plan, choose, displaced, fit_of, plan_for
-from exo_cli.engine.core.placement.memory import cost_of, node_memory
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, explain_plan, plan_placement
+from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
 from exo_cli.engine.core.state import Failures
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import MIB, a_card, a_download, a_node, a_state, a_wish, an_instance
 
 # The card of these tests: 10 layers of 10 MiB, an embedding of next to nothing and no cache worth counting.
 CARD = a_card(n_layers=10, layer_bytes=10 * MIB, context_length=1)
-COST = cost_of(CARD, "mlx", 1)
+COST = estimate_memory(CARD, "mlx", 1)
 
 
 def place(state, wish, command_id):
     """The instance that a wish would make, or the refusal."""
-    plan = plan_for(state, wish)
-    return plan.instance(command_id) if isinstance(plan, Plan) else plan
+    plan = plan_placement(state, wish)
+    return plan.to_instance(command_id) if isinstance(plan, Plan) else plan
 
 
 def room(n_layers):
     """What a node needs for so many layers, whatever its rank."""
-    return COST.of(n_layers, is_first=True)
+    return COST.total_bytes(n_layers, is_first=True)
 
 
 def nodes(*layers, **other):
@@ -46,10 +46,10 @@ def linked(state, *pairs, both=True):
 
 def a_plan(state, wish=None):
     """How many layers each node gets, in order of rank; by how many bytes it is too much; or the refusal."""
-    plan = choose(state, wish or a_wish(CARD))
-    if isinstance(plan, Refused) or plan.missing_bytes:
-        return plan if isinstance(plan, Refused) else plan.missing_bytes
-    return {part.node_id: len(part.layers) for part in plan.parts}
+    plan = choose_plan(state, wish or a_wish(CARD))
+    if isinstance(plan, Rejection) or plan.missing_bytes:
+        return plan if isinstance(plan, Rejection) else plan.missing_bytes
+    return {part.node_id: len(part.layers) for part in plan.shards}
 
 
 def test_a_model_with_code_of_its_own_goes_where_that_is_trusted():
@@ -187,7 +187,7 @@ def test_named_nodes():
     state = a_state(nodes=nodes(20, 20, 40))
     assert a_plan(state, a_wish(CARD, nodes=("b", "c"))) == {"b": 10}, "in their order of preference"
     assert a_plan(state, a_wish(CARD, nodes=("c", "b"), min_nodes=2)) == {"c": 7, "b": 3}
-    assert isinstance(a_plan(state, a_wish(CARD, nodes=("b", "b"), min_nodes=2)), Refused), "one shard a node"
+    assert isinstance(a_plan(state, a_wish(CARD, nodes=("b", "b"), min_nodes=2)), Rejection), "one shard a node"
     assert a_plan(state, a_wish(CARD, nodes=("x",))).code == "not_found"
 
 
@@ -221,17 +221,17 @@ def test_layers_are_no_way_to_cut_by_tensor():
 
 def test_the_context_is_as_long_as_fits_and_what_is_asked_for_is_kept():
     card = a_card(context_length=100_000)
-    short = cost_of(card, "mlx", 3 * 512).of(12, is_first=True)
+    short = estimate_memory(card, "mlx", 3 * 512).total_bytes(12, is_first=True)
     for size, expected in ((1 << 30, 8192), (short, 3 * 512), (short - 1, 2 * 512)):
         state = a_state(nodes={"a": a_node(memory_bytes=0, memory_available_bytes=size)})
-        assert choose(state, a_wish(card)).context_tokens == expected
-    plan = choose(state, a_wish(card, context_tokens=8192))
+        assert choose_plan(state, a_wish(card)).context_tokens == expected
+    plan = choose_plan(state, a_wish(card, context_tokens=8192))
     assert (plan.context_tokens, plan.missing_bytes > 0) == (8192, True)
 
 
 def test_force_takes_what_lacks_least():
     state = a_state(nodes=nodes(3, 0, 3))
-    assert isinstance(place(state, a_wish(CARD), "c"), Refused)
+    assert isinstance(place(state, a_wish(CARD), "c"), Rejection)
     forced = place(state, a_wish(CARD, force=True), "c")
     assert [(shard.node_id, len(shard.layers)) for shard in forced.shards] == [("a", 5), ("c", 5)]
     assert a_plan(a_state(nodes=nodes(3, 10)), a_wish(CARD, force=True)) == {"b": 10}, "where it fits, as always"
@@ -241,14 +241,19 @@ def test_force_takes_what_lacks_least():
 
 def test_on_a_cpu_that_holds_float32_weights_are_widened_where_there_is_room():
     card = a_card(bits=4, context_length=512)
-    wide = cost_of(card, "mlx", 512, precision="float32").of(12, is_first=True)
+    wide = estimate_memory(card, "mlx", 512, precision="float32").total_bytes(12, is_first=True)
     assert wide > 7 * card.storage_bytes
-    stored = cost_of(card, "mlx", 512).of(12, is_first=True)
+    stored = estimate_memory(card, "mlx", 512).total_bytes(12, is_first=True)
     for size, widens, backend, expected in (
         (wide, True, "mlx_cpu", ("float32", wide)),
         (wide - 1, True, "mlx_cpu", ("stored", stored)),
         (wide, None, "mlx_cpu", (None, stored)),
-        (wide, True, "mlx_metal", (None, cost_of(card, "mlx", 512, on_cpu=False).of(12, is_first=True))),
+        (
+            wide,
+            True,
+            "mlx_metal",
+            (None, estimate_memory(card, "mlx", 512, on_cpu=False).total_bytes(12, is_first=True)),
+        ),
     ):
         facts = a_node(memory_bytes=0, memory_available_bytes=size, backends=(backend,), widens=widens)
         [shard] = place(a_state(nodes={"a": facts}), a_wish(card), "c").shards
@@ -257,8 +262,8 @@ def test_on_a_cpu_that_holds_float32_weights_are_widened_where_there_is_room():
 
 def test_rank_0_alone_holds_the_embedding():
     card = a_card(n_layers=10, layer_bytes=10 * MIB, embedding_bytes=40 * MIB, context_length=1)
-    cost = cost_of(card, "mlx", 1)
-    small, large = cost.of(5, is_first=False), cost.of(5, is_first=True)
+    cost = estimate_memory(card, "mlx", 1)
+    small, large = cost.total_bytes(5, is_first=False), cost.total_bytes(5, is_first=True)
     facts = {
         name: a_node(name, memory_bytes=0, memory_available_bytes=size) for name, size in (("a", small), ("b", large))
     }
@@ -291,12 +296,12 @@ def test_what_failed_for_good_gives_its_memory_back_and_does_not_take_it_again_f
     state = a_state(nodes=nodes(12))
     first = place(state, a_wish(CARD), "first")
     state.instances = {first.instance_id: first}
-    assert isinstance(place(state, a_wish(CARD, new=True), "second"), Refused)
+    assert isinstance(place(state, a_wish(CARD, new=True), "second"), Rejection)
     state.failures = {first.instance_id: Failures(count=5, last_index=1, runner_id=first.runner_ids[0], terminal=True)}
-    assert displaced(state, first) is None
+    assert check_restart_memory(state, first) is None
     second = place(state, a_wish(CARD, new=True), "second")
     state.instances[second.instance_id] = second
-    refused = displaced(state, first)
+    refused = check_restart_memory(state, first)
     assert (refused.exit_code, refused.details["missing_bytes"]) == (
         ExitCode.INFEASIBLE,
         room(10) - 2 * COST.layer_bytes,
@@ -313,7 +318,7 @@ def test_a_download_that_cannot_succeed_gives_memory_back():
 
 def refusal(state, wish=None):
     refused = place(state, wish or a_wish(CARD), "c")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert refused.exit_code == ExitCode.INFEASIBLE
     return refused
 
@@ -342,9 +347,9 @@ def test_a_refusal_has_its_figures():
 
 
 def test_a_dry_run_has_the_same_figures():
-    plan = choose(a_state(nodes=nodes(6, 6)), a_wish(CARD))
+    plan = choose_plan(a_state(nodes=nodes(6, 6)), a_wish(CARD))
     assert isinstance(plan, Plan)
-    figures = fit_of(plan).figures
+    figures = explain_plan(plan).json_fields
     assert (figures["missing_bytes"], figures["nearest"]) == (0, None)
     assert [each["layers"] for each in figures["memory"]] == [[0, 5], [5, 10]]
     assert figures.keys() == refusal(a_state(nodes=nodes(3, 3))).details.keys()
@@ -396,7 +401,7 @@ def test_a_model_is_named_as_it_can_be_asked_for():
 
 def test_a_plan_that_no_longer_holds():
     wish = a_wish(CARD, nodes=("a", "b"), layers=(5, 5), planned_at=7)
-    assert not isinstance(place(a_state(nodes=nodes(6, 6)), wish, "c"), Refused)
+    assert not isinstance(place(a_state(nodes=nodes(6, 6)), wish, "c"), Rejection)
     refused = place(a_state(nodes=nodes(6, 4)), wish, "c")
     assert (refused.code, refused.exit_code, refused.hint) == (
         "conflict",

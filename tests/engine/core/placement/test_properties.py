@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.errors import Refused
-from exo_cli.engine.core.placement import choose
-from exo_cli.engine.core.placement.memory import cost_of, node_memory
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.placement import choose_plan
+from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import MIB, a_card, a_download, a_node, a_state, a_wish
 
@@ -66,28 +66,28 @@ def of_any(check, *drawn, examples):
 
 
 def layers_are_covered_once_and_nobody_is_above_its_memory(state, wish):
-    plan = choose(state, wish)
-    if isinstance(plan, Refused):
+    plan = choose_plan(state, wish)
+    if isinstance(plan, Rejection):
         assert plan.hint
         return
     card, memory = wish.model_card, node_memory(state)
-    assert [layer for part in plan.parts for layer in part.layers] == list(range(card.n_layers))
-    assert all(part.layers for part in plan.parts)
-    names = [part.node_id for part in plan.parts]
+    assert [layer for part in plan.shards for layer in part.layers] == list(range(card.n_layers))
+    assert all(part.layers for part in plan.shards)
+    names = [part.node_id for part in plan.shards]
     assert len({*names}) == len(names) >= wish.min_nodes
     assert all(state.nodes[each].facts.backends for each in names)
     if state.edges and len(names) > 1:
         assert all(f"{a} {b}" in state.edges for a, b in zip(names, [*names[1:], names[0]], strict=True))
-    for part in plan.parts:
+    for part in plan.shards:
         assert part.missing_bytes == max(0, part.memory_bytes - memory[part.node_id].usable_bytes)
-    instance = plan.instance("c")
-    assert sum(shard.memory_bytes for shard in instance.shards) == sum(part.memory_bytes for part in plan.parts)
-    again = choose(state, wish)
-    assert (again.parts, again.context_tokens) == (plan.parts, plan.context_tokens), "same input, same plan"
+    instance = plan.to_instance("c")
+    assert sum(shard.memory_bytes for shard in instance.shards) == sum(part.memory_bytes for part in plan.shards)
+    again = choose_plan(state, wish)
+    assert (again.shards, again.context_tokens) == (plan.shards, plan.context_tokens), "same input, same plan"
 
 
 def more_memory_never_makes_it_worse(state, wish, data):
-    before = choose(state, wish)
+    before = choose_plan(state, wish)
     name = data.draw(st.sampled_from([*state.nodes]))
     more = data.draw(st.integers(1, 8000)) * MIB
     facts = state.nodes[name].facts
@@ -99,9 +99,9 @@ def more_memory_never_makes_it_worse(state, wish, data):
         }
     )
     state.nodes[name] = state.nodes[name].model_copy(update={"facts": richer})
-    after = choose(state, wish)
-    assert isinstance(after, Refused) == isinstance(before, Refused)
-    if not isinstance(before, Refused) and before.missing_bytes == 0:
+    after = choose_plan(state, wish)
+    assert isinstance(after, Rejection) == isinstance(before, Rejection)
+    if not isinstance(before, Rejection) and before.missing_bytes == 0:
         assert after.missing_bytes == 0
         assert after.context_tokens >= before.context_tokens
 
@@ -112,14 +112,14 @@ def test_more_memory_never_makes_it_worse_where_not_every_group_is_tried():
     chance, names = Random(2), [f"n{place}" for place in range(20)]
     apart = {*zip(names[::2], names[1::2], strict=True), *zip(names[1::2], names[::2], strict=True)}
     card = a_card(n_layers=40, context_length=1)
-    cost, rooms = cost_of(card, "mlx", 1), {name: chance.randint(1, 6) for name in names}
+    cost, rooms = estimate_memory(card, "mlx", 1), {name: chance.randint(1, 6) for name in names}
 
     def fits():
-        sizes = {name: cost.of(each, is_first=True) for name, each in rooms.items()}
+        sizes = {name: cost.total_bytes(each, is_first=True) for name, each in rooms.items()}
         facts = {name: a_node(name, memory_bytes=0, memory_available_bytes=size) for name, size in sizes.items()}
         state = a_state(nodes=facts)
         state.edges = edges(*(pair for pair in permutations(names, 2) if pair not in apart))
-        return choose(state, a_wish(card)).missing_bytes == 0
+        return choose_plan(state, a_wish(card)).missing_bytes == 0
 
     did_fit = fits()
     for _ in range(5):
@@ -137,9 +137,9 @@ def fits_somehow(state, wish, context_tokens):
             pairs = zip(ranks, [*ranks[1:], ranks[0]], strict=True)
             if size > 1 and state.edges and not all(f"{a} {b}" in state.edges for a, b in pairs):
                 continue
-            costs = [cost_of(card, "mlx", context_tokens)] * size
+            costs = [estimate_memory(card, "mlx", context_tokens)] * size
             most = [
-                cost.layers_in(memory[node_id].usable_bytes, is_first=rank == 0)
+                cost.max_layers(memory[node_id].usable_bytes, is_first=rank == 0)
                 for rank, (node_id, cost) in enumerate(zip(ranks, costs, strict=True))
             ]
             if min(most) > 0 and sum(most) >= card.n_layers:
@@ -152,41 +152,41 @@ def a_plan_exists_whenever_an_exhaustive_search_finds_one(rooms, pairs, min_node
     sizes = {"embedding_bytes": embedding * MIB, "vocab_size": vocabulary}
     card = a_card(n_layers=10, layer_bytes=10 * MIB, context_length=512, **sizes)
     wish = a_wish(card, min_nodes=min_nodes, context_tokens=512)
-    least = cost_of(card, "mlx", 512).of(0, is_first=False)
+    least = estimate_memory(card, "mlx", 512).total_bytes(0, is_first=False)
     facts = {
         name: a_node(name, memory_bytes=0, memory_available_bytes=least + each * 9 * MIB)
         for name, each in zip("abcde", rooms, strict=False)
     }
     state = a_state(nodes=facts)
     state.edges = edges(*((a, b) for a, b in pairs if a in facts and b in facts))
-    plan = choose(state, wish)
+    plan = choose_plan(state, wish)
     expected = fits_somehow(state, wish, 512)
     if expected is None:
-        assert isinstance(plan, Refused) or plan.missing_bytes > 0
+        assert isinstance(plan, Rejection) or plan.missing_bytes > 0
     else:
-        assert not isinstance(plan, Refused)
-        assert (plan.missing_bytes, len(plan.parts)) == (0, expected)
+        assert not isinstance(plan, Rejection)
+        assert (plan.missing_bytes, len(plan.shards)) == (0, expected)
 
 
 def files_are_where_they_can_be(pairs, size):
     """Among the sets with the fewest nodes, one with the files is taken if there is one."""
     card = a_card(n_layers=10, layer_bytes=10 * MIB, context_length=512)
-    each = cost_of(card, "mlx", 512).of(-(-10 // size), is_first=True)
+    each = estimate_memory(card, "mlx", 512).total_bytes(-(-10 // size), is_first=True)
     state = a_state(
         nodes={name: a_node(name, memory_bytes=0, memory_available_bytes=each) for name in "abcdefg"},
         downloads=[a_download("d")],
     )
     state.edges = edges(*pairs, *((b, a) for a, b in pairs))
-    plan = choose(state, a_wish(card))
-    if isinstance(plan, Refused) or plan.missing_bytes:
+    plan = choose_plan(state, a_wish(card))
+    if isinstance(plan, Rejection) or plan.missing_bytes:
         return
     joined = {(a, b) for a, b in pairs} | {(b, a) for a, b in pairs}
     with_files = [
         ranks
-        for ranks in permutations("abcdefg", len(plan.parts))
+        for ranks in permutations("abcdefg", len(plan.shards))
         if "d" in ranks and all(pair in joined for pair in zip(ranks, [*ranks[1:], ranks[0]], strict=True))
     ]
-    assert ("d" in {part.node_id for part in plan.parts}) == bool(with_files)
+    assert ("d" in {part.node_id for part in plan.shards}) == bool(with_files)
 
 
 SMALL = (

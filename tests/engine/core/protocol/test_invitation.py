@@ -2,9 +2,17 @@
 
 import pytest
 
-from exo_cli.engine.core.protocol.invitation import ALPHABET, OPEN_SECONDS, TRIES, Closed, Code, Invitations, parse_code
+from exo_cli.engine.core.protocol.invitation import (
+    INVITATION_TTL_SECONDS,
+    JOIN_CODE_ALPHABET,
+    MAX_PAIRING_ATTEMPTS,
+    InvitationManager,
+    JoinCode,
+    PairingRejection,
+    parse_join_code,
+)
 
-FIRST, SECOND = Code("k7mr3xwt"), Code("bcdfghjk")
+FIRST, SECOND = JoinCode("k7mr3xwt"), JoinCode("bcdfghjk")
 
 
 def drawn(*codes):
@@ -13,82 +21,88 @@ def drawn(*codes):
 
 
 def test_a_code_is_read_as_people_type_it():
-    assert FIRST.said == "k7mr-3xwt"
+    assert FIRST.display_text == "k7mr-3xwt"
     for typed in ("k7mr-3xwt", "K7MR3XWT", " k7-mr 3x-wt\n"):
-        assert parse_code(typed) == FIRST
-    assert not set(ALPHABET) & set("aeiou01lq25")
+        assert parse_join_code(typed) == FIRST
+    assert not set(JOIN_CODE_ALPHABET) & set("aeiou01lq25")
 
 
 @pytest.mark.parametrize("typed", ["", "k7mq-3xw", "k7mr-3xwtt", "k7mr-3xwa", "k7mr-3xw\u0661"])
 def test_what_is_no_code_is_refused_without_a_word_of_it(typed):
     with pytest.raises(ValueError, match="a code has 8 letters and digits") as raised:
-        parse_code(typed)
+        parse_join_code(typed)
     assert not typed or typed not in str(raised.value)
 
 
 def test_a_code_is_not_shown():
     assert "3xwt" not in repr(FIRST)
-    assert "3xwt" not in repr(Invitations().invite(drawn(FIRST), 0.0))
+    assert "3xwt" not in repr(InvitationManager().invite(drawn(FIRST), 0.0))
 
 
 def test_the_right_code_works_once():
-    invitations = Invitations()
+    invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    assert invitations.knock(FIRST.name, 1.0) is invitation
-    assert invitations.judge(invitation, 2.0, is_right=True) is None
-    assert invitations.open(2.0) is None
-    assert invitations.knock(FIRST.name, 3.0) == Closed(closed="used")
+    assert invitations.begin_attempt(FIRST.invitation_id, 1.0) is invitation
+    assert invitations.finish_attempt(invitation, 2.0, is_verified=True) is None
+    assert invitations.get_active(2.0) is None
+    assert invitations.begin_attempt(FIRST.invitation_id, 3.0) == PairingRejection(closed="used")
 
 
 def test_of_two_with_the_right_code_at_once_one_is_let_in():
-    invitations = Invitations()
+    invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    assert [invitations.knock(FIRST.name, 1.0) for _ in range(2)] == [invitation, invitation]
-    assert invitations.judge(invitation, 2.0, is_right=True) is None
-    assert invitations.judge(invitation, 2.0, is_right=True) == Closed(closed="used")
+    assert [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(2)] == [invitation, invitation]
+    assert invitations.finish_attempt(invitation, 2.0, is_verified=True) is None
+    assert invitations.finish_attempt(invitation, 2.0, is_verified=True) == PairingRejection(closed="used")
 
 
 def test_three_wrong_tries_close_the_door():
-    invitations = Invitations()
+    invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    for left in reversed(range(TRIES)):
-        assert invitations.knock(FIRST.name, 1.0) is invitation
-        assert invitations.judge(invitation, 1.0, is_right=False) == Closed(closed="wrong", tries=left)
-    assert invitations.open(1.0) is None
-    assert invitations.knock(FIRST.name, 1.0) == Closed(closed="closed")
+    for left in reversed(range(MAX_PAIRING_ATTEMPTS)):
+        assert invitations.begin_attempt(FIRST.invitation_id, 1.0) is invitation
+        assert invitations.finish_attempt(invitation, 1.0, is_verified=False) == PairingRejection(
+            closed="wrong", tries=left
+        )
+    assert invitations.get_active(1.0) is None
+    assert invitations.begin_attempt(FIRST.invitation_id, 1.0) == PairingRejection(closed="closed")
 
 
 def test_no_more_than_three_are_answered_however_many_try_at_once():
-    invitations = Invitations()
+    invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    answers = [invitations.knock(FIRST.name, 1.0) for _ in range(TRIES + 2)]
-    assert answers == [invitation] * TRIES + [Closed(closed="closed")] * 2
-    assert [invitations.judge(invitation, 1.0, is_right=False) is None for _ in range(TRIES - 1)] == [False, False]
-    assert invitations.judge(invitation, 1.0, is_right=True) is None
+    answers = [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(MAX_PAIRING_ATTEMPTS + 2)]
+    assert answers == [invitation] * MAX_PAIRING_ATTEMPTS + [PairingRejection(closed="closed")] * 2
+    assert [
+        invitations.finish_attempt(invitation, 1.0, is_verified=False) is None for _ in range(MAX_PAIRING_ATTEMPTS - 1)
+    ] == [False, False]
+    assert invitations.finish_attempt(invitation, 1.0, is_verified=True) is None
 
 
 def test_an_invitation_grows_old_and_a_newer_one_ends_it():
-    invitations = Invitations()
+    invitations = InvitationManager()
     first = invitations.invite(drawn(FIRST), 0.0)
-    assert invitations.open(OPEN_SECONDS - 0.1) is first
-    assert invitations.open(OPEN_SECONDS) is None
-    assert invitations.knock(FIRST.name, OPEN_SECONDS) == Closed(closed="old")
+    assert invitations.get_active(INVITATION_TTL_SECONDS - 0.1) is first
+    assert invitations.get_active(INVITATION_TTL_SECONDS) is None
+    assert invitations.begin_attempt(FIRST.invitation_id, INVITATION_TTL_SECONDS) == PairingRejection(closed="old")
     # A name says which invitation is meant, so it does not come again soon.
-    second = invitations.invite(drawn(FIRST, SECOND), OPEN_SECONDS)
+    second = invitations.invite(drawn(FIRST, SECOND), INVITATION_TTL_SECONDS)
     assert second.code == SECOND
-    invitations.invite(drawn(FIRST, Code("zzzzzzzz")), OPEN_SECONDS)
-    assert invitations.knock(SECOND.name, OPEN_SECONDS) == Closed(closed="old")
+    invitations.invite(drawn(FIRST, JoinCode("zzzzzzzz")), INVITATION_TTL_SECONDS)
+    assert invitations.begin_attempt(SECOND.invitation_id, INVITATION_TTL_SECONDS) == PairingRejection(closed="old")
 
 
 def test_who_means_another_invitation_costs_no_try():
-    invitations = Invitations()
+    invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    assert invitations.knock(SECOND.name, 0.0) == Closed(closed="wrong")
-    assert invitation.tries == TRIES
+    assert invitations.begin_attempt(SECOND.invitation_id, 0.0) == PairingRejection(closed="wrong")
+    assert invitation.attempts_left == MAX_PAIRING_ATTEMPTS
 
 
 def test_a_try_that_takes_longer_than_the_invitation_lets_nobody_in():
-    invitations = Invitations()
+    invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    assert invitations.knock(FIRST.name, OPEN_SECONDS - 1) is invitation
-    assert invitations.judge(invitation, OPEN_SECONDS, is_right=True) == Closed(closed="old")
+    assert invitations.begin_attempt(FIRST.invitation_id, INVITATION_TTL_SECONDS - 1) is invitation
+    assert invitations.finish_attempt(invitation, INVITATION_TTL_SECONDS, is_verified=True) == PairingRejection(
+        closed="old"
+    )

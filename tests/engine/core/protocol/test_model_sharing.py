@@ -4,9 +4,9 @@ from itertools import combinations
 
 import pytest
 
-from exo_cli.engine.core.protocol.model_sharing import STUCK_SECONDS, Offer, Others
+from exo_cli.engine.core.protocol.model_sharing import PEER_STALL_SECONDS, DownloadCoordinator, PeerInventory
 
-NOTHING, WAITS, FETCHES = (Offer(doing, {}) for doing in ("nothing", "waiting", "fetching"))
+NOTHING, WAITS, FETCHES = (PeerInventory(doing, {}) for doing in ("nothing", "waiting", "fetching"))
 
 
 @pytest.mark.parametrize(
@@ -24,13 +24,13 @@ NOTHING, WAITS, FETCHES = (Offer(doing, {}) for doing in ("nothing", "waiting", 
     ],
 )
 def test_whose_turn_it_is(offers, asked_by, is_ours):
-    others = Others("m", 0.0, is_offline=False)
-    others.wanted_by("a")
+    others = DownloadCoordinator("m", 0.0, is_offline=False)
+    others.record_request("a")
     others.begin_round()
     for node_id in asked_by:
-        others.wanted_by(node_id)
-    others.hear(offers, 1.0)
-    assert others.is_our_turn(1.0) is is_ours
+        others.record_request(node_id)
+    others.update_inventories(offers, 1.0)
+    assert others.should_fetch_from_hub(1.0) is is_ours
 
 
 @pytest.mark.parametrize("doing", ["waiting", "fetching"])
@@ -39,51 +39,53 @@ def test_whose_turn_it_is(offers, asked_by, is_ours):
     [("ab", "c", True), ("ab", "bc", False), (None, "c", False), ("ab", "", False), ("", "c", True)],
 )
 def test_who_needs_other_files_is_in_nobody_s_way(doing, wants, lacking, is_ours):
-    others = Others("m", 0.0, is_offline=False)
-    others.hear({"a": Offer(doing, {}, None if wants is None else frozenset(wants))}, 0.0)
-    assert others.is_our_turn(0.0, lacking) is is_ours
+    others = DownloadCoordinator("m", 0.0, is_offline=False)
+    others.update_inventories({"a": PeerInventory(doing, {}, None if wants is None else frozenset(wants))}, 0.0)
+    assert others.should_fetch_from_hub(0.0, lacking) is is_ours
 
 
 @pytest.mark.parametrize(
-    ("offer", "seconds"), [(FETCHES, STUCK_SECONDS), (WAITS, 2 * STUCK_SECONDS)], ids=["fetches", "waits"]
+    ("offer", "seconds"), [(FETCHES, PEER_STALL_SECONDS), (WAITS, 2 * PEER_STALL_SECONDS)], ids=["fetches", "waits"]
 )
 def test_who_gets_no_further_is_not_waited_for(offer, seconds):
-    others = Others("m", 0.0, is_offline=False)
-    others.hear({"a": offer}, 0.0)
-    others.hear({"a": offer}, seconds - 1)
-    assert not others.is_our_turn(seconds - 1)
-    others.hear({"a": Offer(offer.doing, {"f": 1})}, seconds)
-    assert not others.is_our_turn(seconds + 1), "it has moved"
-    others.hear({"a": Offer(offer.doing, {"f": 1})}, 2 * seconds)
-    assert others.is_our_turn(2 * seconds)
+    others = DownloadCoordinator("m", 0.0, is_offline=False)
+    others.update_inventories({"a": offer}, 0.0)
+    others.update_inventories({"a": offer}, seconds - 1)
+    assert not others.should_fetch_from_hub(seconds - 1)
+    others.update_inventories({"a": PeerInventory(offer.status, {"f": 1})}, seconds)
+    assert not others.should_fetch_from_hub(seconds + 1), "it has moved"
+    others.update_inventories({"a": PeerInventory(offer.status, {"f": 1})}, 2 * seconds)
+    assert others.should_fetch_from_hub(2 * seconds)
 
 
 def test_who_is_offline_leaves_the_hub_to_others_and_gives_them_time_to_begin():
-    others = Others("a", 0.0, is_offline=True)
-    assert others.doing == "nothing"
+    others = DownloadCoordinator("a", 0.0, is_offline=True)
+    assert others.status == "nothing"
     for now, offer, is_ours in ((0, NOTHING, False), (4, WAITS, False), (8, NOTHING, False), (9, NOTHING, True)):
-        others.hear({"b": offer}, now)
-        assert others.is_our_turn(now) is is_ours
+        others.update_inventories({"b": offer}, now)
+        assert others.should_fetch_from_hub(now) is is_ours
 
 
 def test_a_file_is_taken_from_who_has_most_and_not_for_ever_from_who_fails():
-    others = Others("m", 0.0, is_offline=False)
-    others.hear({"a": Offer("nothing", {"f": 10, "g": 5}), "b": Offer("fetching", {"f": 7}), "c": NOTHING}, 0.0)
-    assert [others.source("f", here) for here in (0, 9, 10)] == [("a", 10), ("a", 10), None]
-    others.failed("a", "f")
-    assert others.source("f", 0) == ("a", 10)
-    others.failed("a", "f")
-    assert [others.source("f", here) for here in (0, 7)] == [("b", 7), None]
-    assert others.source("g", 0) == ("a", 5)
+    others = DownloadCoordinator("m", 0.0, is_offline=False)
+    others.update_inventories(
+        {"a": PeerInventory("nothing", {"f": 10, "g": 5}), "b": PeerInventory("fetching", {"f": 7}), "c": NOTHING}, 0.0
+    )
+    assert [others.select_source("f", here) for here in (0, 9, 10)] == [("a", 10), ("a", 10), None]
+    others.record_failure("a", "f")
+    assert others.select_source("f", 0) == ("a", 10)
+    others.record_failure("a", "f")
+    assert [others.select_source("f", here) for here in (0, 7)] == [("b", 7), None]
+    assert others.select_source("g", 0) == ("a", 5)
 
 
 def test_nodes_that_ask_the_same_are_spread_over_who_can_give():
-    offers = {node_id: Offer("nothing", {"f": 1}) for node_id in "abcd"}
+    offers = {node_id: PeerInventory("nothing", {"f": 1}) for node_id in "abcd"}
     chosen = set()
     for number in range(40):
-        others = Others(f"n-{number}", 0.0, is_offline=False)
-        others.hear(offers, 0.0)
-        chosen.add(others.source("f", 0)[0])
+        others = DownloadCoordinator(f"n-{number}", 0.0, is_offline=False)
+        others.update_inventories(offers, 0.0)
+        chosen.add(others.select_source("f", 0)[0])
     assert chosen == set("abcd")
 
 
@@ -95,16 +97,16 @@ class Asking:
 
     def ask(self, other):
         if self.others is None:
-            self.others = Others(self.node_id, 0.0, is_offline=False)
+            self.others = DownloadCoordinator(self.node_id, 0.0, is_offline=False)
             self.others.begin_round()
         if other.others:
-            other.others.wanted_by(self.node_id)
-        self.told[other.node_id] = Offer(other.others.doing if other.others else "nothing", {})
+            other.others.record_request(self.node_id)
+        self.told[other.node_id] = PeerInventory(other.others.status if other.others else "nothing", {})
 
     def decide(self):
-        self.others.hear(self.told, 0.0)
-        if self.others.is_our_turn(0.0):
-            self.others.doing = "fetching"
+        self.others.update_inventories(self.told, 0.0)
+        if self.others.should_fetch_from_hub(0.0):
+            self.others.status = "fetching"
 
 
 def test_of_nodes_that_begin_together_never_two_ask_the_hub():
@@ -124,4 +126,4 @@ def test_of_nodes_that_begin_together_never_two_ask_the_hub():
                 nodes[number].ask(left[number].pop())
             else:
                 nodes[number].decide()
-        assert sum(node.others.doing == "fetching" for node in nodes) <= 1, order
+        assert sum(node.others.status == "fetching" for node in nodes) <= 1, order

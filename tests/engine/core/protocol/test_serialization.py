@@ -18,20 +18,28 @@ from pydantic.fields import FieldInfo
 from exo_cli.engine.core.events import By, Event, InstanceCreated, NodeDownloadProgress, Record, TaskDeleted
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import (
-    FORMAT,
+    LOG_FORMAT_VERSION,
     BadLineError,
-    Closing,
-    Header,
     NewerFormatError,
+    SegmentFooter,
+    SegmentHeader,
     UnknownEventError,
+    append_crc,
     decode_line,
-    encode_closing,
+    encode_footer,
     encode_header,
     encode_record,
-    sealed,
 )
-from exo_cli.engine.core.protocol.messages import Envelope, ForeignMessageError, Message, Piece, Submit, pack, unpack
-from exo_cli.engine.core.shards import known_strategy
+from exo_cli.engine.core.protocol.messages import (
+    Envelope,
+    FileChunk,
+    InvalidMessageError,
+    Message,
+    SubmitRequest,
+    decode_envelope,
+    encode_envelope,
+)
+from exo_cli.engine.core.shards import validate_strategy
 from exo_cli.engine.core.strategies import STRATEGIES
 from tests.support.builders import NO_MODEL_NAMES, a_download, a_wish, an_instance
 
@@ -78,7 +86,7 @@ def values_of(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchStrategy[An
 def scalars_of(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
     bounds = limits(metadata)
     if judges := [note.func for note in metadata if isinstance(note, AfterValidator)]:
-        return STRATEGY_NAMES if known_strategy in judges else MODEL_NAMES
+        return STRATEGY_NAMES if validate_strategy in judges else MODEL_NAMES
     if kind is str:
         return (
             IDS if bounds["pattern"] else st.text(min_size=bounds["min_length"], max_size=min(bounds["max_length"], 40))
@@ -165,18 +173,23 @@ def test_a_message_comes_back_as_it_was_packed(message):
     @given(models_of(message), IDS, st.text(max_size=9))
     def law(body, source, cluster):
         envelope = Envelope(cluster=cluster, source=source, body=body)
-        assert without_none(unpack(pack(envelope)).model_dump()) == without_none(envelope.model_dump())
+        assert without_none(decode_envelope(encode_envelope(envelope)).model_dump()) == without_none(
+            envelope.model_dump()
+        )
 
     law()
 
 
 @pytest.mark.parametrize("content", [b"", b"\0", b"{}\0\xff" * 3])
 def test_bytes_come_back_as_they_were_sent(content):
-    sent = pack(Envelope(source="n-1", body=Piece(content=content, wait_seconds=0.5)))
-    assert unpack(sent).body == Piece(content=content, wait_seconds=0.5)
-    for other in (sent.partition(b"\0")[0], pack(Envelope(source="n-1", body=MESSAGES[-1]())) + b"\0" + content):
-        with pytest.raises(ForeignMessageError, match="bytes behind"):
-            unpack(other)
+    sent = encode_envelope(Envelope(source="n-1", body=FileChunk(content=content, wait_seconds=0.5)))
+    assert decode_envelope(sent).body == FileChunk(content=content, wait_seconds=0.5)
+    for other in (
+        sent.partition(b"\0")[0],
+        encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())) + b"\0" + content,
+    ):
+        with pytest.raises(InvalidMessageError, match="bytes behind"):
+            decode_envelope(other)
 
 
 def without_none(value: Any) -> Any:
@@ -187,11 +200,11 @@ def without_none(value: Any) -> Any:
 
 
 @settings(max_examples=50, deadline=None, database=None)
-@given(models_of(Header), models_of(Closing))
+@given(models_of(SegmentHeader), models_of(SegmentFooter))
 def test_headers_and_closings_come_back(header, closing):
-    header = header.model_copy(update={"format": FORMAT})
+    header = header.model_copy(update={"format": LOG_FORMAT_VERSION})
     assert decode_line(encode_header(header)) == header
-    assert decode_line(encode_closing(closing)) == closing
+    assert decode_line(encode_footer(closing)) == closing
 
 
 def test_the_crc_is_zlibs_over_what_stands_before_it():
@@ -222,10 +235,10 @@ def test_an_unknown_event_is_told_apart_from_damage():
     del body["crc"]
     body["event"] = {"type": "CoffeeMade", "cups": 2}
     with pytest.raises(UnknownEventError, match="CoffeeMade"):
-        decode_line(sealed(json.dumps(body, separators=(",", ":")).encode()))
+        decode_line(append_crc(json.dumps(body, separators=(",", ":")).encode()))
     body["event"] = {"type": "TaskDeleted", "task_id": "t-1", "extra": 1}
     with pytest.raises(BadLineError) as caught:
-        decode_line(sealed(json.dumps(body, separators=(",", ":")).encode()))
+        decode_line(append_crc(json.dumps(body, separators=(",", ":")).encode()))
     assert not isinstance(caught.value, UnknownEventError)
 
 
@@ -238,20 +251,20 @@ def test_a_name_that_no_model_has_is_refused_in_a_log_and_from_another_node(name
     ):
         line = encode_record(a_record().model_copy(update={"event": event}))
         body = line.partition(b',"crc":')[0] + b"}"
-        assert decode_line(sealed(body)) == decode_line(line)
+        assert decode_line(append_crc(body)) == decode_line(line)
         with pytest.raises(BadLineError, match="model name"):
-            decode_line(sealed(body.replace(b'"tiny"', hostile)))
+            decode_line(append_crc(body.replace(b'"tiny"', hostile)))
     wish = Submission(command_id="c", by=By(node="n-1"), command=a_wish())
-    sent = pack(Envelope(source="n-1", body=Submit(term=1, submissions=(wish,))))
+    sent = encode_envelope(Envelope(source="n-1", body=SubmitRequest(term=1, submissions=(wish,))))
     assert b'"tiny"' in sent
-    with pytest.raises(ForeignMessageError, match="model name"):
-        unpack(sent.replace(b'"tiny"', hostile))
+    with pytest.raises(InvalidMessageError, match="model name"):
+        decode_envelope(sent.replace(b'"tiny"', hostile))
 
 
 def test_a_newer_format_is_named():
-    plain = {"kind": "exo-log", "format": FORMAT + 1, "anything": "else"}
-    with pytest.raises(NewerFormatError, match=str(FORMAT + 1)):
-        decode_line(sealed(json.dumps(plain).encode()))
+    plain = {"kind": "exo-log", "format": LOG_FORMAT_VERSION + 1, "anything": "else"}
+    with pytest.raises(NewerFormatError, match=str(LOG_FORMAT_VERSION + 1)):
+        decode_line(append_crc(json.dumps(plain).encode()))
 
 
 @settings(max_examples=300, deadline=None, database=None)
@@ -259,9 +272,9 @@ def test_a_newer_format_is_named():
 def test_junk_is_a_bad_line_and_nothing_else(junk):
     for line in (
         junk,
-        sealed(junk + b"}"),
-        sealed(b'{"index"' + junk + b"}"),
-        sealed(b'{"kind":"exo-log",' + junk + b"}"),
+        append_crc(junk + b"}"),
+        append_crc(b'{"index"' + junk + b"}"),
+        append_crc(b'{"kind":"exo-log",' + junk + b"}"),
     ):
         with pytest.raises(BadLineError):
             decode_line(line)
@@ -271,43 +284,43 @@ def test_junk_is_a_bad_line_and_nothing_else(junk):
 @given(JUNK)
 def test_junk_is_a_foreign_message_and_nothing_else(junk):
     for payload in (junk, b'{"v":1,"source":"n-1","body":' + junk + b"}"):
-        with pytest.raises(ForeignMessageError) as caught:
-            unpack(payload)
+        with pytest.raises(InvalidMessageError) as caught:
+            decode_envelope(payload)
         assert caught.value.reason in {"malformed", "protocol"}
 
 
 @pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":2,"a":' + b"[" * 200_000])
 def test_a_depth_bomb_is_refused_like_anything_else(bomb):
-    with pytest.raises(ForeignMessageError):
-        unpack(bomb)
+    with pytest.raises(InvalidMessageError):
+        decode_envelope(bomb)
     with pytest.raises(BadLineError):
-        decode_line(sealed(bomb + b"}"))
+        decode_line(append_crc(bomb + b"}"))
     with pytest.raises(BadLineError):
-        decode_line(sealed(b'{"index":' + bomb + b"}"))
+        decode_line(append_crc(b'{"index":' + bomb + b"}"))
     with pytest.raises(BadLineError):
-        decode_line(sealed(b'{"kind":"exo-log","state":' + bomb + b"}"))
+        decode_line(append_crc(b'{"kind":"exo-log","state":' + bomb + b"}"))
 
 
 def test_another_protocol_is_named():
-    envelope = json.loads(pack(Envelope(source="n-1", body=MESSAGES[-1]())))
+    envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     envelope |= {"v": 2, "more": True}
-    with pytest.raises(ForeignMessageError, match="protocol 2") as caught:
-        unpack(json.dumps(envelope).encode())
+    with pytest.raises(InvalidMessageError, match="protocol 2") as caught:
+        decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
 
 def test_another_protocol_is_refused_though_its_fields_fit():
-    envelope = json.loads(pack(Envelope(source="n-1", body=MESSAGES[-1]())))
-    with pytest.raises(ForeignMessageError) as caught:
-        unpack(json.dumps(envelope | {"v": 2}).encode())
+    envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
+    with pytest.raises(InvalidMessageError) as caught:
+        decode_envelope(json.dumps(envelope | {"v": 2}).encode())
     assert caught.value.reason == "protocol"
 
 
 def test_a_number_without_end_is_a_bad_line():
     with pytest.raises(BadLineError):
-        decode_line(sealed(b'{"kind":"exo-log","format":' + b"9" * 5000 + b"}"))
+        decode_line(append_crc(b'{"kind":"exo-log","format":' + b"9" * 5000 + b"}"))
 
 
 def test_ids_from_outside_are_judged():
-    with pytest.raises(ForeignMessageError):
-        unpack(pack(Envelope(source="n-1", body=MESSAGES[-1]())).replace(b'"n-1"', b'"../../etc"'))
+    with pytest.raises(InvalidMessageError):
+        decode_envelope(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())).replace(b'"n-1"', b'"../../etc"'))

@@ -2,10 +2,10 @@
 
 import pytest
 
-from exo_cli.engine.core.protocol.views import going_items, instance_item, runner_items
-from exo_cli.engine.core.scheduler.explain import reasons
+from exo_cli.engine.core.protocol.views import deleting_instance_items, instance_item, runner_items
+from exo_cli.engine.core.scheduler.explain import explain_runner
 from exo_cli.engine.core.state import Failures
-from exo_cli.ui.views import runner_status
+from exo_cli.ui.views import format_runner_status
 from tests.support.builders import a_download, a_state, a_status, an_instance
 
 PAIR = an_instance("i", ("a", "b"))
@@ -27,9 +27,9 @@ def test_an_error_of_the_past_is_no_error_of_a_runner_that_serves(status, error)
 def test_a_rank_that_is_not_begun_again_says_so():
     state = a_state(instances=[PAIR], runners={"i-1": a_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=3, last_error="died", runner_id="i-1", terminal=True)
-    assert [runner_status(item) for item in runner_items(state)] == ["(given up)", "RunnerFailed"]
+    assert [format_runner_status(item) for item in runner_items(state)] == ["(given up)", "RunnerFailed"]
     assert "i-1 failed 5 times in a row" in next(
-        each.why for each in reasons(state, "i-0", None) if each.rule == "kill runner"
+        each.reason for each in explain_runner(state, "i-0", None) if each.rule == "kill runner"
     )
 
 
@@ -60,4 +60,4 @@ def test_a_download_that_no_try_can_help_is_told_while_others_move(other, status
 
 def test_what_is_going_is_an_item_until_its_last_runner_is():
     state = a_state(instances=[PAIR], runners={"i-0": "Ready", "i-1": "Ready", "j-0": "ShuttingDown"})
-    assert [(item["instance_id"], item["status"]) for item in going_items(state)] == [("j", "deleting")]
+    assert [(item["instance_id"], item["status"]) for item in deleting_instance_items(state)] == [("j", "deleting")]

@@ -4,41 +4,41 @@ import pytest
 from hypothesis import given, settings
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, RunnerStatusUpdated
-from exo_cli.engine.core.experiments import Recorded
-from exo_cli.engine.core.history import Placed
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.experiments import InMemoryLog
+from exo_cli.engine.core.history import IndexedEvent
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.replay import cursor
-from exo_cli.engine.core.replay.cursor import Walk
-from exo_cli.engine.core.replay.fold import Fold
-from exo_cli.engine.core.replay.timeline import Lanes
+from exo_cli.engine.core.replay.cursor import LogCursor
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import Node, State
-from exo_cli.ui.replay_stepper import walk_lines
+from exo_cli.ui.replay_stepper import render_stepper
 from tests.support.builders import a_node, a_record, a_status, an_instance
 from tests.support.hypothesis_strategies import LOGS
 
 
 def a_walk(records, findings=()):
-    placed = [Placed(each.index, each.event, each.at, each.term, each.by) for each in records]
-    return Walk(Recorded(placed=placed), findings)
+    placed = [IndexedEvent(each.index, each.event, each.at, each.term, each.by) for each in records]
+    return LogCursor(InMemoryLog(placed=placed), findings)
 
 
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
 def test_each_place_is_the_fold_to_there(records):
-    before, cursor.STRIDE = cursor.STRIDE, 4
+    before, cursor.CHECKPOINT_INTERVAL = cursor.CHECKPOINT_INTERVAL, 4
     try:
         walk, state = a_walk(records), State()
         for place, record in enumerate(records):
             fold_event(state, record.event, record.index, record.at)
             state.index = record.index
-            stand = walk.stand(place, 2)
+            stand = walk.view_at(place, 2)
             assert stand.state == state
-            assert stand.rows[stand.here]["index"] == record.index
+            assert stand.rows[stand.selected_row]["index"] == record.index
             around = range(max(0, place - 2), min(len(records), place + 3))
             assert [each["index"] for each in stand.rows] == list(around)
     finally:
-        cursor.STRIDE = before
+        cursor.CHECKPOINT_INTERVAL = before
 
 
 EVENTS = [
@@ -47,18 +47,18 @@ EVENTS = [
     InstanceDeleted(instance_id="i"),
     RunnerStatusUpdated(runner_id="i-0", runner_status=a_status("Idle"), attempt=2),
 ]
-PLACED = [Placed(index, event) for index, event in enumerate(EVENTS, 10)]
+PLACED = [IndexedEvent(index, event) for index, event in enumerate(EVENTS, 10)]
 
 
 @pytest.fixture
 def walk():
-    recorded = Recorded(timed=False, base=State(index=9, nodes={"a": Node(facts=a_node("a"))}), placed=PLACED)
-    return Walk(recorded, recorded.judge(PLACED).in_order())
+    recorded = InMemoryLog(timed=False, base=State(index=9, nodes={"a": Node(facts=a_node("a"))}), placed=PLACED)
+    return LogCursor(recorded, recorded.check_invariants(PLACED).sorted_by_index())
 
 
 @pytest.mark.parametrize(("index", "place"), [(0, 0), (10, 0), (12, 2), (13, 3), (99, None)])
 def test_the_place_of_an_index(walk, index, place):
-    assert walk.place_of(index) == place
+    assert walk.find_position(index) == place
 
 
 @pytest.mark.parametrize(
@@ -66,18 +66,18 @@ def test_the_place_of_an_index(walk, index, place):
     [("Ready", 0, 1, 1), ("Deleted", 3, 1, 2), ("Idle", 0, -1, 3), ("i-0", 1, 1, 3), ("Moon", 0, 1, None)],
 )
 def test_what_is_looked_for_is_found_round_the_end(walk, text, place, step, found):
-    assert walk.find(text, place, step) == found
+    assert walk.search(text, place, step) == found
 
 
 def test_findings_are_told_where_they_hold(walk):
-    assert [[each.kind for each in walk.stand(place, 0).findings] for place in range(4)] == [
+    assert [[each.kind for each in walk.view_at(place, 0).findings] for place in range(4)] == [
         [], [], ["stale_runner"], ["stale_runner"],
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("lines", [6, 12, 40])
 def test_the_view_fits_and_names_what_the_record_is_about(walk, lines):
-    shown = walk_lines(walk.stand(3, 1), "record 13", 100, lines, None)
+    shown = render_stepper(walk.view_at(3, 1), "record 13", 100, lines, None)
     assert len(shown) == lines
     text = "\n".join(shown)
     assert "record 13" in text
@@ -88,7 +88,7 @@ def test_the_view_fits_and_names_what_the_record_is_about(walk, lines):
 
 
 def test_what_is_hostile_is_printed_as_text(walk):
-    assert "\x1b]" not in "".join(walk_lines(walk.stand(0, 1), "\x1b]0;x", 80, 20, "\x1b]0;x"))
+    assert "\x1b]" not in "".join(render_stepper(walk.view_at(0, 1), "\x1b]0;x", 80, 20, "\x1b]0;x"))
 
 
 def test_what_a_header_brings_behind_a_gap_counts_from_there():
@@ -100,17 +100,17 @@ def test_what_a_header_brings_behind_a_gap_counts_from_there():
     state = State()
     for record in records[:5]:
         apply(state, record)
-    header = Header(
+    header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=4, base_term=1, state_hash=state.hash(), state=state.dump()
     )
-    fold, recorded, lanes = Fold(), Recorded(), Lanes()
-    fold.watch(recorded.see)
-    fold.watch(lambda met, placed, _size: lanes.see(met, placed))
+    fold, recorded, lanes = LogFold(), InMemoryLog(), TimelineBuilder()
+    fold.add_observer(recorded.observe)
+    fold.add_observer(lambda met, placed, _size: lanes.observe(met, placed))
     for line in (*records[:3], header, records[5]):
         fold.feed(line)
-    walk = Walk(recorded)
-    assert walk.stand(3, 0).state == fold.state
-    assert walk.stand(2, 0).state.instances
-    drawn = {each["id"]: each["spans"] for each in lanes.item((), (), fold.state)["lanes"]}
+    walk = LogCursor(recorded)
+    assert walk.view_at(3, 0).state == fold.state
+    assert walk.view_at(2, 0).state.instances
+    drawn = {each["id"]: each["spans"] for each in lanes.to_dict((), (), fold.state)["lanes"]}
     assert [(each["status"], each["from_index"], each["to_index"]) for each in drawn["i"]] == [("Placed", 0, 5)]
     assert [each["to_index"] for each in drawn["i-0"]] == [2, 5, 5]

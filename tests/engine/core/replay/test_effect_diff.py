@@ -13,15 +13,15 @@ from exo_cli.engine.core.consensus.effects import (
 )
 from exo_cli.engine.core.events import By, NodeTimedOut, Record, TaskStatusUpdated
 from exo_cli.engine.core.protocol.log_format import encode_record
-from exo_cli.engine.core.protocol.messages import Answer, Batch, Heartbeat, Refusal
+from exo_cli.engine.core.protocol.messages import CommandResult, ErrorResponse, Heartbeat, LogBatch
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
-from exo_cli.engine.core.replay.recording import Tokens, answered, raised
+from exo_cli.engine.core.replay.recording import ReplyHandleIds, serialize_effects, serialize_exception
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.support.builders import at
 
 
 def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", task_id="t", reason="left", digest="0"):
-    refusal = Refusal(code=code, reason=text, hint=text, details={"nearest": {"what": text, "command": command}})
+    refusal = ErrorResponse(code=code, reason=text, hint=text, details={"nearest": {"what": text, "command": command}})
     events = [
         TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.FAILED, error_message=text),
         NodeTimedOut(node_id="b", reason=reason),
@@ -37,14 +37,14 @@ def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", ta
         records=records,
         messages=[
             SendResponse(0, refusal),
-            Publish("events", Batch(term=1, lines=tuple(encode_record(each).decode().rstrip() for each in records))),
+            Publish("events", LogBatch(term=1, lines=tuple(encode_record(each).decode().rstrip() for each in records))),
             Publish("events", Heartbeat(term=1, master="a", head=1, state_hash=digest)),
         ],
         actions=[EndTask(task_id, code, text)],
-        responses=[ClientResponse(1, Answer(command_id="c", status="refused", refusal=refusal))],
+        responses=[ClientResponse(1, CommandResult(command_id="c", status="refused", refusal=refusal))],
         stop=StopNode(text, text),
     )
-    return answered(effects, Tokens())
+    return serialize_effects(effects, ReplyHandleIds())
 
 
 def test_reworded_messages_do_not_diverge():
@@ -74,8 +74,8 @@ def test_missing_effects_are_reported_with_their_text():
 
 
 def test_exceptions_are_compared_by_type():
-    assert not diff_decisions(raised(KeyError("old")), raised(KeyError("new")))
-    assert diff_decisions(raised(KeyError("old")), raised(ValueError("old")))
+    assert not diff_decisions(serialize_exception(KeyError("old")), serialize_exception(KeyError("new")))
+    assert diff_decisions(serialize_exception(KeyError("old")), serialize_exception(ValueError("old")))
 
 
 @pytest.mark.parametrize("lines", [None, 3, [3], ["not a record"]])

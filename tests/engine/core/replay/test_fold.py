@@ -5,9 +5,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, RunnerStatusUpdated, TaskCreated
-from exo_cli.engine.core.protocol.log_format import BadLineError, Closing, Header
+from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.core.replay.fold import Fold
+from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import CreateRunner, TaskStatus
 from tests.support.builders import a_node, a_record, a_status, a_task, an_instance
@@ -44,15 +44,15 @@ def a_header(state=None, /, **other):
         "state_hash": state.hash(),
         "state": state.dump(),
     }
-    return Header.model_validate(fields | other)
+    return SegmentHeader.model_validate(fields | other)
 
 
 def a_closing(state, /, **other):
-    return Closing.model_validate({"index": state.index, "term": state.term, "state_hash": state.hash()} | other)
+    return SegmentFooter.model_validate({"index": state.index, "term": state.term, "state_hash": state.hash()} | other)
 
 
 def folded(*lines, check=True):
-    fold = Fold(check=check)
+    fold = LogFold(check=check)
     for line in lines:
         fold.feed(line)
     return fold
@@ -101,7 +101,7 @@ def test_segments_add_up_to_the_same_wherever_they_are_cut(one, other):
 @pytest.mark.parametrize("index", range(-1, 7))
 @pytest.mark.parametrize("check", [True, False])
 def test_it_stops_where_it_is_told_to(index, check):
-    fold = Fold(check=check)
+    fold = LogFold(check=check)
     fold.stop_at(index)
     for line in [a_header(), *RECORDS[:3], a_header(state_at(2)), *RECORDS[3:], a_closing(state_at(6))]:
         fold.feed(line)
@@ -111,7 +111,7 @@ def test_it_stops_where_it_is_told_to(index, check):
 
 
 def test_a_gap_never_passes_the_place_to_stop_at():
-    fold = Fold()
+    fold = LogFold()
     fold.stop_at(3)
     for line in [a_header(), *RECORDS[:3], RECORDS[5]]:
         fold.feed(line)
@@ -145,7 +145,7 @@ def test_what_is_out_of_order_is_found_without_being_asked_for(lines, expected, 
     fold = folded(*lines, check=check)
     found = [each for each in kinds(fold) if each[0] in {"index_gap", "term_regression"}]
     assert found == expected
-    assert fold.findings.is_grave
+    assert fold.findings.fails_check
     assert not fold.diverged, "it is the gap that is told, not what follows from it"
 
 
@@ -201,7 +201,7 @@ def test_a_header_whose_state_is_none_is_refused(other):
 
 def test_an_unknown_event_keeps_its_place():
     fold = folded(a_header(), *RECORDS[:3])
-    fold.skip(unknown=True)
+    fold.skip_line(unknown=True)
     for line in [*RECORDS[4:], a_closing(state_at(6))]:
         fold.feed(line)
     assert kinds(fold) == [("unknown_event", 3)]
@@ -211,7 +211,7 @@ def test_an_unknown_event_keeps_its_place():
 
 def test_damage_leaves_a_gap():
     fold = folded(a_header(), *RECORDS[:3])
-    fold.skip(unknown=False)
+    fold.skip_line(unknown=False)
     for line in RECORDS[4:]:
         fold.feed(line)
     assert kinds(fold) == [("index_gap", 4)]
@@ -242,7 +242,7 @@ def test_findings_come_in_the_order_in_which_they_began():
 
 
 def whole(*lines):
-    fold = Fold(check=True)
+    fold = LogFold(check=True)
     for line in lines:
         fold.feed(line)
     return fold.result()
@@ -259,10 +259,10 @@ def test_a_snapshot_anywhere_changes_nothing(records, cut):
 @settings(max_examples=100, deadline=None, database=None)
 @given(LOGS, st.integers(0, 25))
 def test_a_fold_that_goes_on_from_a_mark_ends_as_the_whole(records, cut):
-    first, second, one = Fold(), Fold(), Fold()
+    first, second, one = LogFold(), LogFold(), LogFold()
     for line in (a_header(), *records[:cut]):
         first.feed(line)
-    second.resume(load(first.state.dump()), first.mark())
+    second.resume(load(first.state.dump()), first.checkpoint())
     for line in records[cut:]:
         second.feed(line)
     for line in (a_header(), *records):
@@ -274,7 +274,7 @@ def test_a_fold_that_goes_on_from_a_mark_ends_as_the_whole(records, cut):
 @given(LOGS)
 def test_at_every_index_it_is_the_fold_to_there(records):
     for index in range(len(records)):
-        fold = Fold(check=True)
+        fold = LogFold(check=True)
         fold.stop_at(index)
         for line in (a_header(), *records):
             fold.feed(line)

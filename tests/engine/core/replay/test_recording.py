@@ -23,32 +23,32 @@ from exo_cli.engine.core.consensus.effects import (
 )
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.images import Image
-from exo_cli.engine.core.lib.json_values import changes_between
+from exo_cli.engine.core.lib.json_values import diff_json
 from exo_cli.engine.core.protocol.log_format import BadLineError, NewerFormatError
 from exo_cli.engine.core.protocol.messages import (
-    Control,
-    ControlReply,
+    ControlRequest,
+    ControlResponse,
     Envelope,
-    Frames,
+    ErrorResponse,
     GetSnapshot,
-    OpenChat,
-    Refusal,
+    PollResponse,
     Snapshot,
+    StartGeneration,
 )
 from exo_cli.engine.core.replay.recording import (
     EFFECT_KEYS,
     ENCODINGS,
-    INPUTS,
+    INPUT_TYPES,
     RECORD_FORMAT,
-    Beginning,
+    RecordingHeader,
+    ReplyHandleIds,
     Start,
-    Tokens,
-    answered,
-    decode_beginning,
+    decode_recording_header,
     decode_step,
-    encode_beginning,
+    encode_recording_header,
     encode_step,
-    plain,
+    serialize_effects,
+    to_json_value,
 )
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
@@ -115,18 +115,23 @@ def test_an_input_comes_back(kind):
     @settings(max_examples=40, deadline=None, database=None)
     @given(dataclasses_of(kind), TIMES, st.floats(0, 1e9), st.none() | st.integers(0, 99))
     def law(told, when, seconds, streams):
-        line = encode_step(told, Now(seconds, when), streams, {}, Tokens())
+        line = encode_step(told, Now(seconds, when), streams, {}, ReplyHandleIds())
         assert line.endswith(b"}\n")
         assert line.count(b"\n") == 1
         step, back = decode_step(line)
         assert (step.now, step.open_streams, step.effects) == (Now(seconds, when), streams, {})
         assert type(back) is kind
-        assert encode_step(back, step.now, streams, {}, Tokens()) == line
+        assert encode_step(back, step.now, streams, {}, ReplyHandleIds()) == line
         for each in fields(kind):
             before, after = getattr(told, each.name), getattr(back, each.name)
             if each.name == "reply_to":
                 assert after == 0
-            elif not isinstance(before, Envelope) or type(before.body) not in {Control, ControlReply, OpenChat, Frames}:
+            elif not isinstance(before, Envelope) or type(before.body) not in {
+                ControlRequest,
+                ControlResponse,
+                StartGeneration,
+                PollResponse,
+            }:
                 assert alike(before, after)
 
     law()
@@ -137,11 +142,11 @@ def test_an_effect_is_plain_and_another_one_is_another(kind):
     @settings(max_examples=25, deadline=None, database=None)
     @given(dataclasses_of(kind), dataclasses_of(kind))
     def law(one, other):
-        tokens = Tokens()
-        texts = [plain(each, tokens) for each in (one, other)]
+        tokens = ReplyHandleIds()
+        texts = [to_json_value(each, tokens) for each in (one, other)]
         assert json.loads(json.dumps(texts)) == texts
         assert not is_dataclass(kind) or texts[0]["type"] == ENCODINGS[kind].tag
-        is_same = list(changes_between(*texts)) == []
+        is_same = list(diff_json(*texts)) == []
         assert is_same == (without_none(_shown(one)) == without_none(_shown(other)))
 
     law()
@@ -157,10 +162,10 @@ def test_effects_come_back_from_a_line():
     @settings(max_examples=25, deadline=None, database=None)
     @given(st.builds(Effects, **{name: _part(hint) for name, hint in get_type_hints(Effects).items()}))
     def law(effects):
-        tokens = Tokens()
-        written = answered(effects, tokens)
+        tokens = ReplyHandleIds()
+        written = serialize_effects(effects, tokens)
         step, _ = decode_step(encode_step(Tick(), NOW, None, written, tokens))
-        assert list(changes_between(step.effects, written)) == []
+        assert list(diff_json(step.effects, written)) == []
 
     law()
 
@@ -173,10 +178,10 @@ def _part(hint: Any) -> st.SearchStrategy[Any]:
 
 
 def test_who_waits_is_the_same_number_in_input_and_effects():
-    tokens, first, second = Tokens(), Waits(), Waits()
+    tokens, first, second = ReplyHandleIds(), Waits(), Waits()
     envelope = Envelope(source="n", body=GetSnapshot())
     for who, number in ((first, 0), (second, 1), (first, 0)):
-        effects = answered(Effects(messages=[SendResponse(who, Refusal(code="c", reason="r"))]), tokens)
+        effects = serialize_effects(Effects(messages=[SendResponse(who, ErrorResponse(code="c", reason="r"))]), tokens)
         step, told = decode_step(encode_step(RequestReceived(envelope, who), NOW, None, effects, tokens))
         assert told == RequestReceived(envelope, number)
         assert step.effects["send"][0]["reply_to"] == number
@@ -185,16 +190,16 @@ def test_who_waits_is_the_same_number_in_input_and_effects():
 def test_maps_of_an_input_keep_their_order():
     state = {"nodes": {"b": 1, "a": 2}}
     snapshot = Envelope(source="n", body=Snapshot(index=1, term=1, state=state, state_hash=""))
-    _, told = decode_step(encode_step(ResponseReceived(1, snapshot), NOW, None, {}, Tokens()))
+    _, told = decode_step(encode_step(ResponseReceived(1, snapshot), NOW, None, {}, ReplyHandleIds()))
     assert list(told.envelope.body.state["nodes"]) == ["b", "a"]
 
 
 def test_the_beginning_is_what_a_replica_is_made_of():
-    assert Beginning.model_fields.keys() - {"kind", "format"} == signature(Replica).parameters.keys()
-    beginning = Beginning(
+    assert RecordingHeader.model_fields.keys() - {"kind", "format"} == signature(Replica).parameters.keys()
+    beginning = RecordingHeader(
         version="1", node_id="n", incarnation=3, address="n:1", facts=a_node("n"), seeds=("m:1",), state=State().dump()
     )
-    assert decode_beginning(encode_beginning(beginning)) == (beginning, State())
+    assert decode_recording_header(encode_recording_header(beginning)) == (beginning, State())
 
 
 def test_what_chats_say_is_left_out_even_where_it_does_not_belong():
@@ -203,22 +208,22 @@ def test_what_chats_say_is_left_out_even_where_it_does_not_belong():
     call = CallChunk(task_id="t", sequence=2, call=ToolCall(id=CANARY, name=CANARY, arguments=f'{{"a": "{CANARY}"}}'))
     image = ImageChunk(task_id="t", sequence=1, image=Image(number=0, data=CANARY))
     strays = (
-        OpenChat(task_id="t", instance_id="i", params=params),
-        OpenChat(task_id="t", instance_id="i", params=ImageParams(prompt=CANARY, image=CANARY)),
-        Frames(frames={"t": (chunk, image, call)}, control={"s": ({"text": CANARY},)}),
-        Control(method="chat", params={"text": CANARY}),
-        ControlReply(result={"text": CANARY}),
+        StartGeneration(task_id="t", instance_id="i", params=params),
+        StartGeneration(task_id="t", instance_id="i", params=ImageParams(prompt=CANARY, image=CANARY)),
+        PollResponse(frames={"t": (chunk, image, call)}, control={"s": ({"text": CANARY},)}),
+        ControlRequest(method="chat", params={"text": CANARY}),
+        ControlResponse(result={"text": CANARY}),
     )
     for stray in strays:
         envelope = Envelope(source="n", body=stray)
         for told in (MessageReceived(envelope), RequestReceived(envelope, Waits()), ResponseReceived(1, envelope)):
-            line = encode_step(told, NOW, None, {}, Tokens())
+            line = encode_step(told, NOW, None, {}, ReplyHandleIds())
             assert CANARY.encode() not in line
             _, back = decode_step(line)
             assert type(back.envelope.body) is type(stray)
     # The messages in which such a thing can stand are these.
     said = {ChatParams, ImageParams, TokenChunk, CallChunk, ImageChunk, Finish}
-    assert {kind for kind in MESSAGES if reaches(kind, said)} == {OpenChat, Frames}
+    assert {kind for kind in MESSAGES if reaches(kind, said)} == {StartGeneration, PollResponse}
 
 
 def reaches(hint: Any, wanted: set[type]) -> bool:
@@ -248,22 +253,22 @@ def test_what_is_no_step_is_refused(line, says):
 
 def test_a_newer_format_is_told_from_damage():
     with pytest.raises(NewerFormatError, match=f"reads up to {RECORD_FORMAT}"):
-        decode_beginning(b'{"kind":"exo-record","format":2,"more":1}')
+        decode_recording_header(b'{"kind":"exo-record","format":2,"more":1}')
     with pytest.raises(BadLineError, match="no recording"):
-        decode_beginning(b'{"kind":"exo-log","format":1}')
+        decode_recording_header(b'{"kind":"exo-log","format":1}')
 
 
 @settings(max_examples=200, deadline=None, database=None)
 @given(JUNK)
 def test_junk_gives_one_error(line):
-    for decode in (decode_step, decode_beginning):
+    for decode in (decode_step, decode_recording_header):
         with pytest.raises(BadLineError):
             decode(line)
 
 
 def test_every_input_has_its_name():
-    assert list(INPUTS.values()) == [Start, *get_args(Input)]
-    assert all(name == ENCODINGS[kind].tag for name, kind in INPUTS.items())
+    assert list(INPUT_TYPES.values()) == [Start, *get_args(Input)]
+    assert all(name == ENCODINGS[kind].tag for name, kind in INPUT_TYPES.items())
 
 
 def reachable_dataclasses(hint):
@@ -315,7 +320,7 @@ def test_released_tags_and_keys_are_unchanged():
 def test_changes_have_their_paths():
     before = {"act": [{"type": "A", "n": 1}, {"type": "B"}], "same": [1], "gone": {"x": 1}}
     now = {"act": [{"type": "A", "n": 2}], "same": [1], "new": True}
-    assert list(changes_between(before, now)) == [
+    assert list(diff_json(before, now)) == [
         ("act[0].n", 1, 2),
         ("act[1]", {"type": "B"}, None),
         ("gone", {"x": 1}, None),

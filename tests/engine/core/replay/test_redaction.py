@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from pydantic import BaseModel
 
 from exo_cli.engine.core.events import Event, InstanceCreated, Record
-from exo_cli.engine.core.protocol.log_format import Header, encode_header, encode_record
-from exo_cli.engine.core.reducer import applied, apply
-from exo_cli.engine.core.replay.fold import Fold
-from exo_cli.engine.core.replay.redaction import Redaction
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_header, encode_record
+from exo_cli.engine.core.reducer import apply, apply_to_copy
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import Task
@@ -67,14 +67,14 @@ EXAMPLES = list(examples())
 @pytest.mark.parametrize("event", EXAMPLES, ids=lambda event: event.type)
 def test_nothing_that_somebody_wrote_gets_through(event):
     record = filled(Record, count(1000)).model_copy(update={"event": event, "index": 0})
-    state = applied(State(), record)
-    redaction = Redaction()
-    header = Header(
+    state = apply_to_copy(State(), record)
+    redaction = Redactor()
+    header = SegmentHeader(
         version="1", cluster_id="SecretC", node_id="SecretN", base_index=0, base_term=1, state_hash="", state={}
     )
     assert SECRET.encode() in encode_record(record)
-    assert SECRET.encode() not in encode_record(redaction.record(record))
-    assert SECRET.encode() not in encode_header(redaction.header(header, state))
+    assert SECRET.encode() not in encode_record(redaction.redact_record(record))
+    assert SECRET.encode() not in encode_header(redaction.redact_header(header, state))
 
 
 def test_the_examples_have_every_event():
@@ -84,24 +84,24 @@ def test_the_examples_have_every_event():
 @settings(max_examples=100, deadline=None)
 @given(LOGS)
 def test_redacting_and_folding_is_folding_and_redacting(records):
-    redaction, state, redacted = Redaction(), State(), State()
+    redaction, state, redacted = Redactor(), State(), State()
     for record in records:
         apply(state, record)
-        apply(redacted, redaction.record(record))
-    assert redaction.state(state).dump() == redacted.dump()
+        apply(redacted, redaction.redact_record(record))
+    assert redaction.redact_state(state).dump() == redacted.dump()
 
 
 @pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(LOGS)
 def test_the_findings_stay_the_same_but_for_the_names(records):
-    redaction, fold, redacted = Redaction(), Fold(check=True), Fold(check=True)
+    redaction, fold, redacted = Redactor(), LogFold(check=True), LogFold(check=True)
     for record in records:
         fold.feed(record)
-        redacted.feed(redaction.record(record))
+        redacted.feed(redaction.redact_record(record))
     ours = sorted(
         fold.result()["findings"],
-        key=lambda each: (each["since_index"], each["kind"], renamed(each["id"], redaction.names)),
+        key=lambda each: (each["since_index"], each["kind"], renamed(each["id"], redaction.aliases)),
     )
     theirs = sorted(redacted.result()["findings"], key=lambda each: (each["since_index"], each["kind"], each["id"]))
     assert len(ours) == len(theirs)
@@ -109,7 +109,7 @@ def test_the_findings_stay_the_same_but_for_the_names(records):
         assert {**one, "id": "", "why": "", "remedy": ""} == {**other, "id": "", "why": "", "remedy": ""}
         for name in ("id", "why", "remedy"):
             words = zip(one[name].split(), other[name].split(), strict=True)
-            assert all(there in (here, renamed(here, redaction.names)) for here, there in words)
+            assert all(there in (here, renamed(here, redaction.aliases)) for here, there in words)
 
 
 def renamed(text, names):
@@ -117,11 +117,11 @@ def renamed(text, names):
 
 
 def test_a_runner_stays_with_its_instance_and_a_name_is_the_same_everywhere():
-    redaction = Redaction()
+    redaction = Redactor()
     placed = InstanceCreated(instance=an_instance("i-abc", ("a", "b")))
-    shown = redaction.record(a_record(placed, 0)).event.instance
+    shown = redaction.redact_record(a_record(placed, 0)).event.instance
     assert [each.runner_id for each in shown.shards] == [f"{shown.instance_id}-0", f"{shown.instance_id}-1"]
-    assert [each.node_id for each in shown.shards] == [redaction.names["a"], redaction.names["b"]]
+    assert [each.node_id for each in shown.shards] == [redaction.aliases["a"], redaction.aliases["b"]]
 
 
 @pytest.mark.parametrize(
@@ -137,6 +137,6 @@ def test_a_runner_stays_with_its_instance_and_a_name_is_the_same_everywhere():
     ],
 )
 def test_prose_loses_names_secrets_and_addresses_and_nothing_else(line, left):
-    redaction = Redaction()
-    redaction.names["n-abc"] = "n1"
-    assert redaction.prose(line) == (left or line)
+    redaction = Redactor()
+    redaction.aliases["n-abc"] = "n1"
+    assert redaction.redact_text(line) == (left or line)

@@ -4,20 +4,20 @@ import pytest
 from hypothesis import given, settings
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, RunnerStatusUpdated
-from exo_cli.engine.core.reducer import applied, apply
-from exo_cli.engine.core.replay.fold import Fold
-from exo_cli.engine.core.replay.reducer_diff import PATHS_KEPT, Parting
+from exo_cli.engine.core.reducer import apply, apply_to_copy
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.reducer_diff import MAX_DIFF_PATHS, ReducerDiff
 from exo_cli.engine.core.state import State
 from tests.support.builders import a_node, a_record, a_status, an_instance
 from tests.support.hypothesis_strategies import LOGS
 
 
 def parted(reducer, records):
-    fold, parting = Fold(), Parting(reducer)
-    fold.watch(parting.see)
+    fold, parting = LogFold(), ReducerDiff(reducer)
+    fold.add_observer(parting.observe)
     for record in records:
         fold.feed(record)
-    return parting.item(fold.state)
+    return parting.to_dict(fold.state)
 
 
 def log(*events):
@@ -51,7 +51,7 @@ STALE = log(PLACED, status("Idle"), status("Ready"), DELETED)
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
 def test_our_own_parts_nowhere_whether_it_changes_or_returns(records):
-    for reducer in (apply, applied):
+    for reducer in (apply, apply_to_copy):
         told = parted(reducer, records)
         assert (told["parts_at"], told["there"], told["at_end"]) == (None, [], [])
 
@@ -84,10 +84,10 @@ def test_clocks_make_no_difference():
 
 
 def test_many_differences_are_cut():
-    joined = [NodeJoined(node_id=f"n{each}", facts=a_node("a"), incarnation=1) for each in range(PATHS_KEPT * 2)]
+    joined = [NodeJoined(node_id=f"n{each}", facts=a_node("a"), incarnation=1) for each in range(MAX_DIFF_PATHS * 2)]
     told = parted(lambda _state, record: State(index=record.index, term=record.term), log(*joined))
     assert told["parts_at"]["index"] == 0
-    assert len(told["at_end"]) == PATHS_KEPT
+    assert len(told["at_end"]) == MAX_DIFF_PATHS
 
 
 def test_what_is_no_state_is_refused():

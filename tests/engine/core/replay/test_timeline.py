@@ -4,8 +4,8 @@ import pytest
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, NodeTimedOut, RunnerStatusUpdated
 from exo_cli.engine.core.replay import timeline
-from exo_cli.engine.core.replay.fold import Fold
-from exo_cli.engine.core.replay.timeline import Lanes
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from tests.support.builders import a_node, a_record, a_status, an_instance
 
 
@@ -18,8 +18,8 @@ PLACED = InstanceCreated(instance=an_instance("i"))
 
 
 def seen(events, *window):
-    fold, watched = Fold(), Lanes(*window)
-    fold.watch(lambda state, placed, _size: watched.see(state, placed))
+    fold, watched = LogFold(), TimelineBuilder(*window)
+    fold.add_observer(lambda state, placed, _size: watched.observe(state, placed))
     for index, event in enumerate(events):
         fold.feed(a_record(event, index, seconds=index))
     return watched, fold.state
@@ -27,7 +27,7 @@ def seen(events, *window):
 
 def drawn(events, findings=(), refused=(), window=()):
     watched, state = seen(events, *window)
-    return {each["id"]: each for each in watched.item(findings, refused, state)["lanes"]}
+    return {each["id"]: each for each in watched.to_dict(findings, refused, state)["lanes"]}
 
 
 @pytest.mark.parametrize(
@@ -58,9 +58,9 @@ def test_a_finding_marks_what_it_meets_and_a_refused_report_stands_at_the_end():
 
 
 def test_memory_does_not_grow_with_the_log(monkeypatch):
-    monkeypatch.setattr(timeline, "SPANS_KEPT", 40)
+    monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
     watched, state = seen([PLACED, *(status(name) for _ in range(500) for name in ("Ready", "Running"))])
-    item = watched.item((), (), state)
+    item = watched.to_dict((), (), state)
     kept = sum(len(each["spans"]) for each in item["lanes"])
     assert kept <= 42
     assert kept + item["left_out"] == 1001
@@ -81,7 +81,7 @@ STORY = [PLACED, status("Idle"), status("Failed", error_message="oom"), status("
 )
 def test_a_window_begins_with_what_was_there(window, bounds, spans):
     watched, state = seen(STORY, *window)
-    item = watched.item((), (), state)
+    item = watched.to_dict((), (), state)
     assert (item["first_index"], item["last_index"]) == bounds
     assert item["first_at"] == f"2026-01-01T00:00:0{bounds[0]}.000Z"
     [lane] = [each for each in item["lanes"] if each["id"] == "i-0"]
@@ -96,9 +96,9 @@ def test_what_was_there_keeps_its_error_and_its_attempt():
 
 
 def test_a_window_without_an_event_shows_what_is_there():
-    fold, watched = Fold(), Lanes(7)
+    fold, watched = LogFold(), TimelineBuilder(7)
     fold.feed(a_record(JOINED, 0))
-    assert [each["id"] for each in watched.item((), (), fold.state)["lanes"]] == ["a"]
+    assert [each["id"] for each in watched.to_dict((), (), fold.state)["lanes"]] == ["a"]
 
 
 def test_a_refused_report_has_no_place_outside_or_where_the_end_is_cut_off():
@@ -107,14 +107,14 @@ def test_a_refused_report_has_no_place_outside_or_where_the_end_is_cut_off():
 
 
 def test_an_instance_stays_as_long_as_a_runner_stands_below_it(monkeypatch):
-    monkeypatch.setattr(timeline, "SPANS_KEPT", 40)
+    monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
     events = [PLACED, *(status(name) for _ in range(30) for name in ("Ready", "Running"))]
     events[5:5] = [InstanceDeleted(instance_id="i")]
     assert {name: lane["of"] for name, lane in drawn(events).items()} == {"i": None, "i-0": "i"}
 
 
 def test_an_instance_goes_with_the_last_of_its_runners(monkeypatch):
-    monkeypatch.setattr(timeline, "SPANS_KEPT", 40)
+    monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
     events = [PLACED, status("Ready"), InstanceDeleted(instance_id="i"), status("Shutdown")]
     later = InstanceCreated(instance=an_instance("k"))
     events += [later, *(status(name, "k-0") for _ in range(25) for name in ("Ready", "Running"))]

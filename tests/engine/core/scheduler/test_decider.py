@@ -2,21 +2,21 @@
 
 import pytest
 
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
     ForgetRunner,
     ReportDownload,
     ReportNode,
+    ReportNodeLost,
     ReportRunner,
-    ReportSilence,
     ReportTask,
     RestartInstance,
 )
-from exo_cli.engine.core.reducer import applied
+from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Failures, State
-from exo_cli.engine.core.tasks import OPEN, TaskStatus
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 from tests.support.builders import (
     MIB,
     a_card,
@@ -33,7 +33,7 @@ from tests.support.builders import (
 
 def told(decision):
     """A decision in a few words."""
-    if isinstance(decision, Refused):
+    if isinstance(decision, Rejection):
         return f"refused {decision.code}"
     return [_told(event) for event in decision]
 
@@ -56,9 +56,9 @@ def say(state, command, command_id="c"):
 def grown(state, command, command_id="c"):
     """The state after a command."""
     decision = decide(state, command, command_id)
-    assert not isinstance(decision, Refused), decision
+    assert not isinstance(decision, Rejection), decision
     for event in decision:
-        state = applied(state, a_record(event, state.index + 1))
+        state = apply_to_copy(state, a_record(event, state.index + 1))
     return state
 
 
@@ -89,7 +89,7 @@ def test_the_same_command_names_the_same_instance():
 
 def test_place_that_does_not_fit_is_refused_with_figures():
     refused = decide(a_state(), a_wish(a_card(layer_bytes=1 << 40)), "c")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert refused.exit_code == ExitCode.INFEASIBLE
     assert {"needed_bytes", "usable_bytes", "missing_bytes"} <= refused.details.keys()
 
@@ -100,7 +100,7 @@ def test_two_places_at_once_do_not_share_memory():
     card = a_card(layer_bytes=20 * MIB)
     placed = grown(state, a_wish(card), "first")
     refused = decide(placed, a_wish(card, new=True), "second")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert refused.exit_code == ExitCode.INFEASIBLE
     [instance] = placed.instances.values()
     assert refused.details["memory"][0]["reserved_bytes"] == instance.shards[0].memory_bytes
@@ -128,17 +128,17 @@ def test_restart_of_what_others_took_the_memory_of():
 
 def test_delete_of_an_unknown_id():
     refused = decide(a_state(), DeleteInstance(instance_id="i"), "c")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert (refused.code, refused.exit_code) == ("not_found", ExitCode.NOT_FOUND)
 
 
-@pytest.mark.parametrize("status", sorted(OPEN))
+@pytest.mark.parametrize("status", sorted(ACTIVE_TASK_STATUSES))
 def test_l12_delete_cancels_open_tasks_first(status):
     state = a_state(instances=[ONE], tasks=[a_task(status=status)])
     assert say(state, DeleteInstance(instance_id="i")) == ["TaskStatusUpdated t Cancelled", "InstanceDeleted i"]
 
 
-@pytest.mark.parametrize("status", sorted(set(TaskStatus) - OPEN))
+@pytest.mark.parametrize("status", sorted(set(TaskStatus) - ACTIVE_TASK_STATUSES))
 def test_l13_ended_tasks_are_left_alone(status):
     state = a_state(instances=[ONE], tasks=[a_task(status=status)])
     assert say(state, DeleteInstance(instance_id="i")) == ["InstanceDeleted i"]
@@ -200,7 +200,7 @@ def test_reports_of_runners(state, said, expected):
 
 def test_the_refusal_says_what_and_why():
     refused = decide(running("Ready"), report("Loading", attempt=5), "c")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert "RunnerLoading" in refused.reason
     assert "RunnerReady" in refused.reason
     assert "i-0" in refused.reason
@@ -267,7 +267,7 @@ def test_node_restart_ends_what_its_process_had_and_then_it_joins():
 
 
 def test_node_lost_ends_its_runners_and_instances_and_then_it_goes():
-    assert say(busy(), ReportSilence(node_id="b")) == [
+    assert say(busy(), ReportNodeLost(node_id="b")) == [
         "TaskStatusUpdated t2 Failed",
         "TaskDeleted t2",
         "RunnerStatusUpdated i-1 Shutdown @1",
@@ -277,11 +277,11 @@ def test_node_lost_ends_its_runners_and_instances_and_then_it_goes():
         "InstanceDeleted j",
         "NodeTimedOut b",
     ]
-    assert say(a_state(), ReportSilence(node_id="never-seen")) == []
+    assert say(a_state(), ReportNodeLost(node_id="never-seen")) == []
 
 
 @pytest.mark.parametrize(
-    "command", [ReportNode(node_id="b", incarnation=2, facts=a_node("b")), ReportSilence(node_id="b")]
+    "command", [ReportNode(node_id="b", incarnation=2, facts=a_node("b")), ReportNodeLost(node_id="b")]
 )
 def test_what_a_node_had_of_an_instance_that_is_gone_ends_with_it(command):
     """Nobody else can say so: the process that was to end those runners is gone itself."""
@@ -291,16 +291,16 @@ def test_what_a_node_had_of_an_instance_that_is_gone_ends_with_it(command):
 
 
 @pytest.mark.parametrize(
-    "command", [ReportNode(node_id="a", incarnation=2, facts=a_node("a")), ReportSilence(node_id="b")]
+    "command", [ReportNode(node_id="a", incarnation=2, facts=a_node("a")), ReportNodeLost(node_id="b")]
 )
 @pytest.mark.parametrize("kept", range(8))
 def test_a_torn_batch_is_decided_again_and_ends_the_same(command, kept):
     """A power cut may keep only the first records of a batch; the same report then brings the rest."""
     whole, torn = grown(busy(), command), busy()
     decision = decide(torn, command, "c")
-    assert not isinstance(decision, Refused)
+    assert not isinstance(decision, Rejection)
     for event in decision[:kept]:
-        torn = applied(torn, a_record(event, torn.index + 1))
+        torn = apply_to_copy(torn, a_record(event, torn.index + 1))
     torn = grown(torn, command)
     assert {**torn.dump(), "outcomes": 0} == {**whole.dump(), "outcomes": 0}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import RunnerChanged
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
     InstanceCreated,
@@ -12,13 +12,13 @@ from exo_cli.engine.core.events import (
     NodeTimedOut,
     NodeUncordoned,
 )
-from exo_cli.engine.core.placement import kinds
-from exo_cli.engine.core.placement.eligibility import is_leaving, replacement_of
-from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MoveInstance, UncordonNode
-from exo_cli.engine.core.reducer import applied
+from exo_cli.engine.core.placement import list_plan_options
+from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MigrateInstance, UncordonNode
+from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
-from exo_cli.engine.core.scheduler.drainer import QUIET_SECONDS, Moves, hindrances
-from exo_cli.engine.core.scheduler.instances import unchanged
+from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS, MigrationTracker, find_drain_blockers
+from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.state import Cordon, Failures, State
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.engine.core.consensus.test_progress import hear
@@ -27,7 +27,7 @@ from tests.support.replica_harness import Node
 
 HERE = an_instance("i", ("a",), keep_alive_seconds=600)
 THERE = an_instance("j", ("b",), replaces="i")
-MOVE = MoveInstance(instance_id="i", at=at(0))
+MOVE = MigrateInstance(instance_id="i", at=at(0))
 
 
 def a_cluster(*instances, cordoned=("a",), ends_after_seconds=None, **other) -> State:
@@ -38,9 +38,9 @@ def a_cluster(*instances, cordoned=("a",), ends_after_seconds=None, **other) -> 
 
 def grown(state, command, command_id="c", busy=()) -> State:
     decision = decide(state, command, command_id, busy)
-    assert not isinstance(decision, Refused), decision
+    assert not isinstance(decision, Rejection), decision
     for event in decision:
-        state = applied(state, a_record(event, state.index + 1))
+        state = apply_to_copy(state, a_record(event, state.index + 1))
     return state
 
 
@@ -53,13 +53,13 @@ def test_a_node_is_cordoned_once_and_stays_so_while_it_is_away():
     assert decide(state, CordonNode(node_id="a", ends_after_seconds=5), "c") == (
         NodeCordoned(node_id="a", ends_after_seconds=5),
     )
-    state = applied(state, a_record(NodeTimedOut(node_id="a"), state.index + 1))
+    state = apply_to_copy(state, a_record(NodeTimedOut(node_id="a"), state.index + 1))
     assert list(state.cordons) == ["a"]
     assert decide(state, UncordonNode(node_id="a"), "c") == (NodeUncordoned(node_id="a"),)
     assert decide(a_state(), UncordonNode(node_id="a"), "c") == ()
     for wish in (CordonNode(node_id="x"), UncordonNode(node_id="x")):
         refused = decide(a_state(), wish, "c")
-        assert isinstance(refused, Refused)
+        assert isinstance(refused, Rejection)
         assert refused.exit_code == ExitCode.NOT_FOUND
 
 
@@ -87,7 +87,7 @@ def test_nothing_new_comes_to_a_cordoned_node_and_placement_says_why():
     assert (refused.reason, refused.hint) == ("node b is cordoned", "exo node uncordon b")
     refused = decide(state, a_wish(a_card(layer_bytes=1000 * MIB)), "c")
     assert "nodes b, c are cordoned" in refused.reason.splitlines()[0]
-    told = {(each.strategy, each.n_nodes): each.why_not for each in kinds(state, a_wish())}
+    told = {(each.strategy, each.n_nodes): each.why_not for each in list_plan_options(state, a_wish())}
     assert told["pipeline", 1] is None
     assert told["pipeline", 2] == "2 nodes are needed, and nodes b, c are cordoned"
     assert ("pipeline", 4) not in told
@@ -95,8 +95,8 @@ def test_nothing_new_comes_to_a_cordoned_node_and_placement_says_why():
 
 def test_of_two_that_fit_a_wish_the_one_that_stays_is_meant():
     state = a_cluster(HERE, THERE)
-    assert unchanged(state, a_wish()) == THERE
-    assert unchanged(a_cluster(HERE), a_wish()) == HERE
+    assert find_existing_instance(state, a_wish()) == THERE
+    assert find_existing_instance(a_cluster(HERE), a_wish()) == HERE
 
 
 # The steps of a move -------------------------------------------------------------------------------------------------
@@ -136,16 +136,16 @@ def test_where_there_is_no_room_it_stays_and_says_so():
     card = a_card(layer_bytes=500 * MIB)
     nodes = {"a": a_node("a"), "b": a_node("b", memory_bytes=1024 * MIB)}
     state = a_cluster(an_instance("i", ("a",), card), nodes=nodes, runners={"i-0": "Ready"})
-    assert isinstance(decide(state, MOVE, "c"), Refused)
-    (left,) = hindrances(state, "a")
-    assert left.lasts
-    assert "no room" in left.why
-    assert list(Moves().due(state, tuple, 0.0, at(0))) == []
+    assert isinstance(decide(state, MOVE, "c"), Rejection)
+    (left,) = find_drain_blockers(state, "a")
+    assert left.is_permanent
+    assert "no room" in left.reason
+    assert list(MigrationTracker().due_commands(state, tuple, 0.0, at(0))) == []
 
 
 def test_after_its_time_it_ends_whoever_is_answered():
     state = a_cluster(HERE, runners={"i-0": "Ready"}, ends_after_seconds=30)
-    later = MoveInstance(instance_id="i", at=at(30))
+    later = MigrateInstance(instance_id="i", at=at(30))
     assert isinstance(decide(state, MOVE, "c", {"i"})[0], InstanceCreated)
     assert decide(state, later, "c", {"i"}) == (InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED),)
 
@@ -153,8 +153,8 @@ def test_after_its_time_it_ends_whoever_is_answered():
 def test_what_has_failed_for_good_is_in_nobodys_way():
     state = a_cluster(HERE, runners={"i-0": a_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=0, runner_id="i-0", terminal=True)
-    assert hindrances(state, "a") == []
-    assert list(Moves().due(state, tuple, 0.0, at(0))) == []
+    assert find_drain_blockers(state, "a") == []
+    assert list(MigrationTracker().due_commands(state, tuple, 0.0, at(0))) == []
 
 
 @pytest.mark.parametrize(("there", "stays"), [("Loading", ["i"]), ("Ready", ["i", "j"])])
@@ -163,26 +163,26 @@ def test_after_all_the_node_is_needed(there, stays):
     state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": there})
     state = grown(state, UncordonNode(node_id="a"))
     assert list(state.instances) == stays
-    assert is_leaving(state, HERE) == (len(stays) == 2)
+    assert is_draining(state, HERE) == (len(stays) == 2)
 
 
 def test_the_steps_are_due_one_after_another():
-    moves, state = Moves(), a_cluster(HERE, runners={"i-0": "Ready"})
+    moves, state = MigrationTracker(), a_cluster(HERE, runners={"i-0": "Ready"})
 
     def due(seconds, busy=()):
-        return [each.instance_id for each in moves.due(state, lambda: busy, seconds, at(seconds))]
+        return [each.instance_id for each in moves.due_commands(state, lambda: busy, seconds, at(seconds))]
 
     assert due(0) == ["i"]
     assert due(1) == [], "it was tried, and nothing has changed"
     state = grown(state, MOVE)
-    new = replacement_of(state, "i")
+    new = find_replacement(state, "i")
     assert due(2) == []
     state.runners[new.runner_ids[0]] = a_state(runners={"x": "Ready"}).runners["x"]
     assert due(3, {"i"}) == []
     assert due(4) == []
     assert due(4.5, {"i"}) == [], "somebody had not heard of the other one"
     assert due(5) == []
-    assert due(5 + QUIET_SECONDS) == ["i"]
+    assert due(5 + DRAIN_GRACE_SECONDS) == ["i"]
 
 
 # A master ------------------------------------------------------------------------------------------------------------
@@ -198,13 +198,13 @@ def test_the_master_moves_it_by_itself_and_so_does_the_next_one():
         node.tick()
     node.wish(CordonNode(node_id="b"))
     node.tick()
-    new = replacement_of(node.replica.state, "i")
+    new = find_replacement(node.replica.state, "i")
     assert new is not None
     assert new.node_ids == ("a",)
     again = Node("a", (), node.replica.state.copy(), life=2).start()
     for _ in range(4):
         again.tick()
-    attempt = again.replica.tending.local.runners[new.runner_ids[0]].attempt
+    attempt = again.replica.reconciler.local.runners[new.runner_ids[0]].attempt
     for name in ("Idle", "Loading", "Loaded", "WarmingUp", "Ready"):
         again.step(RunnerChanged(new.runner_ids[0], attempt, a_status(name)))
     assert "i" in again.replica.state.instances
@@ -217,4 +217,4 @@ def test_the_master_moves_it_by_itself_and_so_does_the_next_one():
 def test_who_deletes_an_instance_that_moves_is_obeyed():
     state = grown(a_cluster(HERE, THERE), DeleteInstance(instance_id="i"))
     assert list(state.instances) == ["j"]
-    assert not is_leaving(state, THERE)
+    assert not is_draining(state, THERE)

@@ -3,11 +3,11 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import MessageReceived, Publish, RunnerChanged, TaskAdmitted, TaskEnded
-from exo_cli.engine.core.errors import ExitCode, Refused
+from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
-from exo_cli.engine.core.lib.units import duration_said, seconds_of
-from exo_cli.engine.core.protocol.commands import KeepInstance, UnloadInstance
-from exo_cli.engine.core.protocol.messages import Pulse
+from exo_cli.engine.core.lib.units import format_duration, parse_duration
+from exo_cli.engine.core.protocol.commands import SetKeepAlive, UnloadInstance
+from exo_cli.engine.core.protocol.messages import PeerHeartbeat
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import State, load
@@ -57,11 +57,11 @@ def test_what_a_node_answers_now_is_in_use_though_the_log_has_not_heard_of_it():
 
 def test_how_long_it_is_kept_can_be_changed():
     state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
-    assert decide(state, KeepInstance(instance_id="i", keep_alive_seconds=600), "c") == ()
-    [event] = decide(state, KeepInstance(instance_id="i"), "c")
+    assert decide(state, SetKeepAlive(instance_id="i", keep_alive_seconds=600), "c") == ()
+    [event] = decide(state, SetKeepAlive(instance_id="i"), "c")
     apply(state, a_record(event, 101))
     assert unload(state, 1e6) == ()
-    assert decide(state, KeepInstance(instance_id="j"), "c").exit_code == ExitCode.NOT_FOUND
+    assert decide(state, SetKeepAlive(instance_id="j"), "c").exit_code == ExitCode.NOT_FOUND
 
 
 def test_old_states_have_the_hashes_that_they_had():
@@ -90,7 +90,7 @@ def a_master(*steps):
 
 def bring_up(node, instance):
     [runner_id] = instance.runner_ids
-    attempt = node.replica.tending.local.runners[runner_id].attempt
+    attempt = node.replica.reconciler.local.runners[runner_id].attempt
     for name in ("Idle", "Loading", "Loaded", "WarmingUp", "Ready"):
         node.step(RunnerChanged(runner_id, attempt, a_status(name)))
 
@@ -149,8 +149,10 @@ def test_a_node_that_has_not_told_of_its_chats_may_have_some():
     node.seconds = 1000.0
 
     def hear(*busy):
-        pulse = Pulse(address="b:7101", term=1, head=1, busy=busy or None)
-        node.step(MessageReceived(node.replica.envelope(pulse).model_copy(update={"source": "b", "incarnation": 1})))
+        pulse = PeerHeartbeat(address="b:7101", term=1, head=1, busy=busy or None)
+        node.step(
+            MessageReceived(node.replica.build_envelope(pulse).model_copy(update={"source": "b", "incarnation": 1}))
+        )
         node.tick()
 
     node.tick()
@@ -195,7 +197,7 @@ def a_full_node(**ages):
 
 def evicting(state, layer_bytes=10 * MIB, busy=(), **other):
     decision = decide(state, a_wish(a_card("new", layer_bytes=layer_bytes), evict=True, **other), "c", busy)
-    if isinstance(decision, Refused):
+    if isinstance(decision, Rejection):
         return decision
     assert isinstance(decision[-1], InstanceCreated)
     assert {each.reason for each in decision[:-1]} <= {"evicted"}
@@ -208,7 +210,7 @@ def test_nothing_goes_where_there_is_room():
 
 def test_the_least_recently_used_goes_and_no_more():
     state = a_full_node(x=1, y=3, z=2)
-    assert isinstance(decide(state, a_wish(a_card("new")), "c"), Refused)
+    assert isinstance(decide(state, a_wish(a_card("new")), "c"), Rejection)
     assert evicting(state) == ["y"]
     assert evicting(state, layer_bytes=30 * MIB) == ["y", "z"]
 
@@ -240,7 +242,7 @@ def test_a_command_that_would_work_asks_for_the_same():
 
 @pytest.mark.parametrize(("seconds", "text"), [(90, "90s"), (600, "10m"), (3600, "1h"), (172_800, "2d")])
 def test_durations_are_read_as_they_are_said(seconds, text):
-    assert (duration_said(seconds), seconds_of(text)) == (text, seconds)
+    assert (format_duration(seconds), parse_duration(text)) == (text, seconds)
 
 
 def test_nothing_goes_for_what_never_fits():

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from exo_cli.engine.core.scheduler.planner import RULES, Action, Local, plan
+from exo_cli.engine.core.scheduler.planner import RULES, Action, LocalState, plan_next_action
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import Failures, State
 from exo_cli.engine.core.tasks import ImageEdits, ImageGeneration, TaskStatus
@@ -47,7 +47,7 @@ class Case:
         )
         local = a_local(self.node, state, self.mine)
         admitted = {task_id: a_task(task_id, status=status) for task_id, status in self.admitted.items()}
-        return told(plan(local, state, admitted, now=1000.0))
+        return told(plan_next_action(local, state, admitted, now=1000.0))
 
 
 PENDING = {"t": TaskStatus.PENDING}
@@ -102,16 +102,16 @@ def test_plan(case):
 
 def test_p5_p7_name_the_instance():
     state = a_state(instances=[ONE])
-    action = plan(Local("a"), state, {}, 0.0)
+    action = plan_next_action(LocalState("a"), state, {}, 0.0)
     assert action is not None
     assert action.instance_id == "i"
     # Not of an instance in the state: still shut down under its own id.
-    gone = plan(a_local("a", state, {"x-0": "Ready"}), a_state(), {}, 0.0)
+    gone = plan_next_action(a_local("a", state, {"x-0": "Ready"}), a_state(), {}, 0.0)
     assert gone is not None
     assert (gone.type, gone.instance_id) == ("Shutdown", "x")
 
 
-def ready_pair(node: str = "a") -> tuple[State, Local]:
+def ready_pair(node: str = "a") -> tuple[State, LocalState]:
     state = a_state(
         instances=[TWO], runners={"i-0": "Ready", "i-1": "Ready"}, downloads=[a_download("a"), a_download("b")]
     )
@@ -122,14 +122,14 @@ def ready_pair(node: str = "a") -> tuple[State, Local]:
 def test_p10_is_the_very_task(kind):
     state, local = ready_pair()
     task = kind(task_id="t", instance_id="i") if kind else a_task()
-    assert plan(local, state, {"t": task}, 0.0) is task
+    assert plan_next_action(local, state, {"t": task}, 0.0) is task
     local.runners["i-0"].forwarded.add("t")
-    assert plan(local, state, {"t": task}, 0.0) is None, "a task is forwarded once"
+    assert plan_next_action(local, state, {"t": task}, 0.0) is None, "a task is forwarded once"
 
 
 def test_p12_task_of_another_instance():
     state, local = ready_pair()
-    assert plan(local, state, {"t": a_task(instance_id="j")}, 0.0) is None
+    assert plan_next_action(local, state, {"t": a_task(instance_id="j")}, 0.0) is None
 
 
 def test_p13_only_open_tasks():
@@ -138,7 +138,7 @@ def test_p13_only_open_tasks():
         str(status): a_task(str(status), status=status) for status in TaskStatus if status not in {"Pending", "Running"}
     }
     ended.pop("Cancelled")
-    assert plan(local, state, ended, 0.0) is None
+    assert plan_next_action(local, state, ended, 0.0) is None
 
 
 def test_p17_sibling_idle_means_the_group_is_gone():
@@ -146,7 +146,7 @@ def test_p17_sibling_idle_means_the_group_is_gone():
     state = a_state(
         instances=[TWO], runners={"i-0": "Idle", "i-1": "Loaded"}, downloads=[a_download("a"), a_download("b")]
     )
-    assert told(plan(a_local("b", state, {"i-1": "Loaded"}), state, {}, 0.0)) == "Shutdown i-1"
+    assert told(plan_next_action(a_local("b", state, {"i-1": "Loaded"}), state, {}, 0.0)) == "Shutdown i-1"
 
 
 @pytest.mark.parametrize(("connected_to", "expected"), [(1, "None"), (0, "Shutdown i-0")])
@@ -156,8 +156,8 @@ def test_a_sibling_that_seems_idle_may_only_be_ahead_of_its_reports(connected_to
         instances=[TWO], runners={"i-0": "Connecting", "i-1": "Idle"}, downloads=[a_download("a"), a_download("b")]
     )
     local = a_local("a", state, {"i-0": "Connected"})
-    local.runners["i-0"].group = {"i-1": connected_to}
-    assert told(plan(local, state, {}, 0.0)) == expected
+    local.runners["i-0"].group_attempts = {"i-1": connected_to}
+    assert told(plan_next_action(local, state, {}, 0.0)) == expected
 
 
 @pytest.mark.parametrize(
@@ -168,24 +168,24 @@ def test_who_began_anew_waits_for_a_sibling_of_the_earlier_group_to_begin_anew(c
     for runner_id, since in (("i-0", 7), ("i-1", connecting_since)):
         state.runners[runner_id] = replace(state.runners[runner_id], since_index=since, attempt=5)
     idle, connecting = a_local("a", state, {"i-0": "Idle"}), a_local("b", state, {"i-1": "Connecting"})
-    connecting.runners["i-1"].group = {"i-0": 5}
+    connecting.runners["i-1"].group_attempts = {"i-0": 5}
     for local in (idle, connecting):
         local.downloading.add("tiny")
-    assert told(plan(idle, state, {}, 0.0)) == expected
-    assert told(plan(connecting, state, {}, 0.0)) == ended, "or both would wait"
+    assert told(plan_next_action(idle, state, {}, 0.0)) == expected
+    assert told(plan_next_action(connecting, state, {}, 0.0)) == ended, "or both would wait"
 
 
 def test_cancel_comes_before_anything_else():
     state, local = ready_pair()
     state.instances["new"] = an_instance("new", ("a",))
     cancelled = {"t": a_task(status=TaskStatus.CANCELLED)}
-    assert told(plan(local, state, cancelled, 0.0)) == "CreateRunner new-0", "it was never forwarded"
+    assert told(plan_next_action(local, state, cancelled, 0.0)) == "CreateRunner new-0", "it was never forwarded"
     local.runners["i-0"].forwarded.add("t")
-    action = plan(local, state, cancelled, 0.0)
+    action = plan_next_action(local, state, cancelled, 0.0)
     assert action is not None
     assert action.type == "CancelTask"
     local.runners["i-0"].cancelled.add("t")
-    assert told(plan(local, state, cancelled, 0.0)) == "CreateRunner new-0"
+    assert told(plan_next_action(local, state, cancelled, 0.0)) == "CreateRunner new-0"
 
 
 def test_rules_are_in_the_order_of_the_law():
@@ -210,43 +210,43 @@ def test_an_order_under_way_is_not_given_twice(status):
         downloads=[a_download("a"), a_download("b")],
     )
     local = a_local("a", state, {"i-0": status})
-    assert plan(local, state, {}, 0.0) is not None
-    local.runners["i-0"].asked = "something"
-    assert plan(local, state, {}, 0.0) is None
+    assert plan_next_action(local, state, {}, 0.0) is not None
+    local.runners["i-0"].pending_command = "something"
+    assert plan_next_action(local, state, {}, 0.0) is None
 
 
 def test_the_process_here_knows_better_than_the_state():
     state = a_state(
         instances=[TWO], runners={"i-0": "Idle", "i-1": "Connecting"}, downloads=[a_download("a"), a_download("b")]
     )
-    assert plan(a_local("a", state, {"i-0": "Connecting"}), state, {}, 0.0) is None
+    assert plan_next_action(a_local("a", state, {"i-0": "Connecting"}), state, {}, 0.0) is None
 
 
 def test_a_starting_process_is_left_alone():
     state = a_state(instances=[ONE])
-    assert plan(a_local("a", state, {"i-0": ""}), state, {}, 0.0) is None
+    assert plan_next_action(a_local("a", state, {"i-0": ""}), state, {}, 0.0) is None
 
 
 def test_download_gate():
     state = a_state(instances=[ONE], runners={"i-0": "Idle"}, downloads=[a_download("a", kind="Failed")])
     local = a_local("a", state, {"i-0": "Idle"})
-    assert told(plan(local, state, {}, 0.0)) == "DownloadModel tiny"
+    assert told(plan_next_action(local, state, {}, 0.0)) == "DownloadModel tiny"
     local.downloading.add("tiny")
-    assert plan(local, state, {}, 0.0) is None
+    assert plan_next_action(local, state, {}, 0.0) is None
     local.downloading.clear()
-    local.downloads.record_failure("tiny", 0.0)
-    assert plan(local, state, {}, 0.4) is None
-    assert told(plan(local, state, {}, 0.5)) == "DownloadModel tiny"
-    local.downloads.forbid("tiny")
-    assert plan(local, state, {}, 1e9) is None
+    local.download_backoff.record_failure("tiny", 0.0)
+    assert plan_next_action(local, state, {}, 0.4) is None
+    assert told(plan_next_action(local, state, {}, 0.5)) == "DownloadModel tiny"
+    local.download_backoff.block("tiny")
+    assert plan_next_action(local, state, {}, 1e9) is None
 
 
 def test_a_runner_whose_instance_is_gone_wants_no_download():
     """Nobody would bring it, and whoever placed the model next would wait for ever."""
     local = a_local("a", a_state(instances=[ONE]), {"i-0": "Idle"})
-    assert told(plan(local, a_state(), {}, 0.0)) == "Shutdown i-0"
-    local.runners["i-0"].asked = "Shutdown"
-    assert plan(local, a_state(), {}, 0.0) is None
+    assert told(plan_next_action(local, a_state(), {}, 0.0)) == "Shutdown i-0"
+    local.runners["i-0"].pending_command = "Shutdown"
+    assert plan_next_action(local, a_state(), {}, 0.0) is None
 
 
 @pytest.mark.parametrize("kind", ["Idle", "Ready"])
@@ -255,9 +255,9 @@ def test_a_runner_ends_whose_instance_another_master_placed_elsewhere(nodes, kin
     """The id of an instance derives from the wish, which was handed in again when the first master was silent."""
     local = a_local("a", a_state(instances=[ONE]), {"i-0": kind})
     state = a_state(instances=[an_instance("i", nodes)], runners={"i-0": "Ready"})
-    assert told(plan(local, state, {}, 0.0)) == "Shutdown i-0"
-    local.runners["i-0"].asked = "Shutdown"
-    assert plan(local, state, {}, 0.0) is None
+    assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
+    local.runners["i-0"].pending_command = "Shutdown"
+    assert plan_next_action(local, state, {}, 0.0) is None
 
 
 def test_a_node_with_other_layers_than_it_needs_fetches_more():
@@ -268,81 +268,81 @@ def test_a_node_with_other_layers_than_it_needs_fetches_more():
         state = a_state(instances=[TWO], runners=runners, downloads=[a_download("a"), have])
         for node_id, action in expected.items():
             mine = {"i-0" if node_id == "a" else "i-1": "Connected"}
-            assert told(plan(a_local(node_id, state, mine), state, {}, now=0.0)) == action
+            assert told(plan_next_action(a_local(node_id, state, mine), state, {}, now=0.0)) == action
 
 
 def test_two_instances_share_one_download():
     card = a_card()
     state = a_state(instances=[an_instance("i", ("a",), card), an_instance("j", ("a",), card)])
     local = a_local("a", state, {"i-0": "Idle", "j-0": "Idle"})
-    assert told(plan(local, state, {}, 0.0)) == "DownloadModel tiny"
+    assert told(plan_next_action(local, state, {}, 0.0)) == "DownloadModel tiny"
     local.downloading.add("tiny")
-    assert plan(local, state, {}, 0.0) is None
+    assert plan_next_action(local, state, {}, 0.0) is None
 
 
 def test_loading_waits_until_what_was_deleted_is_gone():
     state = a_state(instances=[ONE], runners={"i-0": "Idle", "gone-0": "ShuttingDown"}, downloads=[a_download("a")])
     local = a_local("a", state, {"i-0": "Idle", "gone-0": "ShuttingDown"})
-    local.runners["gone-0"].asked = "Shutdown"
-    assert plan(local, state, {}, 0.0) is None
+    local.runners["gone-0"].pending_command = "Shutdown"
+    assert plan_next_action(local, state, {}, 0.0) is None
     del local.runners["gone-0"]
-    assert told(plan(local, state, {}, 0.0)) == "LoadModel i-0"
+    assert told(plan_next_action(local, state, {}, 0.0)) == "LoadModel i-0"
 
 
 def test_creation_waits_for_the_back_off():
     state = a_state(instances=[ONE])
-    local = Local("a")
-    local.starts.record_failure("i", 10.0)
-    assert plan(local, state, {}, 10.4) is None
-    assert told(plan(local, state, {}, 10.5)) == "CreateRunner i-0"
+    local = LocalState("a")
+    local.start_backoff.record_failure("i", 10.0)
+    assert plan_next_action(local, state, {}, 10.4) is None
+    assert told(plan_next_action(local, state, {}, 10.5)) == "CreateRunner i-0"
 
 
-def failed_alone(count: int, unsettled: int = 0) -> tuple[State, Local]:
+def failed_alone(count: int, unsettled: int = 0) -> tuple[State, LocalState]:
     state = a_state(instances=[ONE], runners={"i-0": a_status("Failed", error_message="boom")})
     state.failures["i"] = Failures(count=count, last_index=9, runner_id="i-0", terminal=count >= 5)
     local = a_local("a", state, {"i-0": "Failed"})
-    local.runners["i-0"].unsettled = unsettled
+    local.runners["i-0"].unacked_reports = unsettled
     return state, local
 
 
 def test_failed_is_shut_down_once_its_report_is_settled():
     state, local = failed_alone(1, unsettled=1)
-    assert plan(local, state, {}, 0.0) is None
-    local.runners["i-0"].unsettled = 0
-    assert told(plan(local, state, {}, 0.0)) == "Shutdown i-0"
+    assert plan_next_action(local, state, {}, 0.0) is None
+    local.runners["i-0"].unacked_reports = 0
+    assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
 
 
 def test_the_fifth_failure_stays_to_be_seen():
     state, local = failed_alone(5)
-    assert plan(local, state, {}, 1e9) is None
+    assert plan_next_action(local, state, {}, 1e9) is None
     local.runners.clear()
-    assert plan(local, state, {}, 1e9) is None, "and is not created again"
+    assert plan_next_action(local, state, {}, 1e9) is None, "and is not created again"
     del state.failures["i"]
-    assert told(plan(local, state, {}, 1e9)) == "CreateRunner i-0"
+    assert told(plan_next_action(local, state, {}, 1e9)) == "CreateRunner i-0"
 
 
 def test_siblings_of_a_terminal_failure_end_and_stay_away():
     state = a_state(instances=[TWO], runners={"i-0": "Ready", "i-1": "Failed"})
     state.failures["i"] = Failures(count=5, last_index=9, runner_id="i-1", terminal=True)
     local = a_local("a", state, {"i-0": "Ready"})
-    assert told(plan(local, state, {}, 0.0)) == "Shutdown i-0"
+    assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
     local.runners.clear()
     del state.runners["i-0"]
-    assert plan(local, state, {}, 1e9) is None
+    assert plan_next_action(local, state, {}, 1e9) is None
 
 
 def test_a_restart_is_obeyed_by_the_attempt_that_was_meant():
     state = a_state(instances=[ONE], runners={"i-0": "ShuttingDown"}, downloads=[a_download("a")])
     local = a_local("a", state, {"i-0": "Ready"})
-    assert told(plan(local, state, {}, 0.0)) == "Shutdown i-0"
+    assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
     local.runners["i-0"].attempt = 2
-    assert plan(local, state, {}, 0.0) is None
+    assert plan_next_action(local, state, {}, 0.0) is None
 
 
 def test_shutdown_is_asked_once():
     local = a_local("a", a_state(), {"i-0": "Ready"})
-    local.runners["i-0"].asked = "Shutdown"
-    assert plan(local, a_state(), {}, 0.0) is None
+    local.runners["i-0"].pending_command = "Shutdown"
+    assert plan_next_action(local, a_state(), {}, 0.0) is None
 
 
 @pytest.mark.parametrize("instance", [ONE, TWO, THREE])
@@ -350,4 +350,4 @@ def test_idle_when_all_is_ready(instance):
     everybody = dict.fromkeys(instance.runner_ids, "Ready")
     state = a_state(instances=[instance], runners=everybody, downloads=[a_download(each) for each in instance.node_ids])
     for shard in instance.shards:
-        assert plan(a_local(shard.node_id, state, {shard.runner_id: "Ready"}), state, {}, 0.0) is None
+        assert plan_next_action(a_local(shard.node_id, state, {shard.runner_id: "Ready"}), state, {}, 0.0) is None

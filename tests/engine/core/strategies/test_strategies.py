@@ -59,8 +59,8 @@ def test_layers_are_covered_once_and_nobody_is_over_its_limit(n_layers, rooms):
 
 
 def test_a_pipeline_has_no_more_ranks_than_layers():
-    assert pipeline.fault(a_card(n_layers=3), 4)
-    assert pipeline.fault(a_card(n_layers=3), 3) is None
+    assert pipeline.validate(a_card(n_layers=3), 4)
+    assert pipeline.validate(a_card(n_layers=3), 3) is None
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_a_pipeline_has_no_more_ranks_than_layers():
     ],
 )
 def test_tensor_needs_parts_that_are_alike(n_nodes, why):
-    fault = tensor.fault(a_card(n_kv_heads=2), n_nodes)
+    fault = tensor.validate(a_card(n_kv_heads=2), n_nodes)
     assert fault is None if why is None else why in fault
 
 
@@ -89,7 +89,7 @@ def test_tensor_needs_parts_that_are_alike(n_nodes, why):
     ],
 )
 def test_tensor_cuts_between_numbers_and_between_groups_of_packed_ones(n_nodes, inner, group, why):
-    fault = tensor.fault(a_card(inner_size=inner, group_size=group), n_nodes)
+    fault = tensor.validate(a_card(inner_size=inner, group_size=group), n_nodes)
     assert fault is None if why is None else why in fault
 
 

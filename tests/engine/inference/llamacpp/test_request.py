@@ -6,9 +6,9 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference import EngineError, Piece, Result, Setting
-from exo_cli.engine.inference.llamacpp.engine import MOST_AT_WORK, LlamaCppEngine
-from exo_cli.engine.inference.llamacpp.request import Request, Steps, Wording
+from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
+from exo_cli.engine.inference.llamacpp.engine import MAX_CONCURRENT_REQUESTS, LlamaCppEngine
+from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion, TokenizerMetadata
 from tests.engine.core.test_gguf import STRING, a_file, facts
 from tests.engine.inference.tiny_models import TOLD, write_gguf_model
 from tests.engine.runner.child_harness import an_instance
@@ -19,7 +19,7 @@ HELLO = (ChatMessage(role="user", content="hello"),)
 
 @pytest.fixture(scope="module")
 def wording(tmp_path_factory):
-    return Wording(write_gguf_model(tmp_path_factory.mktemp("model") / "m.gguf"))
+    return TokenizerMetadata(write_gguf_model(tmp_path_factory.mktemp("model") / "m.gguf"))
 
 
 @pytest.fixture
@@ -48,21 +48,21 @@ def played(request, *chunks):
     """What comes of a request up to where it wants no more; the last is its result."""
     made = []
     for chunk in chunks:
-        made += request.take(chunk)
-        if request.is_over:
+        made += request.process_chunk(chunk)
+        if request.is_finished:
             break
-    return made + list(request.close())
+    return made + list(request.finish())
 
 
 def told(made):
-    return [(each.text, each.tokens) for each in made if isinstance(each, Piece) and (each.text or each.tokens)]
+    return [(each.text, each.tokens) for each in made if isinstance(each, TextDelta) and (each.text or each.tokens)]
 
 
 def test_the_end_of_a_text_is_no_token_of_it(a_request):
     request = a_request(sampling={"seed": 3})
     *pieces, result = played(request, progress(9, 4), text("a", 1), text("\u00e9", 3), text("<end>", 4), end("stop", 4))
     assert told(pieces) == [("a", 1), ("\u00e9", 2)]
-    assert isinstance(result, Result)
+    assert isinstance(result, GenerationResult)
     assert (result.reason, result.seed) == ("stop", 3)
     usage = result.usage
     assert (usage.prompt_tokens, usage.cached_tokens, usage.tokens) == (9, 4, 3)
@@ -85,7 +85,7 @@ def test_an_answer_that_is_cut_short_has_all_its_tokens(a_request):
 
 def test_stop_strings_are_ours_to_find(a_request):
     request = a_request(stop=("cd",))
-    assert "stop" not in request.ask()
+    assert "stop" not in request.build_payload()
     *pieces, result = played(request, progress(9), text("abc", 1), text("dx", 2), text("never", 3))
     assert "".join(piece.text for piece in pieces) == "ab"
     assert (result.reason, result.usage.tokens) == ("stop", 2)
@@ -96,7 +96,7 @@ def test_stop_strings_are_ours_to_find(a_request):
 def test_a_call_is_read_from_the_text(a_request):
     chunks = [text(part, count) for count, part in enumerate((*TOLD, "<end>"), 1)]
     *made, _ = played(a_request(tools=(Tool(name="look"),)), *chunks, end("stop", len(TOLD) + 1))
-    assert [(each.kind, each.text) for each in made if isinstance(each, Piece) and each.text] == [
+    assert [(each.kind, each.text) for each in made if isinstance(each, TextDelta) and each.text] == [
         ("reasoning", "hm"),
         ("text", "Yes."),
     ]
@@ -105,11 +105,11 @@ def test_a_call_is_read_from_the_text(a_request):
 
 def test_an_answer_is_over_where_its_json_is(a_request):
     request = a_request(json_schema='{"enum": ["no"]}', sampling={"max_tokens": 2})
-    assert request.ask()["grammar"].startswith("%llguidance {}\nstart: %json {")
+    assert request.build_payload()["grammar"].startswith("%llguidance {}\nstart: %json {")
     *pieces, result = played(request, text('"n', 1), text('o"', 2), end("length", 2))
     assert (told(pieces), result.reason) == ([('"n', 1), ('o"', 1)], "stop")
     request = a_request(json_schema='{"enum": ["no"]}')
-    request.ask()
+    request.build_payload()
     with pytest.raises(EngineError, match="can no longer be held"):
         played(request, text("so", 1))
 
@@ -118,7 +118,7 @@ def test_chances_come_with_their_text(a_request):
     other = {"id": 4, "token": "#", "bytes": [35], "logprob": -1.7e308}
     said = [{"id": 3, "token": "", "bytes": [195], "logprob": -0.5, "top_logprobs": [other]}]
     request = a_request(top_logprobs=1, stop=("ab",))
-    assert request.ask()["n_probs"] == 1
+    assert request.build_payload()["n_probs"] == 1
     *pieces, _ = played(request, text("a", 1, said), text("c", 2, said), text("<end>", 3, said), end("stop", 3))
     assert [len(piece.logprobs) for piece in pieces if piece.tokens] == [0, 2]
     [chosen, _] = pieces[1].logprobs
@@ -141,7 +141,7 @@ def test_a_cancel_ends_it_with_the_next_chunk(a_request):
 )
 def test_what_the_server_says_of_a_failure(a_request, error, code, words):
     with pytest.raises(EngineError, match=words) as raised:
-        a_request().take({"error": error})
+        a_request().process_chunk({"error": error})
     assert raised.value.code == code
 
 
@@ -151,23 +151,25 @@ def test_an_answer_without_an_end_is_a_failure(a_request):
 
 
 def test_who_says_nothing_is_sampled_as_with_any_engine(a_request):
-    asked = a_request().ask()
+    asked = a_request().build_payload()
     names = ("temperature", "top_k", "top_p", "min_p", "repeat_penalty", "n_predict")
     assert [asked[name] for name in names] == [0.7, 0, 1.0, 0.0, 1.0, -1]
-    assert a_request(sampling={"seed": 2**32 - 1}).ask()["seed"] != 2**32 - 1, "which llama.cpp takes for none"
+    assert a_request(sampling={"seed": 2**32 - 1}).build_payload()["seed"] != 2**32 - 1, (
+        "which llama.cpp takes for none"
+    )
 
 
 def test_a_prompt_that_begins_with_a_mark_gets_no_other_beginning(wording):
     """A template may write the mark that llama.cpp puts before a text by itself."""
-    assert wording.cut("<end>[user]") == [wording.size - 1, "[user]"]
-    assert wording.cut("[user]<end>") == ["[user]<end>"]
+    assert wording.split_leading_special_token("<end>[user]") == [wording.vocab_size - 1, "[user]"]
+    assert wording.split_leading_special_token("[user]<end>") == ["[user]<end>"]
 
 
 def test_the_first_word_of_an_answer_has_no_blank_before_it(tmp_path):
     """Where words are pieces that carry the blank before them."""
     (tmp_path / "m.gguf").write_bytes(a_file(facts(tokenizer__ggml__model=(STRING, "llama"))))
-    wording = Wording(tmp_path / "m.gguf")
-    assert wording.prompt(HELLO, (), None) == "hello", "which has no template"
+    wording = TokenizerMetadata(tmp_path / "m.gguf")
+    assert wording.render_prompt(HELLO, (), None) == "hello", "which has no template"
     request = Request("t-1", ChatParams(messages=HELLO), lambda: False, CONTEXT, wording)
     assert told(played(request, text(" Hi", 1), text(" you", 2), end("stop", 3))) == [("Hi", 1), (" you", 1)]
 
@@ -176,36 +178,36 @@ def test_a_damaged_file_is_named(tmp_path):
     for left in (100, 0):
         (tmp_path / "m.gguf").write_bytes(a_file()[:left])
         with pytest.raises(EngineError, match=r"m\.gguf: ") as refused:
-            Wording(tmp_path / "m.gguf")
+            TokenizerMetadata(tmp_path / "m.gguf")
         assert refused.value.code == "bad_model"
 
 
 def test_nobody_is_let_in_who_could_push_another_out(a_request):
     """The cache has room for two whole contexts, or for many requests that say how little they need."""
     instance = an_instance("llamacpp", context=CONTEXT)
-    engine = LlamaCppEngine(Setting(instance, instance.shards[0], 1, "auto", Path()), "")
+    engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
 
     def join(name, **sampling):
-        engine._at_work[name] = request = a_request(sampling=sampling)
-        request.take(progress(9))
+        engine._running[name] = request = a_request(sampling=sampling)
+        request.process_chunk(progress(9))
 
     for count in range(2):
         assert engine.seats == count + 1
         join(f"{count}")
     assert engine.seats == 2, "both may write up to the end of their context"
-    engine._at_work.clear()
-    for count in range(MOST_AT_WORK):
+    engine._running.clear()
+    for count in range(MAX_CONCURRENT_REQUESTS):
         assert engine.seats == count + 1
         join(f"{count}", max_tokens=3)
-    assert engine.seats == MOST_AT_WORK
+    assert engine.seats == MAX_CONCURRENT_REQUESTS
 
 
 def test_those_who_come_together_are_let_in_together(a_request):
     """What a request may take is known before the server has counted its prompt."""
     request = a_request(sampling={"max_tokens": 3})
-    asked = "".join(part for part in request.ask()["prompt"] if isinstance(part, str))
-    assert len(asked) + 3 <= request.most_tokens < CONTEXT
-    assert a_request().most_tokens == CONTEXT, "which may write up to the end"
+    asked = "".join(part for part in request.build_payload()["prompt"] if isinstance(part, str))
+    assert len(asked) + 3 <= request.reserved_tokens < CONTEXT
+    assert a_request().reserved_tokens == CONTEXT, "which may write up to the end"
 
 
 def test_what_it_cannot_do_is_refused_and_not_left_out(a_request):
@@ -244,7 +246,7 @@ def in_steps(text, most=-1, wants=lambda chunk: True, **request):
         came.append(chunk)
         return not wants(chunk)
 
-    Steps(server, asked, take, CONTEXT).run()
+    StepwiseCompletion(server, asked, take, CONTEXT).run()
     words = [(chunk["choices"][0]["text"], chunk["timings"]["predicted_n"]) for chunk in came if "timings" in chunk]
     return server.asked, words, came[-1]["choices"][0]["finish_reason"]
 

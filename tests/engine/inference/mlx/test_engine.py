@@ -9,10 +9,10 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.inference.mlx.gguf import converted
-from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_folder
-from exo_cli.engine.inference.mlx.model_runner import Alone, Share, Stage
-from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+from exo_cli.engine.inference.mlx.gguf import convert_gguf
+from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage, StageSpec
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Generate, Load, Memory, Step, Warmup
 from tests.engine.inference import smollm
@@ -303,12 +303,14 @@ def test_the_small_model_says_the_same_however_it_is_split(cache):
 @pytest.mark.model
 def test_the_margin_of_the_question_is_wide(cache):
     """Equality of greedy texts is only promised where the first token is no near tie."""
-    folder = open_folder(converted(smollm.gguf_file(), cache / "margin"), cache)
-    share = Share(range(smollm.LAYERS))
+    folder = open_model_directory(convert_gguf(smollm.gguf_file(), cache / "margin"), cache)
+    share = StageSpec(range(smollm.LAYERS))
     model = load_model(folder, share, Precision(True, ""), lambda _l, _t: None, lambda: False)
-    alone = Alone(Stage(model, share))
+    alone = LocalModelRunner(Stage(model, share))
     alone.fork(1, 0, 0)
-    prompt = open_vocabulary(folder.path, folder.config).prompt((ChatMessage(role="user", content=smollm.QUESTION),))
-    logits = alone.read(1, mx.array([prompt]), True)
+    prompt = load_tokenizer(folder.path, folder.config).apply_chat_template(
+        (ChatMessage(role="user", content=smollm.QUESTION),)
+    )
+    logits = alone.prefill(1, mx.array([prompt]), True)
     first, second = sorted(logits[0].tolist())[:-3:-1]
     assert first - second > 0.5

@@ -9,7 +9,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.gguf import converted, converted_in
+from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from tests.engine.inference.llamacpp_env import with_llamacpp
 from tests.engine.inference.smollm import gguf_file
 
@@ -32,16 +32,16 @@ def write_gguf(path, tensors=None, **facts):
 def test_what_is_not_known_is_refused_and_leaves_nothing(tmp_path, facts, tensors, words):
     source = write_gguf(tmp_path / "m.gguf", tensors, **facts)
     with pytest.raises(EngineError, match=words):
-        converted(source, tmp_path / "out" / "m")
+        convert_gguf(source, tmp_path / "out" / "m")
     assert list((tmp_path / "out").iterdir()) == []
 
 
 def test_what_is_no_gguf_is_refused(tmp_path):
     (tmp_path / "m.gguf").write_bytes(b"not a model")
     with pytest.raises(EngineError, match="cannot be read as GGUF"):
-        converted(tmp_path / "m.gguf", tmp_path / "m")
+        convert_gguf(tmp_path / "m.gguf", tmp_path / "m")
     with pytest.raises(EngineError, match="is no file"):
-        converted(tmp_path / "none.gguf", tmp_path / "m")
+        convert_gguf(tmp_path / "none.gguf", tmp_path / "m")
 
 
 def child(*arguments):
@@ -110,9 +110,9 @@ def test_two_that_convert_at_once_make_one_whole_folder(tmp_path):
 def test_a_file_in_the_cache_is_made_anew_only_when_it_changes(tmp_path):
     source = tmp_path / "model.gguf"
     source.write_bytes(gguf_file().read_bytes())
-    first = converted_in(tmp_path / "cache", source)
+    first = convert_gguf_cached(tmp_path / "cache", source)
     made = (first / "config.json").stat().st_mtime_ns
-    assert converted_in(tmp_path / "cache", source) == first
+    assert convert_gguf_cached(tmp_path / "cache", source) == first
     assert (first / "config.json").stat().st_mtime_ns == made
     source.touch()
-    assert converted_in(tmp_path / "cache", source) != first
+    assert convert_gguf_cached(tmp_path / "cache", source) != first

@@ -14,10 +14,10 @@ from tokenizers import Tokenizer
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.gguf import TENSOR_TYPES, card_from_headers
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.gguf import converted, converted_in
-from exo_cli.engine.inference.mlx_lm_imports import model_module, new_model
+from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
+from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from exo_cli.engine.rpc.handlers.instances import resolve_engine
-from exo_cli.engine.store.inventory import is_the_one, read_gguf
+from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
 from tests.support.builders import a_card, a_node, a_state, a_wish
 
 METADATA = {
@@ -87,7 +87,7 @@ def test_every_type_converts_correctly_or_is_refused_before_placement(tmp_path, 
             resolve(write_model(tmp_path, {"output.weight": (blocks, kind)}), "mlx")
         return
     file = write_model(tmp_path, {"output.weight": (blocks, kind)})
-    folder = converted(file, tmp_path / "out")
+    folder = convert_gguf(file, tmp_path / "out")
     arrays = mx.load(str(folder / "model.safetensors"))
     weight = arrays["lm_head.weight"]
     quantization = json.loads((folder / "config.json").read_text()).get("quantization")
@@ -100,7 +100,7 @@ def test_every_type_converts_correctly_or_is_refused_before_placement(tmp_path, 
     assert np.all(np.abs(np.asarray(weight.astype(mx.float32)) - expected) <= tolerance)
     card = resolve(file, "mlx").model_card
     assert card.storage_bytes == card.embedding_bytes == sum(array.nbytes for array in arrays.values())
-    assert is_the_one(file, card)
+    assert gguf_matches_card(file, card)
 
 
 def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
@@ -108,7 +108,7 @@ def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
     file = write_model(tmp_path, {"output.weight": (blocks, Type.Q4_K)})
     tracemalloc.start()
     try:
-        converted(file, tmp_path / "out")
+        convert_gguf(file, tmp_path / "out")
         assert tracemalloc.get_traced_memory()[1] < blocks.nbytes
     finally:
         tracemalloc.stop()
@@ -119,10 +119,10 @@ def test_a_split_model_equals_the_unsplit_one(tmp_path, metadata_only_first):
     split = write_model(tmp_path / "split", split_max_tensors=1, small_first_shard=metadata_only_first)
     files = [write_model(tmp_path / "single"), split]
     assert [read_gguf(file, "m")[0].storage_bytes for file in files] == [3 * 4096] * 2
-    one, other = (converted_in(tmp_path / "cache", file) for file in files)
+    one, other = (convert_gguf_cached(tmp_path / "cache", file) for file in files)
     assert (one / "model.safetensors").read_bytes() == (other / "model.safetensors").read_bytes()
     max(split.parent.iterdir()).touch()
-    assert converted_in(tmp_path / "cache", split) != other
+    assert convert_gguf_cached(tmp_path / "cache", split) != other
 
 
 def test_errors_name_the_part_of_a_split_model(tmp_path):
@@ -146,8 +146,8 @@ def test_errors_name_the_part_of_a_split_model(tmp_path):
 def test_cards_from_older_logs_still_match_their_files(tmp_path):
     file = write_model(tmp_path, metadata={"llama.attention.head_count_kv": [1, 2]}, split_max_tensors=1)
     old = card_from_headers("m", read_gguf(file, "m")[1][:1]).model_copy(update={"n_kv_heads": 1})
-    assert is_the_one(file, old)
-    assert not is_the_one(file, old.model_copy(update={"storage_bytes": 1}))
+    assert gguf_matches_card(file, old)
+    assert not gguf_matches_card(file, old.model_copy(update={"storage_bytes": 1}))
 
 
 @pytest.mark.parametrize(("heads", "kv_heads", "expected"), [([0, 4], [0, 2], (4, 2)), (0, 0, (1, 1))])
@@ -162,7 +162,7 @@ def test_a_format_1_conversion_is_replaced(tmp_path):
     key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f1"
     stale = tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
     stale.mkdir(parents=True)
-    assert (converted_in(stale.parent, file) / "model.safetensors").is_file()
+    assert (convert_gguf_cached(stale.parent, file) / "model.safetensors").is_file()
     assert not stale.exists()
 
 
@@ -175,27 +175,27 @@ def test_a_format_1_conversion_is_replaced(tmp_path):
     ],
 )
 def test_rope_freqs_become_the_original_scaling(tmp_path, head_dim, scaling):
-    rope = model_module("rope_utils").Llama3RoPE(head_dim, base=500000.0, scaling_config=scaling)
+    rope = import_model_module("rope_utils").Llama3RoPE(head_dim, base=500000.0, scaling_config=scaling)
     divisors = np.asarray(rope._freqs / 500000.0 ** (mx.arange(0, head_dim, 2) / head_dim))
     tensors = TENSORS | {"rope_freqs.weight": (divisors, Type.F32)}
-    folder = converted(write_model(tmp_path, tensors, {"llama.attention.key_length": head_dim}), tmp_path / "out")
-    model = new_model(json.loads((folder / "config.json").read_text()))
+    folder = convert_gguf(write_model(tmp_path, tensors, {"llama.attention.key_length": head_dim}), tmp_path / "out")
+    model = build_model(json.loads((folder / "config.json").read_text()))
     np.testing.assert_allclose(model.layers[0].self_attn.rope._freqs, rope._freqs, rtol=1e-5)
 
 
 def test_other_rope_freqs_are_refused(tmp_path):
     file = write_model(tmp_path, {"rope_freqs.weight": (np.linspace(1, 9, 32, dtype=np.float32), Type.F32)})
     with pytest.raises(EngineError, match="--engine llamacpp"):
-        converted(file, tmp_path / "out")
+        convert_gguf(file, tmp_path / "out")
 
 
 def test_llama3_tokenizer_stop_tokens_and_linear_rope(tmp_path):
     metadata = {"tokenizer.ggml.pre": "llama-bpe", "llama.rope.scaling.factor": 4.0}
-    folder = converted(write_model(tmp_path, metadata=metadata), tmp_path / "out")
+    folder = convert_gguf(write_model(tmp_path, metadata=metadata), tmp_path / "out")
     assert Tokenizer.from_file(str(folder / "tokenizer.json")).encode("ba").tokens == ["<|begin_of_text|>", "ba"]
     config = json.loads((folder / "config.json").read_text())
     assert config["eos_token_id"] == [1, 2]
-    assert new_model(config).layers[0].self_attn.rope.scale == 0.25
+    assert build_model(config).layers[0].self_attn.rope.scale == 0.25
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,19 @@ import mlx.core as mx
 import pytest
 from mlx.utils import tree_flatten
 
-from exo_cli.engine.core.models.architectures import FAMILIES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.tasks import Sampling
-from exo_cli.engine.inference import CalledOffError, EngineError, Own, Setting
+from exo_cli.engine.inference import EngineConfig, EngineError, OperationCancelledError, RunnerOptions
 from exo_cli.engine.inference.mlx.engine import MlxEngine
-from exo_cli.engine.inference.mlx.loader import Precision, choose, load_model, model_bytes, open_folder
-from exo_cli.engine.inference.mlx.model_runner import Share
-from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+from exo_cli.engine.inference.mlx.loader import (
+    Precision,
+    load_model,
+    model_bytes,
+    open_model_directory,
+    select_precision,
+)
+from exo_cli.engine.inference.mlx.model_runner import StageSpec
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, cut_weights, write_model
 from tests.engine.runner.child_harness import an_instance
 
@@ -22,8 +28,8 @@ STORED, WIDE = Precision(False, ""), Precision(True, "")
 
 def load(folder, layers=range(LAYERS), precision=STORED, progress=None, cancelled=lambda: False):
     return load_model(
-        open_folder(folder, folder.parent),
-        Share(layers, leads=layers.start == 0),
+        open_model_directory(folder, folder.parent),
+        StageSpec(layers, is_first_rank=layers.start == 0),
         precision,
         progress or (lambda _loaded, _total: None),
         cancelled,
@@ -35,7 +41,7 @@ def weights(model):
 
 
 def test_each_known_family_has_a_tiny_model():
-    assert set(CONFIGS) == set(FAMILIES)
+    assert set(CONFIGS) == set(ARCHITECTURES)
 
 
 def test_only_the_layers_of_the_shard_are_held(tmp_path):
@@ -54,12 +60,12 @@ def test_progress_counts_layers_and_a_load_can_be_called_off(tmp_path):
     folder, seen = write_model(tmp_path / "m", "llama"), []
     load(folder, range(1, 4), progress=lambda loaded, total: seen.append((loaded, total)))
     assert list(dict.fromkeys(seen)) == [(1, 3), (2, 3), (3, 3)]
-    with pytest.raises(CalledOffError):
+    with pytest.raises(OperationCancelledError):
         load(folder, progress=lambda loaded, _total: seen.append(loaded), cancelled=lambda: 2 in seen)
 
 
 @pytest.mark.parametrize(
-    "family", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in FAMILIES]
+    "family", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in ARCHITECTURES]
 )
 def test_a_shard_needs_only_its_own_files(tmp_path, family):
     folder = cut_weights(write_model(tmp_path / "m", family), 2)
@@ -90,7 +96,7 @@ def test_a_shard_needs_only_its_own_files(tmp_path, family):
 def test_what_the_makers_advise_is_taken_as_far_as_it_makes_sense(tmp_path, advice, taken):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "generation_config.json").write_text(json.dumps(advice))
-    assert open_folder(folder, tmp_path).sampling == taken
+    assert open_model_directory(folder, tmp_path).sampling == taken
 
 
 @pytest.mark.parametrize("text", ["[]", "{", "[" * 100_000])
@@ -98,7 +104,7 @@ def test_advice_that_cannot_be_read_is_named(tmp_path, text):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "generation_config.json").write_text(text)
     with pytest.raises(EngineError, match=r"generation_config\.json is no JSON"):
-        open_folder(folder, tmp_path)
+        open_model_directory(folder, tmp_path)
 
 
 def test_a_weight_that_is_missing_is_named(tmp_path):
@@ -189,7 +195,7 @@ def test_a_tokenizer_with_code_of_its_own_is_refused(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "tokenizer_config.json").write_text(json.dumps({"auto_map": {"AutoTokenizer": ["evil.Tokenizer", None]}}))
     with pytest.raises(EngineError, match="--trust-remote-code"):
-        open_vocabulary(folder, CONFIGS["llama"])
+        load_tokenizer(folder, CONFIGS["llama"])
 
 
 def test_a_truncated_weight_file_is_refused(tmp_path):
@@ -201,9 +207,9 @@ def test_a_truncated_weight_file_is_refused(tmp_path):
 
 
 def test_the_choice_of_numbers_says_why():
-    assert choose("stored").note == "weights as stored: asked for"
-    assert choose("float32").float32
-    automatic = choose("auto")
+    assert select_precision("stored").note == "weights as stored: asked for"
+    assert select_precision("float32").float32
+    automatic = select_precision("auto")
     assert not automatic.float32
     assert automatic.note.startswith("weights as stored, computed ")
 
@@ -214,9 +220,9 @@ def test_the_choice_of_numbers_says_why():
 def test_a_node_can_say_how_weights_are_held(tmp_path, order, asked, is_wide):
     """But where a model was placed without room for more, it has no more."""
     instance = an_instance("mlx")
-    own = Own(tmp_path, cpu_dtype=asked)
-    engine = MlxEngine(Setting(instance, instance.shards[0], 1, order, *own), "")
-    assert engine._choose().float32 == is_wide
+    own = RunnerOptions(tmp_path, cpu_dtype=asked)
+    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, order, *own), "")
+    assert engine._negotiate_precision().float32 == is_wide
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):

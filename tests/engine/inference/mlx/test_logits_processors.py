@@ -5,21 +5,24 @@ import pytest
 
 from exo_cli.engine.core.tasks import Sampling
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.sampler import changes_for
+from exo_cli.engine.inference.mlx.sampler import make_logits_processors
 
 LOGITS = [4.0, 2.0, 0.0, -2.0]
 
 
 def changed(prompt=(), written=(), logit_bias=(), **sampling):
     logits = given = mx.array([LOGITS])
-    for change in changes_for(Sampling(**sampling), logit_bias, prompt, written):
+    for change in make_logits_processors(Sampling(**sampling), logit_bias, prompt, written):
         logits = change(logits)
     assert given.tolist() == [LOGITS], "what others read too was changed"
     return logits.tolist()[0]
 
 
 def test_what_would_change_nothing_is_not_done():
-    assert changes_for(Sampling(repetition_context=5, repetition_penalty=1, presence_penalty=0), (), [1], [2]) == []
+    assert (
+        make_logits_processors(Sampling(repetition_context=5, repetition_penalty=1, presence_penalty=0), (), [1], [2])
+        == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -43,7 +46,7 @@ def test_logits_change_as_they_should(given, logits):
 
 def test_what_is_written_later_counts_too():
     written = [0]
-    [change] = changes_for(Sampling(presence_penalty=1), (), [], written)
+    [change] = make_logits_processors(Sampling(presence_penalty=1), (), [], written)
     assert change(mx.array([LOGITS])).tolist() == [[3, 2, 0, -2]]
     written.append(1)
     assert change(mx.array([LOGITS])).tolist() == [[3, 1, 0, -2]]

@@ -5,8 +5,8 @@ import os
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.inference.mlx.prefix_cache import Saved
-from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.runner.protocol import Stop
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
 from tests.engine.runner.child_harness import Child
@@ -23,7 +23,7 @@ def model(tmp_path):
 
 
 def a_cache(positions):
-    cache = model_module("cache").KVCache()
+    cache = import_model_module("cache").KVCache()
     cache.update_and_fetch(*(mx.full((1, 1, positions, 4), value) for value in (1.0, 2.0)))
     return [cache]
 
@@ -33,9 +33,9 @@ def known(saved):
 
 
 def test_what_is_written_is_read_as_it_was_the_last_used_at_the_end(tmp_path, model):
-    saved = Saved(tmp_path / "p", model, "stored", 1 << 20)
+    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
     saved.write([([1, 2], a_cache(2)), ([3, 4, 5], a_cache(3))])
-    read = list(Saved(tmp_path / "p", model, "stored", 1 << 20).read())
+    read = list(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).read())
     assert [tokens for tokens, _ in read] == [[3, 4, 5], [1, 2]]
     (cache,) = read[0][1]
     keys, values = cache.keys_and_values()
@@ -43,7 +43,7 @@ def test_what_is_written_is_read_as_it_was_the_last_used_at_the_end(tmp_path, mo
 
 
 def test_room_for_more_is_not_written(tmp_path, model):
-    saved = Saved(tmp_path / "p", model, "stored", 1 << 20)
+    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
     saved.write([([1, 2], a_cache(2))])
     ((_, (cache,)),) = saved.read()
     assert cache.state[0].shape == (1, 1, 2, 4)
@@ -53,30 +53,30 @@ def test_room_for_more_is_not_written(tmp_path, model):
 
 
 def test_nobody_else_may_read_it(tmp_path, model):
-    Saved(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
+    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
     (folder,) = (tmp_path / "p").iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
 def test_other_weights_or_numbers_know_nothing_of_it(tmp_path, model):
-    Saved(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
-    assert known(Saved(tmp_path / "p", model, "float32", 1 << 20)) == []
+    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
+    assert known(DiskPrefixCache(tmp_path / "p", model, "float32", 1 << 20)) == []
     os.utime(model / "model.safetensors", (1, 1))
-    assert known(Saved(tmp_path / "p", model, "stored", 1 << 20)) == []
+    assert known(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)) == []
 
 
 def test_the_oldest_of_all_models_make_way(tmp_path, model):
     folder = tmp_path / "p"
-    Saved(folder, model, "float32", 1 << 20).write([([9], a_cache(100))])
+    DiskPrefixCache(folder, model, "float32", 1 << 20).write([([9], a_cache(100))])
     (size,) = (file.stat().st_size for file in folder.rglob("*.safetensors"))
-    saved = Saved(folder, model, "stored", 2 * size + 99)
+    saved = DiskPrefixCache(folder, model, "stored", 2 * size + 99)
     saved.write([([2], a_cache(100)), ([1], a_cache(100))])
     assert known(saved) == [[1], [2]]
-    assert known(Saved(folder, model, "float32", 1)) == []
+    assert known(DiskPrefixCache(folder, model, "float32", 1)) == []
 
 
 def test_one_that_is_too_long_takes_no_others_along(tmp_path, model):
-    saved = Saved(tmp_path / "p", model, "stored", 1 << 12)
+    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 12)
     saved.write([([1], a_cache(1000)), ([2], a_cache(1))])
     assert known(saved) == [[2]]
     saved.write([([3], a_cache(1000))])
@@ -84,7 +84,7 @@ def test_one_that_is_too_long_takes_no_others_along(tmp_path, model):
 
 
 def test_what_another_runner_is_still_writing_is_left_to_it(tmp_path, model):
-    saved = Saved(tmp_path / "p", model, "stored", 1 << 20)
+    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
     saved.write([([1], a_cache(1))])
     (folder,) = (tmp_path / "p").iterdir()
     draft = folder / "4711.draft.safetensors"
@@ -95,7 +95,7 @@ def test_what_another_runner_is_still_writing_is_left_to_it(tmp_path, model):
 
 @pytest.mark.parametrize("damage", [b"", b"\x00" * 100, b"\xff" * 9], ids=["empty", "zeros", "short"])
 def test_a_damaged_file_is_nothing_but_missing(tmp_path, model, damage):
-    saved = Saved(tmp_path / "p", model, "stored", 1 << 20)
+    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
     saved.write([([2], a_cache(1)), ([1], a_cache(1))])
     first = min((tmp_path / "p").rglob("*.safetensors"), key=lambda file: file.stat().st_mtime_ns)
     first.write_bytes(damage)

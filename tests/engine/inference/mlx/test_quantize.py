@@ -6,7 +6,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.quantize import packed
+from exo_cli.engine.inference.mlx.quantize import quantize_model
 from tests.engine.inference.mlx.test_loader import WIDE, load, weights
 from tests.engine.inference.tiny_models import write_model
 
@@ -18,7 +18,7 @@ SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 6
 def test_a_packed_model_is_nearly_the_same(tmp_path, family, bits, error):
     source = write_model(tmp_path / "m", family, dtype="bfloat16", **SIZES)
     (source / "modeling_evil.py").write_text("raise SystemExit")
-    target = packed(source, tmp_path / "packed", bits)
+    target = quantize_model(source, tmp_path / "packed", bits)
     assert json.loads((target / "config.json").read_text())["quantization"]["bits"] == bits
     assert (target / "tokenizer.json").read_bytes() == (source / "tokenizer.json").read_bytes()
     assert list(target.glob("*.py")) == []
@@ -31,4 +31,4 @@ def test_a_packed_model_is_nearly_the_same(tmp_path, family, bits, error):
 
 def test_what_is_packed_is_not_packed_again(tmp_path):
     with pytest.raises(EngineError, match="is packed already"):
-        packed(write_model(tmp_path / "m", "llama", packed=True), tmp_path / "packed", 4)
+        quantize_model(write_model(tmp_path / "m", "llama", packed=True), tmp_path / "packed", 4)

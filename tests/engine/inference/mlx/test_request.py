@@ -10,9 +10,9 @@ from tokenizers import Tokenizer
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference import EngineError, Piece, Result
+from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.request import Request
-from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 
 TEMPLATE = """\
@@ -43,7 +43,7 @@ def folder(tmp_path):
 
 @pytest.fixture
 def vocabulary(folder):
-    return open_vocabulary(folder, {**CONFIGS["qwen3"], "vocab_size": 260})
+    return load_tokenizer(folder, {**CONFIGS["qwen3"], "vocab_size": 260})
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def ask_on_channels(folder):
     tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
     tokenizer.add_tokens(["<|channel|>"])
     tokenizer.save(str(folder / "tokenizer.json"))
-    vocabulary = open_vocabulary(folder, {**CONFIGS["gpt_oss"], "vocab_size": 260})
+    vocabulary = load_tokenizer(folder, {**CONFIGS["gpt_oss"], "vocab_size": 260})
     return lambda *words, **params: answered(vocabulary, *words, **params)
 
 
@@ -69,17 +69,17 @@ def answered(vocabulary, text, *messages, max_tokens=None, **params):
     asked = ChatParams(messages=messages or (HELLO,), sampling=Sampling(max_tokens=max_tokens), **params)
     request = Request("t-1", asked, lambda: False, vocabulary, 5000)
     made, parts = [], [text] if isinstance(text, str) else text
-    for token in [*itertools.chain(*map(vocabulary.encode, parts)), *vocabulary.ends]:
-        made += request.take(token)
-        if request.reason:
+    for token in [*itertools.chain(*map(vocabulary.encode, parts)), *vocabulary.eos_token_ids]:
+        made += request.append_token(token)
+        if request.finish_reason:
             break
-    made += request.close(request.reason)
+    made += request.finish(request.finish_reason)
     texts = {"reasoning": "", "text": ""}
     for each in made:
-        if isinstance(each, Piece):
+        if isinstance(each, TextDelta):
             texts[each.kind] += each.text
     calls = [(each.name, json.loads(each.arguments)) for each in made if isinstance(each, ToolCall)]
-    (result,) = (each for each in made if isinstance(each, Result))
+    (result,) = (each for each in made if isinstance(each, GenerationResult))
     return vocabulary.decode(request.prompt), {kind: said for kind, said in texts.items() if said}, calls, result
 
 
@@ -166,13 +166,13 @@ def watch(vocabulary):
         params = ChatParams(messages=(HELLO,), top_logprobs=0, **params)
         request, made = Request("t-1", params, lambda: False, vocabulary, 5000), []
         for token in vocabulary.encode(text):
-            request.sampler.pick(mx.zeros((1, 300)), 0)
-            made += request.take(token)
-            if request.reason:
+            request.sampler.sample(mx.zeros((1, 300)), 0)
+            made += request.append_token(token)
+            if request.finish_reason:
                 break
-        made += request.close("stop")
-        told = [(each.kind, each.text, list(each.logprobs)) for each in made if isinstance(each, Piece)]
-        assert [chosen.token for *_, chances in told for chosen in chances] == request.written
+        made += request.finish("stop")
+        told = [(each.kind, each.text, list(each.logprobs)) for each in made if isinstance(each, TextDelta)]
+        assert [chosen.token for *_, chances in told for chosen in chances] == request.output_tokens
         return [(kind, said, [chosen.text for chosen in chances]) for kind, said, chances in told if said or chances]
 
     return watch
@@ -218,29 +218,31 @@ def test_what_makes_no_prompt_is_refused(ask, params, says):
 def test_a_token_that_only_the_tokenizer_has_is_refused(vocabulary):
     """To look it up would read beyond the numbers of the model."""
     raw = ChatParams(messages=(HELLO,), raw=True)
-    small = replace(vocabulary, size=max(vocabulary.encode(HELLO.content)))
-    with pytest.raises(EngineError, match=f"this model has {small.size} tokens, and none is {small.size}") as caught:
+    small = replace(vocabulary, vocab_size=max(vocabulary.encode(HELLO.content)))
+    with pytest.raises(
+        EngineError, match=f"this model has {small.vocab_size} tokens, and none is {small.vocab_size}"
+    ) as caught:
         Request("t", raw, lambda: False, small, 500)
     assert caught.value.code == "bad_request"
-    assert Request("t", raw, lambda: False, replace(small, size=small.size + 1), 500).prompt
+    assert Request("t", raw, lambda: False, replace(small, vocab_size=small.vocab_size + 1), 500).prompt
 
 
 def test_a_model_that_knows_no_tools_says_so(tmp_path):
     write_tokenizer(tmp_path)
-    vocabulary = open_vocabulary(tmp_path, CONFIGS["llama"])
+    vocabulary = load_tokenizer(tmp_path, CONFIGS["llama"])
     with pytest.raises(EngineError, match="knows none"):
         Request("t", ChatParams(messages=(HELLO,), tools=(WEATHER,)), lambda: False, vocabulary, 500)
 
 
 @pytest.mark.long
 def test_mlx_lm_makes_the_same_prompts_and_reads_the_same_marks(folder):
-    quick = open_vocabulary(folder, CONFIGS["qwen3"])
-    slow = open_vocabulary(folder, {**CONFIGS["qwen3"], "model_type": "not in the table"})
+    quick = load_tokenizer(folder, CONFIGS["qwen3"])
+    slow = load_tokenizer(folder, {**CONFIGS["qwen3"], "model_type": "not in the table"})
     call = ToolCall(id="toolu_1", name="weather")
     talk = (HELLO, ChatMessage(role="assistant", content="", reasoning="so", calls=(call,)))
     for think in (None, True, False):
-        assert quick.prompt(talk, (WEATHER,), think) == slow.prompt(talk, (WEATHER,), think)
-    assert quick.thinking == slow.thinking
-    quick_writing, slow_writing = quick.writing(), slow.writing()
+        assert quick.apply_chat_template(talk, (WEATHER,), think) == slow.apply_chat_template(talk, (WEATHER,), think)
+    assert quick.reasoning_markers == slow.reasoning_markers
+    quick_writing, slow_writing = quick.get_tool_format(), slow.get_tool_format()
     assert (quick_writing.start, quick_writing.end) == (slow_writing.start, slow_writing.end)
     assert quick.encode("a<think>") == slow.encode("a<think>")

@@ -15,7 +15,7 @@ def logits():
 
 def drawn(seed=1, count=300, first=0, **sampling):
     sampler = Sampler(Sampling(**sampling), seed)
-    return [sampler.pick(logits(), first + position)[0].item() for position in range(count)]
+    return [sampler.sample(logits(), first + position)[0].item() for position in range(count)]
 
 
 def test_greedy_takes_the_likeliest():
@@ -66,7 +66,7 @@ def test_a_cold_temperature_is_nearly_greedy():
 @pytest.mark.parametrize("temperature", [1e-5, 1e-7, 1e-40, 5e-324])
 def test_next_to_no_temperature_is_greedy(temperature):
     sampler = Sampler(Sampling(temperature=temperature), 1)
-    assert sampler.pick(mx.array([[1.0, 2.0, 5.0, 4.0]]), 0)[0].item() == 2
+    assert sampler.sample(mx.array([[1.0, 2.0, 5.0, 4.0]]), 0)[0].item() == 2
 
 
 def test_the_last_bits_of_the_logits_decide_nothing():
@@ -74,6 +74,6 @@ def test_the_last_bits_of_the_logits_decide_nothing():
     sampler = Sampler(Sampling(temperature=1), 7)
     logits = 2.5 * mx.random.normal((1, 49_152), key=mx.random.key(1))
     noise = 1e-5 * mx.random.normal(logits.shape, key=mx.random.key(2))
-    alone, beside = ([sampler.pick(each, at)[0].item() for at in range(400)] for each in (logits, logits + noise))
+    alone, beside = ([sampler.sample(each, at)[0].item() for at in range(400)] for each in (logits, logits + noise))
     assert alone == beside
     assert len(set(alone)) > 200

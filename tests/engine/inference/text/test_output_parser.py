@@ -6,27 +6,37 @@ import json
 import pytest
 
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference import Piece
-from exo_cli.engine.inference.text.output_parser import CHANNELS, Channels, Speech, Thinking, thinking_of
-from exo_cli.engine.inference.text.tool_parser import CallReader, writing, writing_in
+from exo_cli.engine.inference import TextDelta
+from exo_cli.engine.inference.text.output_parser import (
+    HARMONY_MARKERS,
+    HarmonyParser,
+    OutputParser,
+    ReasoningMarkers,
+    detect_reasoning_markers,
+)
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser, detect_tool_format, load_tool_format
 
 WEATHER = Tool(
     name="weather",
     parameters={"type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer"}}},
 )
 CALL = '<tool_call>\n{"name": "weather", "arguments": {"city": "Rome", "days": "3"}}\n</tool_call>'
-USUAL = Thinking()
+USUAL = ReasoningMarkers()
 ROME = ("weather", {"city": "Rome", "days": 3})
 
 
 def heard(pieces, *, form="json_tools", stops=(), is_whole=True, thinking=USUAL, **how):
     """What comes out, with what belongs together joined."""
-    form = writing(form) if isinstance(form, str) else form
-    reader = form and CallReader("t-1", form, [WEATHER])
-    speech = Channels(stops, reader, **how) if thinking == CHANNELS else Speech(stops, thinking, reader, **how)
-    said = [each for piece in pieces for each in speech.take(piece)]
-    assert sum(each.tokens for each in said if isinstance(each, Piece)) == len(pieces)
-    said += speech.close(is_whole=is_whole)
+    form = load_tool_format(form) if isinstance(form, str) else form
+    reader = form and ToolCallParser("t-1", form, [WEATHER])
+    speech = (
+        HarmonyParser(stops, reader, **how)
+        if thinking == HARMONY_MARKERS
+        else OutputParser(stops, thinking, reader, **how)
+    )
+    said = [each for piece in pieces for each in speech.feed_token(piece)]
+    assert sum(each.tokens for each in said if isinstance(each, TextDelta)) == len(pieces)
+    said += speech.close(is_complete=is_whole)
     whole = []
     for each in said:
         if isinstance(each, ToolCall):
@@ -35,7 +45,7 @@ def heard(pieces, *, form="json_tools", stops=(), is_whole=True, thinking=USUAL,
             whole[-1] = each.kind, whole[-1][1] + each.text
         elif each.text:
             whole.append((each.kind, each.text))
-    return whole, speech.is_over
+    return whole, speech.is_finished
 
 
 def everywhere(text, **how):
@@ -128,29 +138,29 @@ def test_what_ends_it(text, how, said, is_over):
     ],
 )
 def test_calls_of_known_families(template, text):
-    form = writing_in(template)
+    form = detect_tool_format(template)
     assert everywhere(text, form=form) == ([ROME], False)
     assert heard([text], form=form, is_whole=False)[0] in ([ROME], [("text", text)])
 
 
 def test_without_a_mark_only_a_beginning_is_a_call():
-    form = writing_in("tools")
+    form = detect_tool_format("tools")
     assert everywhere('As {"name": "weather"}', form=form)[0] == [("text", 'As {"name": "weather"}')]
     assert everywhere('{"a": "<think>", "b": 1}', form=form)[0] == [("text", '{"a": "<think>", "b": 1}')]
     assert everywhere("<think>a</think>\n{}", form=form)[0] == [("reasoning", "a"), ("text", "{}")]
 
 
 def test_a_template_without_tools():
-    assert writing_in("{% for message in messages %}") is None
+    assert detect_tool_format("{% for message in messages %}") is None
 
 
 def test_calls_have_names_that_every_template_takes():
-    reader = CallReader("t-1", writing("json_tools"), [WEATHER])
-    ids = [reader.read(CALL)[0].id for _ in range(3)]
+    reader = ToolCallParser("t-1", load_tool_format("json_tools"), [WEATHER])
+    ids = [reader.parse(CALL)[0].id for _ in range(3)]
     assert len(set(ids)) == 3
     assert all(len(each) == 9 and each.isalnum() for each in ids)
     given = '{"name": "weather", "arguments": "{}", "id": "functions.weather:0"}'
-    assert reader.read(given)[0].id == "functions.weather:0"
+    assert reader.parse(given)[0].id == "functions.weather:0"
 
 
 def test_marks_may_be_inside_one_another_by_chance():
@@ -188,11 +198,11 @@ TO_WEATHER = '<|channel|>commentary to=functions.weather <|constrain|>json<|mess
     ],
 )
 def test_what_is_said_on_channels(text, how, said):
-    assert everywhere(text, **{"form": "channels", "thinking": CHANNELS, **how}) == (said, False)
+    assert everywhere(text, **{"form": "channels", "thinking": HARMONY_MARKERS, **how}) == (said, False)
 
 
 def test_what_ends_an_answer_on_a_channel():
-    how = {"form": "channels", "thinking": CHANNELS}
+    how = {"form": "channels", "thinking": HARMONY_MARKERS}
     text = f"{ANALYSIS}a. b<|end|><|start|>assistant{FINAL}c. d"
     assert everywhere(text, stops=[". "], **how) == ([("reasoning", "a. b"), ("text", "c")], True)
     assert everywhere(f"{TO_WEATHER}<|call|>{TO_WEATHER}", several_calls=False, **how) == ([ROME], True)
@@ -200,7 +210,7 @@ def test_what_ends_an_answer_on_a_channel():
 
 def test_an_answer_may_have_marks_of_its_own():
     """As Kimi K3 writes it; its prompt opens the thoughts."""
-    thinking = thinking_of({"<|open|>", "<|end_of_msg|>"}.__contains__, "")
+    thinking = detect_reasoning_markers({"<|open|>", "<|end_of_msg|>"}.__contains__, "")
     said = "hm<|close|>think<|sep|><|open|>response<|sep|>Look.<|close|>response<|sep|>"
     call = (
         '<|open|>tools<|sep|><|open|>call tool="weather" index="1"<|sep|>'
@@ -212,6 +222,6 @@ def test_an_answer_may_have_marks_of_its_own():
 
 
 def test_marks_are_known_by_their_tokens():
-    assert thinking_of({"<|channel|>"}.__contains__, "") == CHANNELS
-    assert thinking_of(set().__contains__, "{{ x }}</think>") == Thinking()
-    assert thinking_of(set().__contains__, "") is None
+    assert detect_reasoning_markers({"<|channel|>"}.__contains__, "") == HARMONY_MARKERS
+    assert detect_reasoning_markers(set().__contains__, "{{ x }}</think>") == ReasoningMarkers()
+    assert detect_reasoning_markers(set().__contains__, "") is None

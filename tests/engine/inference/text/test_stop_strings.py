@@ -25,7 +25,7 @@ def through(pieces, stops):
     watching, out = StopFilter(stops), ""
     for piece in pieces:
         out += watching.feed(piece)
-    return out + watching.release(), watching.stopped
+    return out + watching.flush(), watching.stopped
 
 
 @given(LETTERS, STOPS, st.lists(st.integers(0, 12), max_size=12))

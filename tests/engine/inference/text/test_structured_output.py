@@ -7,9 +7,9 @@ import pytest
 from tokenizers import AddedToken, Tokenizer, decoders
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.engine import MOST_AT_WORK
-from exo_cli.engine.inference.text.structured_output import Grammars, Letters, letters_of
-from exo_cli.engine.inference.text.tokenizer import open_vocabulary
+from exo_cli.engine.inference.mlx.engine import MAX_CONCURRENT_REQUESTS
+from exo_cli.engine.inference.text.structured_output import ByteLevelVocabulary, GrammarCompiler, export_vocabulary
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import write_tokenizer
 
 ENDS = [250, 255]
@@ -25,12 +25,12 @@ PERSON = {
 def vocabulary(tmp_path_factory):
     folder = tmp_path_factory.mktemp("model")
     write_tokenizer(folder)
-    return open_vocabulary(folder, {"model_type": "llama", "eos_token_id": ENDS})
+    return load_tokenizer(folder, {"model_type": "llama", "eos_token_id": ENDS})
 
 
 @pytest.fixture
 def letters(vocabulary):
-    return {vocabulary.word(token): token for token in range(255)}
+    return {vocabulary.decode_token(token): token for token in range(255)}
 
 
 def allowed(grammar, size=256):
@@ -41,12 +41,12 @@ def allowed(grammar, size=256):
 def spell(vocabulary, letters, schema, text):
     """How much of a text may be written, and whether the answer may end there, or has to."""
     written = []
-    grammar = vocabulary.grammar(json.dumps(schema), written)
+    grammar = vocabulary.create_grammar(json.dumps(schema), written)
     for letter in text:
-        if grammar.is_over or letters[letter] not in allowed(grammar):
+        if grammar.is_finished or letters[letter] not in allowed(grammar):
             break
         written.append(letters[letter])
-    if grammar.is_over:
+    if grammar.is_finished:
         return len(written), "over"
     may_end = allowed(grammar).intersection(ENDS)
     assert may_end in (set(), set(ENDS)), "all the ends of a model are one"
@@ -113,8 +113,8 @@ def test_what_only_looks_like_a_format_is_left_alone(vocabulary, letters):
 
 
 def test_a_model_may_know_more_tokens_than_its_tokenizer_or_fewer(vocabulary, letters):
-    assert allowed(vocabulary.grammar('{"type": "object"}', []), 300) == {letters["{"]}
-    assert allowed(vocabulary.grammar('{"type": "object"}', []), 200) == {letters["{"]}
+    assert allowed(vocabulary.create_grammar('{"type": "object"}', []), 300) == {letters["{"]}
+    assert allowed(vocabulary.create_grammar('{"type": "object"}', []), 200) == {letters["{"]}
 
 
 @pytest.mark.parametrize(
@@ -137,37 +137,40 @@ def test_a_model_may_know_more_tokens_than_its_tokenizer_or_fewer(vocabulary, le
 )
 def test_what_cannot_be_held_to_is_refused(vocabulary, schema, says):
     with pytest.raises(EngineError, match=f"the JSON schema is refused: .*{says}") as refused:
-        vocabulary.grammar(schema, [])
+        vocabulary.create_grammar(schema, [])
     assert refused.value.code == "bad_request"
 
 
 def test_what_is_made_for_all_that_may_wait_is_there_when_they_come(vocabulary):
-    schemas = [f'{{"const": {number}}}' for number in range(MOST_AT_WORK)]
-    made = [vocabulary.grammars.make(schema) for schema in schemas]
-    assert all(vocabulary.grammars.make(schema) is each for schema, each in zip(schemas, made, strict=True))
+    schemas = [f'{{"const": {number}}}' for number in range(MAX_CONCURRENT_REQUESTS)]
+    made = [vocabulary.grammar_compiler.compile(schema) for schema in schemas]
+    assert all(vocabulary.grammar_compiler.compile(schema) is each for schema, each in zip(schemas, made, strict=True))
 
 
 def test_without_an_end_there_is_no_schema(vocabulary):
     with pytest.raises(EngineError, match="cannot be held"):
-        vocabulary.endless().grammar("{}", [])
+        vocabulary.without_eos().create_grammar("{}", [])
 
 
 def test_letters_say_what_the_file_of_a_tokenizer_says(tmp_path):
     write_tokenizer(tmp_path)
     tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     tokenizer.add_tokens(["<name>", "[name]", AddedToken("<mark>", special=True)])
-    assert isinstance(letters_of(tokenizer, 255), Letters)
-    written, grammars = [], [Grammars(make, ENDS) for make in (lambda: letters_of(tokenizer, 255), tokenizer.to_str)]
-    quick, slow = (each.of(json.dumps(PERSON), written) for each in grammars)
+    assert isinstance(export_vocabulary(tokenizer, 255), ByteLevelVocabulary)
+    written, grammars = (
+        [],
+        [GrammarCompiler(make, ENDS) for make in (lambda: export_vocabulary(tokenizer, 255), tokenizer.to_str)],
+    )
+    quick, slow = (each.create_grammar(json.dumps(PERSON), written) for each in grammars)
     for token in tokenizer.encode('{"name": "Ann [name] \u00fc\\n", "age": 3').ids:
         assert token in allowed(quick, 259) == allowed(slow, 259)
         written.append(token)
     tokenizer.decoder = decoders.Fuse()
-    assert letters_of(tokenizer, 255) == tokenizer.to_str()
+    assert export_vocabulary(tokenizer, 255) == tokenizer.to_str()
 
 
 @pytest.mark.long
 def test_a_vocabulary_that_mlx_lm_opens_can_be_held_to_a_schema_too(tmp_path, letters):
     write_tokenizer(tmp_path)
-    vocabulary = open_vocabulary(tmp_path, {"model_type": "unheard_of", "eos_token_id": ENDS})
+    vocabulary = load_tokenizer(tmp_path, {"model_type": "unheard_of", "eos_token_id": ENDS})
     assert spell(vocabulary, letters, PERSON, '{"name":"Ann","age":3}') == (22, "over")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.inference.text.tool_parser import fitted
+from exo_cli.engine.inference.text.tool_parser import coerce_to_schema
 
 PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {"type": "string"}}}
 
@@ -30,11 +30,11 @@ PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {
     ],
 )
 def test_values(value, schema, made):
-    result = fitted(value, schema, schema)
+    result = coerce_to_schema(value, schema, schema)
     assert (result, type(result)) == (made, type(made))
 
 
 def test_a_schema_that_leads_back_to_itself_ends():
     branching = {"$ref": "#/0"}
     whole = {str(at): {"anyOf": [{"$ref": f"#/{(at + 1) % 50}"}] * 9} for at in range(50)}
-    assert fitted("5", branching, whole) == "5"
+    assert coerce_to_schema("5", branching, whole) == "5"

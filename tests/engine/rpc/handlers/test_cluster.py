@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import Membership
+from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
-from exo_cli.engine.rpc.handlers.cluster import Ruling
+from exo_cli.engine.rpc.handlers.cluster import LeadershipHandlers
 from tests.support.builders import a_node, a_state
 
 
@@ -30,7 +30,7 @@ async def test_nobody_waits_for_ever(autojump_clock, is_lost, error, says):
     async def tell(_event):
         await trio.lowlevel.checkpoint()
 
-    replica = SimpleNamespace(membership=Membership())
+    replica = SimpleNamespace(membership=FailureDetector())
     node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
     with pytest.raises(error, match=says):
-        await Ruling(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, tell)
+        await LeadershipHandlers(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, tell)

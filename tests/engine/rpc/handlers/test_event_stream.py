@@ -7,12 +7,12 @@ import trio
 
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import TaskDeleted
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
-from exo_cli.engine.node.event_loop import Pump
-from exo_cli.engine.rpc.handlers.status import OfLog
+from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.rpc.handlers.status import EventLogHandlers
 from tests.support.builders import a_record, a_state
 
 BASE = 4
@@ -23,11 +23,11 @@ class Node:
 
     def __init__(self, log):
         self.state, self.log, self.batches = State(index=BASE), log, []
-        self.pump = Pump(
+        self.pump = EventLoop(
             SimpleNamespace(state=self.state), log, None, None, None, None, None, None,
             writes_to_disk=isinstance(log, DiskLog),
         )  # fmt: skip
-        self.event_log, self.read_records = log, self.pump.records
+        self.event_log, self.read_records = log, self.pump.read_records
         self.write(3)
 
     def write(self, count):
@@ -45,7 +45,7 @@ class Node:
 
 @pytest.fixture(params=["disk", "memory"])
 def node(request, tmp_path):
-    header = Header(
+    header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=BASE, base_term=1, state_hash="0", state={"index": BASE}
     )
     log = MemoryLog(header) if request.param == "memory" else DiskLog.open_or_create(tmp_path / "log", lambda: header)
@@ -61,7 +61,7 @@ async def told(node, **params):
         events.append(event)
 
     with trio.CancelScope() as node.following:
-        await OfLog(node).events(params, tell)
+        await EventLogHandlers(node).events(params, tell)
     begun, *records = events
     assert begun["type"] == "begun"
     assert [each["record"]["event"]["task_id"] for each in records] == [
@@ -89,6 +89,6 @@ async def test_what_the_log_has_not_any_more(node):
 
 async def test_the_state_is_told_whole():
     state = a_state(nodes="ab")
-    said = await OfLog(SimpleNamespace(state=state)).state({}, None)
+    said = await EventLogHandlers(SimpleNamespace(state=state)).state({}, None)
     assert (said["revision"], [*said["item"]["nodes"]]) == (100, ["a", "b"])
     assert load(said["item"]).hash() == state.hash()

@@ -8,7 +8,7 @@ from exo_cli.engine.core.chunks import Finish, TokenChunk
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UsageError
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.rpc.handlers.generate import Talks
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from tests.support.builders import a_card, a_record, a_state, an_instance
 
 ASKED = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
@@ -48,7 +48,7 @@ async def chat(node):
         told.append(event["type"])
 
     try:
-        await Talks(node).chat(ASKED, tell)
+        await GenerationHandlers(node).chat(ASKED, tell)
     except (BadStateError, NotFoundError, UsageError) as error:
         return told, error.code
     return told, None
@@ -104,7 +104,7 @@ async def test_what_an_engine_lacks_is_had_from_another():
         pass
 
     with pytest.raises(BadStateError) as lacking:
-        await Talks(Node("Ready", streams=[[LACKING]])).chat(ASKED, tell)
+        await GenerationHandlers(Node("Ready", streams=[[LACKING]])).chat(ASKED, tell)
     first, second = lacking.value.hints
     assert first == f"exo place {a_card().model_id} --engine mlx"
     assert second.startswith("exo delete i ")

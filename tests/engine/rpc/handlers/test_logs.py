@@ -7,47 +7,49 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import Membership
+from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
-from exo_cli.engine.core.protocol.messages import ControlReply, Refusal
-from exo_cli.engine.rpc.handlers.logs import LOST_SECONDS, Logs
-from exo_cli.engine.system.log_files import Output, lines_behind, older
+from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
+from exo_cli.engine.rpc.handlers.logs import UNREACHABLE_TIMEOUT_SECONDS, LogFileHandlers
+from exo_cli.engine.system.log_files import NodeLogFile, read_lines_after, rotated_path
 from tests.support.builders import a_node, a_state
 
 
 def test_a_file_that_is_rotated_between_two_looks_loses_nothing(tmp_path):
     path = tmp_path / "node.log"
-    assert lines_behind(path, None) == ([], None)
+    assert read_lines_after(path, None) == ([], None)
     path.write_text("a\nb\nc")
-    lines, place = lines_behind(path, None)
+    lines, place = read_lines_after(path, None)
     assert lines == ["a", "b"]
     with path.open("a") as file:
         file.write("c\nd")
-    path.replace(older(path))
+    path.replace(rotated_path(path))
     path.write_text("e\n")
-    lines, place = lines_behind(path, place)
+    lines, place = read_lines_after(path, place)
     assert lines == ["cc", "d"]
-    assert lines_behind(path, place)[0] == ["e"]
+    assert read_lines_after(path, place)[0] == ["e"]
 
 
 def test_a_line_without_an_end_is_held_back_only_so_long(tmp_path):
     path = tmp_path / "node.log"
     path.write_text("x" * 70_000)
-    lines, place = lines_behind(path, None)
+    lines, place = read_lines_after(path, None)
     assert [len(line) for line in lines] == [70_000]
-    assert lines_behind(path, place)[0] == []
+    assert read_lines_after(path, place)[0] == []
 
 
 def test_a_node_in_a_terminal_logs_into_its_file_too(tmp_path):
-    output = Output(tmp_path / "node.log", limit_bytes=200)
+    output = NodeLogFile(tmp_path / "node.log", limit_bytes=200)
     try:
         for number in range(3):
             logging.getLogger("exo").warning("%s%d", "x" * 120, number)
-            output.tidy()
+            output.rotate_if_full()
     finally:
         output.close()
     logging.getLogger("exo").warning("unheard")
-    assert [text.split()[1:3] for text in older(output.path).read_text().splitlines()] == [["WARNING", "exo:"]] * 2
+    assert [text.split()[1:3] for text in rotated_path(output.path).read_text().splitlines()] == [
+        ["WARNING", "exo:"]
+    ] * 2
     assert output.path.read_text().endswith("x2\n")
 
 
@@ -57,15 +59,15 @@ def test_what_the_process_prints_goes_on_in_the_new_file(tmp_path):
     try:
         with path.open("w") as file:
             os.dup2(file.fileno(), 2)
-        output = Output(path, limit_bytes=5)
+        output = NodeLogFile(path, limit_bytes=5)
         os.write(2, b"before\n")
-        output.tidy()
+        output.rotate_if_full()
         os.write(2, b"after\n")
         output.close()
     finally:
         os.dup2(kept, 2)
         os.close(kept)
-    assert (older(path).read_text(), path.read_text()) == ("before\n", "after\n")
+    assert (rotated_path(path).read_text(), path.read_text()) == ("before\n", "after\n")
 
 
 class Other:
@@ -84,15 +86,15 @@ class Other:
 
 def logs_of(other):
     state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "ab"})
-    return Logs(
+    return LogFileHandlers(
         SimpleNamespace(
-            node_id="a", state=state, request_peer=other.request, replica=SimpleNamespace(membership=Membership())
+            node_id="a", state=state, request_peer=other.request, replica=SimpleNamespace(membership=FailureDetector())
         )
     )
 
 
 def told(place, *lines):
-    return ControlReply(result={"lines": list(lines), "place": place})
+    return ControlResponse(result={"lines": list(lines), "place": place})
 
 
 async def test_another_node_that_is_away_for_a_moment_is_followed_on(autojump_clock):
@@ -114,10 +116,10 @@ async def test_another_node_that_is_gone_is_named(autojump_clock, follow):
     began = trio.current_time()
     with pytest.raises(UnavailableError, match="node b"):
         await logs_of(other).node_logs({"node_id": "b", "follow": follow}, None)
-    assert (trio.current_time() - began > LOST_SECONDS) is follow
+    assert (trio.current_time() - began > UNREACHABLE_TIMEOUT_SECONDS) is follow
 
 
 async def test_what_another_node_refuses_is_said():
-    other = Other(Refusal(code="conflict", reason="no", exit_code=11))
+    other = Other(ErrorResponse(code="conflict", reason="no", exit_code=11))
     with pytest.raises(ConflictError, match="no"):
         await logs_of(other).node_logs({"node_id": "b"}, None)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.rpc.handlers.models import Candidates
-from exo_cli.engine.store.catalogue import catalogue
+from exo_cli.engine.rpc.handlers.models import ModelSearchHandlers
+from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import a_node, a_state
 
 GIB = 1 << 30
@@ -14,7 +14,7 @@ GIB = 1 << 30
 
 async def fits(nodes, words=None):
     state = a_state(nodes={name: a_node(name, bytes_per_second=100e9, **facts) for name, facts in nodes.items()})
-    return (await Candidates(SimpleNamespace(state=state)).fit_models({"words": words}, None))["items"]
+    return (await ModelSearchHandlers(SimpleNamespace(state=state)).fit_models({"words": words}, None))["items"]
 
 
 async def test_what_fits_is_told_as_it_would_be_placed():
@@ -40,5 +40,5 @@ async def test_nobody_can_run_anything():
 
 
 def test_a_mixture_reads_a_part_of_itself():
-    assert catalogue()["qwen3-8b"].active_share == 1
-    assert 0.05 < catalogue()["qwen3-30b-a3b"].active_share < 0.15
+    assert load_catalog()["qwen3-8b"].active_fraction == 1
+    assert 0.05 < load_catalog()["qwen3-30b-a3b"].active_fraction < 0.15

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.core.errors import ConflictError, NotFoundError
-from exo_cli.engine.rpc.handlers.models import Shelves
+from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.manifest import Manifest
 from tests.engine.store.test_locations import a_model, manifest
@@ -25,7 +25,7 @@ def folder(tmp_path):
 
 def shelves(tmp_path, *instances):
     store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path)})
-    return Shelves(SimpleNamespace(node_id="a", state=a_state(instances=instances), store=store))
+    return LocalModelHandlers(SimpleNamespace(node_id="a", state=a_state(instances=instances), store=store))
 
 
 async def test_a_model_is_told_with_all_its_copies_and_who_runs_it(tmp_path, folder):

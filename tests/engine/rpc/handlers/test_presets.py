@@ -4,16 +4,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.consensus.membership import Membership
+from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
 from exo_cli.engine.core.tasks import ChatParams, Sampling
-from exo_cli.engine.rpc.handlers.instances import Wishes
-from exo_cli.engine.rpc.handlers.models import Makings, Shelves
-from exo_cli.engine.rpc.handlers.presets import Presets as Surface
-from exo_cli.engine.rpc.handlers.presets import answers_for
-from exo_cli.engine.rpc.handlers.router import Finding
-from exo_cli.engine.rpc.handlers.status import Reads
-from exo_cli.engine.store.presets import Preset, Presets
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.models import LocalModelHandlers, ModelImportHandlers
+from exo_cli.engine.rpc.handlers.presets import PresetHandlers as Surface
+from exo_cli.engine.rpc.handlers.presets import serves_model
+from exo_cli.engine.rpc.handlers.router import RequestRouter
+from exo_cli.engine.rpc.handlers.status import StatusHandlers
+from exo_cli.engine.store.presets import Preset, PresetStore
 from tests.engine.store.test_locations import a_model, a_store
 from tests.support.builders import NO_MODEL_NAMES, a_card, a_state, an_instance
 from tests.support.fake_hub import CONFIG
@@ -45,16 +45,16 @@ async def add(node, **params):
 async def test_a_preset_is_told_as_the_model_and_the_settings(node, tmp_path):
     item = await add(node, **ASKED, system="Be brief.")
     assert item == {
-        **(await Shelves(node).models({"model": "org/tiny"}, None))["items"][0],
+        **(await LocalModelHandlers(node).models({"model": "org/tiny"}, None))["items"][0],
         "model": "brief", "keeper": "preset", "instances": ["large"], "from": "org/tiny", "context_tokens": 64,
         "sampling": {"temperature": 0.2}, "logit_bias": None, "system": "Be brief.",
     }  # fmt: skip
-    assert (await Shelves(node).models({"model": "brief"}, None))["items"] == [item]
-    listed = [each["model"] for each in (await Shelves(node).models({}, None))["items"]]
+    assert (await LocalModelHandlers(node).models({"model": "brief"}, None))["items"] == [item]
+    listed = [each["model"] for each in (await LocalModelHandlers(node).models({}, None))["items"]]
     assert [name for name in listed if name != "smollm2"] == ["brief", "org/tiny"]
     assert "brief" in node.store.names()
     assert (await node.store.resolve("brief")).model_id == "org/tiny"
-    assert (await Shelves(node).pull_model({"model": "brief"}, None))["item"]["path"] == item["path"]
+    assert (await LocalModelHandlers(node).pull_model({"model": "brief"}, None))["item"]["path"] == item["path"]
 
 
 async def test_what_is_not_said_is_as_the_parent_has_it(node):
@@ -92,18 +92,20 @@ async def test_what_makes_no_preset(node, tmp_path, changed, kind, says):
 async def test_a_name_is_given_once(node, tmp_path):
     await add(node, **ASKED)
     with pytest.raises(ConflictError, match="brief is a name for org/tiny"):
-        await Makings(node).import_model({"path": str(tmp_path / "models/org--tiny"), "model": "brief"}, None)
+        await ModelImportHandlers(node).import_model(
+            {"path": str(tmp_path / "models/org--tiny"), "model": "brief"}, None
+        )
 
 
 async def test_only_the_name_is_deleted(node, tmp_path):
     file = tmp_path / "models/.presets/brief.json"
     await add(node, **ASKED)
     assert file.is_file()
-    item = (await Shelves(node).remove_model({"model": "brief"}, None))["item"]
+    item = (await LocalModelHandlers(node).remove_model({"model": "brief"}, None))["item"]
     assert item == {"model": "brief", "deleted": [str(file)], "kept": "org/tiny"}
     assert (tmp_path / "models/org--tiny").is_dir()
     with pytest.raises(NotFoundError):
-        await Shelves(node).remove_model({"model": "brief"}, None)
+        await LocalModelHandlers(node).remove_model({"model": "brief"}, None)
 
 
 async def test_a_model_at_a_path_can_have_a_name(node, tmp_path):
@@ -113,25 +115,25 @@ async def test_a_model_at_a_path_can_have_a_name(node, tmp_path):
     for file in folder.iterdir():
         file.unlink()
     folder.rmdir()
-    [item] = (await Shelves(node).models({"model": "brief"}, None))["items"]
+    [item] = (await LocalModelHandlers(node).models({"model": "brief"}, None))["items"]
     assert (item["status"], item["path"]) == ("absent", None)
 
 
 def test_a_chat_counts_before_a_preset():
     preset = Preset(name="a", model="m", sampling=Sampling(temperature=0.2, top_k=5), system="Be brief.")
-    chat = preset.applied(a_chat("user", temperature=0.9, max_tokens=3))
+    chat = preset.apply_defaults(a_chat("user", temperature=0.9, max_tokens=3))
     assert chat.sampling == Sampling(temperature=0.9, top_k=5, max_tokens=3)
     assert [each.content for each in chat.messages] == ["Be brief.", "user"]
     biased = preset.model_copy(update={"logit_bias": ((1, 2.0),)})
-    assert biased.applied(chat).logit_bias == ((1, 2.0),)
-    assert biased.applied(chat.model_copy(update={"logit_bias": ((3, 4.0),)})).logit_bias == ((3, 4.0),)
+    assert biased.apply_defaults(chat).logit_bias == ((1, 2.0),)
+    assert biased.apply_defaults(chat.model_copy(update={"logit_bias": ((3, 4.0),)})).logit_bias == ((3, 4.0),)
     for role in ("system", "developer"):
-        assert preset.applied(a_chat(role, "user")).messages == a_chat(role, "user").messages
+        assert preset.apply_defaults(a_chat(role, "user")).messages == a_chat(role, "user").messages
 
 
 def test_a_damaged_one_is_named_and_in_nobody_s_way(tmp_path):
-    presets = Presets(tmp_path)
-    presets.keep(Preset(name="good", model="m"))
+    presets = PresetStore(tmp_path)
+    presets.save(Preset(name="good", model="m"))
     (tmp_path / "bad.json").write_text("{")
     (tmp_path / "..x.json").write_text("{}")
     assert presets.all() == [Preset(name="good", model="m")]
@@ -143,9 +145,9 @@ def test_a_damaged_one_is_named_and_in_nobody_s_way(tmp_path):
 async def test_an_instance_with_too_little_room_is_not_asked(node):
     await add(node, **ASKED)
     preset = node.store.presets.get("brief")
-    assert (await Finding(node).rank_0("org/tiny", a_chat("user"), None)).instance.instance_id == "small"
-    assert (await Finding(node).rank_0("brief", a_chat("user"), None, preset)).instance.instance_id == "large"
-    items = (await Reads(node).instances({}, None))["items"]
+    assert (await RequestRouter(node).route("org/tiny", a_chat("user"), None)).instance.instance_id == "small"
+    assert (await RequestRouter(node).route("brief", a_chat("user"), None, preset)).instance.instance_id == "large"
+    items = (await StatusHandlers(node).instances({}, None))["items"]
     assert {item["instance_id"]: item["presets"] for item in items} == {"small": [], "large": ["brief"]}
 
 
@@ -153,12 +155,12 @@ async def test_a_plan_has_the_room_and_names_the_model(node):
     await add(node, **ASKED)
     node.options = SimpleNamespace(keep_alive_seconds=None)
     node.engine_name = lambda _: "mlx"
-    node.replica = SimpleNamespace(membership=Membership())
+    node.replica = SimpleNamespace(membership=FailureDetector())
     for params, tokens in (({}, 64), ({"context_tokens": 128}, 128)):
-        plan = await Wishes(node).place({"model": "brief", "dry_run": True, "new": True, **params}, None)
+        plan = await InstanceHandlers(node).place({"model": "brief", "dry_run": True, "new": True, **params}, None)
         assert (plan["item"]["wish"]["model"], plan["item"]["context_tokens"]) == ("org/tiny", tokens)
 
 
 def test_a_path_is_another_name_of_a_model():
     placed = an_instance("i", card=a_card("mine", source="folder", path="/a/mine"))
-    assert [answers_for(placed, name) for name in (None, "mine", "/a/mine", "/b/mine")] == [True, True, True, False]
+    assert [serves_model(placed, name) for name in (None, "mine", "/a/mine", "/b/mine")] == [True, True, True, False]

@@ -4,16 +4,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.consensus.membership import Membership
-from exo_cli.engine.core.consensus.proposals import refusal_of
-from exo_cli.engine.core.errors import ExoError, Refused
+from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.proposals import rejected_result
+from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
-from exo_cli.engine.core.protocol.messages import Answer
+from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
 from exo_cli.engine.rpc.handlers import router
-from exo_cli.engine.rpc.handlers.router import CLEARLY_BUSIER, Finding, Replicas
+from exo_cli.engine.rpc.handlers.router import MAX_LOAD_IMBALANCE, LoadBalancer, RequestRouter
 from tests.support.builders import a_card, a_record, a_state, a_task, an_instance
 
 BIG = 600  # of this many MiB a layer the machine has room for one model
@@ -37,7 +37,7 @@ def state():
 @pytest.fixture
 def choose(state):
     """The instance that a request goes to."""
-    chosen = Replicas()
+    chosen = LoadBalancer()
     return lambda wanted: chosen.choose([*state.instances.values()], wanted, state).instance_id
 
 
@@ -56,7 +56,7 @@ def test_who_has_least_to_do_is_asked(state, choose):
 def test_a_conversation_goes_where_it_was(state, choose):
     work(state, "i", 1)
     assert choose(asking("hi")) == "j"
-    work(state, "j", 1 + CLEARLY_BUSIER)
+    work(state, "j", 1 + MAX_LOAD_IMBALANCE)
     assert choose(asking("hi", "hello", "and?")) == "j"
     # The same words with other tools are another prompt.
     assert choose(asking("hi", "hello", "and?", tools=({"name": "weather"},))) == "i"
@@ -64,28 +64,28 @@ def test_a_conversation_goes_where_it_was(state, choose):
 
 def test_it_moves_away_from_who_is_clearly_busier(state, choose):
     assert choose(asking("hi")) == "i"
-    work(state, "i", 1 + CLEARLY_BUSIER)
+    work(state, "i", 1 + MAX_LOAD_IMBALANCE)
     assert choose(asking("hi", "hello", "and?")) == "j"
-    work(state, "j", 1 + CLEARLY_BUSIER)
+    work(state, "j", 1 + MAX_LOAD_IMBALANCE)
     assert choose(asking("hi", "hello", "and?", "yes", "so?")) == "j", "the longer beginning counts"
 
 
 def test_what_begins_here_counts_at_once(state):
-    chosen, placed = Replicas(), [*state.instances.values()]
-    with chosen.working("t-1", "i"):
+    chosen, placed = LoadBalancer(), [*state.instances.values()]
+    with chosen.track_request("t-1", "i"):
         work(state, "i", 1)
         apply(state, a_record(TaskCreated(task_id="t-1", task=a_task("t-1", "i")), state.index + 1))
-        with chosen.working("t-2", "j"):
+        with chosen.track_request("t-2", "j"):
             assert chosen.choose(placed, asking("hi"), state).instance_id == "j"
-    assert chosen._begun == {}
+    assert chosen._in_flight == {}
 
 
 def test_what_is_kept_has_an_end_and_no_words(state, choose, monkeypatch):
-    monkeypatch.setattr(router, "KEPT_CONVERSATIONS", 2)
-    chosen, placed = Replicas(), [*state.instances.values()]
+    monkeypatch.setattr(router, "MAX_AFFINITY_ENTRIES", 2)
+    chosen, placed = LoadBalancer(), [*state.instances.values()]
     for number in range(5):
         chosen.choose(placed, asking(f"secret {number}"), state)
-    assert [len(each) for each in chosen._went] == [16, 16]
+    assert [len(each) for each in chosen._affinity] == [16, 16]
 
 
 # -- a model that is placed for who asks ------------------------------------------------------------------------------
@@ -99,7 +99,9 @@ class Node:
 
     def __init__(self, **events):
         self.state = a_state(nodes="a")
-        self.replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None), membership=Membership())
+        self.replica = SimpleNamespace(
+            is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
+        )
         self.store = SimpleNamespace(presets={}, resolve=self.resolve)
         self.events, self.by = events, []
 
@@ -112,12 +114,14 @@ class Node:
     async def submit(self, submission):
         self.by.append(submission.by.client)
         decision = decide(self.state, submission.command, submission.command_id)
-        if isinstance(decision, Refused):
-            return refusal_of(submission.command_id, decision)
+        if isinstance(decision, Rejection):
+            return rejected_result(submission.command_id, decision)
         for event in decision:
             apply(self.state, a_record(event, self.state.index + 1))
         [instance_id] = self.state.instances
-        return Answer(command_id=submission.command_id, status="committed", subject=instance_id, changed="created")
+        return CommandResult(
+            command_id=submission.command_id, status="committed", subject=instance_id, changed="created"
+        )
 
     async def wait_changed(self, _seconds):
         for instance in [*self.state.instances.values()]:
@@ -135,7 +139,7 @@ async def found(node, wanted=None, **more):
         told.append(event["text"])
 
     try:
-        rank_0 = await Finding(node).rank_0("m", wanted or asking("hi"), tell, **more)
+        rank_0 = await RequestRouter(node).route("m", wanted or asking("hi"), tell, **more)
     except ExoError as error:
         return error.code, told
     return rank_0.instance.model_card.model_id, told

@@ -6,15 +6,15 @@ import pytest
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS, Membership
+from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS, FailureDetector
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
-from exo_cli.engine.core.protocol.messages import ControlReply, Refusal
-from exo_cli.engine.rpc.handlers.secret_rotation import OFFER_SECONDS, Rotating
-from exo_cli.engine.system.cluster_files import fresh_secret, read_secret
+from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
+from exo_cli.engine.rpc.handlers.secret_rotation import PREPARE_LEASE_SECONDS, SecretRotationHandlers
+from exo_cli.engine.system.cluster_files import generate_secret, read_secret
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import a_node, a_state
 
-FINE = ControlReply(result={})
+FINE = ControlResponse(result={})
 
 
 class Others:
@@ -52,15 +52,15 @@ def rotating(nursery):
     """A function that makes a node `a` beside others, with what they answer."""
 
     def make(version=__version__, since="keep_secret", **answers):
-        heard = Membership()
+        heard = FailureDetector()
         for name in answers:
-            heard.hear(name, 1, f"at_{name}", trio.current_time())
+            heard.record_contact(name, 1, f"at_{name}", trio.current_time())
         nodes = {name: a_node(name, addresses=(f"at_{name}",), version=version) for name in ("a", *answers)}
         peers, lost = Others({f"at_{name}": answer for name, answer in answers.items()}, since), Lost()
         node = SimpleNamespace(
             node_id="a",
             name="a",
-            secret=fresh_secret(),
+            secret=generate_secret(),
             paths=find_paths(),
             state=a_state(nodes=nodes),
             peers=peers,
@@ -71,7 +71,7 @@ def rotating(nursery):
             forget_lost_peers=lost.forget_lost,
             rekey=lambda secret: setattr(node, "secret", secret),
         )
-        return Rotating(node, nursery), node
+        return SecretRotationHandlers(node, nursery), node
 
     return make
 
@@ -81,7 +81,7 @@ async def tell(_event):
 
 
 @pytest.mark.parametrize(
-    "silence", [trio.TooSlowError(), trio.BrokenResourceError("gone"), Refusal(code="x", reason="?")]
+    "silence", [trio.TooSlowError(), trio.BrokenResourceError("gone"), ErrorResponse(code="x", reason="?")]
 )
 async def test_nothing_changes_unless_all_keep_the_new_one(rotating, silence):
     rotation, node = rotating(b=FINE, c=silence)
@@ -95,8 +95,8 @@ async def test_nothing_changes_unless_all_keep_the_new_one(rotating, silence):
 
 async def test_what_was_kept_stays_while_somebody_may_have_taken_it(rotating):
     rotation, node = rotating(since="node", b=trio.BrokenResourceError("it has another secret"), c=FINE)
-    kept = fresh_secret()
-    await rotation.keep({"secret": kept.text, "by": "a"}, tell)  # cut short when b had taken it
+    kept = generate_secret()
+    await rotation.prepare({"secret": kept.text, "by": "a"}, tell)  # cut short when b had taken it
     with pytest.raises(UnavailableError, match=r"b \(b\): it has another"):
         await rotation.rotate({}, tell)
     assert read_secret(node.paths.next_secret) == kept
@@ -110,19 +110,19 @@ async def test_nobody_keeps_what_was_cut_short(rotating, autojump_clock):
         await rotation.rotate({}, tell)
     assert (node.secret, read_secret(node.paths.next_secret)) == (before, None)
     assert ("at_c", "keep_secret", False) in node.peers.asked
-    await rotation.keep({"secret": before.text, "by": "c"}, tell)
+    await rotation.prepare({"secret": before.text, "by": "c"}, tell)
 
 
 @pytest.mark.parametrize("gone", ["silent", "anew"])
 async def test_who_dies_while_it_gives_one_stops_nobody_else(rotating, autojump_clock, gone):
     rotation, node = rotating(b=FINE, c=FINE)
-    first, second = fresh_secret(), fresh_secret()
-    await rotation.keep({"secret": first.text, "by": "b"}, tell)
+    first, second = generate_secret(), generate_secret()
+    await rotation.prepare({"secret": first.text, "by": "b"}, tell)
     if gone == "anew":
-        node.replica.membership.hear("b", 2, "at_b", trio.current_time())
+        node.replica.membership.record_contact("b", 2, "at_b", trio.current_time())
     else:
         await trio.sleep(SUSPECT_SECONDS + 1)
-    await rotation.keep({"secret": second.text, "by": "c"}, tell)
+    await rotation.prepare({"secret": second.text, "by": "c"}, tell)
     assert read_secret(node.paths.next_secret) == second
 
 
@@ -136,7 +136,7 @@ async def test_who_asked_may_go_once_others_take_it(rotating, autojump_clock):
 
 async def test_who_was_never_heard_is_away(rotating, autojump_clock):
     rotation, node = rotating(b=FINE)
-    node.replica.membership.forget("b")
+    node.replica.membership.remove("b")
     with pytest.raises(ConflictError, match=r"left outside.*: b") as caught:
         await rotation.rotate({}, tell)
     assert caught.value.code == "away"
@@ -149,7 +149,7 @@ async def test_who_is_only_late_is_not_away(rotating, nursery, autojump_clock):
 
     async def speak():
         await trio.sleep(0.5)
-        node.replica.membership.hear("b", 1, "at_b", trio.current_time())
+        node.replica.membership.record_contact("b", 1, "at_b", trio.current_time())
 
     nursery.start_soon(speak)
     item = (await rotation.rotate({"yes": True}, tell))["item"]
@@ -191,17 +191,17 @@ async def test_nodes_of_another_version_are_left_in_peace(rotating):
 
 async def test_one_node_at_a_time_gives_a_new_one(rotating, autojump_clock):
     rotation, node = rotating(b=FINE, c=FINE)
-    first, second = fresh_secret(), fresh_secret()
-    await rotation.keep({"secret": first.text, "by": "b"}, tell)
+    first, second = generate_secret(), generate_secret()
+    await rotation.prepare({"secret": first.text, "by": "b"}, tell)
     for params in ({"secret": second.text, "by": "c"}, {"by": "c"}):
         with pytest.raises(ConflictError, match="another node"):
-            await rotation.keep(params, tell)
+            await rotation.prepare(params, tell)
     assert read_secret(node.paths.next_secret) == first
     with pytest.raises(ConflictError, match="not given"):
-        await rotation.take({"fingerprint": second.fingerprint}, tell)
-    await rotation.keep({"by": "b"}, tell)
+        await rotation.commit({"fingerprint": second.fingerprint}, tell)
+    await rotation.prepare({"by": "b"}, tell)
     assert read_secret(node.paths.next_secret) is None
-    await rotation.keep({"secret": first.text, "by": "b"}, tell)
-    await trio.sleep(OFFER_SECONDS)
-    await rotation.keep({"secret": second.text, "by": "c"}, tell)
+    await rotation.prepare({"secret": first.text, "by": "b"}, tell)
+    await trio.sleep(PREPARE_LEASE_SECONDS)
+    await rotation.prepare({"secret": second.text, "by": "c"}, tell)
     assert read_secret(node.paths.next_secret) == second

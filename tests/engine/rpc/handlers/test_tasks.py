@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import Membership
+from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError
-from exo_cli.engine.core.protocol.messages import ControlReply, Fine, Refusal
-from exo_cli.engine.dataplane.requests import Elsewhere
-from exo_cli.engine.rpc.handlers.tasks import Tasks
+from exo_cli.engine.core.protocol.messages import Ack, ControlResponse, ErrorResponse
+from exo_cli.engine.dataplane.requests import RemoteRequests
+from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from tests.support.builders import a_node, a_state
 
 
@@ -22,7 +22,7 @@ class Other:
     async def request(self, _address, _message, _seconds):
         if self._said is None:  # it is lost before it is told
             del self._state.nodes["b"]
-        return SimpleNamespace(body=ControlReply(result={"items": [{"task_id": "t-1"}]}))
+        return SimpleNamespace(body=ControlResponse(result={"items": [{"task_id": "t-1"}]}))
 
     async def ask(self, _address, _message, _seconds):
         if isinstance(self._said, Exception):
@@ -33,9 +33,11 @@ class Other:
 def tasks_beside(said):
     state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "ab"})
     other = Other(state, said)
-    chats = SimpleNamespace(open=[], elsewhere=Elsewhere(other.ask, nursery=None))
-    replica = SimpleNamespace(membership=Membership())
-    return Tasks(SimpleNamespace(node_id="a", state=state, request_peer=other.request, requests=chats, replica=replica))
+    chats = SimpleNamespace(open=[], elsewhere=RemoteRequests(other.ask, nursery=None))
+    replica = SimpleNamespace(membership=FailureDetector())
+    return TaskHandlers(
+        SimpleNamespace(node_id="a", state=state, request_peer=other.request, requests=chats, replica=replica)
+    )
 
 
 @pytest.mark.parametrize(
@@ -43,7 +45,7 @@ def tasks_beside(said):
     [
         (None, "node b has no known address"),
         (trio.TooSlowError(), "cannot be reached"),
-        (Refusal(code="other_cluster", reason="this node belongs to another"), "refused: this node belongs"),
+        (ErrorResponse(code="other_cluster", reason="this node belongs to another"), "refused: this node belongs"),
     ],
 )
 async def test_a_task_that_may_go_on_is_not_called_cancelled(said, why):
@@ -52,4 +54,4 @@ async def test_a_task_that_may_go_on_is_not_called_cancelled(said, why):
 
 
 async def test_a_task_is_called_off_where_it_is():
-    assert (await tasks_beside(Fine()).cancel({"task_id": "t"}, None))["item"]["node_id"] == "b"
+    assert (await tasks_beside(Ack()).cancel({"task_id": "t"}, None))["item"]["node_id"] == "b"

@@ -17,13 +17,13 @@ from exo_cli.engine.core.events import (
     TaskDeleted,
     TaskStatusUpdated,
 )
-from exo_cli.engine.core.protocol.log_format import Header
+from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.log.memory import MemoryLog
-from exo_cli.engine.node.event_loop import Pump
-from exo_cli.engine.rpc.handlers.watch import Watching
-from exo_cli.engine.store.presets import Presets
+from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.rpc.handlers.watch import WatchHandlers
+from exo_cli.engine.store.presets import PresetStore
 from tests.support.builders import a_card, a_node, a_record, a_state, a_status, a_task, an_instance
 
 PLACED = an_instance("i", ("a",))
@@ -40,14 +40,14 @@ class Node:
 
     watch = trio.CancelScope()
     node_id, runner_log_dir = "a", Path("/logs")
-    store = SimpleNamespace(presets=Presets(Path("/nowhere")))
+    store = SimpleNamespace(presets=PresetStore(Path("/nowhere")))
 
     def __init__(self, *batches, **parts):
         self.replica = SimpleNamespace(
             state=a_state(**parts), membership=SimpleNamespace(heard={}, is_suspect=lambda *_: False)
         )
-        self.pump = Pump(self.replica, self._log(), *[None] * 6, writes_to_disk=False)
-        self.event_log, self.read_records = self.pump.log, self.pump.records
+        self.pump = EventLoop(self.replica, self._log(), *[None] * 6, writes_to_disk=False)
+        self.event_log, self.read_records = self.pump.log, self.pump.read_records
         self.batches, self.processes = list(batches), set()
 
     def _log(self):
@@ -56,7 +56,7 @@ class Node:
     def header(self):
         state = self.state
         plain = {"version": "1", "cluster_id": "c", "node_id": "a", "state_hash": "0"}
-        return Header(**plain, base_index=state.index, base_term=state.term, state=state.dump())
+        return SegmentHeader(**plain, base_index=state.index, base_term=state.term, state=state.dump())
 
     @property
     def state(self):
@@ -92,7 +92,7 @@ async def watched(node, what="runners", **params):
         told.append(event)
 
     with trio.CancelScope() as node.watch:
-        await Watching(node, tasks_of(node)).watch({"what": what, **params}, tell)
+        await WatchHandlers(node, tasks_of(node)).watch({"what": what, **params}, tell)
     return told
 
 
@@ -153,7 +153,7 @@ async def test_another_history_is_a_gap():
             node.batches = [[status("Failed", "j-0")]]
 
     with trio.CancelScope() as node.watch:
-        await Watching(node, tasks).watch({"what": "runners"}, tell)
+        await WatchHandlers(node, tasks).watch({"what": "runners"}, tell)
     assert told == [(False, ["i-0"]), (False, ["i-0"]), (True, ["j-0"]), (False, ["j-0"])]
 
 
@@ -179,7 +179,7 @@ async def waited(node, *targets, goal="ready", within=300.0, **params):
         progress.append(event)
 
     asked = {"targets": list(targets), "for": goal, "timeout_seconds": within, **params}
-    reply = await Watching(node, None).wait(asked, tell)
+    reply = await WatchHandlers(node, None).wait(asked, tell)
     assert progress[0]["type"] == "begun"
     return [item["target"] for item in reply["items"]]
 
@@ -316,7 +316,7 @@ async def test_one_that_was_placed_is_followed_by_its_id_alone():
         pass
 
     asked = {"instance_id": "i", "for": "ready"}
-    reply = await Watching(Node([status("Ready")], instances=[PLACED]), None).wait(asked, tell)
+    reply = await WatchHandlers(Node([status("Ready")], instances=[PLACED]), None).wait(asked, tell)
     assert (reply["item"]["instance_id"], reply["item"]["status"]) == ("i", "ready")
     with pytest.raises(BadStateError, match="instance i was deleted"):
-        await Watching(Node(), None).wait(asked, tell)
+        await WatchHandlers(Node(), None).wait(asked, tell)

@@ -16,12 +16,12 @@ from random import Random
 import pytest
 
 from exo_cli.engine.core import errors
-from exo_cli.engine.core.models.weight_files import Need
-from exo_cli.engine.store.files import EVERYTHING, MANIFEST, missing_files
+from exo_cli.engine.core.models.weight_files import FileSelection
+from exo_cli.engine.store.files import FULL_MODEL, MANIFEST, missing_files
 from exo_cli.engine.store.hub import download
-from exo_cli.engine.store.hub.download import config, found, listing
-from exo_cli.engine.store.hub.http import Endpoint, Patience
-from exo_cli.engine.store.manifest import layers_in, read_manifest
+from exo_cli.engine.store.hub.download import fetch_card_metadata, fetch_manifest, search_models
+from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
+from exo_cli.engine.store.manifest import read_manifest, runnable_layers
 from tests.support.fake_hub import (
     CONFIG,
     CUT,
@@ -36,7 +36,7 @@ from tests.support.fake_hub import (
     safetensors,
 )
 
-QUICK = Patience(tries=3, first_wait_seconds=0.001)
+QUICK = RetryPolicy(max_attempts=3, initial_backoff_seconds=0.001)
 # Only for a hub that falls silent: a busy machine may do so too, for less than this.
 HASTY = replace(QUICK, stall_seconds=0.25, slow_seconds=0.25, slow_bytes=1000)
 TOKEN = "hf_secret"
@@ -49,10 +49,10 @@ class Fetch:
         self.hub, self.folder = hub, folder
         self.seen, self.notes = [], []
 
-    def __call__(self, name="org/tiny", copies=(), patience=QUICK, need=EVERYTHING):
-        endpoint = Endpoint(self.hub.url, TOKEN, patience, self.notes.append)
+    def __call__(self, name="org/tiny", copies=(), patience=QUICK, need=FULL_MODEL):
+        endpoint = HubEndpoint(self.hub.url, TOKEN, patience, self.notes.append)
         say = lambda here, total: self.seen.append((here, total))  # noqa: E731
-        download.fetch(endpoint, name, self.folder, list(copies), say, need)
+        download.download_model(endpoint, name, self.folder, list(copies), say, need)
 
     def files(self):
         return {path.name: path.read_bytes() for path in self.folder.iterdir() if not path.name.startswith(".")}
@@ -64,7 +64,7 @@ class Fetch:
     def begin(self, partial):
         """What a fetch that was cut short among the weights left."""
         self.folder.mkdir()
-        listing(Endpoint(self.hub.url, None, QUICK, print), "org/tiny").write(self.folder)
+        fetch_manifest(HubEndpoint(self.hub.url, None, QUICK, print), "org/tiny").write(self.folder)
         for name in NEEDED.keys() - {LARGE}:
             (self.folder / name).write_bytes(NEEDED[name])
         (self.folder / f".{LARGE}.partial").write_bytes(partial)
@@ -83,7 +83,7 @@ def hub():
 
 @pytest.fixture
 def fetch(hub, tmp_path, monkeypatch):
-    monkeypatch.setattr(download, "_SAY_SECONDS", 0.0)
+    monkeypatch.setattr(download, "_PROGRESS_INTERVAL_SECONDS", 0.0)
     return Fetch(hub, tmp_path / "org--tiny")
 
 
@@ -104,23 +104,23 @@ def test_what_a_runner_needs_and_no_more(hub, fetch):
 def test_code_comes_only_where_it_is_needed(hub, fetch):
     fetch()
     hub.asked.clear()
-    fetch(need=Need(code=True))
+    fetch(need=FileSelection(code=True))
     assert [asked.file for asked in hub.asked] == ["modeling_evil.py"]
     assert fetch.files() == {**NEEDED, "modeling_evil.py": FILES["modeling_evil.py"]}
 
 
 def test_of_a_shard_only_the_files_with_its_layers_come(hub, fetch):
     hub.files = CUT
-    fetch(need=Need(range(2, 3)))
+    fetch(need=FileSelection(range(2, 3)))
     assert fetch.files() == cut_files(2)
     total = sum(map(len, cut_files(2).values()))
     assert (fetch.seen, fetch.seen[-1]) == (sorted(set(fetch.seen)), (total, total))
-    assert layers_in(fetch.folder) == ((2, 3),)
-    assert missing_files(fetch.folder, Need(range(2, 3))) == []
+    assert runnable_layers(fetch.folder) == ((2, 3),)
+    assert missing_files(fetch.folder, FileSelection(range(2, 3))) == []
     assert missing_files(fetch.folder) == ["model-1.safetensors", "model-3.safetensors"]
 
     hub.asked.clear()
-    fetch(need=Need(range(2)))
+    fetch(need=FileSelection(range(2)))
     assert {asked.file for asked in hub.asked} == {"model-1.safetensors", "model-3.safetensors"}
     assert (fetch.files(), missing_files(fetch.folder)) == (CUT, [])
 
@@ -132,7 +132,7 @@ def test_of_a_shard_only_the_files_with_its_layers_come(hub, fetch):
 )
 def test_where_names_do_not_tell_the_layer_all_files_come(hub, fetch, change):
     hub.files = CUT | {"config.json": json.dumps(CUT_CONFIG | change).encode()}
-    fetch(need=Need(range(2, 3)))
+    fetch(need=FileSelection(range(2, 3)))
     assert fetch.files() == hub.files
 
 
@@ -237,7 +237,7 @@ def test_faults_that_stay(hub, fetch, fault, kind, said, kept):
 )
 def test_the_hub_is_left_alone_as_long_as_it_asks_within_reason(hub, fetch, headers):
     hub.fails, hub.headers = [429], headers
-    fetch(patience=replace(QUICK, longest_wait_seconds=0.1))
+    fetch(patience=replace(QUICK, max_retry_after_seconds=0.1))
     assert fetch.files() == NEEDED
     assert re.fullmatch(r"org/tiny: 127.0.0.1:\d+ answers 429; tries again in 0.1 s", *fetch.notes)
 
@@ -320,7 +320,7 @@ def test_nothing_is_written_through_links(hub, fetch, tmp_path):
 
 def test_a_card_needs_no_weights(hub):
     hub.fails = [500] * 99
-    wanted = config(Endpoint(hub.url, None, QUICK, print), "org/tiny")
+    wanted = fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
     assert wanted == {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit, "own_code": False}
     assert hub.spans() == []
 
@@ -340,7 +340,7 @@ def test_a_card_needs_no_weights(hub):
 def test_repositories_that_cannot_be_run(hub, files, said):
     hub.files = files
     with pytest.raises(errors.ExoError, match=said) as caught:
-        config(Endpoint(hub.url, None, QUICK, print), "org/tiny")
+        fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
     assert caught.value.details["permanent"] is True
 
 
@@ -358,10 +358,10 @@ def test_repositories_that_cannot_be_run(hub, files, said):
 def test_refusals(hub, status, kind, said):
     hub.status = status
     with pytest.raises(errors.ExoError, match=said) as caught:
-        config(Endpoint(hub.url, None, QUICK, lambda _: None), "org/tiny")
+        fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, lambda _: None), "org/tiny")
     assert type(caught.value) is kind
     assert caught.value.hints or status == 418
-    assert len(hub.asked) == (QUICK.tries if kind is errors.UnavailableError else 1)
+    assert len(hub.asked) == (QUICK.max_attempts if kind is errors.UnavailableError else 1)
 
 
 @pytest.mark.parametrize(
@@ -379,7 +379,7 @@ def test_refusals(hub, status, kind, said):
 )
 def test_settings_that_cannot_be_used(address, token):
     with pytest.raises(errors.UsageError, match=r"HF_ENDPOINT|the token") as caught:
-        Endpoint(address, token, QUICK, print)
+        HubEndpoint(address, token, QUICK, print)
     assert "sec" not in caught.value.message
 
 
@@ -486,8 +486,8 @@ def test_a_search_believes_nothing():
         {"id": "org/b", "downloads": "many", "safetensors": {"parameters": {"F32": "x"}}},
     ]
     with running(Hub(found=answer)) as hub:
-        endpoint = Endpoint(hub.url, None, QUICK, print)
-        assert found(endpoint, "qwen3 8b&limit=9 %2e")["models"] == [
+        endpoint = HubEndpoint(hub.url, None, QUICK, print)
+        assert search_models(endpoint, "qwen3 8b&limit=9 %2e")["models"] == [
             {"repository": "org/a", "bytes": 421, "downloads": 7, "gated": True},
             {"repository": "org/b", "bytes": None, "downloads": None, "gated": False},
         ]
@@ -495,4 +495,4 @@ def test_a_search_believes_nothing():
         for nonsense in (None, {"error": "no"}, [{"name": "a"}], ["a"]):
             hub.found = nonsense
             with pytest.raises(errors.BadDataError, match="has no search"):
-                found(endpoint, "a")
+                search_models(endpoint, "a")

@@ -18,7 +18,7 @@ _engines: list[Any] = []
 """Keeps compiled code alive for the life of the process, because callers hold raw function addresses."""
 
 
-class Compiled(Protocol):
+class CompiledKernel(Protocol):
     """A kernel returned by `compile_kernel`.
 
     `trampoline_address` is its entry point for native callers, which pass an argument array and a scratch buffer.
@@ -30,15 +30,15 @@ class Compiled(Protocol):
         """Run the kernel on addresses and integers, releasing the GIL."""
 
 
-def compiled(pointers: int, numbers: int, write: Callable[[Any], None]) -> Compiled:
+def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> CompiledKernel:
     """Compile a kernel that takes `n_pointers` pointers and `n_integers` integers; `emit_body` generates its IR.
 
     The IR function has an extra first argument, a scratch buffer, which is null in direct calls from Python.
     """
     module = ir.Module()
-    arg_types = [_POINTER] * pointers + [_LONG] * numbers
+    arg_types = [_POINTER] * n_pointers + [_LONG] * n_integers
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, *arg_types]), "kernel")
-    write(function)
+    emit_body(function)
     trampoline = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, _POINTER]), "trampoline")
     builder, (args, scratch) = ir.IRBuilder(trampoline.append_basic_block()), trampoline.args
     slots = [builder.gep(args, [_LONG(index)], source_etype=_LONG) for index in range(len(arg_types))]
@@ -46,15 +46,15 @@ def compiled(pointers: int, numbers: int, write: Callable[[Any], None]) -> Compi
         function, [scratch, *(builder.load(slot, typ=ir_type) for slot, ir_type in zip(slots, arg_types, strict=True))]
     )
     builder.ret_void()
-    native_kernel, native_trampoline = functions(str(module), kernel=1 + len(arg_types), trampoline=2)
+    native_kernel, native_trampoline = compile_functions(str(module), kernel=1 + len(arg_types), trampoline=2)
     kernel: Any = partial(native_kernel, None)
     kernel.trampoline_address = ctypes.cast(native_trampoline, ctypes.c_void_p).value
     return kernel  # type: ignore[no-any-return]
 
 
-def functions(text: str, **arg_counts: int) -> list[Any]:
+def compile_functions(source: str, **arg_counts: int) -> list[Any]:
     """Compile LLVM IR and return the named functions, each taking the given number of pointers or integers."""
-    engine = _for_this_processor(text)
+    engine = _compile_for_host(source)
     _engines.append(engine)
     return [
         ctypes.CFUNCTYPE(None, *[ctypes.c_void_p] * count)(engine.get_function_address(name))
@@ -62,15 +62,15 @@ def functions(text: str, **arg_counts: int) -> list[Any]:
     ]
 
 
-def address(numbers: Array) -> int:
+def buffer_address(array: Array) -> int:
     """Return the address of a writable array. Three times faster than `array.ctypes.data`."""
-    return ctypes.addressof(ctypes.c_char.from_buffer(numbers.data))
+    return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
 
 
-def _for_this_processor(text: str) -> Any:
+def _compile_for_host(source: str) -> Any:
     llvm.initialize_native_target()
     llvm.initialize_native_asmprinter()
-    module = llvm.parse_assembly(text)
+    module = llvm.parse_assembly(source)
     host_cpu = {"cpu": llvm.get_host_cpu_name(), "features": llvm.get_host_cpu_features().flatten()}
     machine = llvm.Target.from_default_triple().create_target_machine(**host_cpu, opt=3)
     passes = llvm.create_pass_builder(machine, llvm.create_pipeline_tuning_options(speed_level=2))
@@ -82,20 +82,20 @@ def _for_this_processor(text: str) -> Any:
 
 LANES = 8
 BYTE, INT, LONG, FLOAT = ir.IntType(8), ir.IntType(32), ir.IntType(64), ir.FloatType()
-FLOATS, INTS = ir.VectorType(FLOAT, LANES), ir.VectorType(INT, LANES)
-_KINDS = {"float32": FLOAT, "float16": ir.HalfType(), "bfloat16": ir.IntType(16)}
-_FRACTION_BITS = 23
+FLOAT_VECTOR, INT_VECTOR = ir.VectorType(FLOAT, LANES), ir.VectorType(INT, LANES)
+_IR_TYPES = {"float32": FLOAT, "float16": ir.HalfType(), "bfloat16": ir.IntType(16)}
+_MANTISSA_BITS = 23
 """Mantissa width of float32, and so the bit offset of its exponent."""
-_SMALL_BIAS = 120
+_FP8_BIAS_OFFSET = 120
 """Difference between the exponent biases of float32 (127) and FP8 E4M3 (7)."""
 
-_POWERS = [math.log(2) ** power / math.factorial(power) for power in range(7)]
+_EXP2_COEFFICIENTS = [math.log(2) ** power / math.factorial(power) for power in range(7)]
 """Taylor coefficients of 2**x on [-1/2, 1/2]. The first omitted term is below float32 precision."""
-_REACH = 126.0
+_MAX_EXPONENT = 126.0
 """The largest n for which both 2**n and 2**-n are normal float32 values."""
 
 
-class Numbers(NamedTuple):
+class WeightFormat(NamedTuple):
     """The storage format of a weight matrix.
 
     If `bits` is 0, weights are stored as `dtype`. Otherwise they are quantized in groups of `group_size`, and `dtype`
@@ -105,145 +105,168 @@ class Numbers(NamedTuple):
 
     dtype: str
     bits: int = 0
-    group: int = 16
+    group_size: int = 16
     mode: str = "affine"
 
 
-class Lanes:
+class WeightDecoder:
     """Emits IR that loads stored weights and converts them to float32, eight at a time."""
 
-    def __init__(self, code: Any, numbers: Numbers, matrix: Any, scales: Any, biases: Any) -> None:
+    def __init__(self, builder: Any, weight_format: WeightFormat, matrix: Any, scales: Any, biases: Any) -> None:
         """Bind to an IR builder. `matrix`, `scales` and `biases` are IR pointers."""
-        self._code, self._numbers = code, numbers
+        self._builder, self._format = builder, weight_format
         self._matrix, self._scales, self._biases = matrix, scales, biases
 
-    def scaling(self, group: Any) -> Any:
+    def load_scaling(self, group: Any) -> Any:
         """Load a quantization group's scale (and bias, if affine) for `load_weights`. Return None if unquantized."""
-        if not self._numbers.bits:
+        if not self._format.bits:
             return None
-        if self._numbers.mode == "affine":
-            return [everywhere(self._code, self.floats(pointer, group, 1)) for pointer in (self._scales, self._biases)]
-        scale_pointer = self._code.gep(self._scales, [group], source_etype=BYTE)
-        scale = self._code.zext(self._code.load(scale_pointer, typ=ir.VectorType(BYTE, 1)), ir.VectorType(INT, 1))
-        if self._numbers.mode == "nvfp4":
-            return everywhere(self._code, self._small(scale))
-        exponent = self._code.shl(scale, ir.Constant(scale.type, [_FRACTION_BITS]))
-        return everywhere(self._code, self._code.bitcast(exponent, ir.VectorType(FLOAT, 1)))
+        if self._format.mode == "affine":
+            return [
+                broadcast_lane(self._builder, self.load_floats(pointer, group, 1))
+                for pointer in (self._scales, self._biases)
+            ]
+        scale_pointer = self._builder.gep(self._scales, [group], source_etype=BYTE)
+        scale = self._builder.zext(self._builder.load(scale_pointer, typ=ir.VectorType(BYTE, 1)), ir.VectorType(INT, 1))
+        if self._format.mode == "nvfp4":
+            return broadcast_lane(self._builder, self._decode_fp8(scale))
+        exponent = self._builder.shl(scale, ir.Constant(scale.type, [_MANTISSA_BITS]))
+        return broadcast_lane(self._builder, self._builder.bitcast(exponent, ir.VectorType(FLOAT, 1)))
 
-    def weights(self, place: Any, scaling: Any) -> Any:
+    def load_weights(self, offset: Any, scaling: Any) -> Any:
         """Load and dequantize eight weights at `offset`, which must be a multiple of eight."""
-        bits = self._numbers.bits
+        bits = self._format.bits
         if not bits:
-            return self.floats(self._matrix, place, LANES)
-        quantized = self._bytes(place) if bits == LANES else self._bits(place)
-        if self._numbers.mode == "affine":
-            return added(self._code, self._code.uitofp(quantized, FLOATS), *scaling)
-        return self._code.fmul(self._small(quantized) if bits == LANES else self._tiny(quantized), scaling)
+            return self.load_floats(self._matrix, offset, LANES)
+        quantized = self._unpack_bytes(offset) if bits == LANES else self._unpack_bits(offset)
+        if self._format.mode == "affine":
+            return multiply_add(self._builder, self._builder.uitofp(quantized, FLOAT_VECTOR), *scaling)
+        return self._builder.fmul(
+            self._decode_fp8(quantized) if bits == LANES else self._decode_fp4(quantized), scaling
+        )
 
-    def floats(self, pointer: Any, place: Any, count: int) -> Any:
+    def load_floats(self, pointer: Any, offset: Any, count: int) -> Any:
         """Load `count` values of the format's dtype at `offset` and convert them to float32."""
-        builder, dtype = self._code, self._numbers.dtype
-        ir_type, float_type = _KINDS[dtype], ir.VectorType(FLOAT, count)
-        element_pointer = builder.gep(pointer, [place], source_etype=ir_type)
+        builder, dtype = self._builder, self._format.dtype
+        ir_type, float_type = _IR_TYPES[dtype], ir.VectorType(FLOAT, count)
+        element_pointer = builder.gep(pointer, [offset], source_etype=ir_type)
         values = builder.load(element_pointer, typ=ir.VectorType(ir_type, count), align=4 if ir_type == FLOAT else 2)
         if dtype == "bfloat16":
             int_type = ir.VectorType(INT, count)
-            return builder.bitcast(builder.shl(builder.zext(values, int_type), all_of(16, int_type)), float_type)
+            return builder.bitcast(
+                builder.shl(builder.zext(values, int_type), constant_vector(16, int_type)), float_type
+            )
         return values if ir_type == FLOAT else builder.fpext(values, float_type)
 
-    def _packed_at(self, place: Any) -> Any:
+    def _quantized_pointer(self, offset: Any) -> Any:
         """Return a pointer to the quantized weight at `offset`. Eight n-bit weights always occupy n bytes."""
-        vector_index = self._code.udiv(place, LONG(LANES))
-        return self._code.gep(self._matrix, [self._code.mul(vector_index, LONG(self._numbers.bits))], source_etype=BYTE)
+        vector_index = self._builder.udiv(offset, LONG(LANES))
+        return self._builder.gep(
+            self._matrix, [self._builder.mul(vector_index, LONG(self._format.bits))], source_etype=BYTE
+        )
 
-    def _bytes(self, place: Any) -> Any:
-        return self._code.zext(self._code.load(self._packed_at(place), typ=ir.VectorType(BYTE, LANES), align=1), INTS)
+    def _unpack_bytes(self, offset: Any) -> Any:
+        return self._builder.zext(
+            self._builder.load(self._quantized_pointer(offset), typ=ir.VectorType(BYTE, LANES), align=1), INT_VECTOR
+        )
 
-    def _bits(self, place: Any) -> Any:
+    def _unpack_bits(self, offset: Any) -> Any:
         """Unpack eight sub-byte weights by broadcasting their word, then shifting and masking each lane."""
-        builder, bits = self._code, self._numbers.bits
+        builder, bits = self._builder, self._format.bits
         word_type = INT if bits <= INT.width // LANES else LONG
-        word = builder.load(self._packed_at(place), typ=ir.IntType(LANES * bits), align=1)
+        word = builder.load(self._quantized_pointer(offset), typ=ir.IntType(LANES * bits), align=1)
         word = word if word.type == word_type else builder.zext(word, word_type)
         vector_type = ir.VectorType(word_type, LANES)
-        values = builder.lshr(
-            one_everywhere(builder, word), ir.Constant(vector_type, [lane * bits for lane in range(LANES)])
-        )
-        values = builder.and_(values, all_of((1 << bits) - 1, vector_type))
-        return values if word_type == INT else builder.trunc(values, INTS)
+        values = builder.lshr(splat(builder, word), ir.Constant(vector_type, [lane * bits for lane in range(LANES)]))
+        values = builder.and_(values, constant_vector((1 << bits) - 1, vector_type))
+        return values if word_type == INT else builder.trunc(values, INT_VECTOR)
 
-    def _small(self, stored: Any) -> Any:
+    def _decode_fp8(self, encoded: Any) -> Any:
         """Convert FP8 (E4M3) values to float32."""
-        builder, int_type = self._code, stored.type
-        magnitude = builder.shl(builder.and_(stored, all_of(0x7F, int_type)), all_of(_FRACTION_BITS - 3, int_type))
-        sign = builder.shl(builder.and_(stored, all_of(0x80, int_type)), all_of(24, int_type))
+        builder, int_type = self._builder, encoded.type
+        magnitude = builder.shl(
+            builder.and_(encoded, constant_vector(0x7F, int_type)), constant_vector(_MANTISSA_BITS - 3, int_type)
+        )
+        sign = builder.shl(builder.and_(encoded, constant_vector(0x80, int_type)), constant_vector(24, int_type))
         float_type = ir.VectorType(FLOAT, int_type.count)
         return builder.fmul(
-            builder.bitcast(builder.or_(magnitude, sign), float_type), all_of(2.0**_SMALL_BIAS, float_type)
+            builder.bitcast(builder.or_(magnitude, sign), float_type),
+            constant_vector(2.0**_FP8_BIAS_OFFSET, float_type),
         )
 
-    def _tiny(self, stored: Any) -> Any:
+    def _decode_fp4(self, encoded: Any) -> Any:
         """Convert FP4 (E2M1) values to float32. All are multiples of 0.5, so they are decoded as doubled integers."""
-        builder = self._code
-        magnitude, ones = builder.and_(stored, all_of(7, INTS)), all_of(1, INTS)
-        normal = builder.or_(builder.and_(magnitude, ones), all_of(2, INTS))
+        builder = self._builder
+        magnitude, ones = builder.and_(encoded, constant_vector(7, INT_VECTOR)), constant_vector(1, INT_VECTOR)
+        normal = builder.or_(builder.and_(magnitude, ones), constant_vector(2, INT_VECTOR))
         normal = builder.shl(normal, builder.sub(builder.lshr(magnitude, ones), ones))
-        doubled = builder.select(builder.icmp_unsigned("<", magnitude, all_of(2, INTS)), magnitude, normal)
-        doubled = builder.select(builder.icmp_unsigned("<", stored, all_of(8, INTS)), doubled, builder.neg(doubled))
-        return builder.fmul(builder.sitofp(doubled, FLOATS), all_of(0.5, FLOATS))
+        doubled = builder.select(
+            builder.icmp_unsigned("<", magnitude, constant_vector(2, INT_VECTOR)), magnitude, normal
+        )
+        doubled = builder.select(
+            builder.icmp_unsigned("<", encoded, constant_vector(8, INT_VECTOR)), doubled, builder.neg(doubled)
+        )
+        return builder.fmul(builder.sitofp(doubled, FLOAT_VECTOR), constant_vector(0.5, FLOAT_VECTOR))
 
 
-def loaded(code: Any, pointer: Any, place: Any) -> Any:
+def load_vector(builder: Any, pointer: Any, offset: Any) -> Any:
     """Emit a load of eight float32 values at element `offset`."""
-    return code.load(code.gep(pointer, [place], source_etype=FLOAT), typ=FLOATS, align=4)
+    return builder.load(builder.gep(pointer, [offset], source_etype=FLOAT), typ=FLOAT_VECTOR, align=4)
 
 
-def store(code: Any, numbers: Any, pointer: Any, place: Any) -> None:
+def store_floats(builder: Any, value: Any, pointer: Any, offset: Any) -> None:
     """Emit a store of a float32 scalar or vector at element `offset`."""
-    code.store(numbers, code.gep(pointer, [place], source_etype=FLOAT), align=4)
+    builder.store(value, builder.gep(pointer, [offset], source_etype=FLOAT), align=4)
 
 
-def summed(code: Any, several: Any) -> Any:
+def reduce_sum(builder: Any, vector: Any) -> Any:
     """Emit the sum of a vector's eight lanes, added in lane order."""
-    return called(code, "llvm.vector.reduce.fadd.v8f32", FLOAT, FLOAT(0.0), several)
+    return call_external(builder, "llvm.vector.reduce.fadd.v8f32", FLOAT, FLOAT(0.0), vector)
 
 
-def added(code: Any, one: Any, other: Any, before: Any) -> Any:
+def multiply_add(builder: Any, left: Any, right: Any, addend: Any) -> Any:
     """Emit the lane-wise `left * right + addend`."""
-    return called(code, "llvm.fmuladd.v8f32", FLOATS, one, other, before)
+    return call_external(builder, "llvm.fmuladd.v8f32", FLOAT_VECTOR, left, right, addend)
 
 
-def called(code: Any, name: str, kind: Any, *args: Any) -> Any:
+def call_external(builder: Any, name: str, return_type: Any, *args: Any) -> Any:
     """Emit a call to an LLVM intrinsic or library function, declaring it on first use."""
-    declaration = code.module.globals.get(name)
-    return code.call(
-        declaration or ir.Function(code.module, ir.FunctionType(kind, [arg.type for arg in args]), name), args
+    declaration = builder.module.globals.get(name)
+    return builder.call(
+        declaration or ir.Function(builder.module, ir.FunctionType(return_type, [arg.type for arg in args]), name), args
     )
 
 
-def everywhere(code: Any, several: Any, lane: int = 0) -> Any:
+def broadcast_lane(builder: Any, vector: Any, lane: int = 0) -> Any:
     """Emit a broadcast of one lane of a vector to all eight lanes."""
-    return code.shuffle_vector(several, several, ir.Constant(INTS, [lane] * LANES))
+    return builder.shuffle_vector(vector, vector, ir.Constant(INT_VECTOR, [lane] * LANES))
 
 
-def one_everywhere(code: Any, one: Any) -> Any:
+def splat(builder: Any, scalar: Any) -> Any:
     """Emit a broadcast of a scalar to all eight lanes."""
-    vector_type = ir.VectorType(one.type, LANES)
-    return everywhere(code, code.insert_element(ir.Constant(vector_type, ir.Undefined), one, INT(0)))
+    vector_type = ir.VectorType(scalar.type, LANES)
+    return broadcast_lane(builder, builder.insert_element(ir.Constant(vector_type, ir.Undefined), scalar, INT(0)))
 
 
-def power(code: Any, exponents: Any) -> Any:
+def exp2(builder: Any, exponents: Any) -> Any:
     """Emit the lane-wise 2**x, with x clamped to the normal float32 exponent range."""
-    exponents = called(code, "llvm.maxnum.v8f32", FLOATS, exponents, all_of(-_REACH, FLOATS))
-    exponents = called(code, "llvm.minnum.v8f32", FLOATS, exponents, all_of(_REACH, FLOATS))
-    integer_part = called(code, "llvm.rint.v8f32", FLOATS, exponents)
-    fraction, polynomial = code.fsub(exponents, integer_part), all_of(_POWERS[-1], FLOATS)
-    for coefficient in reversed(_POWERS[:-1]):
-        polynomial = added(code, polynomial, fraction, all_of(coefficient, FLOATS))
-    bits = code.shl(code.add(code.fptosi(integer_part, INTS), all_of(127, INTS)), all_of(_FRACTION_BITS, INTS))
-    return code.fmul(polynomial, code.bitcast(bits, FLOATS))
+    exponents = call_external(
+        builder, "llvm.maxnum.v8f32", FLOAT_VECTOR, exponents, constant_vector(-_MAX_EXPONENT, FLOAT_VECTOR)
+    )
+    exponents = call_external(
+        builder, "llvm.minnum.v8f32", FLOAT_VECTOR, exponents, constant_vector(_MAX_EXPONENT, FLOAT_VECTOR)
+    )
+    integer_part = call_external(builder, "llvm.rint.v8f32", FLOAT_VECTOR, exponents)
+    fraction, polynomial = builder.fsub(exponents, integer_part), constant_vector(_EXP2_COEFFICIENTS[-1], FLOAT_VECTOR)
+    for coefficient in reversed(_EXP2_COEFFICIENTS[:-1]):
+        polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, FLOAT_VECTOR))
+    bits = builder.shl(
+        builder.add(builder.fptosi(integer_part, INT_VECTOR), constant_vector(127, INT_VECTOR)),
+        constant_vector(_MANTISSA_BITS, INT_VECTOR),
+    )
+    return builder.fmul(polynomial, builder.bitcast(bits, FLOAT_VECTOR))
 
 
-def all_of(number: float, kind: Any) -> Any:
+def constant_vector(value: float, vector_type: Any) -> Any:
     """Return a constant vector with `value` in every lane."""
-    return ir.Constant(kind, [number] * kind.count)
+    return ir.Constant(vector_type, [value] * vector_type.count)

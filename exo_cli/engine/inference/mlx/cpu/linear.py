@@ -14,22 +14,29 @@ import mlx.core as mx
 import mlx.nn
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.jit import Array, Compiled, Numbers, address
-from exo_cli.engine.inference.mlx.cpu.kernels import BLOCK, STEP, TOGETHER, at_once, kernel, wide_kernel
-from exo_cli.engine.inference.mlx.cpu.thread_pool import ROOM, here, parts_of
-from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, WeightFormat, buffer_address
+from exo_cli.engine.inference.mlx.cpu.kernels import (
+    BLOCK_ROWS,
+    COLUMN_MULTIPLE,
+    TILE_SIZES,
+    compile_blas_matmul,
+    compile_matmul,
+    select_tile_size,
+)
+from exo_cli.engine.inference.mlx.cpu.thread_pool import SCRATCH_FLOATS, build_tasks, pool
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
-_FEW = 16
+_MAX_JIT_POSITIONS = 16
 """Up to this many positions, the JIT kernels are faster than OpenBLAS."""
-_PART, _PARTS = 1 << 19, 64
+_MIN_TASK_MULTIPLIES, _MAX_TASKS_PER_MATRIX = 1 << 19, 64
 """Bounds on how finely a matmul is split into thread pool tasks."""
-_STORED, _SEEN, _MADE = slice(1, 4), 4, 5
+_WEIGHT_SLOTS, _INPUT_SLOT, _OUTPUT_SLOT = slice(1, 4), 4, 5
 """Columns of a task row that hold the weight, input and output addresses."""
-_LINE_BYTES = 64
+_CACHE_LINE_BYTES = 64
 """Loads that straddle two cache lines take twice as long."""
 
 
-class Matrix:
+class WeightMatrix:
     """A zero-copy view of a module's weights: [O, I], or [E, O, I] for experts."""
 
     def __init__(self, module: Any) -> None:
@@ -37,40 +44,44 @@ class Matrix:
         tensors = {name: mx.contiguous(module[name]) for name in ("weight", "scales", "biases") if name in module}
         mx.eval(tensors)
         module.update(tensors)
-        self._arrays = [_seen_by_numpy(array) for array in tensors.values()]
+        self._arrays = [_numpy_view(array) for array in tensors.values()]
         bases_and_strides = [(array.ctypes.data, array.strides[-2]) for array in self._arrays]
-        self._places = [*bases_and_strides, (0, 0), (0, 0)][:3]
-        self.rows, self.columns, self._numbers = module.weight.shape[-2], _columns(module), _numbers(module)
+        self._bases_and_strides = [*bases_and_strides, (0, 0), (0, 0)][:3]
+        self.rows, self.columns, self._format = module.weight.shape[-2], _input_dims(module), _weight_format(module)
 
-    def code(self, positions: int) -> Compiled:
+    def select_kernel(self, positions: int) -> CompiledKernel:
         """Return the matmul kernel for this number of input positions, compiling it on first use."""
-        return kernel(self._numbers, at_once(positions)) if positions <= _FEW else wide_kernel(self._numbers)
+        return (
+            compile_matmul(self._format, select_tile_size(positions))
+            if positions <= _MAX_JIT_POSITIONS
+            else compile_blas_matmul(self._format)
+        )
 
-    def at(self, row: int) -> list[int]:
+    def row_addresses(self, row: int) -> list[int]:
         """Return the addresses of a row's weights, scales and biases."""
-        return [base + stride * row for base, stride in self._places]
+        return [base + stride * row for base, stride in self._bases_and_strides]
 
-    def widened(self, first: int, count: int) -> Array:
+    def dequantize_rows(self, first: int, count: int) -> Array:
         """Return `count` rows from row `first` as float32, [count, I]."""
         out = np.empty((count, self.columns), np.float32)
-        kernel(self._numbers, 0)(*self.at(first), None, out.ctypes.data, count, self.columns, 0, 0)
+        compile_matmul(self._format, 0)(*self.row_addresses(first), None, out.ctypes.data, count, self.columns, 0, 0)
         return out
 
 
-def multiply(matrices: tuple[Matrix, ...], x: Array, number: int = 0) -> list[Array]:
+def matmul(matrices: tuple[WeightMatrix, ...], x: Array, expert: int = 0) -> list[Array]:
     """Compute `x @ W.T` for each matrix, [P, I] to [P, O]. `expert` selects one matrix of an [E, O, I] stack."""
-    tile_size = at_once(len(x))
+    tile_size = select_tile_size(len(x))
     padded_length = -(-len(x) // tile_size) * tile_size
-    padded_x = _zeros(padded_length, x.shape[1])
+    padded_x = _aligned_zeros(padded_length, x.shape[1])
     padded_x[: len(x)] = x
-    tasks = _parts(matrices, padded_length).copy()
-    if number:
+    tasks = _plan_tasks(matrices, padded_length).copy()
+    if expert:
         [matrix] = matrices
-        tasks[:, _STORED] += np.subtract(matrix.at(number * matrix.rows), matrix.at(0))
+        tasks[:, _WEIGHT_SLOTS] += np.subtract(matrix.row_addresses(expert * matrix.rows), matrix.row_addresses(0))
     out = np.empty(padded_length * sum(weight.rows for weight in matrices), np.float32)
-    tasks[:, _SEEN] = address(padded_x)
-    tasks[:, _MADE] += address(out)
-    here.do(tasks)
+    tasks[:, _INPUT_SLOT] = buffer_address(padded_x)
+    tasks[:, _OUTPUT_SLOT] += buffer_address(out)
+    pool.run(tasks)
     ends = itertools.accumulate(padded_length * weight.rows for weight in matrices)
     return [
         out[end - padded_length * weight.rows : end].reshape(padded_length, -1)[: len(x)]
@@ -79,85 +90,92 @@ def multiply(matrices: tuple[Matrix, ...], x: Array, number: int = 0) -> list[Ar
 
 
 @lru_cache(maxsize=2048)
-def _parts(matrices: tuple[Matrix, ...], positions: int) -> Array:
+def _plan_tasks(matrices: tuple[WeightMatrix, ...], positions: int) -> Array:
     """Split the matmuls into thread pool tasks. The caller adds the input and output base addresses."""
     tasks, offset = [], 0
     for matrix in matrices:
         # Align tasks to BLAS blocks; otherwise rounding would depend on the split.
-        step = 1 if positions <= _FEW else BLOCK
-        min_rows = max(_PART // (positions * matrix.columns), -(-matrix.rows // _PARTS))
+        step = 1 if positions <= _MAX_JIT_POSITIONS else BLOCK_ROWS
+        min_rows = max(_MIN_TASK_MULTIPLIES // (positions * matrix.columns), -(-matrix.rows // _MAX_TASKS_PER_MATRIX))
         first_rows = np.arange(0, matrix.rows, -(-min_rows // step) * step)
-        weight_addresses = np.transpose([matrix.at(first) for first in first_rows.tolist()])
+        weight_addresses = np.transpose([matrix.row_addresses(first) for first in first_rows.tolist()])
         rows = np.diff(first_rows, append=matrix.rows)
         out_offsets = offset + 4 * first_rows
         tasks.append(
-            parts_of(
-                matrix.code(positions), *weight_addresses, 0, out_offsets, rows, matrix.columns, positions, matrix.rows
+            build_tasks(
+                matrix.select_kernel(positions),
+                *weight_addresses,
+                0,
+                out_offsets,
+                rows,
+                matrix.columns,
+                positions,
+                matrix.rows,
             )
         )
         offset += 4 * positions * matrix.rows
     return np.concatenate(tasks)
 
 
-def prepare(matrices: Iterable[Matrix]) -> None:
+def precompile_kernels(matrices: Iterable[WeightMatrix]) -> None:
     """Compile every kernel that the matrices can need, so that requests do not wait for the JIT."""
-    for matrix, positions in itertools.product(matrices, (*TOGETHER, _FEW + 1)):
-        matrix.code(positions)
+    for matrix, positions in itertools.product(matrices, (*TILE_SIZES, _MAX_JIT_POSITIONS + 1)):
+        matrix.select_kernel(positions)
 
 
-def fits(module: Any) -> bool:
+def supports_module(module: Any) -> bool:
     """Return whether the CPU kernels support the module's weight shape and quantization."""
     return (
-        _columns(module) % STEP == 0
-        and _columns(module) <= ROOM // BLOCK
+        _input_dims(module) % COLUMN_MULTIPLE == 0
+        and _input_dims(module) <= SCRATCH_FLOATS // BLOCK_ROWS
         and getattr(module, "global_scale", None) is None
     )
 
 
-def _columns(module: Any) -> int:
+def _input_dims(module: Any) -> int:
     """Return the number of weights per row, accounting for quantization."""
     return int(module.weight.shape[-1]) * 32 // (module.bits if "scales" in module else 32)
 
 
-def _numbers(module: Any) -> Numbers:
+def _weight_format(module: Any) -> WeightFormat:
     is_quantized = "scales" in module
     dtype = str((module.scales if is_quantized else module.weight).dtype).removeprefix("mlx.core.")
-    return Numbers(dtype, module.bits, module.group_size, module.mode) if is_quantized else Numbers(dtype)
+    return WeightFormat(dtype, module.bits, module.group_size, module.mode) if is_quantized else WeightFormat(dtype)
 
 
-def _seen_by_numpy(numbers: mx.array) -> Array:
+def _numpy_view(array: mx.array) -> Array:
     """Return a zero-copy NumPy view. NumPy has no bfloat16, so that type is viewed as uint16."""
-    return np.asarray(numbers.view(mx.uint16) if numbers.dtype == mx.bfloat16 else numbers)
+    return np.asarray(array.view(mx.uint16) if array.dtype == mx.bfloat16 else array)
 
 
-def _zeros(rows: int, columns: int) -> Array:
+def _aligned_zeros(rows: int, columns: int) -> Array:
     """Allocate a zeroed float32 matrix aligned to a cache line."""
-    buffer = np.zeros(rows * columns + _LINE_BYTES // 4, np.float32)
-    offset = -buffer.ctypes.data % _LINE_BYTES // 4
+    buffer = np.zeros(rows * columns + _CACHE_LINE_BYTES // 4, np.float32)
+    offset = -buffer.ctypes.data % _CACHE_LINE_BYTES // 4
     return buffer[offset : offset + rows * columns].reshape(rows, columns)
 
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
 
-def hasten(model: Any, cores: int) -> bool:
+def install_matmul_kernels(model: Any, cores: int) -> bool:
     """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched."""
     # Deduplicate, because some models reference a module twice.
     modules = {id(module): module for _, module in model.named_modules()}.values()
-    supported = [module for module in modules if type(module) in _methods() and fits(module)]
-    matrices = [Matrix(module) for module in supported]
-    fuser = _Asked()
-    here.engage(cores)
+    supported = [module for module in modules if type(module) in _method_overrides() and supports_module(module)]
+    matrices = [WeightMatrix(module) for module in supported]
+    fuser = _MatmulFuser()
+    pool.set_thread_count(cores)
     for module, matrix in zip(supported, matrices, strict=True):
-        module.cpu_matmul = _Product(matrix, fuser)
+        module.cpu_matmul = _ModuleMatmul(matrix, fuser)
         module_type: Any = type(module)
-        module.__class__ = _hastened(module_type)
+        module.__class__ = _create_kernel_subclass(module_type)
     if cores > 1:  # Compile in the background, ahead of the first request.
-        threading.Thread(target=prepare, args=[matrices], daemon=True).start()
+        threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)
 
 
-class _Asked:
+class _MatmulFuser:
     """Fuses consecutive matmuls on the same input, such as the Q, K and V projections.
 
     The matrices that followed a matrix last time are computed together with it, which gives the thread pool more work
@@ -167,77 +185,77 @@ class _Asked:
 
     def __init__(self) -> None:
         self._x: mx.array | None = None
-        self._seen: Array | None = None
-        self._later: list[Matrix] = []
-        self._known: dict[Matrix, list[Matrix]] = {}
-        self._made: dict[Matrix, Array] = {}
+        self._x_array: Array | None = None
+        self._successors: list[WeightMatrix] = []
+        self._successors_by_matrix: dict[WeightMatrix, list[WeightMatrix]] = {}
+        self._precomputed: dict[WeightMatrix, Array] = {}
 
-    def product(self, matrix: Matrix, x: mx.array) -> Array:
+    def matmul(self, matrix: WeightMatrix, x: mx.array) -> Array:
         """Multiply x [..., I] by the matrix and return [P, O], using a precomputed result if there is one."""
-        if x is not self._x or self._seen is None:
-            self._x, self._seen = x, np.asarray(x.astype(mx.float32)).reshape(-1, matrix.columns)
+        if x is not self._x or self._x_array is None:
+            self._x, self._x_array = x, np.asarray(x.astype(mx.float32)).reshape(-1, matrix.columns)
             # Stop precomputing results that went unused.
-            self._later[:] = [successor for successor in self._later if successor not in self._made]
-            self._later = self._known.setdefault(matrix, [])
-            fused = (matrix, *self._later)
-            self._made = dict(zip(fused, multiply(fused, self._seen), strict=True))
-        elif matrix not in self._made:
-            if matrix not in self._later:
-                self._later.append(matrix)
-            return multiply((matrix,), self._seen)[0]
-        return self._made.pop(matrix)
+            self._successors[:] = [successor for successor in self._successors if successor not in self._precomputed]
+            self._successors = self._successors_by_matrix.setdefault(matrix, [])
+            fused = (matrix, *self._successors)
+            self._precomputed = dict(zip(fused, matmul(fused, self._x_array), strict=True))
+        elif matrix not in self._precomputed:
+            if matrix not in self._successors:
+                self._successors.append(matrix)
+            return matmul((matrix,), self._x_array)[0]
+        return self._precomputed.pop(matrix)
 
-    def product_of_each(self, matrix: Matrix, x: mx.array, which: mx.array) -> Array:
+    def gather_matmul(self, matrix: WeightMatrix, x: mx.array, indices: mx.array) -> Array:
         """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [P, O]."""
-        inputs = np.asarray(mx.broadcast_to(x.astype(mx.float32), (*which.shape, 1, matrix.columns)))
-        inputs, experts = inputs.reshape(-1, matrix.columns), np.asarray(which).reshape(-1)
+        inputs = np.asarray(mx.broadcast_to(x.astype(mx.float32), (*indices.shape, 1, matrix.columns)))
+        inputs, experts = inputs.reshape(-1, matrix.columns), np.asarray(indices).reshape(-1)
         out = np.empty((len(inputs), matrix.rows), np.float32)
         for expert in np.unique(experts):
             is_routed = experts == expert
-            [out[is_routed]] = multiply((matrix,), inputs[is_routed], int(expert))
+            [out[is_routed]] = matmul((matrix,), inputs[is_routed], int(expert))
         return out
 
 
-class _Product:
+class _ModuleMatmul:
     """Matmul and embedding lookup on one module's weights, taking and returning MLX arrays."""
 
-    def __init__(self, matrix: Matrix, asked: _Asked) -> None:
-        self._matrix, self._asked = matrix, asked
+    def __init__(self, matrix: WeightMatrix, fuser: _MatmulFuser) -> None:
+        self._matrix, self._fuser = matrix, fuser
 
     def __call__(self, x: mx.array) -> mx.array:
         """Multiply x [..., I] by the weights and return [..., O]."""
-        return mx.array(self._asked.product(self._matrix, x).reshape(*x.shape[:-1], -1))
+        return mx.array(self._fuser.matmul(self._matrix, x).reshape(*x.shape[:-1], -1))
 
-    def gather_matmul(self, x: mx.array, which: mx.array) -> mx.array:
+    def gather_matmul(self, x: mx.array, indices: mx.array) -> mx.array:
         """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [..., 1, O]."""
-        return mx.array(self._asked.product_of_each(self._matrix, x, which).reshape(*which.shape, 1, -1))
+        return mx.array(self._fuser.gather_matmul(self._matrix, x, indices).reshape(*indices.shape, 1, -1))
 
-    def gather_rows(self, which: mx.array) -> mx.array:
+    def gather_rows(self, indices: mx.array) -> mx.array:
         """Look up the weight rows (embeddings) at `indices` [...] and return [..., I]."""
-        rows = [self._matrix.widened(row, 1) for row in np.asarray(which).reshape(-1).tolist()]
-        return mx.array(np.concatenate(rows).reshape(*which.shape, -1))
+        rows = [self._matrix.dequantize_rows(row, 1) for row in np.asarray(indices).reshape(-1).tolist()]
+        return mx.array(np.concatenate(rows).reshape(*indices.shape, -1))
 
 
-def _linear(self: Any, x: mx.array) -> mx.array:
+def _linear_forward(self: Any, x: mx.array) -> mx.array:
     out: mx.array = self.cpu_matmul(x)
     return out + self.bias if "bias" in self else out
 
 
-def _linear_summed(self: Any, x: mx.array) -> mx.array:
+def _row_parallel_forward(self: Any, x: mx.array) -> mx.array:
     """Apply a linear layer whose input dimension is sharded, summing the partial results across ranks."""
     out = mx.distributed.all_sum(self.cpu_matmul(x), group=self.group)
     return out + self.bias if "bias" in self else out
 
 
-def _experts(self: Any, x: mx.array, indices: mx.array, sorted_indices: bool = False) -> mx.array:
+def _experts_forward(self: Any, x: mx.array, indices: mx.array, sorted_indices: bool = False) -> mx.array:
     out: mx.array = self.cpu_matmul.gather_matmul(x, indices)
     return out + mx.expand_dims(self.bias[indices], -2) if "bias" in self else out
 
 
 @cache
-def _methods() -> dict[type, dict[str, Any]]:
+def _method_overrides() -> dict[type, dict[str, Any]]:
     """Return the replacement methods for each supported module class."""
-    switch_layers = model_module("switch_layers")
+    switch_layers = import_model_module("switch_layers")
     embedding_methods = {
         "__call__": lambda self, indices: self.cpu_matmul.gather_rows(indices),
         "as_linear": lambda self, x: self.cpu_matmul(x),
@@ -246,9 +264,9 @@ def _methods() -> dict[type, dict[str, Any]]:
     return {
         module_type: methods
         for module_types, methods in (
-            (linear, {"__call__": _linear}),
-            ((nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear), {"__call__": _linear_summed}),
-            ((switch_layers.SwitchLinear, switch_layers.QuantizedSwitchLinear), {"__call__": _experts}),
+            (linear, {"__call__": _linear_forward}),
+            ((nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear), {"__call__": _row_parallel_forward}),
+            ((switch_layers.SwitchLinear, switch_layers.QuantizedSwitchLinear), {"__call__": _experts_forward}),
             ((nn.Embedding, nn.QuantizedEmbedding), embedding_methods),
         )
         for module_type in module_types
@@ -256,5 +274,5 @@ def _methods() -> dict[type, dict[str, Any]]:
 
 
 @cache
-def _hastened(kind: type) -> type:
-    return type(kind.__name__, (kind,), _methods()[kind])
+def _create_kernel_subclass(module_type: type) -> type:
+    return type(module_type.__name__, (module_type,), _method_overrides()[module_type])

@@ -12,67 +12,67 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.device import has_kernels, openblas_preloaded
-from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.inference.mlx.device import has_cpu_kernels, openblas_preloaded
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 Array = np.ndarray[Any, Any]
-_NOTHING = -87.0
+_MIN_SOFTMAX_EXPONENT = -87.0
 """exp() of this is negligible in a softmax sum. Much smaller exponents take three times as long."""
-_LARGE = 1024
-_TOGETHER = 8
+_BLAS_WARMUP_SIZE = 1024
+_LANES = 8
 
-_sigmoid, _normed = mx.sigmoid, mx.fast.rms_norm
-_rotated, _attention = mx.fast.rope, mx.fast.scaled_dot_product_attention
+_mlx_sigmoid, _mlx_rms_norm = mx.sigmoid, mx.fast.rms_norm
+_mlx_rope, _mlx_attention = mx.fast.rope, mx.fast.scaled_dot_product_attention
 
 
-def hasten() -> None:
+def install_cpu_ops() -> None:
     """Patch the faster CPU operations into MLX for this process. Call before importing any model module."""
     # mx.compile would run a compiler per function and load the result from /tmp, with no speedup.
     mx.disable_compile()
-    mx.sigmoid, mx.fast.rms_norm = sigmoid, normed
-    mx.fast.rope, mx.fast.scaled_dot_product_attention = rotated, attention  # type: ignore[assignment]
-    model_module("activations").swiglu = gated
+    mx.sigmoid, mx.fast.rms_norm = sigmoid, rms_norm
+    mx.fast.rope, mx.fast.scaled_dot_product_attention = rope, attention  # type: ignore[assignment]
+    import_model_module("activations").swiglu = swiglu
     # Warm up the OpenBLAS buffer. Prefetching from its untouched pages is slow, so small matmuls take up to twice as
     # long until the first large one.
     if openblas_preloaded():
-        square = mx.ones((_LARGE, _LARGE))
+        square = mx.ones((_BLAS_WARMUP_SIZE, _BLAS_WARMUP_SIZE))
         mx.eval(square @ square)
 
 
-def sigmoid(numbers: mx.array, **options: Any) -> mx.array:
+def sigmoid(x: mx.array, **options: Any) -> mx.array:
     """Compute `mx.sigmoid`, using NumPy for float32 input."""
-    if numbers.dtype != mx.float32:
-        return _sigmoid(numbers, **options)
+    if x.dtype != mx.float32:
+        return _mlx_sigmoid(x, **options)
     with np.errstate(over="ignore"):  # Overflow to infinity correctly yields 0.
-        out = np.exp(-np.asarray(numbers))
+        out = np.exp(-np.asarray(x))
     out += 1
     return mx.array(np.divide(1, out, out=out))
 
 
-def gated(gate: mx.array, x: mx.array) -> mx.array:
+def swiglu(gate: mx.array, x: mx.array) -> mx.array:
     """Compute mlx-lm's `swiglu`, using the JIT kernel when possible."""
-    if not _fits(gate, gate.size) or x.dtype != mx.float32:
+    if not _can_use_kernel(gate, gate.size) or x.dtype != mx.float32:
         return gate * sigmoid(gate) * x
     from exo_cli.engine.inference.mlx.cpu import kernels
 
-    return kernels.gated(gate, x)
+    return kernels.swiglu(gate, x)
 
 
-def normed(x: mx.array, weight: mx.array | None, eps: float, **options: Any) -> mx.array:
+def rms_norm(x: mx.array, weight: mx.array | None, eps: float, **options: Any) -> mx.array:
     """Compute `mx.fast.rms_norm`, using the JIT kernel when possible."""
-    if not _fits(x, x.shape[-1]) or weight is None:
-        return _normed(x, weight, eps, **options)
+    if not _can_use_kernel(x, x.shape[-1]) or weight is None:
+        return _mlx_rms_norm(x, weight, eps, **options)
     from exo_cli.engine.inference.mlx.cpu import kernels
 
-    return kernels.normed(x, weight.astype(mx.float32), eps)
+    return kernels.rms_norm(x, weight.astype(mx.float32), eps)
 
 
-def _fits(x: mx.array, numbers: int) -> bool:
+def _can_use_kernel(x: mx.array, size: int) -> bool:
     """Return whether JIT kernels are available, `x` is non-empty float32, and `size` fills whole SIMD vectors."""
-    return x.dtype == mx.float32 and x.size > 0 and numbers % _TOGETHER == 0 and has_kernels()
+    return x.dtype == mx.float32 and x.size > 0 and size % _LANES == 0 and has_cpu_kernels()
 
 
-def rotated(
+def rope(
     x: mx.array,
     dims: int,
     *,
@@ -84,9 +84,11 @@ def rotated(
 ) -> mx.array:
     """Apply rotary position embeddings to the first `dims` features of x [B, n_heads, L, D], like `mx.fast.rope`."""
     if x.dtype != mx.float32 or x.ndim != 4:
-        return _rotated(x, dims, base=base, scale=scale, offset=offset, freqs=freqs, **options)
+        return _mlx_rope(x, dims, base=base, scale=scale, offset=offset, freqs=freqs, **options)
     offsets = tuple(np.asarray(offset).reshape(-1).tolist())
-    cosines, sines = _turns(offsets, x.shape[2], dims, scale, base if freqs is None else np.asarray(freqs).tobytes())
+    cosines, sines = _rope_cos_sin(
+        offsets, x.shape[2], dims, scale, base if freqs is None else np.asarray(freqs).tobytes()
+    )
     interleaved = options["traditional"]
     first, second = (
         (slice(0, dims, 2), slice(1, dims, 2)) if interleaved else (slice(dims // 2), slice(dims // 2, dims))
@@ -99,16 +101,18 @@ def rotated(
 
 
 @lru_cache(maxsize=64)
-def _turns(places: tuple[int, ...], length: int, dims: int, scale: float, waves: Any) -> tuple[Array, Array]:
+def _rope_cos_sin(
+    offsets: tuple[int, ...], length: int, dims: int, scale: float, base_or_freqs: Any
+) -> tuple[Array, Array]:
     """Return the RoPE cosines and sines, each [B, 1, L, dims / 2]. Cached because all layers share them.
 
     `base_or_freqs` is the RoPE base, or MLX's `freqs` array as float32 bytes.
     """
-    if isinstance(waves, bytes):
-        inv_freq = 1 / np.frombuffer(waves, np.float32)
+    if isinstance(base_or_freqs, bytes):
+        inv_freq = 1 / np.frombuffer(base_or_freqs, np.float32)
     else:
-        inv_freq = np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(waves) / (dims // 2)))
-    positions = np.array(places, np.float32)[:, None, None, None] + np.arange(length, dtype=np.float32)[:, None]
+        inv_freq = np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / (dims // 2)))
+    positions = np.array(offsets, np.float32)[:, None, None, None] + np.arange(length, dtype=np.float32)[:, None]
     angles = positions * np.float32(scale) * inv_freq
     return np.cos(angles), np.sin(angles)
 
@@ -121,26 +125,26 @@ def attention(
     Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D].
     """
     if queries.dtype != mx.float32 or options.get("sinks") is not None:
-        return _attention(queries, keys, values, scale=scale, mask=mask, **options)
-    if has_kernels():
+        return _mlx_attention(queries, keys, values, scale=scale, mask=mask, **options)
+    if has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu import attention as cpu_attention
 
-        if cpu_attention.fits(queries, keys, values, mask):
-            return cpu_attention.look(queries, keys, values, scale, mask)
+        if cpu_attention.supports_decode_attention(queries, keys, values, mask):
+            return cpu_attention.decode_attention(queries, keys, values, scale, mask)
     (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
     scores = (queries * scale).reshape(batch_size, n_kv_heads, -1, head_dim) @ keys.swapaxes(-1, -2)
     if mask is not None:
-        scores = scores.reshape(batch_size, n_heads, length, kv_len) + _added(mask, length, kv_len)
+        scores = scores.reshape(batch_size, n_heads, length, kv_len) + _to_additive_mask(mask, length, kv_len)
         scores = scores.reshape(batch_size, n_kv_heads, -1, kv_len)
     scores_array = np.asarray(scores)
     probs = scores_array - scores_array.max(axis=-1, keepdims=True)
-    np.exp(np.maximum(probs, _NOTHING, out=probs), out=probs)
+    np.exp(np.maximum(probs, _MIN_SOFTMAX_EXPONENT, out=probs), out=probs)
     out = (mx.array(probs) @ values) / mx.array(probs.sum(axis=-1, keepdims=True))
     return out.reshape(batch_size, n_heads, length, -1)
 
 
-def _added(mask: Any, length: int, known: int) -> mx.array:
+def _to_additive_mask(mask: Any, length: int, kv_len: int) -> mx.array:
     """Convert a "causal", boolean or additive mask to values to add to the attention scores."""
     if isinstance(mask, str):
-        mask = mx.arange(known - length, known)[:, None] >= mx.arange(known)
+        mask = mx.arange(kv_len - length, kv_len)[:, None] >= mx.arange(kv_len)
     return mx.where(mask, 0.0, mx.finfo(mx.float32).min) if mask.dtype == mx.bool_ else mask

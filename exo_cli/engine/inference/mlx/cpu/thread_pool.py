@@ -9,28 +9,28 @@ from collections.abc import Callable
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.jit import Array, Compiled, address, functions
+from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, buffer_address, compile_functions
 
-ARGUMENTS = 9
+MAX_TASK_ARGS = 9
 """A task is a kernel address followed by up to this many arguments."""
-ROOM = 1 << 23
+SCRATCH_FLOATS = 1 << 23
 """Size of each thread's scratch buffer, in float32 elements."""
-_PATIENCE = 10_000
+_MAX_SPINS = 10_000
 """Empty polls before a worker sleeps. Each takes a few hundred nanoseconds."""
-_LINE_NUMBERS = 8
+_CACHE_LINE_WORDS = 8
 """64-bit words per cache line. Each control field has its own line to avoid false sharing."""
-_OPEN, _PARTS, _DESK = _LINE_NUMBERS, 2 * _LINE_NUMBERS, 3 * _LINE_NUMBERS
+_PENDING_OFFSET, _TASKS_OFFSET, _CONTROL_WORDS = _CACHE_LINE_WORDS, 2 * _CACHE_LINE_WORDS, 3 * _CACHE_LINE_WORDS
 """Control block layout in words: the ticket at 0, the unfinished task count, the task array address, total size."""
 
-_CODE = f"""
+_SCHEDULER_IR = f"""
 declare i32 @sched_yield()
 
 ; Claim and run tasks until max_spins consecutive polls find none. The ticket holds the round number (high 32 bits)
 ; and the unclaimed task count (low 32 bits), so a late worker cannot mistake the next round for its own.
 define void @run_tasks(ptr %control, ptr %scratch, i64 %max_spins) {{
 entry:
-  %pending = getelementptr i64, ptr %control, i64 {_OPEN}
-  %tasks_ptr = getelementptr i64, ptr %control, i64 {_PARTS}
+  %pending = getelementptr i64, ptr %control, i64 {_PENDING_OFFSET}
+  %tasks_ptr = getelementptr i64, ptr %control, i64 {_TASKS_OFFSET}
   br label %poll
 poll:
   %spins = phi i64 [0, %entry], [%spins, %claim], [0, %run], [%next_spins, %wait]
@@ -46,7 +46,7 @@ claim:
 run:
   %tasks = load ptr, ptr %tasks_ptr
   %index = sub i64 %remaining, 1
-  %task = getelementptr [{ARGUMENTS + 1} x i64], ptr %tasks, i64 %index
+  %task = getelementptr [{MAX_TASK_ARGS + 1} x i64], ptr %tasks, i64 %index
   %function = load ptr, ptr %task
   %args = getelementptr i64, ptr %task, i64 1
   call void %function(ptr %args, ptr %scratch)
@@ -66,7 +66,7 @@ end:
 ; Publish a round of tasks, help to run them, and wait until all have finished.
 define void @run_round(ptr %control, ptr %scratch, i64 %ticket) {{
 entry:
-  %pending = getelementptr i64, ptr %control, i64 {_OPEN}
+  %pending = getelementptr i64, ptr %control, i64 {_PENDING_OFFSET}
   store atomic i64 %ticket, ptr %control release, align 8
   call void @run_tasks(ptr %control, ptr %scratch, i64 0)
   br label %poll
@@ -83,69 +83,69 @@ end:
 """
 
 
-class Cores:
+class ThreadPool:
     """Runs kernel tasks on the calling thread and a set of workers. Only one thread may submit tasks at a time."""
 
     def __init__(self) -> None:
         """Create a pool with no workers, so that tasks run on the calling thread."""
-        self._lead, self._help = functions(_CODE, run_round=3, run_tasks=3)
-        self._desk, self._room, self._round = np.zeros(_DESK, np.int64), _room(), 0
-        self._places = address(self._desk), address(self._room)
-        self._others: list[_Other] = []
+        self._run_round, self._run_tasks = compile_functions(_SCHEDULER_IR, run_round=3, run_tasks=3)
+        self._control, self._scratch, self._round = np.zeros(_CONTROL_WORDS, np.int64), _allocate_scratch(), 0
+        self._addresses = buffer_address(self._control), buffer_address(self._scratch)
+        self._workers: list[_Worker] = []
 
-    def engage(self, count: int) -> None:
+    def set_thread_count(self, count: int) -> None:
         """Start workers so that `count` threads, including the caller, run tasks."""
-        self._others = [_Other(self._work) for _ in range(count - 1)]
+        self._workers = [_Worker(self._work_until_idle) for _ in range(count - 1)]
 
-    def do(self, parts: Array) -> None:
+    def run(self, tasks: Array) -> None:
         """Run tasks from `build_tasks` in any order, on any thread, and wait for all of them to finish."""
-        self._desk[_OPEN], self._desk[_PARTS] = len(parts), address(parts)
+        self._control[_PENDING_OFFSET], self._control[_TASKS_OFFSET] = len(tasks), buffer_address(tasks)
         self._round = (self._round + 1) % (1 << 31)
-        if len(parts) > 1:
-            for worker in self._others:
+        if len(tasks) > 1:
+            for worker in self._workers:
                 worker.wake()
-        self._lead(*self._places, self._round << 32 | len(parts))
+        self._run_round(*self._addresses, self._round << 32 | len(tasks))
 
-    def _work(self, room: Array) -> None:
-        self._help(self._places[0], address(room), _PATIENCE)
+    def _work_until_idle(self, scratch: Array) -> None:
+        self._run_tasks(self._addresses[0], buffer_address(scratch), _MAX_SPINS)
 
 
-def parts_of(function: Compiled, *args: int | Array) -> Array:
+def build_tasks(kernel: CompiledKernel, *args: int | Array) -> Array:
     """Build a task array [T, 1 + MAX_TASK_ARGS] whose rows hold the kernel's address and arguments.
 
     An integer argument is shared by all tasks; an array has one value per task. At least one must be an array.
     """
-    tasks = np.zeros((max(map(np.size, args)), 1 + ARGUMENTS), np.int64)
-    for column, values in enumerate((function.trampoline_address, *args)):
+    tasks = np.zeros((max(map(np.size, args)), 1 + MAX_TASK_ARGS), np.int64)
+    for column, values in enumerate((kernel.trampoline_address, *args)):
         tasks[:, column] = values
     return tasks
 
 
-class _Other:
+class _Worker:
     """A pool thread that sleeps after spinning without finding a task."""
 
     def __init__(self, work: Callable[[Array], None]) -> None:
-        self._work, self._sleeps, self._called = work, False, threading.Semaphore(0)
-        threading.Thread(target=self._live, daemon=True).start()
+        self._work, self._is_sleeping, self._wakeup = work, False, threading.Semaphore(0)
+        threading.Thread(target=self._run, daemon=True).start()
 
     def wake(self) -> None:
         """Wake the worker if it is sleeping. It may wake too late for the current round."""
-        if self._sleeps:
-            self._sleeps = False
-            self._called.release()
+        if self._is_sleeping:
+            self._is_sleeping = False
+            self._wakeup.release()
 
-    def _live(self) -> None:
-        scratch = _room()
+    def _run(self) -> None:
+        scratch = _allocate_scratch()
         while True:
-            self._sleeps = True
-            self._called.acquire()
+            self._is_sleeping = True
+            self._wakeup.acquire()
             self._work(scratch)
 
 
-def _room() -> Array:
+def _allocate_scratch() -> Array:
     """Allocate a scratch buffer. Its pages use physical memory only once written."""
-    return np.empty(ROOM, np.float32)
+    return np.empty(SCRATCH_FLOATS, np.float32)
 
 
-here = Cores()
+pool = ThreadPool()
 """The process-wide thread pool."""

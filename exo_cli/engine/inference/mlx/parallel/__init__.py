@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from exo_cli.engine.inference.mlx.model_runner import Forward, Stage
-    from exo_cli.engine.inference.mlx.parallel.ring import Following, Ring
+    from exo_cli.engine.inference.mlx.model_runner import ModelRunner, Stage
+    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
 
 
-class Ranks(Protocol):
+class StrategyModule(Protocol):
     """The interface that each parallelism strategy module implements."""
 
-    def cut(self, model: Any, ring: "Ring") -> None:
+    def shard_model(self, model: Any, ring: "Ring") -> None:
         """Reduce the model's layers to this rank's shard. Weights are assigned but not yet read from disk."""
 
-    Lead: "Callable[[Stage, Ring], Forward]"
+    Leader: "Callable[[Stage, Ring], ModelRunner]"
     """Creates rank 0, which presents the distributed model to the scheduler as a single model."""
 
-    Follower: "Callable[[Stage, Ring], Following]"
+    Follower: "Callable[[Stage, Ring], FollowerRank]"
     """Creates any other rank."""

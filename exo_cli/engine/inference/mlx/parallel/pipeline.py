@@ -11,82 +11,82 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.kv_cache import Cache
-from exo_cli.engine.inference.mlx.model_runner import Answer, Stage
-from exo_cli.engine.inference.mlx.parallel.ring import Following, Header, Leading, Op, Ring
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
+from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Op, Ring
 
 
-def cut(_model: Any, _ring: Ring) -> None:
+def shard_model(_model: Any, _ring: Ring) -> None:
     """Do nothing: pipeline parallelism does not split individual layers."""
 
 
-class Lead(Leading):
+class Leader(LeaderRank):
     """Rank 0, which runs the first layers. `_pending_results` is a FIFO of slots for in-flight forward passes."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
         """Start with one micro-batch per rank and no forward pass in flight."""
         super().__init__(stage, ring)
-        self.batches = ring.size
-        self._awaited: deque[list[mx.array | EngineError]] = deque()
+        self.num_microbatches = ring.size
+        self._pending_results: deque[list[mx.array | EngineError]] = deque()
 
     def clear(self) -> None:
         """Wait for in-flight forward passes, then clear the KV caches on all ranks."""
-        while self._awaited:
-            self._hear()
+        while self._pending_results:
+            self._receive_result()
         super().clear()
 
-    def _compute(self, tokens: mx.array, cache: Cache, header: Header) -> Answer:
-        hidden = self._stage.from_tokens(tokens, cache)
-        mx.eval(hidden, self._stage.counted(cache))
+    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
+        hidden = self._stage.forward_tokens(tokens, cache)
+        mx.eval(hidden, self._stage.placeholder_cache_arrays(cache))
         self._ring.send(header, hidden)
         result_slot: list[mx.array | EngineError] = []
-        if header.wanted:
-            self._awaited.append(result_slot)
+        if header.needs_logits:
+            self._pending_results.append(result_slot)
 
         def logits() -> mx.array:
             while not result_slot:
-                self._hear()
+                self._receive_result()
             if isinstance(result_slot[0], EngineError):
                 raise result_slot[0]
-            return self._stage.logits(result_slot[0])
+            return self._stage.compute_logits(result_slot[0])
 
         return logits
 
-    def _hear(self) -> None:
+    def _receive_result(self) -> None:
         """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""
         reply = self._ring.receive()
-        self._awaited.popleft().append(
+        self._pending_results.popleft().append(
             self._ring.receive_hidden(reply, self._stage.hidden_size)
             if reply.op is Op.COMPUTE
-            else EngineError(f"rank {reply.number} failed to run its layers (see its log for the cause)", "rank_failed")
+            else EngineError(f"rank {reply.target} failed to run its layers (see its log for the cause)", "rank_failed")
         )
 
 
-class Follower(Following):
+class Follower(FollowerRank):
     """A pipeline stage after rank 0."""
 
-    def _pass_on(self, header: Header) -> None:
+    def _handle_compute(self, header: FrameHeader) -> None:
         """Run this stage and send its result or failure onward. The last rank sends only if rank 0 needs logits."""
         reply, hidden = header, None
         if header.op is Op.COMPUTE:
             incoming = self._ring.receive_hidden(header, self._stage.hidden_size)
             try:
-                hidden = None if self._failure else self._compute(incoming, header)
+                hidden = None if self._failure else self._run_layers(incoming, header)
             except Exception as error:  # The other ranks block until this one sends something.
                 self._failure = error
             if self._failure is not None:
-                reply = Header(Op.FAILED, self._ring.rank, wanted=header.wanted)
-        if not self._to_lead:
+                reply = FrameHeader(Op.FAILED, self._ring.rank, needs_logits=header.needs_logits)
+        if not self._is_last_rank:
             self._ring.send(reply, hidden)
-        elif header.wanted:
+        elif header.needs_logits:
             # Rank 0 may also be sending, so a blocking send could deadlock.
-            self._ring.send(reply if hidden is None else header.last_position(), hidden, waits=False)
+            self._ring.send(reply if hidden is None else header.last_position(), hidden, blocking=False)
 
-    def _compute(self, incoming: mx.array, header: Header) -> mx.array:
+    def _run_layers(self, incoming: mx.array, header: FrameHeader) -> mx.array:
         """Run this rank's layers and return the hidden states. The last rank returns only the final position."""
-        cache = self._cache(header)
-        hidden = self._stage.from_hidden(incoming, cache)
-        if self._to_lead:
+        cache = self._select_cache(header)
+        hidden = self._stage.forward_hidden(incoming, cache)
+        if self._is_last_rank:
             hidden = hidden[:, -1:, :]
-        mx.eval(hidden if header.wanted or not self._to_lead else [], self._stage.cached(cache))
+        mx.eval(hidden if header.needs_logits or not self._is_last_rank else [], self._stage.cache_arrays(cache))
         return hidden

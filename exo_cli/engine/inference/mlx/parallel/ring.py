@@ -25,20 +25,20 @@ from typing import cast
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError, GroupLostError
-from exo_cli.engine.inference.mlx.kv_cache import Cache, Rows
-from exo_cli.engine.inference.mlx.model_runner import Answer, Stage
-from exo_cli.engine.system.resources import cores
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
+from exo_cli.engine.system.resources import usable_cpu_count
 
-_WIRE = mx.float32
-_KINDS = (mx.float32, mx.float16, mx.bfloat16)
-_REMEMBERED_WAITS = 8
-_SLEPT_SHARE = 0.7
+_WIRE_DTYPE = mx.float32
+_DTYPES = (mx.float32, mx.float16, mx.bfloat16)
+_WAIT_HISTORY_SIZE = 8
+_SLEEP_FRACTION = 0.7
 """Fraction of the shortest recent wait to sleep. Using the minimum adapts quickly when waits get shorter."""
 
 
-_PATIENCE_SECONDS = 2000.0
+_TIMEOUT_SECONDS = 2000.0
 """Timeout for one ring operation. It is longer than every runner watchdog timeout, so that those fire first."""
-PATIENCE_VARIABLE = "EXO_RING_SECONDS"
+RING_TIMEOUT_ENV = "EXO_RING_SECONDS"
 
 
 class Op(IntEnum):
@@ -55,7 +55,7 @@ class Op(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Header:
+class FrameHeader:
     """The fixed-size header of a ring frame, sent as int32 values in field order.
 
     `target` is the ID of an unbatched KV cache; for FAILED it is the failed rank, and for END the number of finished
@@ -65,19 +65,19 @@ class Header:
     """
 
     op: Op
-    number: int = 0
-    other: int = 0
+    target: int = 0
+    source: int = 0
     positions: int = 0
     rows: int = 1
     batch: int = 0
-    wanted: bool = False
-    kind: int = 0
+    needs_logits: bool = False
+    dtype_index: int = 0
 
-    def last_position(self) -> "Header":
+    def last_position(self) -> "FrameHeader":
         """Return a copy of this header for sending only the last position."""
         return replace(self, positions=1)
 
-    def words(self) -> list[int]:
+    def to_ints(self) -> list[int]:
         """Serialize the fields in wire order."""
         return [int(getattr(self, name)) for name in self.__slots__]
 
@@ -97,83 +97,87 @@ class Ring:
             EngineError: the ring cannot be established.
         """
         self.rank, self.size = rank, len(addresses)
-        self.group = _join(addresses, rank)
+        self.group = _init_group(addresses, rank)
         self._next, self._previous = (rank + 1) % self.size, (rank - 1) % self.size
         hosts = [address.rpartition(":")[0] for address in addresses]
-        self.ranks_here = hosts.count(hosts[rank])
-        self._gives_way = self.ranks_here > cores()
-        self._aside = mx.new_stream(mx.cpu)
-        self._waits: deque[float] = deque(maxlen=_REMEMBERED_WAITS)
+        self.local_ranks = hosts.count(hosts[rank])
+        self._is_oversubscribed = self.local_ranks > usable_cpu_count()
+        self._async_stream = mx.new_stream(mx.cpu)
+        self._recent_waits: deque[float] = deque(maxlen=_WAIT_HISTORY_SIZE)
         self._waiting_since: float | None = None
-        self._patience = float(os.environ.get(PATIENCE_VARIABLE, _PATIENCE_SECONDS))
-        threading.Thread(target=self._watch, daemon=True).start()
+        self._timeout_seconds = float(os.environ.get(RING_TIMEOUT_ENV, _TIMEOUT_SECONDS))
+        threading.Thread(target=self._run_watchdog, daemon=True).start()
 
-    def send(self, header: Header, hidden: mx.array | None = None, *, waits: bool = True) -> None:
+    def send(self, header: FrameHeader, hidden: mx.array | None = None, *, blocking: bool = True) -> None:
         """Send a frame to the next rank, asynchronously unless `blocking`. COMPUTE carries `hidden` [B, L, D]."""
         parts = []
         if hidden is not None:
-            header = replace(header, kind=_KINDS.index(hidden.dtype))
-            parts.append(hidden.astype(_WIRE))
+            header = replace(header, dtype_index=_DTYPES.index(hidden.dtype))
+            parts.append(hidden.astype(_WIRE_DTYPE))
             # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
-        with self.together(self._next):
-            for part in (mx.array(header.words(), mx.int32), *parts):
-                sent = mx.distributed.send(part, self._next, group=self.group, stream=None if waits else self._aside)
+        with self.guard_communication(self._next):
+            for part in (mx.array(header.to_ints(), mx.int32), *parts):
+                sent = mx.distributed.send(
+                    part, self._next, group=self.group, stream=None if blocking else self._async_stream
+                )
                 mx.async_eval(sent)  # type: ignore[no-untyped-call]  # its stub has no types
-            if waits:
+            if blocking:
                 mx.eval(sent)
 
-    def receive(self) -> Header:
+    def receive(self) -> FrameHeader:
         """Block until the previous rank sends a header, and return it."""
         start = time.perf_counter()
-        if self._gives_way and len(self._waits) == _REMEMBERED_WAITS:
-            time.sleep(_SLEPT_SHARE * min(self._waits))
-        with self.together(self._previous):
-            fields = mx.distributed.recv((len(Header.__slots__),), mx.int32, self._previous, group=self.group)
+        if self._is_oversubscribed and len(self._recent_waits) == _WAIT_HISTORY_SIZE:
+            time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
+        with self.guard_communication(self._previous):
+            fields = mx.distributed.recv((len(FrameHeader.__slots__),), mx.int32, self._previous, group=self.group)
             op, target, source, positions, rows, batch, needs_logits, dtype_index = cast("list[int]", fields.tolist())
-        self._waits.append(time.perf_counter() - start)
-        return Header(Op(op), target, source, positions, rows, batch, bool(needs_logits), dtype_index)
+        self._recent_waits.append(time.perf_counter() - start)
+        return FrameHeader(Op(op), target, source, positions, rows, batch, bool(needs_logits), dtype_index)
 
-    def receive_hidden(self, header: Header, hidden_size: int) -> mx.array:
+    def receive_hidden(self, header: FrameHeader, hidden_size: int) -> mx.array:
         """Receive the hidden states [B, L, D] that follow a COMPUTE header, restoring their original dtype."""
-        with self.together(self._previous):
+        with self.guard_communication(self._previous):
             shape = (header.rows, header.positions, hidden_size)
-            hidden = mx.distributed.recv(shape, _WIRE, self._previous, group=self.group)
+            hidden = mx.distributed.recv(shape, _WIRE_DTYPE, self._previous, group=self.group)
             mx.eval(hidden)
-        return hidden.astype(_KINDS[header.kind])
+        return hidden.astype(_DTYPES[header.dtype_index])
 
-    def agree(self, yes: bool) -> bool:
+    def all_agree(self, vote: bool) -> bool:
         """Block until every rank has voted, and return whether all voted True."""
-        with self.together():
-            return mx.distributed.all_sum(mx.array(int(yes)), group=self.group).item() == self.size
+        with self.guard_communication():
+            return mx.distributed.all_sum(mx.array(int(vote)), group=self.group).item() == self.size
 
     @contextmanager
-    def together(self, other: int | None = None) -> Iterator[None]:
+    def guard_communication(self, peer_rank: int | None = None) -> Iterator[None]:
         """Arm the watchdog and convert MLX errors to GroupLostError while communicating with one rank or all."""
         self._waiting_since = time.monotonic()
         try:
             yield
         except RuntimeError as error:
-            peer = "its group" if other is None else f"rank {other}"
+            peer = "its group" if peer_rank is None else f"rank {peer_rank}"
             raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
         finally:
             self._waiting_since = None
 
-    def _watch(self) -> None:
+    def _run_watchdog(self) -> None:
         """Exit the process if a ring operation times out. The supervisor reports the message written to stderr.
 
         MLX does not always detect a dead neighbor, and a collective operation cannot be canceled.
         """
         while True:
-            time.sleep(min(1.0, self._patience / 4))
+            time.sleep(min(1.0, self._timeout_seconds / 4))
             since = self._waiting_since
-            if since is not None and time.monotonic() - since > self._patience:
-                sys.stderr.write(f"rank {self.rank} timed out after {self._patience:g} s waiting for its group\n")
+            if since is not None and time.monotonic() - since > self._timeout_seconds:
+                sys.stderr.write(
+                    f"rank {self.rank} timed out after {self._timeout_seconds:g} s waiting for its group\n"
+                )
                 sys.stderr.flush()
                 os._exit(1)
 
 
-def _join(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
+def _init_group(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
     try:
         # MLX requires a hostfile. An anonymous file leaves nothing behind if the rank is killed here.
         with tempfile.TemporaryFile("w+") as file:
@@ -193,76 +197,78 @@ def _join(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
     return group
 
 
-class Leading(ABC):
+class LeaderRank(ABC):
     """Base class for rank 0: replicates KV cache operations to all ranks. Subclasses provide the forward pass."""
 
-    lazy = False
-    batches = 1
+    is_lazy = False
+    num_microbatches = 1
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
         """Set up rank 0 of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
-        self.rows = Rows(stage.new_cache)
+        self.kv_caches = KVCacheStore(stage.new_cache)
 
     @abstractmethod
-    def _compute(self, tokens: mx.array, cache: Cache, header: Header) -> Answer:
+    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
         """Start a forward pass of tokens [B, L] on all ranks.
 
         Return a function that gives the last position's logits. Call it only if `header.needs_logits` is set.
         """
 
-    def fork(self, number: int, source: int, length: int) -> None:
+    def fork(self, cache_id: int, source: int, length: int) -> None:
         """Create a KV cache from a prefix of another one, on all ranks."""
-        self._everywhere(Header(Op.FORK, number, source, length))
+        self._broadcast_cache_op(FrameHeader(Op.FORK, cache_id, source, length))
 
-    def join(self, number: int, count: int, batch: int) -> None:
+    def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the rows of an unbatched KV cache into a decode batch, on all ranks."""
-        self._everywhere(Header(Op.JOIN, number, rows=count, batch=batch))
+        self._broadcast_cache_op(FrameHeader(Op.JOIN, cache_id, rows=count, batch=batch))
 
-    def leave(self, row: int, number: int, batch: int) -> None:
+    def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Move a row out of a decode batch, on all ranks."""
-        self._everywhere(Header(Op.LEAVE, number, row, batch=batch))
+        self._broadcast_cache_op(FrameHeader(Op.LEAVE, cache_id, row, batch=batch))
 
-    def drop(self, number: int) -> None:
+    def drop(self, cache_id: int) -> None:
         """Free an unbatched KV cache on all ranks."""
-        self._everywhere(Header(Op.DROP, number))
+        self._broadcast_cache_op(FrameHeader(Op.DROP, cache_id))
 
     def clear(self) -> None:
         """Clear the KV caches on all ranks, which also lets failed ranks resume."""
-        self._everywhere(Header(Op.CLEAR))
+        self._broadcast_cache_op(FrameHeader(Op.CLEAR))
 
-    def read(self, number: int, tokens: mx.array, wanted: bool) -> mx.array | None:
+    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill tokens [B, L] into an unbatched KV cache on all ranks. Return the last logits if requested."""
-        header = Header(Op.COMPUTE, number, positions=tokens.shape[1], rows=tokens.shape[0], wanted=wanted)
-        logits = self._compute(tokens, self.rows.at_rest(number), header)
-        return logits() if wanted else None
+        header = FrameHeader(
+            Op.COMPUTE, cache_id, positions=tokens.shape[1], rows=tokens.shape[0], needs_logits=return_logits
+        )
+        logits = self._forward(tokens, self.kv_caches.get(cache_id), header)
+        return logits() if return_logits else None
 
-    def step(self, tokens: mx.array, batch: int) -> Answer:
+    def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
         """Start a decode step for a batch on all ranks, with tokens [B, 1]."""
-        header = Header(Op.COMPUTE, positions=1, rows=len(tokens), batch=batch, wanted=True)
-        return self._compute(tokens, self.rows.batch(batch), header)
+        header = FrameHeader(Op.COMPUTE, positions=1, rows=len(tokens), batch=batch, needs_logits=True)
+        return self._forward(tokens, self.kv_caches.batch_cache(batch), header)
 
-    def end(self, tasks: int) -> None:
+    def finish_tasks(self, tasks: int) -> None:
         """Send END with the number of finished tasks, releasing the other ranks from `follow`."""
-        self._ring.send(Header(Op.END, tasks))
+        self._ring.send(FrameHeader(Op.END, tasks))
 
-    def _everywhere(self, header: Header) -> None:
-        change(self.rows, header)
+    def _broadcast_cache_op(self, header: FrameHeader) -> None:
+        apply_cache_op(self.kv_caches, header)
         self._ring.send(header)
 
 
-class Following(ABC):
+class FollowerRank(ABC):
     """Base class for ranks other than 0: executes frames from the ring. Subclasses provide the forward pass."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
         """Set up this rank of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
-        self._to_lead = ring.rank == ring.size - 1
-        self.rows = Rows(stage.new_cache)
+        self._is_last_rank = ring.rank == ring.size - 1
+        self.rows = KVCacheStore(stage.new_cache)
         self._failure: Exception | None = None
 
     @abstractmethod
-    def _pass_on(self, header: Header) -> None:
+    def _handle_compute(self, header: FrameHeader) -> None:
         """Run this rank's part of a COMPUTE frame, or forward a FAILED frame."""
 
     def follow(self) -> tuple[int, Exception | None]:
@@ -270,42 +276,42 @@ class Following(ABC):
         failure: Exception | None = None
         while (header := self._ring.receive()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
-                self._pass_on(header)
+                self._handle_compute(header)
                 failure = failure or self._failure
                 continue
             if header.op is Op.CLEAR:
                 self._failure = None
             if self._failure is None:
-                self._change(header)
-            if not self._to_lead:
+                self._apply_cache_op(header)
+            if not self._is_last_rank:
                 self._ring.send(header)
-        if not self._to_lead:
+        if not self._is_last_rank:
             self._ring.send(header)
-        return header.number, failure
+        return header.target, failure
 
-    def _change(self, header: Header) -> None:
+    def _apply_cache_op(self, header: FrameHeader) -> None:
         try:
-            change(self.rows, header)
+            apply_cache_op(self.rows, header)
         except Exception as error:  # Usually out of memory. Cache IDs would no longer match across ranks.
             raise GroupLostError(f"rank {self._ring.rank} failed to keep its KV caches in sync: {error}") from error
 
-    def _cache(self, header: Header) -> Cache:
+    def _select_cache(self, header: FrameHeader) -> PromptCache:
         """Return the KV cache that a COMPUTE frame extends."""
-        return self.rows.at_rest(header.number) if header.number else self.rows.batch(header.batch)
+        return self.rows.get(header.target) if header.target else self.rows.batch_cache(header.batch)
 
 
-def change(rows: Rows, header: Header) -> None:
+def apply_cache_op(caches: KVCacheStore, header: FrameHeader) -> None:
     """Apply the operation in `header` to this rank's KV caches."""
     match header.op:
         case Op.FORK:
-            rows.fork(header.number, header.other, header.positions)
+            caches.fork(header.target, header.source, header.positions)
         case Op.JOIN:
-            rows.join(header.number, header.rows, header.batch)
+            caches.add_to_batch(header.target, header.rows, header.batch)
         case Op.LEAVE:
-            rows.leave(header.other, header.number, header.batch)
+            caches.remove_from_batch(header.source, header.target, header.batch)
         case Op.DROP:
-            rows.drop(header.number)
+            caches.drop(header.target)
         case Op.CLEAR:
-            rows.clear()
+            caches.clear()
         case _:
             raise AssertionError(f"{header.op!r} is not a cache operation")

@@ -10,23 +10,23 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError, GroupLostError
-from exo_cli.engine.inference.mlx.kv_cache import Cache
-from exo_cli.engine.inference.mlx.model_runner import Answer, Stage
-from exo_cli.engine.inference.mlx.parallel.ring import Following, Header, Leading, Ring
-from exo_cli.engine.inference.mlx_lm_imports import parts_of
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
+from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Ring
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 
-_HEADS = ("n_heads", "n_kv_heads", "num_attention_heads", "num_key_value_heads")
+_HEAD_COUNT_ATTRIBUTES = ("n_heads", "n_kv_heads", "num_attention_heads", "num_key_value_heads")
 
 
-def cut(model: Any, ring: Ring) -> None:
+def shard_model(model: Any, ring: Ring) -> None:
     """Reduce every layer to this rank's slice.
 
     Raises:
         EngineError: the layers cannot be split evenly across the ranks.
     """
-    for layer in parts_of(model).inner.layers:
+    for layer in get_model_parts(model).backbone.layers:
         # mlx-lm would round the head counts down and silently produce wrong output.
-        if any(getattr(layer.self_attn, name, 0) % ring.size for name in _HEADS):
+        if any(getattr(layer.self_attn, name, 0) % ring.size for name in _HEAD_COUNT_ATTRIBUTES):
             raise EngineError(f"cannot split the attention heads evenly across {ring.size} ranks", "unsupported_model")
     try:
         model.shard(ring.group)
@@ -34,33 +34,33 @@ def cut(model: Any, ring: Ring) -> None:
         raise EngineError(f"cannot shard the layers across {ring.size} ranks: {error}", "unsupported_model") from error
 
 
-class Lead(Leading):
+class Leader(LeaderRank):
     """Rank 0 of a tensor-parallel group, which also computes the embeddings and logits."""
 
-    def _compute(self, tokens: mx.array, cache: Cache, header: Header) -> Answer:
-        hidden = self._stage.embedded(tokens)
+    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
+        hidden = self._stage.embed(tokens)
         self._ring.send(header, hidden)
-        hidden = _through(self._stage, self._ring, hidden, cache)
-        return lambda: self._stage.logits(hidden)
+        hidden = _run_layers(self._stage, self._ring, hidden, cache)
+        return lambda: self._stage.compute_logits(hidden)
 
 
-class Follower(Following):
+class Follower(FollowerRank):
     """A tensor-parallel rank other than 0."""
 
-    def _pass_on(self, header: Header) -> None:
+    def _handle_compute(self, header: FrameHeader) -> None:
         """Forward the embeddings to the next rank, then run this rank's slice of the layers."""
         hidden = self._ring.receive_hidden(header, self._stage.hidden_size)
-        if not self._to_lead:
+        if not self._is_last_rank:
             self._ring.send(header, hidden)
-        _through(self._stage, self._ring, hidden, self._cache(header))
+        _run_layers(self._stage, self._ring, hidden, self._select_cache(header))
 
 
-def _through(stage: Stage, ring: Ring, hidden: mx.array, cache: Cache) -> mx.array:
+def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache) -> mx.array:
     """Run all layers. Every rank must evaluate the same arrays so that their all-reduce calls match up."""
     try:
-        with ring.together():
-            hidden = stage.from_hidden(hidden, cache)
-            mx.eval(hidden, stage.cached(cache))
+        with ring.guard_communication():
+            hidden = stage.forward_hidden(hidden, cache)
+            mx.eval(hidden, stage.cache_arrays(cache))
     except GroupLostError:
         raise
     except Exception as error:  # Any failure leaves the other ranks blocked in an all-reduce.

@@ -5,7 +5,7 @@ import re
 from exo_cli.engine.core.consensus.effects import Effects, EndTask, Publish, SendRequest
 from exo_cli.engine.core.events import Event, InstanceCreated, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.log_format import decode_line
-from exo_cli.engine.core.protocol.messages import Batch
+from exo_cli.engine.core.protocol.messages import LogBatch
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 
@@ -94,7 +94,7 @@ def _instance(instance: Instance) -> str:
 
 def _send(send: object) -> str | None:
     match send:
-        case Publish() if isinstance(send.message, Batch):
+        case Publish() if isinstance(send.message, LogBatch):
             indexes = [getattr(decode_line(each.encode()), "index", None) for each in send.message.lines]
             return f"publish {indexes[0]} to {indexes[-1]}"
         case Publish() if send.message.type not in _QUIET:

@@ -40,8 +40,8 @@ from exo_cli.engine.core.protocol.commands import (
     RestartInstance,
     Submission,
 )
-from exo_cli.engine.core.protocol.log_format import Header, encode_record
-from exo_cli.engine.core.protocol.messages import Batch, GetTail, Tail
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
+from exo_cli.engine.core.protocol.messages import GetLogTail, LogBatch, LogTail
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import TaskStatus
@@ -58,7 +58,7 @@ class Actor:
 
     name: str
     seeds: tuple[str, ...]
-    header: Header | None = None
+    header: SegmentHeader | None = None
     records: list[Record] = field(default_factory=list)
     incarnation: int = 0
     replica: Replica | None = None
@@ -220,7 +220,9 @@ class Stage:
         """done NODE TASK STATUS: its stream has ended."""
         replica = self.actors[name].replica
         assert replica is not None
-        ended = replica.tending.admitted[task].task.model_copy(update={"task_status": TaskStatus(status), "tokens": 3})
+        ended = replica.reconciler.admitted_tasks[task].task.model_copy(
+            update={"task_status": TaskStatus(status), "tokens": 3}
+        )
         self._step(self.actors[name], TaskEnded(ended))
 
     def do_state(self, name: str) -> None:
@@ -269,24 +271,24 @@ class Stage:
                 if not send.enabled and actor.name in followers:
                     followers.remove(actor.name)
             case Publish():
-                envelope = actor.replica.envelope(send.message)
+                envelope = actor.replica.build_envelope(send.message)
                 for name in self._follows.get((actor.name, send.topic), []):
                     self._post(actor.name, name, MessageReceived(envelope))
             case SendRequest():
                 name = send.address.partition(":")[0]
                 asked = RequestReceived(
-                    actor.replica.envelope(send.message), (actor.name, send.request_id, send.message)
+                    actor.replica.build_envelope(send.message), (actor.name, send.request_id, send.message)
                 )
                 if not self._post(actor.name, name, asked):
                     self._mail.append((actor.name, actor.name, ResponseReceived(send.request_id, None, "nobody there")))
             case SendResponse():
                 name, request_id, asked_for = send.reply_to  # type: ignore[misc]
                 message = send.message
-                if isinstance(message, Tail) and isinstance(asked_for, GetTail):
+                if isinstance(message, LogTail) and isinstance(asked_for, GetLogTail):
                     message = self._tail(actor, asked_for, message)
-                self._post(actor.name, name, ResponseReceived(request_id, actor.replica.envelope(message)))
+                self._post(actor.name, name, ResponseReceived(request_id, actor.replica.build_envelope(message)))
 
-    def _tail(self, actor: Actor, asked: GetTail, tail: Tail) -> Tail:
+    def _tail(self, actor: Actor, asked: GetLogTail, tail: LogTail) -> LogTail:
         terms = {each.index: each.term for each in actor.records}
         terms |= {actor.header.base_index: actor.header.base_term} if actor.header is not None else {-1: 0}
         if terms.get(asked.first_index - 1) != asked.previous_term:
@@ -297,7 +299,7 @@ class Stage:
     def _post(self, source: str, target: str, given: Input) -> bool:
         there = target in self.actors and self.actors[target].replica is not None
         if not there or source in self._cut or target in self._cut:
-            if isinstance(given, MessageReceived) and isinstance(given.envelope.body, Batch):
+            if isinstance(given, MessageReceived) and isinstance(given.envelope.body, LogBatch):
                 self.lines.append(f"{target} does not hear {source}")
             return False
         self._mail.append((source, target, given))
@@ -311,4 +313,4 @@ class Stage:
 
 def _local(actor: Actor) -> dict[str, object]:
     assert actor.replica is not None
-    return actor.replica.tending.local.runners  # type: ignore[return-value]
+    return actor.replica.reconciler.local.runners  # type: ignore[return-value]

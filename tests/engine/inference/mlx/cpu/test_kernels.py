@@ -19,18 +19,18 @@ def test_looking_back(shared, known, width, has_mask):
     mask = padded(3, 1, known) if has_mask and known > 2 else None
     queries = numbers(3, HEADS, 1, width) * 4
     keys, values = (numbers(3, shared, known + 5, width, seed=seed)[:, :, :known] for seed in (1, 2))
-    assert attention.fits(queries, keys, values, mask)
-    ours = attention.look(queries, keys, values, SCALE, mask)
+    assert attention.supports_decode_attention(queries, keys, values, mask)
+    ours = attention.decode_attention(queries, keys, values, SCALE, mask)
     theirs = mx.fast.scaled_dot_product_attention(queries, keys, values, scale=SCALE, mask=mask)
     assert mx.abs(ours - theirs).max().item() < 1e-5
 
 
 def test_values_of_another_width_are_for_others():
     queries, keys, values = numbers(1, HEADS, 1, 24), numbers(1, HEADS, 9, 24), numbers(1, HEADS, 9, 16)
-    assert not attention.fits(queries, keys, values, None)
+    assert not attention.supports_decode_attention(queries, keys, values, None)
 
 
 def test_row_by_row():
     gate, x, weight = numbers(2, 3, 40) * 60, numbers(2, 3, 40, seed=1), numbers(40, seed=2)
-    assert mx.allclose(kernels.gated(gate, x), nn.silu(gate) * x, rtol=1e-5, atol=1e-6).item()
-    assert mx.allclose(kernels.normed(gate, weight, 1e-5), mx.fast.rms_norm(gate, weight, 1e-5), rtol=1e-5).item()
+    assert mx.allclose(kernels.swiglu(gate, x), nn.silu(gate) * x, rtol=1e-5, atol=1e-6).item()
+    assert mx.allclose(kernels.rms_norm(gate, weight, 1e-5), mx.fast.rms_norm(gate, weight, 1e-5), rtol=1e-5).item()

@@ -54,7 +54,7 @@ def test_sigmoid(dtype):
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
 def test_the_gate_of_a_layer(dtype):
     gate, x = (numbers(3, 40, seed=seed).astype(dtype) * 30 for seed in (0, 1))
-    ours = ops.gated(gate, x)
+    ours = ops.swiglu(gate, x)
     assert ours.dtype == dtype
     assert mx.allclose(ours, nn.silu(gate) * x, rtol=1e-4, atol=1e-6).item()
 
@@ -62,7 +62,7 @@ def test_the_gate_of_a_layer(dtype):
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
 def test_the_norm(dtype):
     x, weight = numbers(2, 3, 24).astype(dtype), numbers(24, seed=1).astype(dtype)
-    ours, theirs = (function(x, weight, 1e-5) for function in (ops.normed, mx.fast.rms_norm))
+    ours, theirs = (function(x, weight, 1e-5) for function in (ops.rms_norm, mx.fast.rms_norm))
     assert ours.dtype == dtype
     assert mx.allclose(ours, theirs, rtol=1e-5, atol=1e-6).item()
 
@@ -77,4 +77,4 @@ def test_rotation(length, offset, how, traditional):
     if "freqs" in how:
         how = {**how, "freqs": mx.array(how["freqs"])}
     how = {"traditional": traditional, "offset": mx.array(offset) if isinstance(offset, list) else offset, **how}
-    assert mx.allclose(ops.rotated(x, 6, **how), mx.fast.rope(x, 6, **how), atol=1e-3).item()
+    assert mx.allclose(ops.rope(x, 6, **how), mx.fast.rope(x, 6, **how), atol=1e-3).item()

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="only what runs on a CPU of Linux brings it")
-from exo_cli.engine.inference.mlx.cpu.jit import LONG, compiled, ir
-from exo_cli.engine.inference.mlx.cpu.thread_pool import Cores, parts_of
+from exo_cli.engine.inference.mlx.cpu.jit import LONG, compile_kernel, ir
+from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool, build_tasks
 
 ROUNDS = 3000
 
@@ -22,7 +22,7 @@ def new_count_up():
         code.store(code.add(code.load(place, typ=LONG), number), place)
         code.ret_void()
 
-    return compiled(1, 1, write)
+    return compile_kernel(1, 1, write)
 
 
 @pytest.fixture(scope="module")
@@ -32,12 +32,12 @@ def count_up():
 
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_every_part_is_done_once(count_up, count):
-    cores = Cores()
-    cores.engage(count)
+    cores = ThreadPool()
+    cores.set_thread_count(count)
     sums, wanted = np.zeros(40, np.int64), np.zeros(40, np.int64)
     for number in range(ROUNDS):
         size = 1 + number * 7 % len(sums)
-        cores.do(parts_of(count_up, sums.ctypes.data + 8 * np.arange(size), number))
+        cores.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(size), number))
         wanted[:size] += number
     assert sums.tolist() == wanted.tolist()
 
@@ -45,19 +45,19 @@ def test_every_part_is_done_once(count_up, count):
 def test_code_that_only_parts_know_stays():
     """Two threads may both write the same code, of which one is kept."""
     sums = np.zeros(20, np.int64)
-    parts = [parts_of(new_count_up(), sums.ctypes.data + 8 * np.arange(at, at + 1), at) for at in range(20)]
+    parts = [build_tasks(new_count_up(), sums.ctypes.data + 8 * np.arange(at, at + 1), at) for at in range(20)]
     gc.collect()
     for part in parts:
-        Cores().do(part)
+        ThreadPool().run(part)
     assert sums.tolist() == list(range(20))
 
 
 def test_who_has_nothing_to_do_sleeps(count_up):
-    cores = Cores()
-    cores.engage(3)
+    cores = ThreadPool()
+    cores.set_thread_count(3)
     sums = np.zeros(8, np.int64)
     for number in range(2):  # again, after they slept
-        cores.do(parts_of(count_up, sums.ctypes.data + 8 * np.arange(8), 1))
+        cores.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(8), 1))
         began, used = time.monotonic(), time.process_time()
         time.sleep(0.5)
         assert time.process_time() - used < 0.5 * (time.monotonic() - began)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core.placement import kinds, plan_for
+from exo_cli.engine.core.placement import list_plan_options, plan_placement
 from exo_cli.engine.core.strategies import STRATEGIES
 from tests.engine.inference.rank_groups import Group, answer_alone
 from tests.engine.inference.tiny_models import LAYERS, write_model
@@ -27,10 +27,12 @@ def test_it_is_placed_and_listed_like_any_other():
     counts = {}
     for strategy in ("evenly", "pipeline"):
         wish = a_wish(a_card(n_layers=LAYERS), min_nodes=2, strategy=strategy)
-        instance = plan_for(state, wish).instance("command")
+        instance = plan_placement(state, wish).to_instance("command")
         counts[instance.strategy] = [len(shard.layers) for shard in instance.shards]
     assert counts == {"evenly": [3, 3], "pipeline": [5, 1]}
-    assert [each.n_nodes for each in kinds(state, wish) if each.strategy == "evenly" and not each.why_not] == [1, 2]
+    assert [
+        each.n_nodes for each in list_plan_options(state, wish) if each.strategy == "evenly" and not each.why_not
+    ] == [1, 2]
 
 
 @pytest.mark.long

@@ -10,13 +10,13 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from exo_cli.engine.core.models.architectures import FAMILIES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.inference import EngineError, GroupLostError
-from exo_cli.engine.inference.mlx.model_runner import Alone
-from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Lead
-from exo_cli.engine.inference.mlx.parallel.ring import Header, Op
-from exo_cli.engine.inference.mlx_lm_imports import whole_mlx_lm
+from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
+from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader
+from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate
 from tests.engine.inference.fake_ring import Layers, Link
 from tests.engine.inference.rank_groups import Group, answer_alone, logits_of
@@ -28,7 +28,7 @@ PACKED = ("llama", "qwen3_moe")
 FOR_THREE = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
 # Of the tiny models one answer in forty ends before its third token. With this seed it has hundreds.
 TALKATIVE = {"temperature": 1, "seed": 1}
-NAMES = [*FAMILIES, *(f"{family}-packed" for family in PACKED)]
+NAMES = [*ARCHITECTURES, *(f"{family}-packed" for family in PACKED)]
 
 
 @pytest.fixture(scope="module")
@@ -70,14 +70,14 @@ def test_three_ranks_compute_what_one_does(alone, of_three, name):
 def test_one_rank_computes_what_the_model_of_mlx_lm_does(folders, name):
     """The parts put together here are the model as its authors wrote it: norm, head and cache in their places."""
     folder = folders[NAMES.index(name)]
-    whole, _ = whole_mlx_lm("utils").load_model(folder)
-    cache = whole_mlx_lm("models.cache").make_prompt_cache(whole)
-    ours = Alone(load(folder))
+    whole, _ = import_mlx_lm_full("utils").load_model(folder)
+    cache = import_mlx_lm_full("models.cache").make_prompt_cache(whole)
+    ours = LocalModelRunner(load(folder))
     ours.fork(1, 0, 0)
     for at in range(0, len(PROMPT), CHUNK):
         chunk = mx.array([PROMPT[at : at + CHUNK]])
         theirs = whole(chunk, cache=cache)[:, -1, :]
-        logits = ours.read(1, chunk, True)
+        logits = ours.prefill(1, chunk, True)
         assert np.allclose(np.array(logits), np.array(theirs), atol=1e-5)
 
 
@@ -137,11 +137,11 @@ def a_group(*fails_at):
         follower = Follower(Layers(fails), links[rank])
         threads.append(threading.Thread(target=lambda each=follower: followed.append(each.follow())))
         threads[-1].start()
-    return Lead(Layers(), links[0]), threads, followed
+    return Leader(Layers(), links[0]), threads, followed
 
 
 def let_go(lead, threads, tasks=1):
-    lead.end(tasks)
+    lead.finish_tasks(tasks)
     for thread in threads:
         thread.join(10)
     assert not any(thread.is_alive() for thread in threads)
@@ -151,8 +151,8 @@ def let_go(lead, threads, tasks=1):
 def test_positions_go_through_all_ranks(size):
     lead, threads, followed = a_group(*[()] * (size - 1))
     lead.fork(1, 0, 0)
-    assert lead.read(1, mx.array([[5, 6, 7]]), False) is None
-    assert lead.read(1, mx.array([[8, 9]]), True).tolist() == [[[9 + size - 1]]]
+    assert lead.prefill(1, mx.array([[5, 6, 7]]), False) is None
+    assert lead.prefill(1, mx.array([[8, 9]]), True).tolist() == [[[9 + size - 1]]]
     let_go(lead, threads, 3)
     assert followed == [(3, None)] * (size - 1)
 
@@ -161,13 +161,13 @@ def test_positions_go_through_all_ranks(size):
 def test_a_rank_that_cannot_compute_is_named_and_nobody_waits_for_ever(fails_at, rank):
     lead, threads, followed = a_group(*fails_at)
     lead.fork(1, 0, 0)
-    lead.read(1, mx.array([[5, 6, 7]]), False)
+    lead.prefill(1, mx.array([[5, 6, 7]]), False)
     for _ in range(2):
         with pytest.raises(EngineError, match=f"rank {rank} cannot compute"):
-            lead.read(1, mx.array([[8]]), True)
+            lead.prefill(1, mx.array([[8]]), True)
     lead.clear()
     lead.fork(2, 0, 0)
-    assert lead.read(2, mx.array([[8]]), True).tolist() == [[[10]]]
+    assert lead.prefill(2, mx.array([[8]]), True).tolist() == [[[10]]]
     let_go(lead, threads)
     assert [str(failure) for _, failure in followed if failure] == ["no room"]
 
@@ -175,24 +175,24 @@ def test_a_rank_that_cannot_compute_is_named_and_nobody_waits_for_ever(fails_at,
 def begin(lead, number, batch, count=1):
     for _ in range(count):
         lead.fork(number, 0, 0)
-    lead.read(number, mx.zeros((count, 1), mx.int32), True)
-    lead.join(number, count, batch)
+    lead.prefill(number, mx.zeros((count, 1), mx.int32), True)
+    lead.add_to_batch(number, count, batch)
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_each_rank_has_a_batch_while_the_others_have_theirs(size):
     lead, threads, _ = a_group(*[()] * (size - 1))
-    assert lead.batches == size
+    assert lead.num_microbatches == size
     begin(lead, 1, 0)
     begin(lead, 2, 1, count=2)
-    one, two = lead.step(mx.array([[10]]), 0), lead.step(mx.array([[20], [30]]), 1)
+    one, two = lead.decode(mx.array([[10]]), 0), lead.decode(mx.array([[20], [30]]), 1)
     begin(lead, 3, 2)
     assert two().reshape(-1).tolist() == [20 + size - 1, 30 + size - 1]
     assert one().tolist() == [[[10 + size - 1]]]
-    lead.leave(1, 4, 1)
-    assert lead.rows.at_rest(4) == []
-    assert [lead.rows.count(batch) for batch in range(3)] == [1, 1, 1]
-    assert lead.step(mx.array([[5]]), 1)().tolist() == [[[5 + size - 1]]]
+    lead.remove_from_batch(1, 4, 1)
+    assert lead.kv_caches.get(4) == []
+    assert [lead.kv_caches.batch_size(batch) for batch in range(3)] == [1, 1, 1]
+    assert lead.decode(mx.array([[5]]), 1)().tolist() == [[[5 + size - 1]]]
     let_go(lead, threads)
 
 
@@ -200,13 +200,13 @@ def test_a_batch_that_cannot_be_computed_leaves_none_on_its_way():
     lead, threads, _ = a_group((4,))
     for batch in range(2):
         begin(lead, batch + 1, batch)
-    answers = [lead.step(mx.array([[10]]), batch % 2) for batch in range(3)]
+    answers = [lead.decode(mx.array([[10]]), batch % 2) for batch in range(3)]
     assert answers[0]().tolist() == [[[11]]]
     with pytest.raises(EngineError, match="rank 1 cannot compute"):
         answers[1]()
     lead.clear()
     begin(lead, 4, 0)
-    assert lead.step(mx.array([[10]]), 0)().tolist() == [[[11]]]
+    assert lead.decode(mx.array([[10]]), 0)().tolist() == [[[11]]]
     let_go(lead, threads)
 
 
@@ -214,7 +214,7 @@ def test_a_rank_that_cannot_keep_its_caches_has_lost_its_group():
     """Its numbers would mean other things than those of the others, and nobody would be told."""
     wires = [queue.SimpleQueue() for _ in range(2)]
     follower = Follower(Layers(), Link(1, 2, *wires))
-    Link(0, 2, wires[1], wires[0]).send(Header(Op.JOIN, 7, rows=1))
+    Link(0, 2, wires[1], wires[0]).send(FrameHeader(Op.JOIN, 7, rows=1))
     with pytest.raises(GroupLostError, match="rank 1 cannot keep its caches"):
         follower.follow()
 

@@ -8,11 +8,11 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from exo_cli.engine.core.strategies.tensor import families
+from exo_cli.engine.core.strategies.tensor import architectures
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx.parallel import tensor
-from exo_cli.engine.inference.mlx.parallel.ring import Header, Op
-from exo_cli.engine.inference.mlx_lm_imports import new_model
+from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
+from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.runner.protocol import Memory
 from tests.engine.inference.fake_ring import Layers, Link
 from tests.engine.inference.rank_groups import Group, answer_alone, logits_of
@@ -20,7 +20,7 @@ from tests.engine.inference.rank_worker import walk_alone
 from tests.engine.inference.tiny_models import CONFIGS, write_model
 
 PACKED = ("llama", "qwen3_moe")
-NAMES = [*sorted(families), *(f"{family}-packed" for family in PACKED)]
+NAMES = [*sorted(architectures), *(f"{family}-packed" for family in PACKED)]
 WIDE = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128, "moe_intermediate_size": 64}
 """Enough for two ranks to have whole groups of packed weights."""
 
@@ -82,15 +82,15 @@ def test_ranks_that_add_up_hold_their_weights_in_the_same_numbers(tmp_path):
 
 def test_heads_that_cannot_be_shared_are_refused_also_where_placement_did_not_know():
     with pytest.raises(EngineError, match="4 ranks cannot share the heads"):
-        tensor.cut(new_model(CONFIGS["llama"]), SimpleNamespace(size=4))
+        tensor.shard_model(build_model(CONFIGS["llama"]), SimpleNamespace(size=4))
 
 
 @pytest.mark.parametrize("rank", [1, 2])
 def test_a_rank_gives_the_next_what_it_needs_before_it_computes_and_is_lost_if_it_cannot(rank):
     incoming, outgoing = queue.SimpleQueue(), queue.SimpleQueue()
     follower = tensor.Follower(Layers(fails_at=[2]), Link(rank, 3, incoming, outgoing))
-    compute, hidden = Header(Op.COMPUTE, 1, positions=2), mx.zeros((1, 2, 1))
-    for said in ((Header(Op.FORK, 1), None), (compute, hidden), (compute, hidden)):
+    compute, hidden = FrameHeader(Op.COMPUTE, 1, positions=2), mx.zeros((1, 2, 1))
+    for said in ((FrameHeader(Op.FORK, 1), None), (compute, hidden), (compute, hidden)):
         incoming.put(said)
     with pytest.raises(GroupLostError, match=f"rank {rank} cannot compute its part of the layers: no room"):
         follower.follow()
