@@ -1,6 +1,6 @@
-"""The program as people run it: homes, real nodes in them, real commands against them, and what is left afterwards.
+"""End-to-end harness that runs real nodes and CLI commands in isolated homes.
 
-Every wait has a deadline and says what it waited for. Only processes that were started here are ever signalled.
+Every wait has a timeout and a description. The harness only signals processes that it started.
 """
 
 import json
@@ -28,15 +28,15 @@ from tests.engine.inference import smollm
 
 PROGRAM = Path(sys.executable).with_name("exo")
 FOR_EVER = ("--max-tokens", 1_000_000)
-"""For a chat that is not to end by itself before a test has done something to it."""
+"""Options that keep a chat generating until the test interrupts it."""
 Item = dict[str, Any]
 
-# Below the ports that the system gives away by itself, and far apart for runs of the tests side by side.
+# Stay below the ephemeral port range, and offset by PID so that parallel test runs rarely overlap.
 _BLOCKS = count(20000 + 4 * (os.getpid() * 1237 % 2500), 4)
 
 
 def free_port() -> int:
-    """The first of four ports in a row that nobody listens on; no two callers get the same."""
+    """Return the first of four consecutive free ports. Each call returns a different block."""
     for port in _BLOCKS:
         assert port < 32000, "no free ports"
         with suppress(OSError):
@@ -49,17 +49,17 @@ def free_port() -> int:
 
 
 def wait_until(probe: Callable[[], Any], what: str, seconds: float = 10.0) -> Any:
-    """What the probe says once it is true; an error that names what was waited for, and what was last seen."""
-    end = time.monotonic() + seconds
-    while not (seen := probe()):
-        assert time.monotonic() < end, f"not within {seconds} s: {what} (last seen: {seen!r})"
+    """Poll `probe` and return its first truthy result, or fail after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not (result := probe()):
+        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what} (last result: {result!r})"
         time.sleep(0.02)
-    return seen
+    return result
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How a command ended. `code` is negative when a signal ended it."""
+    """Exit code, output and duration of a command. `code` is negative if a signal killed it."""
 
     words: tuple[str, ...]
     code: int
@@ -69,29 +69,29 @@ class Ended:
 
     @property
     def item(self) -> Item:
-        """The one thing that its JSON document is about."""
+        """The `item` field of the JSON output."""
         return json.loads(self.out)["item"]
 
     @property
     def items(self) -> list[Item]:
-        """The things that its JSON document lists."""
+        """The `items` field of the JSON output."""
         return json.loads(self.out)["items"]
 
     def ok(self) -> "Ended":
-        """Itself, if it ended well."""
+        """Assert that the command succeeded and return self."""
         assert self.code == 0, self
         return self
 
-    def failed(self, code: int, *says: str) -> "Ended":
-        """Itself, if it ended with this code, said all this, and no traceback."""
+    def failed(self, code: int, *messages: str) -> "Ended":
+        """Assert the exit code and that stderr contains every message and no traceback. Return self."""
         assert self.code == code, self
-        assert all(text in self.err for text in says), self
+        assert all(text in self.err for text in messages), self
         assert "Traceback" not in self.err, self
         return self
 
 
 class Running:
-    """A command that runs; what it writes can be read meanwhile."""
+    """A subprocess whose output can be read while it runs."""
 
     def __init__(self, words: tuple[str, ...], environment: dict[str, str], folder: Path, stdin: str | None) -> None:
         self.words, self._began = words, time.monotonic()
@@ -108,40 +108,42 @@ class Running:
 
     @property
     def out(self) -> str:
-        """What it has written to stdout so far."""
+        """Stdout written so far."""
         return self._out.read_text(errors="replace")
 
     @property
     def err(self) -> str:
-        """What it has written to stderr so far."""
+        """Stderr written so far."""
         return self._err.read_text(errors="replace")
 
     def wait_says(self, text: str, seconds: float = 15.0) -> None:
-        """Until the text is in its stdout."""
+        """Wait until `text` appears on stdout."""
         wait_until(lambda: text in self.out or self.process.poll() is not None, f"{text!r} from {self.words}", seconds)
         assert text in self.out, self.wait(0)
 
     def wait(self, seconds: float = 30.0) -> Ended:
-        """How it ends; it is killed, and that is an error, when it does not in time."""
+        """Wait for the command to exit. On timeout, kill it and fail."""
         try:
             code = self.process.wait(seconds)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
-            raise AssertionError(f"{self.words} ran for {seconds} s\nout: {self.out}\nerr: {self.err}") from None
+            raise AssertionError(
+                f"{self.words} timed out after {seconds} s\nout: {self.out}\nerr: {self.err}"
+            ) from None
         return Ended(self.words, code, self.out, self.err, time.monotonic() - self._began)
 
 
 class Home:
-    """One EXO_HOME, its node, and the commands that are run in it."""
+    """An isolated EXO_HOME with its node and CLI processes."""
 
     def __init__(self, path: Path, scratch: Path, cache: Path | None = None) -> None:
-        """`cache`: a folder that several homes share, so that what is made once is not made for each of them."""
+        """Create the home. Homes given the same `cache` directory share compiled artifacts."""
         self.path, self._scratch = path, scratch
-        kept = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
-        models = smollm.shelf(scratch / "shelf")
-        own = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
-        self.environment = kept | own | {"TERM": "dumb"}
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
+        models = smollm.shelf(scratch / "local-models")
+        overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
+        self.environment = inherited | overrides | {"TERM": "dumb"}
         self.paths = find_paths(self.environment)
         self.port = free_port()
         self.node: Running | None = None
@@ -154,57 +156,57 @@ class Home:
             cache.mkdir(parents=True, exist_ok=True)
             self.paths.cache.symlink_to(cache)
 
-    # Commands ----------------------------------------------------------------------------------------------------
+    # Commands
 
     @property
     def address(self) -> str:
-        """Where its node listens."""
+        """The node's listen address."""
         return f"127.0.0.1:{self.port}"
 
-    def begin(self, *words: object, stdin: str | None = None, **environment: str) -> Running:
-        """Start a command."""
-        return self._begin((str(PROGRAM), *map(str, words)), stdin, environment)
+    def begin(self, *argv: object, stdin: str | None = None, **environment: str) -> Running:
+        """Start an `exo` command without waiting for it."""
+        return self._begin((str(PROGRAM), *map(str, argv)), stdin, environment)
 
     def begin_shell(self, script: str) -> Running:
-        """Start bash with a script in which `exo` is the program."""
+        """Start a bash script with `exo` on PATH."""
         path = f"{PROGRAM.parent}:{self.environment['PATH']}"
         return self._begin(("bash", "-c", script), None, {"PATH": path})
 
     def shell(self, script: str, seconds: float = 30.0) -> Ended:
-        """Run such a script to its end."""
+        """Run a bash script to completion with `exo` on PATH."""
         return self.begin_shell(script).wait(seconds)
 
-    def exo(self, *words: object, stdin: str | None = None, seconds: float = 30.0, **environment: str) -> Ended:
-        """Run a command to its end."""
-        return self.begin(*words, stdin=stdin, **environment).wait(seconds)
+    def exo(self, *argv: object, stdin: str | None = None, seconds: float = 30.0, **environment: str) -> Ended:
+        """Run an `exo` command to completion."""
+        return self.begin(*argv, stdin=stdin, **environment).wait(seconds)
 
     def _begin(self, words: tuple[str, ...], stdin: str | None, environment: dict[str, str]) -> Running:
-        folder = self._scratch / f"command-{next(self._count)}"
-        folder.mkdir()
-        running = Running(words, self.environment | environment, folder, stdin)
+        output_dir = self._scratch / f"command-{next(self._count)}"
+        output_dir.mkdir()
+        running = Running(words, self.environment | environment, output_dir, stdin)
         self._started.append(running)
         return running
 
-    # The node ----------------------------------------------------------------------------------------------------
+    # Node lifecycle
 
     def start(
         self,
-        *words: object,
+        *argv: object,
         engine: Path | None = None,
         peer: "Home | None" = None,
         name: str = "",
         core: int | None = None,
     ) -> Item:
-        """Start its node and wait until it answers and belongs to a cluster; what it says of itself.
+        """Start the node, wait until it has a master, and return its node info.
 
-        On one `core` where the system can: the threads of a runner do not wait for each other beside busy neighbours.
+        On Linux, `core` pins the node to one CPU so that runner threads do not stall each other on a busy machine.
         """
-        assert self.node is None or self.node.process.poll() is not None, "it runs already"
+        assert self.node is None or self.node.process.poll() is not None, "the node is already running"
         options = ["--listen", self.address]
         options += [] if engine is None else ["--engine", f"scripted:{engine}"]
         options += [] if peer is None else ["--peer", peer.address]
         options += ["--name", name] if name else []
-        self.node = self.begin("node", "start", *options, *words)
+        self.node = self.begin("node", "start", *options, *argv)
         if core is not None and sys.platform == "linux":
             cores = sorted(os.sched_getaffinity(0))
             os.sched_setaffinity(self.pid, {cores[core % len(cores)]})
@@ -223,12 +225,12 @@ class Home:
 
     @property
     def pid(self) -> int:
-        """The process of its node."""
+        """The node's process ID."""
         assert self.node is not None, "no node was started"
         return self.node.process.pid
 
     def kill(self) -> list[psutil.Process]:
-        """kill -9 of the node; the children that it had."""
+        """SIGKILL the node and return its former descendants."""
         children = self.children()
         assert self.node is not None
         self.node.process.kill()
@@ -236,24 +238,24 @@ class Home:
         return children
 
     def stop(self) -> Ended:
-        """`exo node stop`; how the node itself ended."""
+        """Run `exo node stop` and return the result of the node process."""
         self.exo("node", "stop").ok()
         assert self.node is not None
         return self.node.wait(5)
 
     def children(self) -> list[psutil.Process]:
-        """The processes below the node that live, at any depth."""
+        """Return the node's live descendants, including previously seen orphans."""
         with suppress(psutil.NoSuchProcess):
-            for each in psutil.Process(self.pid).children(recursive=True):
-                self._seen[each.pid] = each
-        return [each for each in self._seen.values() if is_alive(each)]
+            for process in psutil.Process(self.pid).children(recursive=True):
+                self._seen[process.pid] = process
+        return [process for process in self._seen.values() if is_alive(process)]
 
     def runner_processes(self) -> list[psutil.Process]:
-        """The runners below the node that live, the newest last."""
+        """Return the node's live runner processes, oldest first."""
         return called(self.children(), "exo_cli.engine.runner.child")
 
     def close(self) -> None:
-        """End what was started here and still runs."""
+        """Terminate all processes started in this home."""
         with suppress(psutil.NoSuchProcess):
             self.children() if self.node is not None else None
         for running in reversed(self._started):
@@ -269,45 +271,45 @@ class Home:
             if is_alive(child):
                 with suppress(psutil.NoSuchProcess):
                     child.kill()
-        # Of a node that was killed it is still there, and not always below its home.
+        # A killed node leaves its socket behind, possibly outside the home.
         self.paths.control_socket.unlink(missing_ok=True)
 
-    # Asking without a process ------------------------------------------------------------------------------------
+    # Direct RPC
 
     def client(self) -> Client:
-        """A connection to its node, as the commands have one."""
+        """Connect to the node's control socket."""
         return Client(Endpoint(f"unix:{self.paths.control_socket}"))
 
     def call(self, method: str, **params: Any) -> Item:
-        """One question."""
+        """Make one RPC call on a new connection."""
         with self.client() as client:
             return client.call(method, **params)
 
     def show(self) -> Item | None:
-        """What the node says of itself; None when it does not answer."""
+        """Return the node info, or None if the node is unreachable."""
         with suppress(ExoError):
             return self.call("node")["item"]
         return None
 
     def nodes(self) -> list[Item]:
-        """The nodes of the cluster, as this one sees them."""
+        """List the cluster's nodes as seen by this node."""
         return self.call("nodes")["items"]
 
     def runners(self) -> list[Item]:
-        """The runners of the cluster, as this node sees them."""
+        """List the cluster's runners as seen by this node."""
         return self.call("runners")["items"]
 
     def place(self, model: str, script: Path, **params: Any) -> str:
-        """Place a scripted model and wait until it is ready; the instance's id."""
+        """Place a scripted model, wait until it is ready, and return the instance ID."""
         with self.client() as client:
-            placed = client.call("place", model=model, engine=f"scripted:{script}", new=True, **params)["item"]
-            waiting = client.stream("wait", instance_id=placed["instance_id"], timeout_seconds=30, **{"for": "ready"})
-            for _ in waiting:
+            instance = client.call("place", model=model, engine=f"scripted:{script}", new=True, **params)["item"]
+            updates = client.stream("wait", instance_id=instance["instance_id"], timeout_seconds=30, **{"for": "ready"})
+            for _ in updates:
                 pass
-        return str(placed["instance_id"])
+        return str(instance["instance_id"])
 
     def delete(self, *instance_ids: str) -> None:
-        """Take instances off and wait until their runners are gone; the ones that are gone are fine."""
+        """Delete instances and wait for their runners to exit. Ignore missing instances."""
         with self.client() as client:
             for instance_id in instance_ids:
                 with suppress(ExoError):
@@ -316,61 +318,60 @@ class Home:
                     pass
 
     def clear(self) -> None:
-        """Take everything off that is placed."""
+        """Delete all instances."""
         self.delete(*{str(item["instance_id"]) for item in self.call("instances")["items"]})
 
     def wait_idle(self, seconds: float = 2.0) -> None:
-        """Until no stream is open and no task is at work on this node."""
+        """Wait until the node has no open streams."""
         wait_until(lambda: self.call("status")["item"]["open_streams"] == 0, "no open stream", seconds)
 
-    # What it leaves on disk --------------------------------------------------------------------------------------
+    # On-disk state
 
     def log_bytes(self) -> int:
-        """The size of its event log."""
+        """Return the total size of the event log."""
         return sum(file.stat().st_size for file in self.paths.log.glob("*.log"))
 
     def records(self) -> list[Item]:
-        """The records of its event log."""
+        """Read all event records from the log."""
         lines = [line for file in sorted(self.paths.log.glob("*.log")) for line in file.read_text().splitlines()]
         return [record for line in lines if "event" in (record := json.loads(line))]
 
     def record_counts(self) -> Counter[str]:
-        """How many records there are of each kind."""
+        """Count log records by event type."""
         return Counter(record["event"]["type"] for record in self.records())
 
     def files_with(self, needle: bytes) -> list[Path]:
-        """The files below it that contain some bytes."""
+        """Return the files in this home that contain `needle`."""
         files = [file for file in self.path.rglob("*") if file.is_file() and not file.is_symlink()]
         return [file for file in files if needle in file.read_bytes()]
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """Whether a process runs; one that has ended and waits for its parent does not."""
+    """Return whether a process is running and is not a zombie."""
     with suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     return False
 
 
 def alive(processes: list[psutil.Process]) -> list[psutil.Process]:
-    """Those that run."""
-    return [each for each in processes if is_alive(each)]
+    return [process for process in processes if is_alive(process)]
 
 
 def called(processes: list[psutil.Process], word: str) -> list[psutil.Process]:
-    """Those with this word in their command line, the newest last. One that has ended meanwhile has none."""
-    found = []
-    for each in processes:
+    """Return the processes whose argv contains `argument`, oldest first."""
+    matches = []
+    for process in processes:
         with suppress(psutil.NoSuchProcess):
-            if word in each.cmdline():
-                found.append(each)
-    return sorted(found, key=lambda each: (each.create_time(), each.pid))
+            if word in process.cmdline():
+                matches.append(process)
+    return sorted(matches, key=lambda process: (process.create_time(), process.pid))
 
 
 def processes_of(home: Home) -> list[psutil.Process]:
-    """The processes of this machine that run in a home, whoever started them."""
-    found = []
-    for each in psutil.process_iter():
+    """Return all live processes whose EXO_HOME is this home, including detached ones."""
+    matches = []
+    for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if each.environ().get("EXO_HOME") == str(home.path) and is_alive(each):
-                found.append(each)
-    return found
+            if process.environ().get("EXO_HOME") == str(home.path) and is_alive(process):
+                matches.append(process)
+    return matches
