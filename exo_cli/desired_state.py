@@ -65,9 +65,11 @@ CHANGE = views.Kind(
     "Change",
     "instance",
     "instance_id",
-    tuple(
-        views.Column(header, views.field_formatter(key))
-        for header, key in (("ACTION", "action"), ("INSTANCE", "instance_id"), ("MODEL", "model"), ("WHY", "why"))
+    (
+        views.Column("ACTION", views.field_formatter("action")),
+        views.Column("INSTANCE", views.field_formatter("instance_id")),
+        views.Column("MODEL", views.field_formatter("model")),
+        views.Column("WHY", views.field_formatter("why"), label="REASON"),
     ),
 )
 

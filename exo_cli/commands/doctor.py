@@ -52,9 +52,11 @@ CHECK_RESULT = views.Kind(
     "Finding",
     "finding",
     "check",
-    tuple(
-        views.Column(header, views.field_formatter(key))
-        for header, key in (("CHECK", "check"), ("STATE", "state"), ("FOUND", "detail"), ("DO", "remedy"))
+    (
+        views.Column("CHECK", views.field_formatter("check")),
+        views.Column("STATE", views.field_formatter("state")),
+        views.Column("FOUND", views.field_formatter("detail"), label="DETAIL"),
+        views.Column("DO", views.field_formatter("remedy"), label="REMEDY"),
     ),
 )
 
@@ -87,7 +89,7 @@ PORT_PROBE = views.Kind(
     (
         _column("PEER", "peer"),
         _column("PORT", "port"),
-        _column("FOR", "part"),
+        views.Column("FOR", views.field_formatter("part"), label="SERVICE"),
         _column("STATE", "state"),
         _column("MS", "round_trip_ms"),
         _column("DETAIL", "detail", elastic=True),

@@ -28,7 +28,7 @@ def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
 
 COLUMNS = (
     _column("PLUGIN", "name"),
-    _column("STANDING", "standing"),
+    views.Column("STANDING", views.field_formatter("standing"), label="STATUS"),
     _column("SOURCE", "source"),
     _column("PACKAGE", "dist"),
     _column("VERSION", "version"),

@@ -15,7 +15,7 @@ from exo_cli.engine.runner.protocol import Memory
 
 
 class Plugin(BaseModel):
-    """A command plugin. `standing` is its status; `import_said` is the output it printed on import."""
+    """A command plugin. `standing` is its status; `import_said` is its import time, formatted for display."""
 
     name: str
     standing: str
