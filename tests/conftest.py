@@ -1,6 +1,7 @@
-"""What every test stands on: an environment of its own, so that no test reads or writes the user's folders."""
+"""Shared pytest configuration. Isolates every test from the user's directories and environment."""
 
 import itertools
+import os
 import signal
 
 import pytest
@@ -14,32 +15,32 @@ def pytest_addoption(parser):
     parser.addoption(
         "--rewrite",
         action="store_true",
-        help="write tests/engine/core/consensus/scenarios/*.txt anew; then read the diff",
+        help="regenerate tests/engine/core/consensus/scenarios/*.txt; review the diff afterwards",
     )
 
 
 def pytest_configure():
-    """A shell has its background jobs ignore Ctrl-C, and what they start inherits that: here it is always heard."""
+    """Restore the SIGINT handler: background shell jobs ignore SIGINT, and subprocesses would inherit that."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_modifyitems(items):
-    """The files that mostly wait for processes come first: while they wait, the other workers compute."""
-    waiting = ("e2e", "inference", "runner")
-    items.sort(key=lambda item: set(waiting).isdisjoint(item.nodeid.split("/")))
+    """Schedule subprocess-heavy tests first so that their waits overlap with other workers' CPU time."""
+    subprocess_suites = ("e2e", "inference", "runner")
+    items.sort(key=lambda item: set(subprocess_suites).isdisjoint(item.nodeid.split("/")))
 
 
 @pytest.fixture(scope="session")
 def homes(tmp_path_factory):
-    """Where the homes of the tests lie."""
+    """Parent directory of the per-test home directories."""
     return tmp_path_factory.mktemp("h")
 
 
 @pytest.fixture(autouse=True)
 def own_home(homes, monkeypatch):
-    """HOME and EXO_HOME point into a folder of this test alone; it is made by whoever writes into it."""
+    """Point HOME and EXO_HOME at a per-test directory, without creating it."""
     home = homes / str(next(_COUNT))
-    for name in [name for name in __import__("os").environ if name.startswith(("EXO_", "XDG_"))]:
+    for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
         if name != "EXO_TEST_NEED_ALL":
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))

@@ -1,8 +1,7 @@
-"""`python -m tests.soak --minutes N`: three real nodes that are killed, frozen and disturbed while people chat.
+"""Soak test: kill, freeze and degrade three real nodes under chat load (`python -m tests.soak --minutes N`).
 
-A round does one bad thing, chosen by dice, and wishes during it; afterwards all has to be well again within a deadline.
-The dice come from the seed; when things happen hangs on the machine, so the same seed does the same, not at the same
-moment. The ends of chats are judged in `tests/support/soak_clients.py`.
+Each round injects a random fault, submits commands, and requires recovery within a deadline. A seed reproduces the
+fault sequence but not its timing. `tests/support/soak_clients.py` checks the chat outcomes.
 """
 
 import argparse
@@ -29,11 +28,11 @@ _SERVING = {"RunnerReady", "RunnerRunning"}
 
 
 class BrokenPromiseError(AssertionError):
-    """Something did not hold."""
+    """The cluster violated an invariant or did not recover in time."""
 
 
 class Soak:
-    """A cluster, those who chat with it, and what was promised to whoever wished something."""
+    """A cluster under test, its chat clients, and the commands it has acknowledged."""
 
     def __init__(self, folder: Path, seed: int) -> None:
         self.seed, self.dice, self.diary = seed, random.Random(seed), Diary()
@@ -42,63 +41,59 @@ class Soak:
         self.homes = [Home(folder / f"n{n}", folder / f"s{n}", folder / "cache") for n in range(NODES)]
         self.node_ids: list[str] = []
         self.chatters = [
-            Chatter(self.diary, self.homes, self.node_ids, random.Random(f"{seed} {number}"))
-            for number in range(CHATTERS)
+            Chatter(self.diary, self.homes, self.node_ids, random.Random(f"{seed} {index}"))
+            for index in range(CHATTERS)
         ]
         self.chaotic: int | None = None
         self.placed: set[str] = set()
         self.deleted: set[str] = set()
         self._acts: list[Callable[[int], None]] = []
 
-    # A life ------------------------------------------------------------------------------------------------------
-
     def run(self, seconds: float) -> None:
-        """Rounds for about so long. Raises BrokenPromiseError."""
-        end = time.monotonic() + seconds
-        for number in range(NODES):
-            self.start(number)
-            self.node_ids.append(str(self.homes[number].call("node")["item"]["node_id"]))
+        """Run fault rounds for about `seconds`. Raises InvariantError."""
+        deadline = time.monotonic() + seconds
+        for index in range(NODES):
+            self.start(index)
+            self.node_ids.append(str(self.homes[index].call("node")["item"]["node_id"]))
         self.wait_well()
-        for chatter in self.chatters:
-            chatter.start()
-        while time.monotonic() < end:
+        for client in self.chatters:
+            client.start()
+        while time.monotonic() < deadline:
             self.round()
-        for chatter in self.chatters:
-            chatter.leave()
+        for client in self.chatters:
+            client.leave()
         self.wait_well(at_rest=True)
-        self.diary.note(
-            f"{self.diary.ended} chats ended well, {self.diary.broken_off} were broken off by what was done"
-        )
+        self.diary.note(f"{self.diary.ended} chats completed, {self.diary.broken_off} were interrupted by faults")
         if not self.diary.ended:
-            raise BrokenPromiseError("no chat ended well")
+            raise BrokenPromiseError("no chat completed")
         for home in self.homes:
             home.stop().ok()
-        if left := [each for home in self.homes for each in processes_of(home)]:
-            raise BrokenPromiseError(f"left over after the end: {left}")
+        if leaked := [process for home in self.homes for process in processes_of(home)]:
+            raise BrokenPromiseError(f"processes leaked after shutdown: {leaked}")
 
     def start(self, number: int) -> None:
-        """Start a node; one that was there before finds the others by itself."""
-        home, words = self.homes[number], ["--no-beacon"]
+        """Start a node. A restarted node must rediscover its peers without `--peer`."""
+        home, argv = self.homes[number], ["--no-beacon"]
         if self.chaotic == number:
-            words += ["--chaos", f"{CHAOS},seed={self.seed}"]
+            argv += ["--chaos", f"{CHAOS},seed={self.seed}"]
         peer = self.homes[0] if number and number >= len(self.node_ids) else None
-        home.start(*words, engine=self.script, name=f"n{number}", peer=peer)
+        home.start(*argv, engine=self.script, name=f"n{number}", peer=peer)
 
     def round(self) -> None:
-        """One bad thing, wishes during it, and all is well again."""
-        if not self._acts:  # so that a short life sees each of them
+        """Inject one fault, wait for recovery and check the chat outcomes."""
+        if not self._acts:  # sample without replacement so that short runs cover every fault
             self._acts = [self.kill, self.kill, self.freeze, self.freeze, self.disturb, self.only_wish]
             self.dice.shuffle(self._acts)
-        act = self._acts.pop()
-        number = self.dice.randrange(NODES)
-        trouble = self.diary.begin(number)
-        act(number)
+        action = self._acts.pop()
+        index = self.dice.randrange(NODES)
+        fault = self.diary.begin(index)
+        action(index)
         self.wait_well()
-        self.diary.end(trouble)
+        self.diary.end(fault)
         self.diary.judge()
 
     def kill(self, number: int) -> None:
-        """kill -9, and a start after a while."""
+        """Kill a node with SIGKILL and restart it after a random delay."""
         pause = self.dice.choice([0.0, 1.0, 3.0])
         self.diary.note(f"kill -9 n{number}, start after {pause} s")
         children = self.homes[number].kill()
@@ -108,7 +103,7 @@ class Soak:
         self._wait(lambda: str(alive(children) or ""), "orphans", 15)
 
     def freeze(self, number: int) -> None:
-        """SIGSTOP for some seconds; sometimes for longer than a node is waited for."""
+        """Pause a node with SIGSTOP, sometimes for longer than the node timeout."""
         pause = self.dice.choice([1.0, 2.0, 4.0, 12.0])
         self.diary.note(f"freeze n{number} for {pause} s")
         os.kill(self.homes[number].pid, signal.SIGSTOP)
@@ -119,7 +114,7 @@ class Soak:
             os.kill(self.homes[number].pid, signal.SIGCONT)
 
     def disturb(self, number: int) -> None:
-        """Stop a node in order and start it with faults; one that has them is started without."""
+        """Restart a node with `--chaos`, or restart the current chaos node without it."""
         before, self.chaotic = self.chaotic, None if self.chaotic is not None else number
         number = number if before is None else before
         self.diary.strikes(number)
@@ -129,66 +124,63 @@ class Soak:
         self.diary.lossy = self.chaotic
 
     def only_wish(self, _number: int) -> None:
-        """Nothing bad."""
         self.diary.strikes()
         self.wish(None)
         self.wish(None)
 
-    # Wishes ------------------------------------------------------------------------------------------------------
-
     def wish(self, besides: int | None) -> None:
-        """Place or delete something through a node that is not the one in trouble; keep what was promised."""
-        through = self.dice.choice([number for number in range(NODES) if number != besides])
+        """Place or delete an instance through a node other than `excluded`, and record the acknowledgment."""
+        entry_node = self.dice.choice([index for index in range(NODES) if index != besides])
         placing = len(self.placed) < EXTRA_INSTANCES and (not self.placed or self.dice.random() < 0.6)
-        chosen = None if placing else self.dice.choice(sorted(self.placed))
-        what = f"place through n{through}" if chosen is None else f"delete {chosen} through n{through}"
+        delete_id = None if placing else self.dice.choice(sorted(self.placed))
+        description = (
+            f"place through n{entry_node}" if delete_id is None else f"delete {delete_id} through n{entry_node}"
+        )
         try:
-            with self.homes[through].client() as client:
-                if chosen is None:
+            with self.homes[entry_node].client() as client:
+                if delete_id is None:
                     item = client.call("place", model="extra", new=True, deadline_seconds=30)["item"]
                 else:
-                    self.placed.discard(chosen)  # whatever is answered, it may be gone from now on
-                    item = client.call("delete", instance_id=chosen, deadline_seconds=30)["item"]
+                    self.placed.discard(delete_id)  # the delete may take effect even if the call fails
+                    item = client.call("delete", instance_id=delete_id, deadline_seconds=30)["item"]
         except ExoError as error:
-            self.diary.note(f"{what}: {error.code}: {error.message}")
+            self.diary.note(f"{description}: {error.code}: {error.message}")
             return
-        self.diary.note(f"{what}: {item['instance_id']}, replicated: {item['replicated']}")
+        self.diary.note(f"{description}: {item['instance_id']}, replicated: {item['replicated']}")
         if item["replicated"]:
-            (self.placed if chosen is None else self.deleted).add(str(item["instance_id"]))
-
-    # What has to hold --------------------------------------------------------------------------------------------
+            (self.placed if delete_id is None else self.deleted).add(str(item["instance_id"]))
 
     def wait_well(self, *, at_rest: bool = False) -> None:
-        """Until nothing is wrong. Raises BrokenPromiseError with what still was."""
-        began = time.monotonic()
-        self._wait(lambda: self.fault(at_rest), "all is well", WELL_SECONDS)
-        self.diary.note(f"all is well after {time.monotonic() - began:.1f} s")
+        """Wait until all checks pass. Raises InvariantError with the last problem on timeout."""
+        start = time.monotonic()
+        self._wait(lambda: self.fault(at_rest), "cluster recovery", WELL_SECONDS)
+        self.diary.note(f"healthy after {time.monotonic() - start:.1f} s")
 
     def _wait(self, fault: Callable[[], str], what: str, seconds: float) -> None:
-        end = time.monotonic() + seconds
-        while seen := fault():
-            if time.monotonic() > end:
-                raise BrokenPromiseError(f"not within {seconds:g} s: {what}, but: {seen}")
+        deadline = time.monotonic() + seconds
+        while problem := fault():
+            if time.monotonic() > deadline:
+                raise BrokenPromiseError(f"timed out after {seconds:g} s ({what}): {problem}")
             time.sleep(0.2)
 
     def fault(self, at_rest: bool) -> str:
-        """What is wrong now; nothing if all is well."""
+        """Describe the first failing check, or return an empty string if the cluster is healthy."""
         try:
             return self._fault_of_cluster(at_rest) or self._fault_of_runners() or self._fault_of_promises()
         except ExoError as error:
-            return f"a node does not answer: {error.message}"
+            return f"node is unreachable: {error.message}"
 
     def _fault_of_cluster(self, at_rest: bool) -> str:
-        seen = [home.call("status")["item"] for home in self.homes]
-        for what, wanted in (("nodes", NODES), ("node_states", {"alive": NODES})):
-            if any(each[what] != wanted for each in seen):
-                return f"{what}: {[each[what] for each in seen]}"
-        if len({each["master"] for each in seen}) > 1 or seen[0]["master"] not in self._known_ids(seen):
-            return f"masters: {[each['master'] for each in seen]}"
-        if any(len(each["voters"]) != NODES for each in seen):
-            return f"voters: {[each['voters'] for each in seen]}"
-        if at_rest and any(each["open_streams"] for each in seen):
-            return f"open streams: {[each['open_streams'] for each in seen]}"
+        statuses = [home.call("status")["item"] for home in self.homes]
+        for key, expected in (("nodes", NODES), ("node_states", {"alive": NODES})):
+            if any(status[key] != expected for status in statuses):
+                return f"{key}: {[status[key] for status in statuses]}"
+        if len({status["master"] for status in statuses}) > 1 or statuses[0]["master"] not in self._known_ids(statuses):
+            return f"masters: {[status['master'] for status in statuses]}"
+        if any(len(status["voters"]) != NODES for status in statuses):
+            return f"voters: {[status['voters'] for status in statuses]}"
+        if at_rest and any(status["open_streams"] for status in statuses):
+            return f"open streams: {[status['open_streams'] for status in statuses]}"
         if at_rest and (tasks := [home.call("own_tasks")["items"] for home in self.homes]) != [[]] * NODES:
             return f"tasks: {tasks}"
         return ""
@@ -197,47 +189,52 @@ class Soak:
         return set(self.node_ids) or set(seen[0]["voters"])
 
     def _fault_of_runners(self) -> str:
-        lists = [home.runners() for home in self.homes]
-        told = [sorted((str(each["runner_id"]), str(each["node_id"])) for each in runners) for runners in lists]
-        if any(each != told[0] for each in told):
-            return f"runners: {told}"
-        if idle := [each for runners in lists for each in runners if each["status"] not in _SERVING]:
-            return f"a runner that is stale or not ready: {idle[0]}"
+        runner_lists = [home.runners() for home in self.homes]
+        placements = [
+            sorted((str(item["runner_id"]), str(item["node_id"])) for item in runners) for runners in runner_lists
+        ]
+        if any(item != placements[0] for item in placements):
+            return f"runners: {placements}"
+        if not_ready := [item for runners in runner_lists for item in runners if item["status"] not in _SERVING]:
+            return f"a runner that is stale or not ready: {not_ready[0]}"
         for home, node_id in zip(self.homes, self.node_ids, strict=True):
-            here, wanted = home.runner_processes(), [runner_id for runner_id, on in told[0] if on == node_id]
-            if len(here) != len(wanted):
-                return f"runner processes of {home.path.name}: {here} for {wanted}"
-            strangers = called(processes_of(home), "exo_cli.engine.runner.child")
-            if {each.pid for each in strangers} != {each.pid for each in here}:
-                return f"orphans of {home.path.name}: {strangers} beside {here}"
+            children, expected = (
+                home.runner_processes(),
+                [runner_id for runner_id, host_id in placements[0] if host_id == node_id],
+            )
+            if len(children) != len(expected):
+                return f"runner processes of {home.path.name}: {children} for {expected}"
+            processes = called(processes_of(home), "exo_cli.engine.runner.child")
+            if {item.pid for item in processes} != {item.pid for item in children}:
+                return f"orphans of {home.path.name}: {processes} beside {children}"
         return ""
 
     def _fault_of_promises(self) -> str:
         for home in self.homes:
-            there = {str(each["instance_id"]) for each in home.call("instances")["items"]}
-            if back := there & self.deleted:
-                return f"{home.path.name} has again what was deleted: {back}"
-            for instance_id in self.placed - there:
+            instance_ids = {str(instance["instance_id"]) for instance in home.call("instances")["items"]}
+            if resurrected := instance_ids & self.deleted:
+                return f"{home.path.name} resurrected deleted instances: {resurrected}"
+            for instance_id in self.placed - instance_ids:
                 if not self._went(instance_id):
                     return f"{home.path.name} has lost {instance_id}, which was acknowledged"
                 self.placed.discard(instance_id)
         return ""
 
     def _went(self, instance_id: str) -> bool:
-        """Whether a log says why an instance is not there any more: its node was lost, say."""
-        gone = ("InstanceDeleted", instance_id)
+        """Return whether any node logged the instance's deletion, e.g. after losing its host."""
+        deletion = ("InstanceDeleted", instance_id)
         with suppress(ValueError):  # the last line is being written
             return any(
-                (record["event"]["type"], record["event"].get("instance_id")) == gone
+                (record["event"]["type"], record["event"].get("instance_id")) == deletion
                 for home in self.homes
                 for record in home.records()
             )
         return False
 
     def close(self) -> None:
-        """End all that was started here."""
-        for chatter in self.chatters:
-            chatter.is_leaving = True
+        """Stop all clients and nodes."""
+        for client in self.chatters:
+            client.is_leaving = True
         for home in reversed(self.homes):
             with suppress(ProcessLookupError, AssertionError):
                 os.kill(home.pid, signal.SIGCONT)
@@ -245,34 +242,36 @@ class Soak:
 
 
 def soak(folder: Path, seed: int, seconds: float) -> None:
-    """Live through it. Raises AssertionError, which says all that is needed to look into it."""
-    life = Soak(folder, seed)
+    """Run a soak test. On failure, raise InvariantError with the history, log paths and a command to reproduce it."""
+    soak_run = Soak(folder, seed)
     try:
-        life.run(seconds)
+        soak_run.run(seconds)
     except Exception as error:
-        lines = "\n".join(life.diary.lines)
-        logs = "\n".join(f"  {home.path}/data/log, {folder}/s{n}/command-*/err" for n, home in enumerate(life.homes))
-        again = f"python -m tests.soak --seed {seed} --minutes {seconds / 60:g}"
-        raise BrokenPromiseError(f"{error}\nwhat was done:\n{lines}\nlogs:\n{logs}\nagain: {again}") from error
+        lines = "\n".join(soak_run.diary.lines)
+        logs = "\n".join(
+            f"  {home.path}/data/log, {folder}/s{n}/command-*/err" for n, home in enumerate(soak_run.homes)
+        )
+        command = f"python -m tests.soak --seed {seed} --minutes {seconds / 60:g}"
+        raise BrokenPromiseError(f"{error}\nhistory:\n{lines}\nlogs:\n{logs}\nreproduce: {command}") from error
     finally:
-        life.close()
+        soak_run.close()
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak")
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, default=None, help="another one each time, if none is given")
-    given = parser.parse_args()
-    seed = random.SystemRandom().randrange(10**6) if given.seed is None else given.seed
-    folder = Path(tempfile.mkdtemp(prefix="soak-"))
-    print(f"seed {seed}, in {folder}", flush=True)
+    parser.add_argument("--seed", type=int, default=None, help="seed of the fault sequence (default: random)")
+    args = parser.parse_args()
+    seed = random.SystemRandom().randrange(10**6) if args.seed is None else args.seed
+    directory = Path(tempfile.mkdtemp(prefix="soak-"))
+    print(f"seed {seed}, in {directory}", flush=True)
     Diary.is_loud = True
     try:
-        soak(folder, seed, given.minutes * 60)
+        soak(directory, seed, args.minutes * 60)
     except BrokenPromiseError as error:
         print(f"FAILED {error}", flush=True)
         return 1
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
     return 0
 
 

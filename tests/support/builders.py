@@ -1,4 +1,4 @@
-"""Values for tests: cards, nodes, instances, states. Small, plain, and never a mock."""
+"""Builders for test data: model cards, nodes, instances and cluster states."""
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -19,13 +19,15 @@ BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 def at(seconds: float) -> datetime:
-    """The wall clock `seconds` after the tests' epoch."""
+    """Return the wall-clock time `seconds` after `EPOCH`."""
     return BEGAN + timedelta(seconds=seconds)
 
 
-def a_card(model_id: str = "tiny", *, n_layers: int = 12, layer_bytes: int = 10 * MIB, **other: object) -> ModelCard:
-    """A card whose numbers are easy: no embedding, and a KV cache of 512 bytes per token and layer."""
-    facts: dict[str, object] = {
+def a_card(
+    model_id: str = "tiny", *, n_layers: int = 12, layer_bytes: int = 10 * MIB, **overrides: object
+) -> ModelCard:
+    """Build a model card with round sizes: no embedding, and 512 bytes of KV cache per token and layer."""
+    fields: dict[str, object] = {
         "model_id": model_id,
         "n_layers": n_layers,
         "hidden_size": 64,
@@ -37,51 +39,51 @@ def a_card(model_id: str = "tiny", *, n_layers: int = 12, layer_bytes: int = 10 
         "embedding_bytes": 0,
         "context_length": 512,
         "family": "llama",
-        **other,
+        **overrides,
     }
-    return ModelCard.model_validate(facts)
+    return ModelCard.model_validate(fields)
 
 
-def a_node(name: str = "a", *, memory_bytes: int = 8192 * MIB, **other: object) -> NodeFacts:
-    """Facts of a machine whose memory is all free."""
+def a_node(name: str = "a", *, memory_bytes: int = 8192 * MIB, **overrides: object) -> NodeFacts:
+    """Build the facts of a node with all of its memory available."""
     facts: dict[str, object] = {
         "name": name,
         "version": "1",
         "addresses": (f"{name}:7101",),
         "memory_bytes": memory_bytes,
         "memory_available_bytes": memory_bytes,
-        "model_memory_bytes": other.get("memory_available_bytes", memory_bytes),
+        "model_memory_bytes": overrides.get("memory_available_bytes", memory_bytes),
         "backends": ("mlx_cpu",),
         "cores": 2,
-        **other,
+        **overrides,
     }
     return NodeFacts.model_validate(facts)
 
 
 def an_instance(
-    instance_id: str = "i", node_ids: Iterable[str] = ("a",), card: ModelCard | None = None, **other: object
+    instance_id: str = "i", node_ids: Iterable[str] = ("a",), card: ModelCard | None = None, **overrides: object
 ) -> Instance:
-    """An instance with one shard a node, in order of rank; its runners are `i-0`, `i-1`, ..."""
+    """Build an instance with one shard per node, in rank order. Runner IDs are `i-0`, `i-1`, ..."""
     card, names = card or a_card(), tuple(node_ids)
-    borders = [card.n_layers * rank // len(names) for rank in range(len(names) + 1)]
+    boundaries = [card.n_layers * rank // len(names) for rank in range(len(names) + 1)]
     shards = tuple(
         Shard(
             runner_id=f"{instance_id}-{rank}",
             node_id=node_id,
             rank=rank,
             world_size=len(names),
-            start_layer=borders[rank],
-            end_layer=borders[rank + 1],
+            start_layer=boundaries[rank],
+            end_layer=boundaries[rank + 1],
             n_layers=card.n_layers,
         )
         for rank, node_id in enumerate(names)
     )
-    plain = {"instance_id": instance_id, "model_card": card, "context_tokens": 512, "shards": shards, **other}
-    return Instance.model_validate(plain)
+    fields = {"instance_id": instance_id, "model_card": card, "context_tokens": 512, "shards": shards, **overrides}
+    return Instance.model_validate(fields)
 
 
 def a_status(name: str, **fields: object) -> RunnerStatus:
-    """A status by its short name: `a_status("Ready")`."""
+    """Build a runner status from its short name, e.g. "Ready"."""
     status: RunnerStatus = getattr(runners, f"Runner{name}")(**fields)
     return status
 
@@ -91,35 +93,32 @@ NO_MODEL_NAMES = (
     "-x", "org--tiny", "org/a--b", "org/a-", "org-/a", "org/tiny@a..b", "~/x", "%2e%2e", "a\x00b", "a\n",
     "org/tiny\n", "\x1b[2J", "a\u202eb", "x" * 300,
 )  # fmt: skip
-"""Names that no model has; most of them are somebody's way out of a folder."""
+"""Malformed model names, including path traversal attempts."""
 
 
-def a_download(node_id: str, model_id: str = "tiny", kind: str = "Completed", **other: object) -> DownloadProgress:
-    """Where a download stands, by the short name of its kind."""
+def a_download(node_id: str, model_id: str = "tiny", kind: str = "Completed", **overrides: object) -> DownloadProgress:
+    """Build a download progress report. `kind` omits the "Download" prefix."""
     return DownloadProgress(
         node_id=node_id,
         model_id=model_id,
         kind=DownloadKind(f"Download{kind}"),
-        **other,  # type: ignore[arg-type]
+        **overrides,  # type: ignore[arg-type]
     )
 
 
 def a_task(
-    task_id: str = "t", instance_id: str = "i", status: TaskStatus = TaskStatus.PENDING, **other: object
+    task_id: str = "t", instance_id: str = "i", status: TaskStatus = TaskStatus.PENDING, **overrides: object
 ) -> TextGeneration:
-    """A chat."""
     return TextGeneration.model_validate(
-        {"task_id": task_id, "instance_id": instance_id, "task_status": status, **other}
+        {"task_id": task_id, "instance_id": instance_id, "task_status": status, **overrides}
     )
 
 
-def a_wish(card: ModelCard | None = None, **other: object) -> PlaceInstance:
-    """A wish to place a model."""
-    return PlaceInstance.model_validate({"model_card": card or a_card(), **other})
+def a_wish(card: ModelCard | None = None, **overrides: object) -> PlaceInstance:
+    return PlaceInstance.model_validate({"model_card": card or a_card(), **overrides})
 
 
 def a_record(event: Event, index: int = 0, *, term: int = 1, seconds: float = 0.0, **by: object) -> Record:
-    """An event at a place in the log."""
     return Record(
         index=index, term=term, at=at(seconds), by=By.model_validate({"node": "a", **by}), cause=None, event=event
     )
@@ -134,35 +133,35 @@ def a_state(
     downloads: Iterable[DownloadProgress] = (),
     tasks: Iterable[TextGeneration] = (),
 ) -> State:
-    """A state of the given parts, as the log of master `a` could have made it; statuses may be short names."""
+    """Build a cluster state with master `a`. Runner statuses may be short names."""
     facts = nodes if isinstance(nodes, Mapping) else {name: a_node(name) for name in nodes}
     state = State(index=100, term=1, cluster_id="c-test", master="a", voters=("a",))
-    state.nodes = {name: Node(facts=each, incarnation=1) for name, each in facts.items()}
-    state.instances = {each.instance_id: each for each in instances}
+    state.nodes = {name: Node(facts=node_facts, incarnation=1) for name, node_facts in facts.items()}
+    state.instances = {instance.instance_id: instance for instance in instances}
     for runner_id, status in (runners or {}).items():
         state.runners[runner_id] = Runner(
             status=a_status(status) if isinstance(status, str) else status, attempt=attempt, since_index=0, since=at(0)
         )
     for progress in downloads:
         state.downloads.setdefault(progress.node_id, {})[progress.model_id] = progress
-    state.tasks = {each.task_id: each for each in tasks}
+    state.tasks = {task.task_id: task for task in tasks}
     return state
 
 
 def a_local(node_id: str, state: State, runners: Mapping[str, str | RunnerStatus] | None = None) -> LocalState:
-    """What a node really runs: processes of instances in the state (or of one that it no longer knows, `i`)."""
+    """Build a node's local runner state. A runner missing from `state` gets a single-node instance."""
     local = LocalState(node_id)
     for runner_id, status in (runners or {}).items():
         instance = state.instance_of_runner(runner_id) or an_instance(runner_id.rpartition("-")[0], (node_id,))
-        known = a_status(status) if isinstance(status, str) and status else status
+        resolved = a_status(status) if isinstance(status, str) and status else status
         local.runners[runner_id] = runner = LocalRunner(
-            runner_id, instance, attempt=1, status=None if isinstance(known, str) else known
+            runner_id, instance, attempt=1, status=None if isinstance(resolved, str) else resolved
         )
-        # Of a runner that is past connecting, siblings that are idle are not those that it connected to.
-        known_ones = [each for each in instance.runner_ids if each in state.runners]
+        # Once a runner has connected, idle siblings cannot be members of its group.
+        sibling_ids = [sibling_id for sibling_id in instance.runner_ids if sibling_id in state.runners]
         runner.group_attempts = {
-            each: state.runners[each].attempt
-            for each in known_ones
-            if runner.status_name == "RunnerConnecting" or state.runners[each].status.type != "RunnerIdle"
+            sibling_id: state.runners[sibling_id].attempt
+            for sibling_id in sibling_ids
+            if runner.status_name == "RunnerConnecting" or state.runners[sibling_id].status.type != "RunnerIdle"
         }
     return local

@@ -1,4 +1,4 @@
-"""Fixtures of the command line's tests: a home, the program in this process or as a real one, a fake node."""
+"""Fixtures that run the CLI, in process or as a subprocess, and start fake nodes."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ PROGRAM = Path(sys.executable).with_name("exo")
 
 @dataclass(frozen=True)
 class Ended:
-    """How a command line ended."""
+    """Exit code, stdout and stderr of a CLI invocation."""
 
     code: int
     out: str
@@ -42,36 +42,36 @@ def home(own_home: Path) -> Path:
 
 @pytest.fixture
 def program_path() -> Path:
-    """The installed program."""
+    """Path of the installed `exo` executable."""
     return PROGRAM
 
 
 @pytest.fixture
 def exo(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Ended]:
-    """Run a command line in this process; `stdin` None is /dev/null, else a file."""
+    """Run the CLI in process. `stdin` is supplied as a file and defaults to /dev/null."""
 
-    def run(*words: str, stdin: str | bytes | None = None) -> Ended:
-        given = Path(os.devnull)
+    def run(*argv: str, stdin: str | bytes | None = None) -> Ended:
+        stdin_path = Path(os.devnull)
         if stdin is not None:
-            given = tmp_path / "stdin"
-            given.write_bytes(stdin.encode() if isinstance(stdin, str) else stdin)
-        with given.open() as file, monkeypatch.context() as patch:
+            stdin_path = tmp_path / "stdin"
+            stdin_path.write_bytes(stdin.encode() if isinstance(stdin, str) else stdin)
+        with stdin_path.open() as file, monkeypatch.context() as patch:
             patch.setattr(sys, "stdin", file)
-            code = main(list(words))
-        said = capsys.readouterr()
-        return Ended(code, said.out, said.err)
+            code = main(list(argv))
+        captured = capsys.readouterr()
+        return Ended(code, captured.out, captured.err)
 
     return run
 
 
 @pytest.fixture
 def program() -> Callable[..., Ended]:
-    """Run a command line as a real process; `stdin` None is /dev/null."""
+    """Run the CLI as a subprocess. `stdin` is piped and defaults to /dev/null."""
 
-    def run(*words: str, stdin: str | bytes | None = None, timeout: float = 30, **environment: str) -> Ended:
+    def run(*argv: str, stdin: str | bytes | None = None, timeout: float = 30, **environment: str) -> Ended:
         data = stdin.encode() if isinstance(stdin, str) else stdin
-        done = subprocess.run(
-            [PROGRAM, *words],
+        process = subprocess.run(
+            [PROGRAM, *argv],
             input=data,
             stdin=subprocess.DEVNULL if data is None else None,
             capture_output=True,
@@ -79,23 +79,23 @@ def program() -> Callable[..., Ended]:
             timeout=timeout,
             check=False,
         )
-        return Ended(done.returncode, done.stdout.decode(), done.stderr.decode())
+        return Ended(process.returncode, process.stdout.decode(), process.stderr.decode())
 
     return run
 
 
 @pytest.fixture
 def start_program() -> Iterator[Callable[..., "subprocess.Popen[bytes]"]]:
-    """Begin a command line as a real process, to be signalled or cut off."""
-    begun: list[subprocess.Popen[bytes]] = []
+    """Start the CLI as a background subprocess, which is killed at teardown."""
+    processes: list[subprocess.Popen[bytes]] = []
 
-    def start(*words: str, **how: Any) -> "subprocess.Popen[bytes]":
+    def start(*argv: str, **popen_options: Any) -> "subprocess.Popen[bytes]":
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        begun.append(subprocess.Popen([PROGRAM, *words], **{**pipes, **how}))
-        return begun[-1]
+        processes.append(subprocess.Popen([PROGRAM, *argv], **{**pipes, **popen_options}))
+        return processes[-1]
 
     yield start
-    for process in begun:
+    for process in processes:
         process.kill()
         process.wait()
         for pipe in (process.stdin, process.stdout, process.stderr):
@@ -105,13 +105,13 @@ def start_program() -> Iterator[Callable[..., "subprocess.Popen[bytes]"]]:
 
 @pytest.fixture
 def node(home: Path) -> Iterator[Callable[..., FakeNode]]:
-    """Start a fake node at this home's socket."""
-    begun: list[FakeNode] = []
+    """Start a fake node on this test's control socket."""
+    servers: list[FakeNode] = []
 
     def start(**methods: Method) -> FakeNode:
-        begun.append(FakeNode(find_paths().control_socket, methods))
-        return begun[-1]
+        servers.append(FakeNode(find_paths().control_socket, methods))
+        return servers[-1]
 
     yield start
-    for each in begun:
-        each.close()
+    for server in servers:
+        server.close()

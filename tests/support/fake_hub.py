@@ -1,4 +1,4 @@
-"""A hub on loopback with one repository. It behaves like the real one, and misbehaves as its switches say."""
+"""A fake Hugging Face Hub on loopback, with one repository and configurable faults."""
 
 import hashlib
 import json
@@ -23,7 +23,7 @@ LARGE = "model.safetensors"
 
 
 def safetensors(size: int, seed: int = 0) -> bytes:
-    """A file of weights: one tensor with `size` bytes that look like no others."""
+    """Build a safetensors file with one tensor of `size` pseudorandom bytes."""
     header = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
     return len(header).to_bytes(8, "little") + header + Random(seed).randbytes(size)
 
@@ -43,7 +43,7 @@ FILES = {
     "../outside.json": b"{}",
 }
 
-# A model of four layers in three files. The middle one is all that a middle rank needs, and no use to the first.
+# Four layers in three files. A middle rank needs only the second file, which the first rank does not need.
 _HELD = {
     "model-1.safetensors": ("model.embed_tokens.weight", "model.layers.0.w", "model.layers.1.w"),
     "model-2.safetensors": ("model.layers.1.v", "model.layers.2.w"),
@@ -62,13 +62,13 @@ CUT_CARD = card_from_config("org/tiny", CUT_CONFIG, sum(len(CUT[file]) for file 
 
 
 def cut_files(*numbers: int) -> dict[str, bytes]:
-    """What a node has that was given these files of weights."""
-    return {name: text for name, text in CUT.items() if name not in _HELD or int(name[6]) in numbers}
+    """Return the sharded model's metadata files plus the weight files with the given numbers."""
+    return {name: content for name, content in CUT.items() if name not in _HELD or int(name[6]) in numbers}
 
 
 @dataclass(frozen=True)
 class Asked:
-    """One question: for what, from which byte on, with which token, under which name of this machine."""
+    """The path and the Range, Authorization and Host headers of a received request."""
 
     path: str
     span: str | None
@@ -77,21 +77,30 @@ class Asked:
 
     @property
     def file(self) -> str:
-        """The file's name."""
         return self.path.rpartition("/")[2]
 
 
 @dataclass
 class Hub:
-    """The hub. All switches but `status` are about the weights alone, so that cards can be had.
+    """Hub contents and injected faults. Except for `status`, faults affect only the weights file.
 
-    `status` answers everything, `fails` the first questions; `headers` go with such answers. A body ends at the byte
-    `closes`, falls silent at `stalls`, or comes a byte at a time from `trickles` on, so many `times`; with `closes_by`
-    every body ends at random.
-
-    `ranges` may be honoured, ignored or refused. `wrong`: that many bodies have other bytes; `longer` is put at the end
-    of all. `etag` is how the version is told; `elsewhere` sends to another host; `lists_sizes` is what some mirrors do
-    not. Who asks while `at_once` are answered is sent away. `found` answers a search.
+    Attributes:
+        status: HTTP status returned for every request.
+        error_statuses: HTTP statuses returned for the first requests.
+        headers: Extra headers of those error responses.
+        close_at: Byte offset at which the connection closes.
+        close_rng: If set, closes every connection at a random offset.
+        stall_at: Byte offset at which the response stalls.
+        trickle_at: Byte offset from which the response is sent one byte at a time.
+        fault_count: Number of responses affected by `close_at`, `stall_at` or `trickle_at`.
+        ranges: Handling of the Range header: "honored", "ignored" or "refused".
+        corrupt_count: Number of responses with corrupted content.
+        extra_bytes: Bytes appended to every response.
+        etag: Format string of the ETag header.
+        redirect: Whether to redirect to another host name.
+        lists_sizes: Whether listings include sizes and hashes, which some mirrors omit.
+        max_concurrent: Concurrent requests beyond this limit get a 429.
+        search_results: Response to model searches.
     """
 
     files: dict[str, bytes] = field(default_factory=lambda: dict(FILES))
@@ -104,7 +113,7 @@ class Hub:
     stalls: int | None = None
     trickles: int | None = None
     times: int = 1
-    ranges: str = "honoured"
+    ranges: str = "honored"
     wrong: int = 0
     longer: bytes = b""
     etag: str = '"{}"'
@@ -122,58 +131,55 @@ class Hub:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def spans(self, file: str = LARGE) -> list[str | None]:
-        """From which byte on a file was asked for."""
-        return [each.span for each in self.asked if each.file == file]
+        """Return the Range header of each request for `file`."""
+        return [request.span for request in self.asked if request.file == file]
 
     def release(self) -> None:
-        """Let go of connections that stall."""
+        """Unblock stalled connections."""
         self._released.set()
 
-    # Answering -------------------------------------------------------------------------------------------------------
-
     def answer(self, request: Any) -> None:
-        """Answer one question."""
-        asked = Asked(
+        recorded = Asked(
             request.path, request.headers.get("Range"), request.headers.get("Authorization"), request.headers["Host"]
         )
-        self.asked.append(asked)
+        self.asked.append(recorded)
         if self.status:
             return self._send(request, self.status, b'{"error": "no"}', self.headers)
-        if asked.path.startswith("/api/models?"):
+        if recorded.path.startswith("/api/models?"):
             return self._send(request, 200, json.dumps(self.found).encode())
-        if asked.path.startswith("/api/models/org/tiny/revision/"):
+        if recorded.path.startswith("/api/models/org/tiny/revision/"):
             return self._send(request, 200, self._listing())
-        text = self.files.get(asked.path.partition(f"/org/tiny/resolve/{self.commit}/")[2])
-        if text is None:
+        content = self.files.get(recorded.path.partition(f"/org/tiny/resolve/{self.commit}/")[2])
+        if content is None:
             return self._send(request, 404, b"{}", {"X-Error-Code": "EntryNotFound"})
-        if asked.file != LARGE:
-            return self._send(request, 200, text, {"ETag": f'"{git_blob(text)}"'})
+        if recorded.file != LARGE:
+            return self._send(request, 200, content, {"ETag": f'"{git_blob(content)}"'})
         with self._lock:
             self._open += 1
         try:
-            return self._send_large(request, asked, text)
+            return self._send_large(request, recorded, content)
         finally:
             with self._lock:
                 self._open -= 1
 
     def _listing(self) -> bytes:
         siblings: list[dict[str, object]] = []
-        for name, text in self.files.items():
+        for name, content in self.files.items():
             entry: dict[str, object] = {"rfilename": name}
             if self.lists_sizes:
-                entry |= {"size": len(text), "blobId": git_blob(text)}
+                entry |= {"size": len(content), "blobId": git_blob(content)}
                 if name.endswith(".safetensors"):
-                    entry["lfs"] = {"sha256": sha256(text), "size": len(text), "pointerSize": 1}
+                    entry["lfs"] = {"sha256": sha256(content), "size": len(content), "pointerSize": 1}
             siblings.append(entry)
         return json.dumps({"id": "org/tiny", "sha": self.commit, "siblings": siblings}).encode()
 
     def _send_large(self, request: Any, asked: Asked, text: bytes) -> None:
         if self.fails or self._open > self.at_once:
             return self._send(request, self.fails.pop(0) if self.fails else 429, b"<html>not now</html>", self.headers)
-        version = {"ETag": self.etag.format(sha256(text))}
+        headers = {"ETag": self.etag.format(sha256(text))}
         if self.elsewhere and "localhost" not in asked.host:
-            other = self.url.replace("127.0.0.1", "localhost") + asked.path
-            return self._send(request, 302, b"", {"Location": other, "X-Linked-Etag": version["ETag"]})
+            location = self.url.replace("127.0.0.1", "localhost") + asked.path
+            return self._send(request, 302, b"", {"Location": location, "X-Linked-Etag": headers["ETag"]})
         if self.wrong:
             self.wrong -= 1
             text = bytes(len(text) - 1) + b"x"
@@ -182,18 +188,18 @@ class Hub:
         if asked.span and (self.ranges == "refused" or start >= len(text)):
             return self._send(request, 416, b"<html>no such range</html>")
         if start:
-            version["Content-Range"] = f"bytes {start}-{len(text) - 1}/{len(text)}"
-        self._head(request, 206 if start else 200, len(text) - start, version)
+            headers["Content-Range"] = f"bytes {start}-{len(text) - 1}/{len(text)}"
+        self._head(request, 206 if start else 200, len(text) - start, headers)
         return self._send_body(request, text, start)
 
     def _send_body(self, request: Any, text: bytes, start: int) -> None:
         end = len(text) if self.closes_by is None else self.closes_by.randint(start, len(text))
-        faults = [at for at in (self.closes, self.stalls, self.trickles) if at is not None]
+        faults = [offset for offset in (self.closes, self.stalls, self.trickles) if offset is not None]
         if faults and self.times:
             self.times -= 1
             end = max(start, *faults)
-        for at in range(start, end, 1 << 16):
-            self._write(request, text[at : min(end, at + (1 << 16))])
+        for offset in range(start, end, 1 << 16):
+            self._write(request, text[offset : min(end, offset + (1 << 16))])
             if self.slowness_seconds:
                 time.sleep(self.slowness_seconds)
         if end == self.stalls:
@@ -219,19 +225,19 @@ class Hub:
 
 @lru_cache(maxsize=64)
 def sha256(text: bytes) -> str:
-    """What the hub calls a large file."""
+    """Return the hash that identifies an LFS file on the hub."""
     return hashlib.sha256(text).hexdigest()
 
 
 @lru_cache(maxsize=64)
 def git_blob(text: bytes) -> str:
-    """What it calls the others."""
+    """Return the hash that identifies a non-LFS file on the hub."""
     return hashlib.sha1(b"blob %d\0" % len(text) + text).hexdigest()
 
 
 @contextmanager
 def running(hub: Hub) -> Iterator[Hub]:
-    """The hub, while it answers."""
+    """Serve `hub` from a background thread for the duration of the block."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

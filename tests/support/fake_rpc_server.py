@@ -1,7 +1,7 @@
-"""A control server for tests: speaks the frames of `engine/control.py`, answers what a test scripts.
+"""A fake node that speaks the control protocol and returns scripted responses.
 
-A fake of a port, kept small: no node, no state. A method is a function of its params that yields events and returns a
-result, or raises an ExoError; a node that hangs is one whose method, or whose greeting, never comes.
+An RPC method is a generator function that takes the request params, yields events, and returns a result or raises an
+ExoError. To simulate a hung node, block in the method or omit the greeting.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ HELLO: Message = {
 
 
 def result(value: Message) -> Method:
-    """A method that answers at once."""
+    """Build an RPC method that returns `value` immediately."""
 
     def method(_params: Message) -> Generator[Message, None, Message]:
         return value
@@ -40,7 +40,7 @@ def result(value: Message) -> Method:
 
 
 def error(reason: ExoError) -> Method:
-    """A method that refuses."""
+    """Build an RPC method that raises `exception`."""
 
     def method(_params: Message) -> Generator[Message, None, Message]:
         raise reason
@@ -50,7 +50,7 @@ def error(reason: ExoError) -> Method:
 
 
 def script(*events: Message, ends: Message | ExoError | None) -> Method:
-    """A method that tells these events, then ends; None goes on for ever."""
+    """Build an RPC method that streams `events`, then returns or raises `outcome`. None blocks forever."""
 
     def method(_params: Message) -> Generator[Message, None, Message]:
         yield from events
@@ -74,27 +74,25 @@ ANSWER: Message = {
 }
 
 
-def chunks(*pieces: str) -> list[Message]:
-    """The pieces of an answer as events."""
-    return [{"type": "chunk", "sequence": number, "text": piece} for number, piece in enumerate(pieces)]
+def chunks(*texts: str) -> list[Message]:
+    return [{"type": "chunk", "sequence": sequence, "text": text} for sequence, text in enumerate(texts)]
 
 
-def answers(*pieces: str) -> Method:
-    """A chat that waits, begins, gives these pieces and ends well."""
-    return script({"type": "waiting", "text": "smollm2 is busy"}, STARTED, *chunks(*pieces), ends={"item": ANSWER})
+def answers(*texts: str) -> Method:
+    """Build a chat method that waits, starts, streams `texts` and succeeds."""
+    return script({"type": "waiting", "text": "smollm2 is busy"}, STARTED, *chunks(*texts), ends={"item": ANSWER})
 
 
 CALL: Message = {"type": "call", "sequence": 3, "id": "c1", "name": "weather", "arguments": '{"city": "Rome"}'}
-"""A call that a model wants made."""
 ACTING: list[Message] = [{"type": "reasoning", "sequence": 0, "text": "so"}, *chunks("Let me", " see"), CALL]
-"""An answer of a model that thinks, speaks and calls."""
+"""A response with reasoning, text and a tool call."""
 
 
 class FakeNode:
-    """Serves a socket in threads until closed. `asked` has every request and cancellation, in order."""
+    """A threaded control socket server. `requests` records every request and cancellation in order."""
 
     def __init__(self, path: Path, methods: dict[str, Method], hello: Message | None = HELLO) -> None:
-        """Listen; `hello` None stands for a node that accepts and says nothing."""
+        """Start listening. With `hello=None`, accept connections but never respond."""
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.methods, self.hello = methods, hello
         self.asked: list[Message] = []
@@ -107,7 +105,7 @@ class FakeNode:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
-        """End it with every connection, as a node's end does."""
+        """Close the listener and all connections, as an exiting node does."""
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -117,32 +115,29 @@ class FakeNode:
                 connection.shutdown(socket.SHUT_RDWR)
 
     def wait_asked(self, frame: Message, seconds: float = 5) -> None:
-        """Wait until a client has sent this."""
-        end = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         while frame not in self.asked:
-            assert time.monotonic() < end, self.asked
+            assert time.monotonic() < deadline, self.asked
             time.sleep(0.01)
 
     def wait_questions(self, count: int, seconds: float = 10) -> None:
-        """Wait until so many things were asked; what earlier clients called off as they went does not count."""
-        end = time.monotonic() + seconds
-        while sum("method" in each for each in self.asked) < count:
-            assert time.monotonic() < end, self.asked
+        """Wait until `count` requests have arrived, not counting cancellations."""
+        deadline = time.monotonic() + seconds
+        while sum("method" in frame for frame in self.asked) < count:
+            assert time.monotonic() < deadline, self.asked
             time.sleep(0.01)
 
     def wait_left(self, seconds: float = 5, but: int = 0) -> None:
-        """Wait until no client is connected any more, `but` so many."""
-        end = time.monotonic() + seconds
+        """Wait until at most `remaining` clients are connected."""
+        deadline = time.monotonic() + seconds
         while self._present > but:
-            assert time.monotonic() < end, f"{self._present} clients are still there"
+            assert time.monotonic() < deadline, f"{self._present} clients are still connected"
             time.sleep(0.01)
 
     def __enter__(self) -> "FakeNode":
-        """Hold it for a block."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close it."""
         self.close()
 
     def _accept(self) -> None:
@@ -174,21 +169,21 @@ class FakeNode:
 
     def _answer(self, connection: socket.socket, frame: Message) -> None:
         with contextlib.suppress(OSError):
-            running = self.methods[frame["method"]](frame.get("params") or {})
+            events = self.methods[frame["method"]](frame.get("params") or {})
             try:
                 while True:
-                    self._send(connection, {"id": frame["id"], "event": next(running)})
-            except StopIteration as end:
-                self._send(connection, {"id": frame["id"], "result": end.value})
-            except ExoError as reason:
-                written = {
-                    "code": reason.code,
-                    "message": reason.message,
-                    "hints": list(reason.hints),
-                    "exit": int(reason.exit_code),
-                    "details": reason.details,
+                    self._send(connection, {"id": frame["id"], "event": next(events)})
+            except StopIteration as stop:
+                self._send(connection, {"id": frame["id"], "result": stop.value})
+            except ExoError as exception:
+                payload = {
+                    "code": exception.code,
+                    "message": exception.message,
+                    "hints": list(exception.hints),
+                    "exit": int(exception.exit_code),
+                    "details": exception.details,
                 }
-                self._send(connection, {"id": frame["id"], "error": written})
+                self._send(connection, {"id": frame["id"], "error": payload})
 
     @staticmethod
     def _send(connection: socket.socket, frame: Message) -> None:

@@ -1,4 +1,4 @@
-"""Stand-ins for the ports, in process, without waits of their own; each passes the contract suite of the real thing."""
+"""In-process fakes of the node's ports. Each passes the same contract suite as the real adapter."""
 
 import itertools
 import signal as signals
@@ -22,11 +22,15 @@ _ANSWERS = {
 
 
 class FakeRunnerHost:
-    """A `ports.RunnerHost` without processes. `runners` has every runner that was started, by id, the latest one.
+    """A `ports.RunnerHost` that spawns no processes.
 
-    `words` is the answer to every task (None: words without end), one word a step and `step_seconds` between them.
-    Orders whose type is in `ignored` are heard and not obeyed (cue what they bring with `FakeRunner.say`); one in
-    `failing` ends the runner with that message. `broken` is why no runner can be started at all.
+    Attributes:
+        words: Output of every task, one word per step. None generates forever.
+        step_seconds: Delay between steps.
+        ignored: Command types that are recorded but not executed. Inject their reports with `FakeRunner.emit`.
+        failing: Command types that crash the runner, each with its error message.
+        spawn_error: If set, every runner fails to start with this message.
+        runners: The most recently started runner for each runner ID.
     """
 
     def __init__(
@@ -53,7 +57,6 @@ class FakeRunnerHost:
         on_start: Callable[["FakeRunner"], None],
         on_report: Callable[[Report], Awaitable[None]],
     ) -> None:
-        """As the port says."""
         await trio.lowlevel.checkpoint()
         self.starts.append(assign)
         if self.broken is not None:
@@ -65,7 +68,7 @@ class FakeRunnerHost:
 
 
 class FakeRunner:
-    """A `ports.RunnerHandle`: remembers its `orders`, obeys them at once, and does on cue what a process would."""
+    """A `ports.RunnerHandle` that records its commands and executes them immediately."""
 
     stop_seconds = 6.0
 
@@ -85,7 +88,6 @@ class FakeRunner:
         self._reaped = trio.Event()
 
     async def send(self, command: RunnerCommand) -> None:
-        """As the port says."""
         await trio.lowlevel.checkpoint()
         if self.gone:
             raise trio.BrokenResourceError
@@ -96,7 +98,7 @@ class FakeRunner:
         self._wake()
 
     async def stop(self) -> None:
-        """As the port says; when Stop is ignored, `stop_seconds` stand for the ladder."""
+        """Stop the runner. If it ignores Stop, kill it after `stop_seconds` to model shutdown escalation."""
         if not self.gone:
             await self.send(protocol.Stop())
             with trio.move_on_after(self.stop_seconds):
@@ -105,7 +107,7 @@ class FakeRunner:
         await self._reaped.wait()
 
     def say(self, *reports: Report) -> None:
-        """Cue: the process reports this, in order."""
+        """Inject reports as if the runner process had sent them."""
         for report in reports:
             if isinstance(report, StatusReport):
                 self._phase = report.status.type
@@ -113,13 +115,13 @@ class FakeRunner:
         self._wake()
 
     def crash(self, signal: int = 9, *, exit_code: int | None = None, message: str | None = None) -> None:
-        """Cue: the process is no more."""
+        """Simulate the death of the runner process."""
         if exit_code is None:
-            seen = f"killed by signal {signal} ({signals.Signals(signal).name})"
+            cause = f"killed by signal {signal} ({signals.Signals(signal).name})"
         else:
-            seen = f"ended with exit code {exit_code}"
+            cause = f"exited with code {exit_code}"
         self._verdict = self._verdict or RunnerFailed(
-            error_message=message or seen,
+            error_message=message or cause,
             phase=self._phase,
             signal=None if exit_code is not None else signal,
             exit_code=exit_code,
@@ -128,22 +130,20 @@ class FakeRunner:
         self._killed.set()
 
     def ending(self) -> RunnerStatus:
-        """How it ended."""
-        assert self._verdict is not None, "asked before the end"
+        assert self._verdict is not None, "the runner has not exited"
         return self._verdict
 
     async def live(
         self, on_start: Callable[["FakeRunner"], None], on_report: Callable[[Report], Awaitable[None]]
     ) -> None:
-        """From start to end."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._hand_on, on_report)
                 on_start(self)
-                async with trio.open_nursery() as work:
-                    work.start_soon(self._obey_all, work)
+                async with trio.open_nursery() as workers:
+                    workers.start_soon(self._obey_all, workers)
                     await self._killed.wait()
-                    work.cancel_scope.cancel()
+                    workers.cancel_scope.cancel()
                 self._reaped.set()
                 self._wake()
         finally:
@@ -165,11 +165,11 @@ class FakeRunner:
     async def _obey_all(self, work: trio.Nursery) -> None:
         while True:
             while self._todo:
-                order = self._todo.popleft()
-                if order.type in self._host.failing:
-                    self.crash(exit_code=1, message=self._host.failing[order.type])
-                elif order.type not in self._host.ignored:
-                    self._obey(order, work)
+                command = self._todo.popleft()
+                if command.type in self._host.failing:
+                    self.crash(exit_code=1, message=self._host.failing[command.type])
+                elif command.type not in self._host.ignored:
+                    self._obey(command, work)
             await self._news.wait()
 
     def _obey(self, order: RunnerCommand, work: trio.Nursery) -> None:

@@ -1,4 +1,4 @@
-"""Strategies: any events in any order, over so few names that they often meet. Much of them makes no sense."""
+"""Hypothesis strategies for arbitrary, often invalid event sequences. Small ID pools make collisions likely."""
 
 from hypothesis import strategies as st
 
@@ -31,13 +31,13 @@ from tests.support.builders import a_card, a_download, a_node, a_record, a_statu
 
 NODES, INSTANCES, TASKS, MODELS = "abc", ("i", "j"), ("t1", "t2"), ("tiny", "other")
 NODE, INSTANCE = st.sampled_from(NODES), st.sampled_from(INSTANCES)
-RUNNER = st.sampled_from([f"{each}-{rank}" for each in INSTANCES for rank in (0, 1)])
+RUNNER = st.sampled_from([f"{instance_id}-{rank}" for instance_id in INSTANCES for rank in (0, 1)])
 STATUS = st.sampled_from([a_status(name.removeprefix("Runner")) for name in TRANSITIONS])
 PLACED = st.builds(
     an_instance,
     INSTANCE,
     st.sampled_from([("a",), ("a", "b"), ("b", "c")]),
-    st.sampled_from([a_card(each) for each in MODELS]),
+    st.sampled_from([a_card(model_id) for model_id in MODELS]),
 )
 FACTS = st.builds(a_node, NODE, memory_bytes=st.sampled_from([1 << 30, 1 << 33]))
 PROGRESS = st.builds(

@@ -1,4 +1,4 @@
-"""Judges what `-o json` printed by the schema of its kind, and whether that schema knows every field."""
+"""Strict validation of `-o json` output against the published schemas."""
 
 import json
 from typing import Any
@@ -9,23 +9,23 @@ from exo_cli import schemas
 
 
 def judged(written: str, kind: str | None = None) -> dict[str, Any]:
-    """The document, which is as its schema says; a field that is not in there is an error here.
+    """Parse JSON output, assert that it matches its schema with no undeclared fields, and return it.
 
-    `kind` is of one that does not say it.
+    Pass `kind` for a document that has no "kind" field.
     """
     document = json.loads(written)
     kind = kind or document.get("kind", schemas.ERROR_KIND)
     schema = closed(json.loads(schemas.read_schema(kind)))
-    faults = [f"{each.instance_path}: {each.message}" for each in jsonschema_rs.iter_errors(schema, document)]
-    assert not faults, (kind, faults)
+    errors = [f"{error.instance_path}: {error.message}" for error in jsonschema_rs.iter_errors(schema, document)]
+    assert not errors, (kind, errors)
     return document
 
 
 def closed(schema: Any) -> Any:
-    """The schema with no room for what it does not name."""
+    """Return a copy of `schema` in which objects default to `additionalProperties: false`."""
     if isinstance(schema, list):
-        return [closed(each) for each in schema]
+        return [closed(value) for value in schema]
     if not isinstance(schema, dict):
         return schema
-    inner = {key: closed(each) for key, each in schema.items()}
-    return {"additionalProperties": False} | inner if isinstance(schema.get("properties"), dict) else inner
+    strict = {key: closed(value) for key, value in schema.items()}
+    return {"additionalProperties": False} | strict if isinstance(schema.get("properties"), dict) else strict

@@ -1,4 +1,4 @@
-"""A replica as a test drives it: what goes in, and everything that comes out."""
+"""A harness that feeds inputs to a consensus replica and collects its effects."""
 
 from exo_cli.engine.core.consensus.effects import (
     Appended,
@@ -31,7 +31,7 @@ from tests.support.builders import a_node, a_state, at
 
 
 class Node:
-    """A replica, its clock, and a disk that takes everything at once unless it is full."""
+    """A replica with a manual clock and a fake disk whose appends complete immediately unless it is full."""
 
     def __init__(self, name: str = "a", seeds: tuple[str, ...] = (), state: State | None = None, life: int = 1) -> None:
         self.replica = Replica(name, life, f"{name}:7101", a_node(name), state or State(), "1", seeds)
@@ -44,7 +44,7 @@ class Node:
         return self
 
     def step(self, given: Input) -> Effects:
-        """All effects of an input, those of its append included."""
+        """Feed one input and return its effects, including those of the resulting log append."""
         self.all = Effects()
         self._carry_out(self.replica.step(given, self._now()))
         return self.all
@@ -74,18 +74,22 @@ class Node:
         return self.step(CommandSubmitted(submission, reply_to))
 
     def asks(self, effects: Effects | None = None) -> list[Message]:
-        return [each.message for each in (effects or self.all).messages if isinstance(each, SendRequest)]
+        return [effect.message for effect in (effects or self.all).messages if isinstance(effect, SendRequest)]
 
     def answer(self, kind: type[Message], message: Message | None, master: "Node") -> Effects:
-        """The answer to the last question of a kind."""
-        (ask,) = [
-            each for each in self.all.messages if isinstance(each, SendRequest) and isinstance(each.message, kind)
+        """Deliver the response to the most recent request of type `kind`."""
+        (request,) = [
+            effect
+            for effect in self.all.messages
+            if isinstance(effect, SendRequest) and isinstance(effect.message, kind)
         ][-1:]
-        return self.step(ResponseReceived(ask.request_id, master.replica.build_envelope(message) if message else None))
+        return self.step(
+            ResponseReceived(request.request_id, master.replica.build_envelope(message) if message else None)
+        )
 
     def beat(self, head: int, master: "Node") -> Effects:
-        beat = Heartbeat(term=master.replica.context.log.term, master="a", head=head)
-        return self.step(MessageReceived(master.replica.build_envelope(beat)))
+        heartbeat = Heartbeat(term=master.replica.context.log.term, master="a", head=head)
+        return self.step(MessageReceived(master.replica.build_envelope(heartbeat)))
 
 
 def a_snapshot(master: Node) -> Snapshot:
@@ -94,7 +98,7 @@ def a_snapshot(master: Node) -> Snapshot:
 
 
 def a_pair() -> tuple[Node, Node]:
-    """A master and a node that follows it, up to date; its report of joining waits for an answer."""
+    """Build a master and a caught-up follower whose join report is not yet acknowledged."""
     master, follower = Node("a").start(), Node("b", ("a:7101",)).start()
     follower.tick()
     welcome = Welcome(cluster_id=master.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
@@ -113,8 +117,8 @@ def a_log(*, term=3, index=20, voters=("a", "b", "c"), master="c") -> State:
     return state
 
 
-def a_voter(name="a", **log) -> Node:
-    """One that has not heard a master for a while."""
-    node = Node(name, (), a_log(**log)).start()
+def a_voter(name="a", **state_fields) -> Node:
+    """Build a voter whose master has been silent for longer than the suspect timeout."""
+    node = Node(name, (), a_log(**state_fields)).start()
     node.seconds = LATER
     return node

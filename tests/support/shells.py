@@ -1,6 +1,6 @@
-"""Real shells on a terminal of their own: a line is typed, TAB is pressed, and Enter tells what became of it.
+"""Drive tab completion in real shells on a pseudo-terminal.
 
-The `exo` that they find answers a TAB as ever, and writes down the words of anything else instead of running it.
+The `exo` on their PATH is a wrapper that forwards completion requests and records the arguments of any other command.
 """
 
 import os
@@ -16,10 +16,10 @@ COMPLETIONS = Path(__file__).parents[2] / "completions"
 PROMPT = "READY> "
 RECORDER = """#!/bin/sh
 [ "$1" = __complete ] && exec {program} "$@"
-printf "%s\\n" "$@" > {heard}.new
-mv {heard}.new {heard}
+printf "%s\\n" "$@" > {argv_file}.new
+mv {argv_file}.new {argv_file}
 """
-# How each begins without anybody's settings, and what is typed before the first line.
+# For each shell: arguments that skip user configuration, and setup commands.
 BEGINNINGS = {
     "bash": (["--norc", "--noprofile", "-i"], [f"PS1='{PROMPT}'", "source {scripts}/exo.bash"]),
     "zsh": (
@@ -47,17 +47,16 @@ set show-all-if-ambiguous on
 
 
 class Shell:
-    """One of them, in a folder where it finds the program; what it says is read until the prompt is back."""
+    """An interactive shell with the exo completions loaded."""
 
     def __init__(self, name: str, program: Path, folder: Path) -> None:
-        """Begin it, with the completions loaded."""
-        self.name, self._heard, self._marks = name, folder / "heard", cycle("QWYZVUNO")
+        self.name, self._heard, self._marks = name, folder / "argv", cycle("QWYZVUNO")
         recorder = folder / "bin" / "exo"
         recorder.parent.mkdir()
-        recorder.write_text(RECORDER.format(program=program, heard=self._heard))
+        recorder.write_text(RECORDER.format(program=program, argv_file=self._heard))
         recorder.chmod(0o755)
         (folder / "inputrc").write_text(READLINE)
-        words, typed = BEGINNINGS[name]
+        argv, setup_lines = BEGINNINGS[name]
         environment = {
             **os.environ,
             "PATH": f"{recorder.parent}:/usr/bin:/bin",
@@ -68,49 +67,47 @@ class Shell:
         path = shutil.which(name)
         assert path is not None, f"{name} is not installed"
         with warnings.catch_warnings():
-            # Python warns of a fork beside threads, such as those of a fake node; this child becomes a shell at once.
+            # Python warns about forking while threads run (a fake node's). This child execs immediately.
             warnings.simplefilter("ignore", DeprecationWarning)
             self.terminal = pexpect.spawn(
-                path, words, env=environment, cwd=str(folder), encoding="utf-8", timeout=20, dimensions=(40, 200)
+                path, argv, env=environment, cwd=str(folder), encoding="utf-8", timeout=20, dimensions=(40, 200)
             )
         self.terminal.delaybeforesend = None
-        for line in typed:
+        for line in setup_lines:
             self.type(line.format(scripts=COMPLETIONS) + "\r")
         self.type("echo be''gun\r")
         self.terminal.expect_exact("begun")
         self.terminal.expect_exact(PROMPT)
 
     def type(self, keys: str) -> None:
-        """Press keys."""
         self.terminal.send(keys)
 
     def clear(self) -> None:
-        """Take back what is typed."""
+        """Erase the current line with Ctrl-U."""
         self.type("\x15")
 
     def completed(self, line: str) -> list[str]:
-        """The words that the program gets when this is typed, then TAB, then Enter."""
+        """Type `line`, press TAB and Enter, and return the arguments that `exo` receives."""
         self._heard.unlink(missing_ok=True)
         self.type(f"{line}\t\r")
-        end = time.monotonic() + 10
+        deadline = time.monotonic() + 10
         while not self._heard.exists():
-            assert time.monotonic() < end, f"{self.name} ran nothing: {self.terminal.before!r}"
+            assert time.monotonic() < deadline, f"{self.name} ran nothing: {self.terminal.before!r}"
             time.sleep(0.01)
         return self._heard.read_text().splitlines()
 
     def tab_seconds(self, line: str) -> float:
-        """How long after TAB the shell takes the next key."""
+        """Return the seconds from pressing TAB until the shell echoes the next key."""
         self.type(line)
         self.terminal.expect_exact(line.split()[-1])
-        # Another one each time (of eight): what a shell draws again is no answer.
-        mark = next(self._marks)
-        began = time.perf_counter()
-        self.type(f"\t{mark}")
-        self.terminal.expect_exact(mark)
-        taken = time.perf_counter() - began
+        # Rotate markers so that a redraw of an earlier line does not match.
+        marker = next(self._marks)
+        start = time.perf_counter()
+        self.type(f"\t{marker}")
+        self.terminal.expect_exact(marker)
+        elapsed = time.perf_counter() - start
         self.clear()
-        return taken
+        return elapsed
 
     def close(self) -> None:
-        """End it."""
         self.terminal.close(force=True)

@@ -1,7 +1,7 @@
-"""Those who chat while `tests/soak.py` does bad things to the nodes, and the diary that knows what was done when.
+"""Chat clients for `tests/soak.py`, and the history that checks their outcomes against injected faults.
 
-A chat speaks with its node in plain lines, below the client, so that nothing hides a second end. It may be broken off
-by what was done to a node on its way, and by nothing else; what came until then has no holes.
+Clients use the raw control protocol so that a duplicate final frame is visible. A chat may fail only if a fault hit a
+node on its route, and its partial output must have no gaps.
 """
 
 import json
@@ -20,7 +20,7 @@ SILENCE_SECONDS = 90.0
 
 @dataclass
 class Trouble:
-    """A bad thing: from when until all was well again, and to which nodes."""
+    """The nodes affected by a fault, and the interval from injection to recovery."""
 
     began: float
     nodes: set[int]
@@ -29,7 +29,7 @@ class Trouble:
 
 @dataclass
 class Chat:
-    """One chat as its client saw it. `faults` is what nothing excuses."""
+    """A chat as observed by its client. `violations` lists errors that no injected fault can explain."""
 
     through: int
     began: float = field(default_factory=time.monotonic)
@@ -43,7 +43,7 @@ class Chat:
 
 
 class Diary:
-    """What was done, and how the chats ended meanwhile."""
+    """The injected faults and chat outcomes of a soak run."""
 
     is_loud = False
 
@@ -57,55 +57,53 @@ class Diary:
         self._lock = threading.Lock()
 
     def note(self, what: str) -> None:
-        """Write a line with the time."""
+        """Append a timestamped log line."""
         self.lines.append(f"{time.monotonic() - self._began:7.1f} s  {what}")
         if self.is_loud:
             print(self.lines[-1], flush=True)
 
     def begin(self, number: int) -> Trouble:
-        """Something is about to happen to a node."""
-        trouble = Trouble(time.monotonic(), {number})
-        self._troubles.append(trouble)
-        return trouble
+        fault = Trouble(time.monotonic(), {number})
+        self._troubles.append(fault)
+        return fault
 
-    def strikes(self, *numbers: int) -> None:
-        """The latest bad thing happens to these instead; to none, if it is none."""
-        self._troubles[-1].nodes = set(numbers)
+    def strikes(self, *node_indexes: int) -> None:
+        """Replace the set of nodes affected by the latest fault."""
+        self._troubles[-1].nodes = set(node_indexes)
 
     def end(self, trouble: Trouble) -> None:
-        """All is well again."""
         trouble.ended = time.monotonic()
 
     def add(self, chat: Chat) -> None:
-        """A chat that is over."""
+        """Record a finished chat."""
         chat.ended = time.monotonic()
         with self._lock:
             self._chats.append(chat)
 
     def judge(self) -> None:
-        """Raise AssertionError for the first chat that ended as it may not."""
+        """Assert that each finished chat has no violations, and either succeeded or overlapped a fault."""
         with self._lock:
             chats, self._chats = self._chats, []
         for chat in chats:
             assert not chat.faults, f"{chat.faults}: {chat}"
-            assert chat.is_well or self._is_excused(chat), f"nothing was done to a node on its way: {chat}"
+            assert chat.is_well or self._is_excused(chat), f"chat failed without a fault on its route: {chat}"
             self.ended += chat.is_well
             self.broken_off += not chat.is_well
 
     def _is_excused(self, chat: Chat) -> bool:
-        """Until a chat has begun it needs the cluster, and then the node that is asked and the one that answers."""
-        way = {chat.through, chat.on}
+        """Return whether a fault hit the chat's entry or serving node, or any node if the chat never started."""
+        route = {chat.through, chat.on}
         if chat.on is None and self.lossy is not None:
             return True
         return any(
-            trouble.began <= chat.ended and chat.began <= trouble.ended and (chat.on is None or trouble.nodes & way)
-            for trouble in self._troubles
-            if trouble.nodes
+            fault.began <= chat.ended and chat.began <= fault.ended and (chat.on is None or fault.nodes & route)
+            for fault in self._troubles
+            if fault.nodes
         )
 
 
 class Chatter(threading.Thread):
-    """Somebody who chats through one node after another until told to leave."""
+    """A thread that sends chats through random nodes until stopped."""
 
     def __init__(self, diary: Diary, homes: list[Home], node_ids: list[str], dice: random.Random) -> None:
         super().__init__(daemon=True)
@@ -120,33 +118,33 @@ class Chatter(threading.Thread):
             except OSError as error:
                 chat.end = f"{type(error).__name__}: {error}"
                 if isinstance(error, TimeoutError):
-                    chat.faults.append(f"not a word for {SILENCE_SECONDS:g} s")
+                    chat.faults.append(f"no response for {SILENCE_SECONDS:g} s")
             except Exception as error:
                 chat.faults.append(repr(error))
             self._diary.add(chat)
             if not chat.is_well:
-                time.sleep(0.2)  # nobody there: not as fast as it goes
+                time.sleep(0.2)  # back off while the node is down
 
     def leave(self) -> None:
-        """Have it end its last chat."""
+        """Wait for the current chat to finish, then check the outcomes."""
         self.is_leaving = True
         self.join(SILENCE_SECONDS)
-        assert not self.is_alive(), "a chat does not end"
+        assert not self.is_alive(), "the last chat did not finish"
         self._diary.judge()
 
     def _chat(self, chat: Chat, tokens: int) -> None:
-        asked = {"model": "steady", "place": True, "messages": [{"role": "user", "content": "hello"}]}
+        params = {"model": "steady", "place": True, "messages": [{"role": "user", "content": "hello"}]}
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(SILENCE_SECONDS)
             connection.connect(str(self._homes[chat.through].paths.control_socket))
-            with connection.makefile("rwb") as lines:
-                _ask(lines, 1, "chat", {**asked, "sampling": {"max_tokens": tokens}})
+            with connection.makefile("rwb") as stream:
+                _ask(stream, 1, "chat", {**params, "sampling": {"max_tokens": tokens}})
                 while not chat.end:
-                    self._hear(chat, _next(lines), tokens)
-                _ask(lines, 2, "node", {})
+                    self._hear(chat, _next(stream), tokens)
+                _ask(stream, 2, "node", {})
                 with suppress(OSError):
-                    if (more := _next(lines)).get("id") != 2:
-                        chat.faults.append(f"something came after its end: {more}")
+                    if (frame := _next(stream)).get("id") != 2:
+                        chat.faults.append(f"unexpected frame after the final frame: {frame}")
 
     def _hear(self, chat: Chat, message: Item, tokens: int) -> None:
         if "hello" in message:
@@ -162,7 +160,7 @@ class Chatter(threading.Thread):
         if chat.end:
             words = chat.text.split()
             if words != [f"w{number}" for number in range(len(words))]:
-                chat.faults.append("holes in its text")
+                chat.faults.append("gaps in the output")
             if chat.is_well and (chat.end, len(words)) != ("length", tokens):
                 chat.faults.append(f"{len(words)} words instead of {tokens}")
 
@@ -174,5 +172,5 @@ def _ask(lines, number: int, method: str, params: Item) -> None:
 
 def _next(lines) -> Item:
     if not (line := lines.readline()):
-        raise ConnectionError("the node ended the connection")
+        raise ConnectionError("the node closed the connection")
     return json.loads(line)

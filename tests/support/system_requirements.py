@@ -1,4 +1,4 @@
-"""Programs that a test needs and that `make env` does not bring."""
+"""Checks for system programs that `make env` does not install."""
 
 import os
 import shutil
@@ -7,7 +7,7 @@ import pytest
 
 
 def needs(*programs: str) -> None:
-    """Go no further where one is missing: the test is reported as not run, and fails where all are to be there."""
+    """Skip the test if a program is missing, or fail it if EXO_TEST_NEED_ALL is set."""
     for program in programs:
         if shutil.which(program) is None:
             (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"not run: needs {program}")

@@ -1,4 +1,4 @@
-"""A command on a terminal of its own, and the keys that are pressed there."""
+"""Drive full-screen commands with simulated key presses."""
 
 import os
 import pty
@@ -9,14 +9,14 @@ import time
 
 
 class Terminal:
-    """The command on a terminal of its own."""
+    """A subprocess attached to a pseudo-terminal."""
 
-    def __init__(self, program, *words):
+    def __init__(self, program, *argv):
         self.terminal, self.other = pty.openpty()
         termios.tcsetwinsize(self.terminal, (30, 120))
         self.before = termios.tcgetattr(self.other)
         self.process = subprocess.Popen(
-            [program, *words],
+            [program, *argv],
             stdin=self.other,
             stdout=self.other,
             stderr=self.other,
@@ -26,15 +26,15 @@ class Terminal:
         self.seen = ""
 
     def press(self, keys, shows):
-        """Press keys, and wait until something is shown after it."""
+        """Send `keys` and wait until `expected` appears in the new output."""
         self.seen = ""
         os.write(self.terminal, keys.encode())
         self.wait_shows(shows)
 
     def wait_shows(self, text):
-        end = time.monotonic() + 10
+        deadline = time.monotonic() + 10
         while text not in self.seen:
-            assert time.monotonic() < end, self.seen
+            assert time.monotonic() < deadline, self.seen
             if select.select([self.terminal], [], [], 0.1)[0]:
                 self.seen += os.read(self.terminal, 65536).decode(errors="replace")
 

@@ -1,4 +1,4 @@
-"""A strategy of the tests, in the three files that ARCHITECTURE.md names: the row here, `rules` and `ranks`."""
+"""A test-only sharding strategy: the registry entry (here), placement `rules` and runtime `ranks`."""
 
 from exo_cli.engine.core.strategies import StrategyModules
 

@@ -1,4 +1,4 @@
-"""The runner child in a program that has the strategy of the tests in its table."""
+"""Runner entry point that registers the even-split strategy."""
 
 import runpy
 

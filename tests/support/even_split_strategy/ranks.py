@@ -1,4 +1,4 @@
-"""Evenly: the ranks follow each other like those of a pipeline."""
+"""Runtime of the even-split strategy, which reuses pipeline parallelism."""
 
 from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader, shard_model
 

@@ -1,4 +1,4 @@
-"""Evenly: consecutive layers, as many for each node, however much memory it has."""
+"""Placement rules that give each node an equal range of layers, regardless of its memory."""
 
 from collections.abc import Iterable, Sequence
 
@@ -8,13 +8,13 @@ __all__ = ["architectures", "split", "tensor_parallel_size", "total_layer_capaci
 
 
 def total_layer_capacity(counts: Iterable[int]) -> int:
-    """What the smallest holds, from everybody."""
-    rooms = list(counts)
-    return len(rooms) * min(rooms)
+    """Return the smallest node's capacity times the number of nodes."""
+    capacities = list(counts)
+    return len(capacities) * min(capacities)
 
 
 def split(n_layers: int, weights: Sequence[float], capacities: Sequence[int]) -> list[range] | None:
-    """Runs of layers that differ by one at most."""
+    """Return layer ranges whose lengths differ by at most one, or None if they do not fit."""
     n = len(weights)
     if total_layer_capacity(capacities) < n_layers or n_layers < n:
         return None
