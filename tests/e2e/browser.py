@@ -1,6 +1,6 @@
-"""A browser without a window that a test drives: it opens a page, presses keys, moves the pointer, and looks.
+"""Minimal headless Chromium driver.
 
-It speaks the browser's own protocol over a pair of pipes: JSON, with a zero byte after each message.
+Uses the Chrome DevTools Protocol (CDP) over a pair of pipes, as NUL-terminated JSON messages.
 """
 
 import itertools
@@ -18,20 +18,20 @@ SHIFT, CTRL = 8, 2
 
 
 class Browser:
-    """One browser with one page."""
+    """A browser process with a single tab."""
 
     def __init__(self, folder, page, size=(1400, 900)):
-        their_in, self._out = os.pipe()
-        self._in, their_out = os.pipe()
-        # The protocol's pipes are to be 3 and 4 in the browser, whatever they are here.
-        start = f'exec {PROGRAM} "$@" 3<&{their_in} 4>&{their_out}'
-        words = [*QUIET, f"--user-data-dir={folder}", f"--window-size={size[0]},{size[1]}", "--remote-debugging-pipe"]
+        child_read_fd, self._out = os.pipe()
+        self._in, child_write_fd = os.pipe()
+        # Chromium expects the CDP pipes on file descriptors 3 and 4.
+        command = f'exec {PROGRAM} "$@" 3<&{child_read_fd} 4>&{child_write_fd}'
+        argv = [*QUIET, f"--user-data-dir={folder}", f"--window-size={size[0]},{size[1]}", "--remote-debugging-pipe"]
         self._process = subprocess.Popen(
-            ["bash", "-c", start, "browser", *words, "about:blank"],
-            pass_fds=(their_in, their_out), stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
+            ["bash", "-c", command, "browser", *argv, "about:blank"],
+            pass_fds=(child_read_fd, child_write_fd), stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
         )  # fmt: skip
-        os.close(their_in)
-        os.close(their_out)
+        os.close(child_read_fd)
+        os.close(child_write_fd)
         self._numbers, self._rest, self._session = itertools.count(1), b"", None
         self.problems = []
         try:
@@ -41,62 +41,62 @@ class Browser:
             raise
 
     def _attach(self, page):
-        [target] = [each for each in self.ask("Target.getTargets")["targetInfos"] if each["type"] == "page"]
+        [target] = [info for info in self.ask("Target.getTargets")["targetInfos"] if info["type"] == "page"]
         self._session = self.ask("Target.attachToTarget", targetId=target["targetId"], flatten=True)["sessionId"]
         for domain in ("Page", "Runtime", "Log", "Network"):
             self.ask(f"{domain}.enable")
         self.open(page)
 
     def ask(self, method, **params):
-        """The browser's answer; what it tells meanwhile is noted."""
-        number = next(self._numbers)
-        message = {"id": number, "method": method, "params": params}
+        """Send a CDP command and return its result, recording any problems reported in the meantime."""
+        request_id = next(self._numbers)
+        message = {"id": request_id, "method": method, "params": params}
         if self._session:
             message["sessionId"] = self._session
         os.write(self._out, json.dumps(message).encode() + b"\0")
-        while (told := self._told()).get("id") != number:
-            self._note(told)
-        assert "error" not in told, told
-        return told["result"]
+        while (response := self._told()).get("id") != request_id:
+            self._note(response)
+        assert "error" not in response, response
+        return response["result"]
 
     def open(self, page):
-        """Go to the page, and wait until its script has run."""
+        """Navigate to a URL and wait for the load event."""
         self.ask("Page.navigate", url=page)
         while True:
-            told = self._told()
-            self._note(told)
-            if told.get("method") == "Page.loadEventFired":
+            message = self._told()
+            self._note(message)
+            if message.get("method") == "Page.loadEventFired":
                 return
 
     def run(self, expression):
-        """The value of an expression in the page, after the next frame is drawn."""
+        """Evaluate a JavaScript expression after the next frame is rendered."""
         wait = "new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))"
-        answer = self.ask(
+        response = self.ask(
             "Runtime.evaluate", expression=f"{wait}.then(() => ({expression}))", awaitPromise=True, returnByValue=True
         )
-        assert "exceptionDetails" not in answer, answer["exceptionDetails"]
-        return answer["result"].get("value")
+        assert "exceptionDetails" not in response, response["exceptionDetails"]
+        return response["result"].get("value")
 
     def press(self, key, modifiers=0):
-        """A key goes down and up."""
+        """Press and release a key."""
         text = {} if key in KEYS else {"text": key}
         code = {"windowsVirtualKeyCode": KEYS.get(key, ord(key[0]))}
         self.ask("Input.dispatchKeyEvent", type="keyDown", key=key, modifiers=modifiers, **text, **code)
         self.ask("Input.dispatchKeyEvent", type="keyUp", key=key, modifiers=modifiers, **code)
 
-    def point(self, selector, kind="mouseMoved", **other):
-        """The pointer on the middle of the first element that the selector names."""
+    def point(self, selector, kind="mouseMoved", **params):
+        """Dispatch a mouse event at the center of the first element matching `selector`."""
         middle = "(box => [box.x + box.width / 2, box.y + box.height / 2])"
         x, y = self.run(f"{middle}(document.querySelector({json.dumps(selector)}).getBoundingClientRect())")
-        self.ask("Input.dispatchMouseEvent", type=kind, x=x, y=y, **other)
+        self.ask("Input.dispatchMouseEvent", type=kind, x=x, y=y, **params)
 
     def click(self, selector):
-        """The left button, down and up."""
+        """Left-click the first element matching `selector`."""
         for kind in ("mousePressed", "mouseReleased"):
             self.point(selector, kind, button="left", clickCount=1)
 
     def close(self):
-        """End it."""
+        """Terminate the browser and close the pipes."""
         self._process.terminate()
         self._process.wait(20)
         os.close(self._in)
@@ -104,14 +104,14 @@ class Browser:
 
     def _told(self):
         while b"\0" not in self._rest:
-            piece = os.read(self._in, 1 << 16)
-            assert piece, "the browser has ended"
-            self._rest += piece
+            chunk = os.read(self._in, 1 << 16)
+            assert chunk, "the browser exited"
+            self._rest += chunk
         message, _, self._rest = self._rest.partition(b"\0")
         return json.loads(message)
 
     def _note(self, told):
-        """Errors of the script, what the policy refused, and every address that the page asked for."""
+        """Record script errors, log entries (such as CSP violations) and network requests."""
         match told.get("method"):
             case "Runtime.exceptionThrown" | "Log.entryAdded":
                 self.problems.append(told["params"])

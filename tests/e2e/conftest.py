@@ -1,4 +1,4 @@
-"""Homes with nodes in them, scripts for their engines, and a cache that all of them share."""
+"""Fixtures for isolated homes, engine scripts and a shared cache."""
 
 from itertools import count
 from pathlib import Path
@@ -12,30 +12,30 @@ _COUNT = count()
 
 @pytest.fixture(scope="session")
 def cache(homes):
-    """What every node makes once and keeps (what mlx can do here, a BLAS made ready): made by the first of them."""
+    """Cache directory shared by all nodes, so the MLX probe and BLAS setup run only once."""
     return homes / "cache"
 
 
 @pytest.fixture(scope="module")
 def new_home(homes, cache):
-    """A function that makes another home; all that runs in them is ended when the file's tests are over."""
-    made = []
+    """Factory for homes. Their processes are terminated when the test module finishes."""
+    created_homes = []
 
     def make(name="", **options):
         number = next(_COUNT)
         path = homes / (name or f"e{number}")
         home = Home(path, homes / f"s{number}", options.get("cache", cache))
-        made.append(home)
+        created_homes.append(home)
         return home
 
     yield make
-    for home in reversed(made):
+    for home in reversed(created_homes):
         home.close()
 
 
 @pytest.fixture(scope="session")
 def script(homes):
-    """A function that writes a script for the scripted engine."""
+    """Factory that writes a script file for the scripted engine."""
 
     def write(*lines) -> Path:
         file = homes / f"script-{next(_COUNT)}.txt"

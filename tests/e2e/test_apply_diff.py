@@ -1,4 +1,4 @@
-"""`exo apply` and `exo diff`: what a file says is there in the end, and the same file again changes nothing."""
+"""`exo apply` and `exo diff` against a real node."""
 
 import pytest
 
@@ -7,9 +7,9 @@ TWO = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\nconte
 
 @pytest.fixture(scope="module")
 def home(new_home, script):
-    made = new_home()
-    made.start(engine=script('repeat 3 token "w{n} "'))
-    return made
+    home = new_home()
+    home.start(engine=script('repeat 3 token "w{n} "'))
+    return home
 
 
 def told(ended):
@@ -17,28 +17,31 @@ def told(ended):
 
 
 @pytest.mark.long
-def test_what_a_file_says_is_there_in_the_end(home):
-    other = home.exo("place", "other").ok().out.strip()
-    listed = home.exo("diff", "-f", "-", "-o", "json", stdin=TWO).failed(10).items
-    assert [(each["action"], each["model"]) for each in listed] == [
+def test_apply_converges_to_manifest_and_is_idempotent(home):
+    unmanaged_id = home.exo("place", "other").ok().out.strip()
+    changes = home.exo("diff", "-f", "-", "-o", "json", stdin=TWO).failed(10).items
+    assert [(item["action"], item["model"]) for item in changes] == [
         ("created", "one"), ("created", "org/two"), ("created", "org/two")
     ]  # fmt: skip
     assert told(home.exo("apply", "-f", "-", stdin=TWO).ok()) == [
         ("created", "one"), ("created", "org/two"), ("created", "org/two")
     ]  # fmt: skip
-    again = home.exo("apply", "-f", "-", stdin=TWO).ok()
-    assert {action for action, _ in told(again)} == {"unchanged"}
+    reapplied = home.exo("apply", "-f", "-", stdin=TWO).ok()
+    assert {action for action, _ in told(reapplied)} == {"unchanged"}
     assert home.exo("diff", "-f", "-", stdin=TWO).ok().out.split() == ["ACTION", "INSTANCE", "MODEL", "WHY"]
 
-    less = TWO.replace("10m", "forever").replace("= 2", "= 1")
-    assert told(home.exo("apply", "-f", "-", stdin=less).ok()) == [
+    scaled_down = TWO.replace("10m", "forever").replace("= 2", "= 1")
+    assert told(home.exo("apply", "-f", "-", stdin=scaled_down).ok()) == [
         ("changed", "one"), ("unchanged", "org/two"), ("deleted", "org/two")
     ]  # fmt: skip
-    anew = "[models.one]\n[models.'org/two']\ncontext = 1024\n"
-    assert told(home.exo("apply", "-f", "-", stdin=anew).ok()) == [
+    new_context = "[models.one]\n[models.'org/two']\ncontext = 1024\n"
+    assert told(home.exo("apply", "-f", "-", stdin=new_context).ok()) == [
         ("unchanged", "one"), ("created", "org/two"), ("deleted", "org/two")
     ]  # fmt: skip
-    assert home.exo("diff", "--prune", "-f", "-", "-o", "name", stdin=anew).failed(10).out == f"instance/{other}\n"
-    gone = told(home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok())
-    assert sorted(gone) == [("deleted", "one"), ("deleted", "org/two"), ("deleted", "other")]
+    assert (
+        home.exo("diff", "--prune", "-f", "-", "-o", "name", stdin=new_context).failed(10).out
+        == f"instance/{unmanaged_id}\n"
+    )
+    pruned = told(home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok())
+    assert sorted(pruned) == [("deleted", "one"), ("deleted", "org/two"), ("deleted", "other")]
     assert home.exo("runners", "-o", "json").ok().items == []

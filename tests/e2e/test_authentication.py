@@ -1,4 +1,4 @@
-"""Nodes with a secret, as people run them: who has it is of the cluster, and everybody else is told so and counted."""
+"""Cluster secret authentication: members connect, and other peers are rejected and counted."""
 
 import socket
 from contextlib import ExitStack
@@ -22,26 +22,26 @@ def secret() -> Secret:
 
 @pytest.fixture(scope="module")
 def pair(new_home, script, secret):
-    """Two nodes of one cluster, each on all interfaces."""
+    """A two-node cluster listening on all interfaces."""
     homes = new_home(), new_home()
     engine = script("rate 200", 'repeat forever token "w{n} "')
     for home in homes:
         write_secret(home.paths.secret, secret)
     first, second = homes
-    everywhere = [("--listen", f"0.0.0.0:{home.port}") for home in homes]
-    first.start(*everywhere[0], engine=engine, name="first")
-    second.start(*everywhere[1], engine=engine, name="second", peer=first)
-    wait_until(lambda: [len(home.nodes()) for home in homes] == [2, 2], "two nodes that see each other")
+    listen_options = [("--listen", f"0.0.0.0:{home.port}") for home in homes]
+    first.start(*listen_options[0], engine=engine, name="first")
+    second.start(*listen_options[1], engine=engine, name="second", peer=first)
+    wait_until(lambda: [len(home.nodes()) for home in homes] == [2, 2], "two connected nodes")
     return homes
 
 
 @pytest.fixture
 def dropped(pair):
-    """How often the first node has dropped something for a reason."""
-    return lambda why: pair[0].call("status")["item"]["dropped"].get(why, 0)
+    """Return a function that reads the first node's drop counter for a reason."""
+    return lambda reason: pair[0].call("status")["item"]["dropped"].get(reason, 0)
 
 
-def test_nodes_with_one_secret_chat_across_and_split_a_model(pair):
+def test_nodes_sharing_secret_forward_chats_and_shard_model(pair):
     first, second = pair
     for home in pair:
         assert not home.show()["listen"].startswith("0.0.0.0")
@@ -55,12 +55,12 @@ def test_nodes_with_one_secret_chat_across_and_split_a_model(pair):
     first.clear()
 
 
-def test_a_rank_is_reached_where_others_were_told(new_home, pair, secret):
-    """By a name, which is not what it can listen on."""
+def test_rank_is_reached_at_advertised_address(new_home, pair, secret):
+    """The advertised hostname differs from the bind address."""
     third = new_home()
     write_secret(third.paths.secret, secret)
-    told = third.start("--listen", f"0.0.0.0:{third.port}", "--advertise", "localhost", peer=pair[0])
-    assert told["listen"] == f"localhost:{third.port}"
+    node_info = third.start("--listen", f"0.0.0.0:{third.port}", "--advertise", "localhost", peer=pair[0])
+    assert node_info["listen"] == f"localhost:{third.port}"
     wait_until(lambda: len(pair[0].nodes()) == 3, "three nodes")
     nodes = [home.show()["node_id"] for home in (pair[0], third)]
     pair[0].exo("place", "wide", "--min-nodes", 2, "--nodes", ",".join(nodes)).ok()
@@ -70,64 +70,64 @@ def test_a_rank_is_reached_where_others_were_told(new_home, pair, secret):
     wait_until(lambda: len(pair[0].nodes()) == 2, "two nodes", 20)
 
 
-@pytest.mark.parametrize("theirs", [None, Secret(bytes(32))])
-def test_whoever_has_another_secret_or_none_stays_apart(new_home, pair, dropped, theirs):
-    first, stranger = pair[0], new_home()
-    if theirs is not None:
-        write_secret(stranger.paths.secret, theirs)
+@pytest.mark.parametrize("peer_secret", [None, Secret(bytes(32))])
+def test_peer_with_wrong_or_missing_secret_is_rejected(new_home, pair, dropped, peer_secret):
+    first, outsider = pair[0], new_home()
+    if peer_secret is not None:
+        write_secret(outsider.paths.secret, peer_secret)
     before = dropped("wrong_secret")
-    asked = stranger.exo("status", "--endpoint", first.address).failed(
+    status = outsider.exo("status", "--endpoint", first.address).failed(
         4, "the secret does not match", first.address, "--endpoint"
     )
-    assert asked.err.count("error:") == 1
+    assert status.err.count("error:") == 1
     assert dropped("wrong_secret") > before
     assert "wrong_secret" in first.exo("status").ok().out
 
-    ended = stranger.exo("node", "start", "--detach", "--listen", stranger.address, "--peer", first.address)
+    result = outsider.exo("node", "start", "--detach", "--listen", outsider.address, "--peer", first.address)
     try:
-        assert "secret" in ended.ok().err
+        assert "secret" in result.ok().err
         assert len(first.nodes()) == 2
-        assert len(stranger.nodes()) == 1
+        assert len(outsider.nodes()) == 1
     finally:
-        stranger.exo("node", "stop").ok()
+        outsider.exo("node", "stop").ok()
 
 
-def test_messages_that_are_too_much_are_refused_and_counted(pair, dropped, secret):
-    asker = BlockingRequester(pair[0].address, secret, TransportLimits())
+def test_oversized_and_deeply_nested_messages_are_rejected_and_counted(pair, dropped, secret):
+    requester = BlockingRequester(pair[0].address, secret, TransportLimits())
     nested = b'{"v":1,"body":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}"
-    counted = dropped("malformed")
-    assert b"malformed" in asker.request(nested, 10)
-    assert dropped("malformed") == counted + 1
+    before = dropped("malformed")
+    assert b"malformed" in requester.request(nested, 10)
+    assert dropped("malformed") == before + 1
     with pytest.raises(ConnectionError):
-        asker.request(bytes((64 << 20) + 1), 20)
+        requester.request(bytes((64 << 20) + 1), 20)
     assert dropped("too_large") == 1
-    asker.close()
+    requester.close()
     assert pair[0].exo("status", "--endpoint", pair[0].address).ok().out
 
 
-def test_a_plain_client_is_turned_away(pair, dropped):
+def test_plaintext_client_is_rejected(pair, dropped):
     before = dropped("wrong_secret")
     with socket.create_connection(split_address(pair[0].address), timeout=5) as connection:
         connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
-        assert b"SP" not in connection.recv(100)  # how nng greets
-    wait_until(lambda: dropped("wrong_secret") > before, "one more that is counted", 5)
+        assert b"SP" not in connection.recv(100)  # nng handshake header
+    wait_until(lambda: dropped("wrong_secret") > before, "the drop counter to increase", 5)
 
 
-def test_silent_connections_take_no_files_away(new_home, secret):
-    """More of them than a process may have files at first, as on macOS."""
+def test_idle_connections_do_not_exhaust_file_descriptors(new_home, secret):
+    """Open more connections than the default soft limit on macOS allows."""
     home = new_home()
     write_secret(home.paths.secret, secret)
     home.shell(f"ulimit -Sn 256; exec exo node start --detach --listen {home.address}").ok()
-    with ExitStack() as silent:
-        silent.callback(home.exo, "node", "stop")
+    with ExitStack() as stack:
+        stack.callback(home.exo, "node", "stop")
         for _ in range(300):
-            silent.enter_context(socket.create_connection(split_address(home.address), timeout=5))
+            stack.enter_context(socket.create_connection(split_address(home.address), timeout=5))
         assert home.exo("status", "--endpoint", home.address).ok().out
         assert home.exo("node", "show").ok().out
 
 
-def test_the_secret_is_in_its_file_alone(pair, secret):
-    """Last in this file: by now everything was written that could tell."""
+def test_secret_appears_only_in_secret_file(pair, secret):
+    """Runs last, so that it also checks the files written by the other tests."""
     for home in pair:
         for needle in (secret.key, secret.key.hex().encode(), secret.text.partition("1-")[2].encode()):
             assert {file.name for file in home.files_with(needle)} <= {home.paths.secret.name}

@@ -1,4 +1,4 @@
-"""Nodes that find each other without being told: by what they remember, and by their beacons. On this machine alone."""
+"""Peer discovery on loopback, through multicast beacons and the known-peers file."""
 
 import json
 from time import time_ns
@@ -27,34 +27,34 @@ def is_one_cluster(*homes):
 
 
 def call(*datagrams):
-    """Send datagrams as a node of this machine does."""
+    """Multicast datagrams on the loopback interfaces."""
 
     async def main():
         beacon = await Beacon.open()
-        for each in datagrams:
-            await beacon.send(each, [each for each in list_interfaces() if each.is_loopback])
+        for datagram in datagrams:
+            await beacon.send(datagram, [interface for interface in list_interfaces() if interface.is_loopback])
         beacon.close()
 
     trio.run(main)
 
 
 @pytest.mark.long
-def test_two_with_one_secret_find_each_other_and_what_is_forged_changes_nothing(new_home):
+def test_nodes_sharing_secret_discover_each_other_and_ignore_forged_beacons(new_home):
     secret, homes = generate_secret(), [new_home(), new_home()]
     first, second = (with_secret(home, secret) for home in homes)
-    stranger = with_secret(new_home(), generate_secret())
-    for home in (first, stranger, second):
+    outsider = with_secret(new_home(), generate_secret())
+    for home in (first, outsider, second):
         home.start()
     wait_until(lambda: is_one_cluster(first, second), "one cluster", 20)
-    assert is_one_cluster(stranger)
+    assert is_one_cluster(outsider)
     before = first.show()
     now = time_ns() / 1e9
     key, address = derive_beacon_key(secret), f"127.0.0.1:{free_port()}"
-    old = encode_beacon(key, f"b-old {address}", now - 2 * MAX_CLOCK_SKEW_SECONDS)
+    expired = encode_beacon(key, f"b-old {address}", now - 2 * MAX_CLOCK_SKEW_SECONDS)
     forged = encode_beacon(derive_beacon_key(generate_secret()), f"b-x {address}", now)
-    call(old, forged, b"garbage", encode_beacon(key, "no address", now))
+    call(expired, forged, b"garbage", encode_beacon(key, "no address", now))
     dropped = wait_until(
-        lambda: (seen := first.call("status")["item"]["dropped"]).get("beacon_malformed", 0) >= 2 and seen, "drops"
+        lambda: (counts := first.call("status")["item"]["dropped"]).get("beacon_malformed", 0) >= 2 and counts, "drops"
     )
     assert {"beacon_old", "beacon_other_cluster"} <= dropped.keys()
     assert first.show()["beacon"] == before["beacon"]
@@ -62,33 +62,33 @@ def test_two_with_one_secret_find_each_other_and_what_is_forged_changes_nothing(
 
 
 @pytest.mark.long
-def test_without_a_secret_or_with_no_beacon_they_stay_apart(new_home):
+def test_discovery_is_disabled_without_secret_or_with_no_beacon(new_home):
     secret = generate_secret()
     homes = [new_home(), with_secret(new_home(), secret), with_secret(new_home(), secret)]
     homes[0].start()
     homes[1].start("--no-beacon")
     homes[2].start()
     assert [home.show()["beacon"]["off"] for home in homes] == ["this node has no secret", "--no-beacon", ""]
-    wait_until(lambda: "no other node is there" in homes[2].node.err, "a word about being alone", 15)
-    assert homes[2].node.err.count("no other node is there") == 1
-    assert "no beacon: --no-beacon" in homes[1].show()["alone"]
+    wait_until(lambda: "no peers found" in homes[2].node.err, "the no-peers warning", 15)
+    assert homes[2].node.err.count("no peers found") == 1
+    assert "beacon disabled: --no-beacon" in homes[1].show()["alone"]
     assert homes[0].show()["alone"] is None
     assert all(is_one_cluster(home) for home in homes)
 
 
 @pytest.mark.long
-def test_two_that_had_lost_each_other_are_one_cluster_after_a_restart(new_home):
-    """Each of them was master alone when it was stopped, and its log knows nobody else."""
+def test_separated_nodes_rejoin_through_known_peers_after_restart(new_home):
+    """Each node stops as a sole master, so neither node's state lists the other."""
     first, second = new_home(), new_home()
     first.start()
     second.start(peer=first)
     wait_until(lambda: is_one_cluster(first, second), "one cluster")
     second.stop()
-    wait_until(lambda: len(first.nodes()) == 1, "a master that has lost the other node", 20)
+    wait_until(lambda: len(first.nodes()) == 1, "the second node to time out", 20)
     wait_until(lambda: second.address in peers_file(first.paths).read_text(), "an address on disk")
     first.stop()
     second.start()
-    wait_until(lambda: len(second.nodes()) == 1, "the other one, alone", 30)
+    wait_until(lambda: len(second.nodes()) == 1, "the first node to time out", 30)
     second.stop()
     first.start()
     second.start()
@@ -96,10 +96,10 @@ def test_two_that_had_lost_each_other_are_one_cluster_after_a_restart(new_home):
 
 
 @pytest.mark.long
-def test_a_damaged_memory_is_a_warning(new_home):
+def test_corrupt_peers_file_is_rewritten_with_warning(new_home):
     home = new_home()
     peers_file(home.paths).parent.mkdir(parents=True)
     peers_file(home.paths).write_text("{")
     home.start()
-    wait_until(lambda: "holds no addresses of nodes" in home.node.err, "a warning")
-    wait_until(lambda: peers_file(home.paths).read_text() != "{", "another file")
+    wait_until(lambda: "is not a valid peers file" in home.node.err, "a warning")
+    wait_until(lambda: peers_file(home.paths).read_text() != "{", "the file to be rewritten")

@@ -1,4 +1,4 @@
-"""A node is emptied and taken into use again: models are ready elsewhere first, and open chats go on to their end."""
+"""Draining and uncordoning nodes while chats are running."""
 
 import signal
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def nodes(new_home, script):
-    """Two nodes whose placements answer slowly, and for as long as they are let."""
+    """Two nodes whose models generate tokens slowly and indefinitely."""
     homes = [new_home(), new_home()]
     engine = script("rate 50", 'repeat forever token "w{n} "')
     homes[0].start(engine=engine, name="desk")
@@ -22,7 +22,7 @@ def nodes(new_home, script):
 
 @pytest.fixture(autouse=True)
 def _in_use(nodes):
-    """Each test begins with an empty cluster whose nodes are all in use."""
+    """Uncordon all nodes and delete all instances after each test."""
     yield
     for home in nodes:
         home.call("uncordon", node_id=home.show()["node_id"])
@@ -33,16 +33,16 @@ def cordon_of(home, name):
     return next(item["cordon"] for item in home.nodes() if item["name"] == name)
 
 
-def test_it_moves_away_while_its_chat_goes_on(nodes):
+def test_drain_migrates_instance_without_interrupting_chat(nodes):
     desk, laptop = nodes
-    placed = desk.exo("place", "m", "--nodes", "laptop").ok().out.strip()
+    instance_id = desk.exo("place", "m", "--nodes", "laptop").ok().out.strip()
     chat = laptop.begin("chat", "hello", "--max-tokens", 200)
     chat.wait_says("w3 ")
-    done = desk.exo("node", "drain", "laptop")
-    assert done.ok().out.startswith("drained n-"), done
+    result = desk.exo("node", "drain", "laptop")
+    assert result.ok().out.startswith("drained n-"), result
     assert chat.wait().ok().out.split() == [f"w{number}" for number in range(200)]
     (instance,) = desk.call("instances")["items"]
-    assert instance["instance_id"] != placed
+    assert instance["instance_id"] != instance_id
     assert instance["nodes"] == [desk.show()["node_id"]]
     assert laptop.runner_processes() == []
     assert cordon_of(desk, "laptop") == "drained"
@@ -51,34 +51,34 @@ def test_it_moves_away_while_its_chat_goes_on(nodes):
     desk.exo("place", "m", "--new", "--nodes", "laptop").failed(9, "is cordoned", "exo node uncordon")
     laptop.stop()
     laptop.start(name="laptop", peer=desk)
-    assert cordon_of(laptop, "laptop") == "drained", "it is in the log"
+    assert cordon_of(laptop, "laptop") == "drained", "the cordon survives a restart"
     assert desk.exo("node", "uncordon", "laptop").ok().out.startswith("uncordoned n-")
     desk.exo("place", "m", "--new", "--nodes", "laptop").ok()
 
 
-def test_who_breaks_it_off_leaves_the_node_cordoned(nodes):
+def test_interrupted_drain_leaves_node_cordoned(nodes):
     desk, laptop = nodes
     desk.exo("place", "m", "--nodes", "laptop").ok()
     chat = laptop.begin("chat", "hello", *FOR_EVER)
     chat.wait_says("w3 ")
     drain = desk.begin("node", "drain", "laptop")
     wait_until(lambda: cordon_of(desk, "laptop"), "a cordon")
-    wait_until(lambda: "is cordoned" in drain.err, "word of it")
+    wait_until(lambda: "is cordoned" in drain.err, "the cordon message")
     drain.process.send_signal(signal.SIGINT)
-    ended = drain.wait()
-    assert ended.code == -signal.SIGINT, ended
-    assert "stays cordoned" in ended.err
+    result = drain.wait()
+    assert result.code == -signal.SIGINT, result
+    assert "stays cordoned" in result.err
     assert cordon_of(desk, "laptop") == "draining"
-    desk.exo("node", "drain", "laptop", "--timeout", 0.5).failed(6, "is cordoned, and not empty yet", "m", "--force")
+    desk.exo("node", "drain", "laptop", "--timeout", 0.5).failed(6, "is cordoned but not drained", "m", "--force")
     desk.exo("node", "drain", "laptop", "--timeout", 0, "--force").ok()
     assert chat.wait().code != 0
     assert laptop.runner_processes() == []
 
 
-def test_where_there_is_no_other_node_it_stays(nodes):
+def test_drain_without_spare_capacity_keeps_instance_running(nodes):
     desk, laptop = nodes
-    placed = desk.exo("place", "m", "--nodes", "laptop").ok().out.strip()
+    instance_id = desk.exo("place", "m", "--nodes", "laptop").ok().out.strip()
     desk.exo("node", "drain", "desk").ok()
-    desk.exo("node", "drain", "laptop").failed(9, placed, "no room", "exo node uncordon")
+    desk.exo("node", "drain", "laptop").failed(9, instance_id, "no capacity", "exo node uncordon")
     assert laptop.exo("chat", "hello", "--max-tokens", 2).ok().out == "w0 w1 \n"
-    desk.exo("node", "drain", "nobody").failed(3, "no node")
+    desk.exo("node", "drain", "unknown").failed(3, "node 'unknown' not found")

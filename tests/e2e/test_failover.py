@@ -1,4 +1,4 @@
-"""The master goes, and the cluster goes on: another one is elected or takes over, runners and chats notice nothing."""
+"""Master failover does not interrupt runners or chats."""
 
 import signal
 
@@ -12,7 +12,7 @@ TAKEN_OVER_SECONDS = 15.0
 
 @pytest.fixture
 def nodes(new_home, script):
-    """A function that starts so many nodes and waits until they have agreed on who votes."""
+    """Factory that starts `count` nodes and waits for the voter set to converge."""
     engine = script("rate 50", 'repeat forever token "w{n} "')
 
     def start(count):
@@ -32,10 +32,10 @@ def cluster(home):
 
 
 def follow_one(homes, besides=()):
-    """The home of the master that all of these follow, and none of those before; None as long as there is none."""
+    """Return the master that all `homes` follow, or None if they disagree or the master is in `exclude`."""
     masters = {cluster(home)["master"] for home in homes}
-    found = [home for home in homes if home.show()["node_id"] in masters and home not in besides]
-    return found[0] if len(masters) == 1 and found else None
+    matches = [home for home in homes if home.show()["node_id"] in masters and home not in besides]
+    return matches[0] if len(masters) == 1 and matches else None
 
 
 def instances(home):
@@ -46,7 +46,7 @@ def words(chat):
     return chat.out.split()
 
 
-def test_another_master_is_elected_and_nobody_notices(nodes):
+def test_master_election_does_not_interrupt_chat(nodes):
     homes = nodes(3)
     instance_id = homes[0].exo("place", "m", "--nodes", homes[2].show()["node_id"]).ok().out.strip()
     (runner,) = homes[2].runner_processes()
@@ -54,43 +54,43 @@ def test_another_master_is_elected_and_nobody_notices(nodes):
     chat.wait_says("w3 ")
     homes[0].kill()
     master = wait_until(lambda: follow_one(homes[1:]), "another master")
-    placed = master.exo("place", "other", "--new", "-o", "json").ok().item
-    assert placed["status"] == "ready", "not on the node that is gone"
-    said = len(words(chat))
-    wait_until(lambda: len(words(chat)) > said + 5, "more words")
+    instance = master.exo("place", "other", "--new", "-o", "json").ok().item
+    assert instance["status"] == "ready", "placement avoids the dead node"
+    token_count = len(words(chat))
+    wait_until(lambda: len(words(chat)) > token_count + 5, "more tokens")
     assert words(chat)[:-1] == [f"w{number}" for number in range(len(words(chat)) - 1)]
     assert alive([runner]) == [runner]
     homes[0].start(name="n0")
-    assert wait_until(lambda: follow_one(homes), "all of one mind") is master
+    assert wait_until(lambda: follow_one(homes), "agreement on the master") is master
     states = {item["instance_id"]: item["status"] for item in homes[0].call("instances")["items"]}
     assert states[instance_id] == "ready"
     chat.process.send_signal(signal.SIGINT)
     chat.wait()
 
 
-def test_of_two_nodes_the_one_that_is_left_takes_over(nodes):
+def test_survivor_of_two_nodes_becomes_master(nodes):
     first, second = nodes(2)
     second.exo("place", "m", "--nodes", second.show()["node_id"]).ok()
     first.kill()
-    assert second.exo("chat", "hello", "--max-tokens", 2).ok().out == "w0 w1 \n", "no master is needed for that"
-    wait_until(lambda: follow_one([second]), "it takes over", TAKEN_OVER_SECONDS)
+    assert second.exo("chat", "hello", "--max-tokens", 2).ok().out == "w0 w1 \n", "chats need no master"
+    wait_until(lambda: follow_one([second]), "failover", TAKEN_OVER_SECONDS)
     assert second.exo("place", "other").ok().out.startswith("i-")
     first.start(name="n0")
-    assert wait_until(lambda: follow_one([first, second]), "both of one mind") is second
+    assert wait_until(lambda: follow_one([first, second]), "agreement on the master") is second
 
 
-def test_of_three_nodes_one_goes_on_while_two_are_frozen_and_one_history_wins(nodes):
+def test_minority_takes_over_and_state_converges_when_majority_resumes(nodes):
     homes = nodes(3)
     for home in homes[:2]:
         home.node.process.send_signal(signal.SIGSTOP)
     try:
-        left = homes[2]
-        wait_until(lambda: follow_one([left]), "it takes over", TAKEN_OVER_SECONDS)
-        placed = left.exo("place", "alone").ok().out.strip()
+        survivor = homes[2]
+        wait_until(lambda: follow_one([survivor]), "failover", TAKEN_OVER_SECONDS)
+        instance_id = survivor.exo("place", "alone").ok().out.strip()
     finally:
         for home in homes[:2]:
             home.node.process.send_signal(signal.SIGCONT)
     wait_until(lambda: follow_one(homes), "one master", 30)
-    wait_until(lambda: len({frozenset(instances(home)) for home in homes}) == 1, "one list of instances")
-    if placed not in instances(left):
-        assert placed in left.node.err, "what was acknowledged alone is named"
+    wait_until(lambda: len({frozenset(instances(home)) for home in homes}) == 1, "the instance lists to converge")
+    if instance_id not in instances(survivor):
+        assert instance_id in survivor.node.err, "a lost acknowledged write is reported"

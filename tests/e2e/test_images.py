@@ -1,4 +1,4 @@
-"""Image requests through the whole engine: what comes, what is kept of it, and every way in which they end."""
+"""Image requests end to end: streaming, privacy, cancellation and failures."""
 
 import json
 import socket
@@ -14,7 +14,7 @@ EDIT = IMAGE | {"image": "R0lWRU4="}
 
 
 class Line:
-    """One connection to a node, any number of requests on it, and every frame that came back."""
+    """A multiplexed control connection that records every frame it receives."""
 
     def __init__(self, home):
         self._socket = socket.socket(socket.AF_UNIX)
@@ -27,16 +27,16 @@ class Line:
         self._socket.sendall(json.dumps({"id": number, "method": method, "params": params}).encode() + b"\n")
 
     def until(self, wanted):
-        """Read on until there is such a frame."""
-        while not (found := [frame for frame in self.frames if wanted(frame)]):
+        """Read until a frame matches `predicate`, and return that frame."""
+        while not (matches := [frame for frame in self.frames if wanted(frame)]):
             self.frames.append(json.loads(self._lines.readline()))
-        return found[0]
+        return matches[0]
 
     def until_told(self, number, kind):
         self.until(lambda frame: frame.get("id") == number and frame.get("event", {}).get("type") == kind)
 
     def ends(self, number):
-        """The last words to a request, of which there has to be one."""
+        """Return a request's result and error frames. A finished request has exactly one."""
         return [frame for frame in self.frames if frame.get("id") == number and frame.keys() & {"result", "error"}]
 
     def until_end(self, number):
@@ -56,62 +56,62 @@ def home(new_home):
 
 @pytest.fixture
 def line(home):
-    line = Line(home)
-    yield line
-    line.close()
+    connection = Line(home)
+    yield connection
+    connection.close()
     home.clear()
 
 
-def test_images_come_in_order_and_nothing_of_them_is_kept(home, line, script):
+def test_images_stream_in_order_and_are_not_persisted(home, line, script):
     home.place("m", script(f"partial {SKETCH}", f"image {PICTURE}", "echo", "token never"))
     with home.client() as client:
-        asking, told = client.stream("image", model="m", seed=7, size="512x512", **EDIT), []
+        stream, received = client.stream("image", model="m", seed=7, size="512x512", **EDIT), []
         try:
             while True:
-                told.append(next(asking))
+                received.append(next(stream))
         except StopIteration as end:
             item = end.value["item"]
-    assert [event["type"] for event in told] == ["started", "image", "image", "image"]
-    assert [(each["sequence"], each["number"], each["data"], each["partial"]) for each in told[1:]] == [
+    assert [event["type"] for event in received] == ["started", "image", "image", "image"]
+    assert [(event["sequence"], event["number"], event["data"], event["partial"]) for event in received[1:]] == [
         (0, 0, SKETCH, True),
         (1, 0, PICTURE, False),
         (2, 1, EDIT["image"], False),
     ]
     assert (item["finish_reason"], item["seed"], item["model"]) == ("stop", 7, "m")
-    wait_until(lambda: last_ends(home, 1) == ["Complete"], "the history of the task")
+    wait_until(lambda: last_ends(home, 1) == ["Complete"], "the task to be logged")
     assert [event["task"]["type"] for event in events(home, "TaskCreated")] == ["ImageEdits"]
     for secret in (b"SECRET", PICTURE.encode(), EDIT["image"].encode()):
         assert home.files_with(secret) == []
 
 
-def test_delete_ends_each_kind_of_stream_once_and_those_of_no_other_instance(home, line, script):
-    """The public system's three cases: an open stream of text, of images, of edits."""
-    held = script("token one", f"image {PICTURE}", "block")
-    doomed, other = home.place("doomed", held), home.place("other", held)
+def test_delete_terminates_only_streams_of_deleted_instance_exactly_once(home, line, script):
+    """Covers upstream exo's three stream types: text, image generation and image edits."""
+    blocking_script = script("token one", f"image {PICTURE}", "block")
+    doomed, other = home.place("doomed", blocking_script), home.place("other", blocking_script)
     requests = {1: ("image", IMAGE), 2: ("image", EDIT), 3: ("chat", CHAT)}
-    for number, (method, params) in requests.items():
-        line.ask(number, method, model="doomed", **params)
-        line.ask(10 + number, method, model="other", **params)
-        # One has its first image; the others are in the line behind it.
-        line.until_told(number, "image" if number == 1 else "started")
-        line.until_told(10 + number, "started")
+    for request_id, (method, params) in requests.items():
+        line.ask(request_id, method, model="doomed", **params)
+        line.ask(10 + request_id, method, model="other", **params)
+        # The first request has produced an image; the others are queued behind it.
+        line.until_told(request_id, "image" if request_id == 1 else "started")
+        line.until_told(10 + request_id, "started")
     home.call("delete", instance_id=doomed)
-    for number in requests:
-        error = line.until_end(number)["error"]
+    for request_id in requests:
+        error = line.until_end(request_id)["error"]
         assert (error["code"], error["message"]) == ("instance_deleted", f"instance {doomed} was deleted")
     assert home.call("status")["item"]["open_streams"] == 3
-    assert not any(line.ends(10 + number) for number in requests)
+    assert not any(line.ends(10 + request_id) for request_id in requests)
     home.call("delete", instance_id=other)
-    for number in requests:
-        assert line.until_end(10 + number)["error"]["message"] == f"instance {other} was deleted"
+    for request_id in requests:
+        assert line.until_end(10 + request_id)["error"]["message"] == f"instance {other} was deleted"
     line.ask(99, "status")
     line.until_end(99)
-    assert [len(line.ends(number)) for number in (1, 2, 3, 11, 12, 13)] == [1] * 6
-    wait_until(lambda: last_ends(home, 6) == ["Cancelled"] * 6, "six histories")
+    assert [len(line.ends(request_id)) for request_id in (1, 2, 3, 11, 12, 13)] == [1] * 6
+    wait_until(lambda: last_ends(home, 6) == ["Cancelled"] * 6, "six cancelled tasks in the log")
 
 
 @pytest.mark.long
-def test_a_runner_that_is_killed_ends_its_image_and_is_started_again(home, line, script):
+def test_killed_runner_fails_image_request_and_restarts(home, line, script):
     home.place("m", script(f"image {PICTURE}", "block"))
     [process] = home.runner_processes()
     line.ask(1, "image", **IMAGE)
@@ -121,29 +121,29 @@ def test_a_runner_that_is_killed_ends_its_image_and_is_started_again(home, line,
     assert error["code"] == "runner_failed"
     assert "signal 9 (SIGKILL)" in error["message"]
     wait_until(lambda: "signal 9" in (home.runners()[0]["last_error"] or ""), "the reason in the state", 5)
-    # The next one waits for the fresh runner.
+    # The next request waits for the restarted runner.
     line.ask(2, "image", **IMAGE | {"n": 1})
     assert line.until_end(2)["result"]["item"]["finish_reason"] == "stop"
     assert len(line.ends(1)) == 1
 
 
-def test_a_closed_connection_cancels_its_image(home, line, script):
+def test_disconnect_cancels_image_request(home, line, script):
     home.place("m", script(f"image {PICTURE}", "block"))
-    gone = Line(home)
-    gone.ask(1, "image", **IMAGE)
-    gone.until_told(1, "image")
-    gone.close()
+    other_connection = Line(home)
+    other_connection.ask(1, "image", **IMAGE)
+    other_connection.until_told(1, "image")
+    other_connection.close()
     home.wait_idle()
     # The runner is free again.
     line.ask(1, "image", **IMAGE | {"n": 1})
     line.until_end(1)
-    wait_until(lambda: last_ends(home, 2) == ["Cancelled", "Complete"], "both histories")
+    wait_until(lambda: last_ends(home, 2) == ["Cancelled", "Complete"], "both tasks in the log")
 
 
 def last_ends(home, count):
-    """How the last tasks in the log ended."""
-    told = [event["task_status"] for event in events(home, "TaskStatusUpdated")]
-    return [status for status in told if status != "Running"][-count:]
+    """Return the final statuses of the last `count` logged tasks."""
+    statuses = [event["task_status"] for event in events(home, "TaskStatusUpdated")]
+    return [status for status in statuses if status != "Running"][-count:]
 
 
 def events(home, kind):
@@ -154,13 +154,13 @@ def events(home, kind):
     ("params", "code", "message"),
     [
         ({"prompt": "a cat"}, "no_image_engine", "no image engine on this cluster"),
-        ({"prompt": "a cat", "image": "a dog"}, "usage", "image has to be base64"),
+        ({"prompt": "a cat", "image": "a dog"}, "usage", "image must be valid base64"),
         ({"prompt": "a cat", "n": 11}, "usage", "n: input should be less than or equal to 10"),
         ({}, "usage", "prompt: field required"),
     ],
 )
-def test_what_cannot_be_is_refused_at_once(line, params, code, message):
+def test_invalid_image_request_is_rejected_immediately(line, params, code, message):
     line.ask(1, "image", **params)
     error = line.until_end(1)["error"]
     assert (error["code"], error["message"]) == (code, message)
-    assert len(line.frames) == 2, "the greeting, and this"
+    assert len(line.frames) == 2, "only the hello and error frames"

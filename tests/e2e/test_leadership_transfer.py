@@ -1,4 +1,4 @@
-"""Who is master, where people have a say: handed over in order, and never to a machine that comes and goes."""
+"""Leadership transfer through `exo cluster promote` and `--no-vote`."""
 
 import pytest
 
@@ -11,7 +11,7 @@ def masters(homes):
     return {home.call("status")["item"]["master"] for home in homes}
 
 
-def test_a_node_is_made_master_and_nobody_notices(new_home, script):
+def test_promote_does_not_interrupt_chat(new_home, script):
     desk, laptop = new_home(), new_home()
     desk.start(engine=script("rate 50", 'repeat forever token "w{n} "'), name="desk")
     laptop.start(name="laptop", peer=desk)
@@ -20,23 +20,23 @@ def test_a_node_is_made_master_and_nobody_notices(new_home, script):
     runners = desk.runner_processes()
     chat = laptop.begin("chat", "hello", *FOR_EVER)
     chat.wait_says("w3 ")
-    done = desk.exo("cluster", "promote", "laptop").ok()
-    assert done.out == f"{laptop.show()['node_id']} is the master\n"
-    assert done.seconds < 8
+    result = desk.exo("cluster", "promote", "laptop").ok()
+    assert result.out == f"{laptop.show()['node_id']} is the master\n"
+    assert result.seconds < 8
     wait_until(lambda: masters([desk, laptop]) == {laptop.show()["node_id"]}, "one master")
     laptop.exo("cluster", "promote", "laptop").ok()
-    said = len(chat.out.split())
-    wait_until(lambda: len(chat.out.split()) > said + 5, "more words")
+    token_count = len(chat.out.split())
+    wait_until(lambda: len(chat.out.split()) > token_count + 5, "more tokens")
     assert alive(runners) == runners
     assert desk.exo("place", "other", "--new").ok().out.startswith("i-")
     assert desk.record_counts()["TermStarted"] == 2
-    desk.exo("cluster", "promote", "nobody").failed(3, "no node")
+    desk.exo("cluster", "promote", "unknown").failed(3, "node 'unknown' not found")
 
 
-def test_a_machine_that_comes_and_goes_hands_over(new_home):
+def test_non_voter_transfers_leadership_and_cannot_be_promoted(new_home):
     laptop, desk = new_home(), new_home()
     laptop.start("--no-vote", name="laptop")
     desk.start(name="desk", peer=laptop)
-    wait_until(lambda: masters([desk, laptop]) == {desk.show()["node_id"]}, "the one that stays is master", 20)
+    wait_until(lambda: masters([desk, laptop]) == {desk.show()["node_id"]}, "the voter to become master", 20)
     wait_until(lambda: [item["name"] for item in laptop.nodes() if item["voter"]] == ["desk"], "one voter", 20)
     desk.exo("cluster", "promote", "laptop").failed(11, "--no-vote")

@@ -1,20 +1,20 @@
-"""The logs of nodes and runners, asked for at another node of the cluster."""
+"""Reading node and runner logs through another node."""
 
 import pytest
 
 
 @pytest.mark.long
-def test_any_node_tells_what_the_others_have_said(new_home, script):
+def test_remote_node_and_runner_logs_are_readable(new_home, script):
     first, second = new_home(), new_home()
     engine = script('repeat 3 token "w{n} "')
     first.start(engine=engine, name="first")
     second.start("--chaos", "delay=1ms", engine=engine, name="second", peer=first)
-    following = first.begin("node", "logs", "second", "--follow")
-    following.wait_says("--chaos delay=1ms is on")
+    tail = first.begin("node", "logs", "second", "--follow")
+    tail.wait_says("--chaos delay=1ms is on")
     first.exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline").ok()
-    runners, own = first.exo("runners", "-o", "json").ok().items, first.show()["node_id"]
-    there = next(each for each in runners if each["node_id"] != own)
-    first.exo("runners", "logs", there["runner_id"]).ok()
+    runners, local_id = first.exo("runners", "-o", "json").ok().items, first.show()["node_id"]
+    remote_runner = next(runner for runner in runners if runner["node_id"] != local_id)
+    first.exo("runners", "logs", remote_runner["runner_id"]).ok()
     second.stop()
-    first.exo("node", "logs", "second", seconds=15).failed(5, "cannot be reached")
+    first.exo("node", "logs", "second", seconds=15).failed(5, "cannot reach node")
     assert "--chaos delay=1ms is on" in second.exo("node", "logs").ok().out

@@ -1,4 +1,4 @@
-"""What a model was placed for, against what its runner took at most: its whole context is used."""
+"""Memory estimates compared with a runner's peak RSS at full context."""
 
 import sys
 from pathlib import Path
@@ -10,7 +10,7 @@ from tests.engine.inference.tiny_models import write_model
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(sys.platform != "linux", reason="elsewhere nobody tells the peak of another process"),
+    pytest.mark.skipif(sys.platform != "linux", reason="peak RSS is read from /proc"),
 ]
 MIB = 1 << 20
 CONTEXT = 512
@@ -39,18 +39,18 @@ def home(new_home):
     return home
 
 
-@pytest.mark.parametrize("family", MODELS)
-def test_a_runner_takes_what_was_said(home, tmp_path, family):
-    model = write_model(tmp_path / family, family, **MODELS[family])
-    planned = home.exo("place", model, "--dry-run", "-o", "json").ok().item
+@pytest.mark.parametrize("architecture", MODELS)
+def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
+    model = write_model(tmp_path / architecture, architecture, **MODELS[architecture])
+    plan = home.exo("place", model, "--dry-run", "-o", "json").ok().item
     home.exo("place", model, seconds=200).ok()
-    prompt = "x" * (planned["context_tokens"] - 40)
-    said = home.exo("chat", "-o", "json", "--max-tokens", 8, "--no-stdin", "--", prompt, seconds=400).ok().item
-    assert said["usage"]["prompt_tokens"] > planned["context_tokens"] - 40
+    prompt = "x" * (plan["context_tokens"] - 40)
+    response = home.exo("chat", "-o", "json", "--max-tokens", 8, "--no-stdin", "--", prompt, seconds=400).ok().item
+    assert response["usage"]["prompt_tokens"] > plan["context_tokens"] - 40
     [runner] = home.runner_processes()
     status = Path(f"/proc/{runner.pid}/status").read_text()
     peak = 1024 * int(status.partition("VmHWM:")[2].split()[0])
     home.clear()
-    figures = f"planned {planned['needed_bytes'] // MIB} MiB, peak {peak // MIB} MiB"
-    print(figures)
-    assert abs(planned["needed_bytes"] - peak) <= max(0.1 * peak, 40 * MIB), figures
+    summary = f"planned {plan['needed_bytes'] // MIB} MiB, peak {peak // MIB} MiB"
+    print(summary)
+    assert abs(plan["needed_bytes"] - peak) <= max(0.1 * peak, 40 * MIB), summary

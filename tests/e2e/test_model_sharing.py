@@ -1,4 +1,4 @@
-"""Real nodes and a hub: a model comes from outside once, whoever dies or lies on the way."""
+"""Peer downloads: a cluster fetches each model from the hub once and tolerates failed or corrupt peers."""
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -22,7 +22,7 @@ def hub():
 
 @pytest.fixture
 def cluster(new_home, hub):
-    """A function that starts so many nodes that know each other; in the order of their ids."""
+    """Factory that adds `count` nodes to the cluster and returns all nodes sorted by ID."""
     started = []
 
     def start(count, *options, **environment):
@@ -48,7 +48,7 @@ def partial(home):
 
 
 def place_on_each(homes, by=None):
-    """An instance on every node, all at about the same moment; asked `by` another node, or of each itself."""
+    """Place an instance on every node concurrently. Each request goes to `via`, or to the target node by default."""
 
     def place(home):
         (by or home).call("place", model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]])
@@ -65,26 +65,28 @@ def all_have_it(homes, seconds=60):
 
 
 def fetching(homes):
-    """The one node that asks the hub."""
-    found = wait_until(lambda: [home for home in homes if called(home.children(), "files")], "a fetch")
-    assert len(found) == 1
-    return found[0]
+    """Wait for a node to start downloading from the hub, and assert that it is the only one."""
+    downloaders = wait_until(lambda: [home for home in homes if called(home.children(), "files")], "a fetch")
+    assert len(downloaders) == 1
+    return downloaders[0]
 
 
-def test_three_nodes_fetch_a_model_once(cluster, hub):
+def test_three_nodes_download_from_hub_once(cluster, hub):
     homes = cluster(3)
     place_on_each(homes)
     all_have_it(homes)
     assert hub.served_bytes == len(LONG)
     assert [hub.spans(name) for name in FILES if name != "config.json"] == [[None]] * 2
     for home in homes:
-        told = [each["event"]["download_progress"] for each in home.records() if "download_progress" in each["event"]]
-        here = [each["downloaded_bytes"] for each in told if each["node_id"] == home.show()["node_id"]]
-        assert here == sorted(here)
+        updates = [
+            item["event"]["download_progress"] for item in home.records() if "download_progress" in item["event"]
+        ]
+        byte_counts = [item["downloaded_bytes"] for item in updates if item["node_id"] == home.show()["node_id"]]
+        assert byte_counts == sorted(byte_counts)
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
-def test_when_the_node_that_fetches_is_gone_another_goes_on_from_there(cluster, hub, how):
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
+def test_peer_resumes_hub_download_when_downloader_fails(cluster, hub, signum):
     hub.slowness_seconds = 0.03
     homes = cluster(3)
     place_on_each(homes)
@@ -94,16 +96,16 @@ def test_when_the_node_that_fetches_is_gone_another_goes_on_from_there(cluster, 
         lambda: all(partial(home).exists() and partial(home).stat().st_size > 1 << 20 for home in others), "1 MB"
     )
     for process in (psutil.Process(first.pid), *first.children()):
-        process.send_signal(how)
+        process.send_signal(signum)
     all_have_it(others)
-    began, went_on = hub.spans()
-    assert began is None
-    assert int(went_on.removeprefix("bytes=").rstrip("-")) > 1 << 20
-    for process in (psutil.Process(first.pid), *first.children()) if how == signal.SIGSTOP else ():
+    first_range, resumed_range = hub.spans()
+    assert first_range is None
+    assert int(resumed_range.removeprefix("bytes=").rstrip("-")) > 1 << 20
+    for process in (psutil.Process(first.pid), *first.children()) if signum == signal.SIGSTOP else ():
         process.send_signal(signal.SIGCONT)
 
 
-def test_wrong_bytes_of_a_node_get_no_name(cluster, hub):
+def test_corrupt_peer_data_is_discarded(cluster, hub):
     homes = cluster(3)
     place_on_each(homes[:1])
     all_have_it(homes[:1])
@@ -112,20 +114,20 @@ def test_wrong_bytes_of_a_node_get_no_name(cluster, hub):
         file.write(b"wrong")
     place_on_each(homes[1:])
     all_have_it(homes[1:])
-    assert hub.served_bytes > len(LONG), "nobody else had the right ones"
+    assert hub.served_bytes > len(LONG), "only the hub has a valid copy"
 
 
-def test_who_does_not_share_neither_asks_nor_gives(cluster, hub):
-    [home] = alone = cluster(1, "--no-share")
-    place_on_each(alone)
-    all_have_it(alone)
-    homes = [each for each in cluster(2) if each is not home]
+def test_no_share_node_does_not_serve_peers(cluster, hub):
+    [home] = isolated = cluster(1, "--no-share")
+    place_on_each(isolated)
+    all_have_it(isolated)
+    homes = [peer for peer in cluster(2) if peer is not home]
     place_on_each(homes)
     all_have_it(homes)
     assert hub.served_bytes == 2 * len(LONG)
 
 
-def test_a_node_without_a_way_out_has_it_from_the_others(cluster, hub):
+def test_offline_node_downloads_from_peers(cluster, hub):
     [first] = cluster(1)
     place_on_each([first])
     all_have_it([first])

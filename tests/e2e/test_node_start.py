@@ -1,4 +1,4 @@
-"""Starting a node: where it cannot, it says why; where the folders lie deep, it does."""
+"""Node startup: long paths, conflicts, detaching and log recovery."""
 
 import re
 import signal
@@ -10,7 +10,7 @@ from tests.e2e.cluster import alive, wait_until
 
 
 @pytest.mark.long
-def test_a_home_of_150_characters_works(new_home, script, homes):
+def test_node_runs_with_150_character_home_path(new_home, script, homes):
     home = new_home(name="x" * (149 - len(str(homes))))
     assert len(str(home.path)) == 150
     home.start(engine=script("echo"))
@@ -22,16 +22,16 @@ def test_a_home_of_150_characters_works(new_home, script, homes):
 
 
 @pytest.mark.long
-def test_a_second_node_is_refused_with_the_reason(new_home, script):
+def test_start_reports_home_and_port_conflicts(new_home, script):
     home, other = new_home(), new_home()
     home.start()
     second = home.exo("node", "start").failed(11, str(home.pid))
     assert re.search(rf"\b{home.pid}\b", second.err)
     assert home.show() is not None
 
-    taken = other.exo("node", "start", "--listen", home.address).failed(11, f"port {home.port}", f"pid {home.pid}")
-    assert "hint: exo node start --listen" in taken.err
-    # Any of the three ports may be the one in the way.
+    conflict = other.exo("node", "start", "--listen", home.address).failed(11, f"port {home.port}", f"pid {home.pid}")
+    assert "hint: exo node start --listen" in conflict.err
+    # A conflict on any of the node's three ports is reported.
     with socket.create_server(("127.0.0.1", other.port + 1)):
         other.exo("node", "start", "--listen", other.address).failed(11, f"port {other.port + 1}")
     other.exo("node", "start", "--listen", "nonsense").failed(2, "nonsense")
@@ -40,12 +40,12 @@ def test_a_second_node_is_refused_with_the_reason(new_home, script):
     assert other.stop().code == 0
 
 
-def test_a_detached_node_runs_on_and_is_stopped(new_home, script):
+def test_detached_node_runs_until_stopped(new_home, script):
     home = new_home()
-    started = home.exo("node", "start", "--detach", "--listen", home.address, EXO_ENGINE=f"scripted:{script('echo')}")
-    node_id, pid = started.ok().out.split()
-    shown = home.exo("node", "show", "-o", "json").ok().item
-    assert (shown["node_id"], str(shown["pid"])) == (node_id, pid)
+    result = home.exo("node", "start", "--detach", "--listen", home.address, EXO_ENGINE=f"scripted:{script('echo')}")
+    node_id, pid = result.ok().out.split()
+    node_info = home.exo("node", "show", "-o", "json").ok().item
+    assert (node_info["node_id"], str(node_info["pid"])) == (node_id, pid)
     home.exo("place", "m").ok()
     assert home.exo("chat", "a b").ok().out == "a b\n"
     home.exo("node", "start", "--detach").failed(11, pid)
@@ -54,34 +54,34 @@ def test_a_detached_node_runs_on_and_is_stopped(new_home, script):
 
 
 @pytest.mark.long
-def test_a_torn_log_is_opened_and_a_damaged_one_refused(new_home):
+def test_start_repairs_torn_log_and_rejects_corrupt_log(new_home):
     home = new_home()
     home.start()
     assert home.stop().code == 0
     [segment] = home.paths.log.glob("*.log")
-    whole = segment.read_bytes()
-    second = whole.index(b'{"index":1,')
+    original = segment.read_bytes()
+    record_offset = original.index(b'{"index":1,')
 
-    segment.write_bytes(whole[: second + 20])
+    segment.write_bytes(original[: record_offset + 20])
     home.start()
-    assert f"byte {second}" in home.node.err, home.node.err
+    assert f"byte {record_offset}" in home.node.err, home.node.err
     assert home.stop().code == 0
     assert home.exo("replay", segment, "-o", "json").ok().item["torn_tail"] is None
 
-    mended = bytearray(segment.read_bytes())
-    mended[second + 30] ^= 1
-    segment.write_bytes(mended)
-    home.exo("node", "start", "--listen", home.address).failed(12, "record 1", str(second), "exo replay", "mv ")
-    home.exo("replay", segment).failed(12, "record 1", str(second))
-    assert segment.read_bytes() == mended
+    corrupted = bytearray(segment.read_bytes())
+    corrupted[record_offset + 30] ^= 1
+    segment.write_bytes(corrupted)
+    home.exo("node", "start", "--listen", home.address).failed(12, "record 1", str(record_offset), "exo replay", "mv ")
+    home.exo("replay", segment).failed(12, "record 1", str(record_offset))
+    assert segment.read_bytes() == corrupted
 
-    # As the hint says: it becomes a node again.
+    # Moving the log aside, as the hint suggests, lets the node start.
     home.paths.log.rename(home.paths.log.with_name("log.damaged"))
     assert home.start()["phase"] == "master"
 
 
 @pytest.mark.long
-def test_a_node_that_starts_again_does_not_wait_for_itself(new_home):
+def test_restarted_node_does_not_wait_for_itself(new_home):
     home = new_home()
     for _ in range(2):
         home.start()
@@ -90,13 +90,13 @@ def test_a_node_that_starts_again_does_not_wait_for_itself(new_home):
 
 
 @pytest.mark.long
-def test_a_peer_that_is_silent_is_said_to_be(new_home):
+def test_unresponsive_peer_is_reported(new_home):
     first, second = new_home(), new_home()
     first.start()
     second.start(peer=first)
     first.node.process.send_signal(signal.SIGSTOP)
     try:
-        tried = wait_until(lambda: second.show()["tried"], "a peer that was tried", 20)
+        peer_errors = wait_until(lambda: second.show()["tried"], "a peer error", 20)
     finally:
         first.node.process.send_signal(signal.SIGCONT)
-    assert tried == {first.address: "it does not answer"}
+    assert peer_errors == {first.address: "no response"}

@@ -1,4 +1,4 @@
-"""Without a way out: what is here works, what is not is named with where it was sought, and nothing calls outside."""
+"""Offline mode: local commands work, missing models are reported, and no external connections are made."""
 
 import re
 import shutil
@@ -11,12 +11,12 @@ WATCHED = ("strace", "-f", "-qq", "-e", "trace=connect,sendto", "-e", "signal=no
 AT_HOME = re.compile(r'AF_UNIX|AF_NETLINK|AF_UNSPEC|inet_addr\("127\.|"::1"|"::ffff:127\.')
 SESSION = """
 exo models list && exo node start --detach && exo models list && exo runners && exo status --check || exit 1
-exo place org/absent; echo "ended with $?"
+exo place org/absent; echo "exited with $?"
 exo place smollm2 && exo chat "Say hello." --max-tokens 3 --no-stdin && exo node stop
 """
 
 
-def test_with_an_empty_cache_all_but_the_absent_is_there(new_home):
+def test_offline_node_with_empty_cache_fails_only_on_missing_model(new_home):
     home = new_home()
     home.environment["EXO_OFFLINE"] = "1"
     home.start()
@@ -28,19 +28,19 @@ def test_with_an_empty_cache_all_but_the_absent_is_there(new_home):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("switch", ["EXO_OFFLINE", "HF_HUB_OFFLINE"])
-def test_nothing_calls_outside(new_home, switch):
+@pytest.mark.parametrize("env_var", ["EXO_OFFLINE", "HF_HUB_OFFLINE"])
+def test_offline_mode_makes_no_external_connections(new_home, env_var):
     if (
         shutil.which("strace") is None
         or subprocess.run([*WATCHED, "true"], capture_output=True, check=False).returncode
     ):
-        pytest.skip("not run: needs strace, and a system that lets it look")
+        pytest.skip("not run: needs strace and ptrace permission")
     home = new_home()
-    home.environment[switch] = "1"
+    home.environment[env_var] = "1"
     (home.path / "session").write_text(SESSION)
-    calls = home.path / "calls"
-    said = home.shell(f"{' '.join(WATCHED)} -o {calls} bash {home.path}/session", 280).ok()
-    assert "ended with 5" in said.out
-    lines = [line for line in calls.read_text().splitlines() if "sa_family=" in line]
-    assert any("AF_UNIX" in line for line in lines), "it was watched"
+    trace_file = home.path / "calls"
+    result = home.shell(f"{' '.join(WATCHED)} -o {trace_file} bash {home.path}/session", 280).ok()
+    assert "exited with 5" in result.out
+    lines = [line for line in trace_file.read_text().splitlines() if "sa_family=" in line]
+    assert any("AF_UNIX" in line for line in lines), "strace captured no local connections"
     assert [line for line in lines if not AT_HOME.search(line)] == []

@@ -1,4 +1,4 @@
-"""Every document that a real node's answers become is as its schema says, with nothing placed and with something."""
+"""JSON output from a real node conforms to the published schemas."""
 
 import json
 
@@ -20,44 +20,49 @@ READS = (
 
 @pytest.fixture(scope="module")
 def home(new_home, script):
-    """A node that has done nothing yet."""
+    """A fresh offline node with recording enabled."""
     home = new_home()
     home.environment["EXO_OFFLINE"] = "1"
     home.start("--record", home.path / "recording", engine=script("token Hello"), name="first")
     return home
 
 
-def test_what_is_read_before_anything_is_there(home):
-    for words in EMPTY:
-        assert judged(home.exo(*words.split(), "-o", "json").ok().out)["items"] == []
+def test_empty_lists_match_schemas(home):
+    for command in EMPTY:
+        assert judged(home.exo(*command.split(), "-o", "json").ok().out)["items"] == []
 
 
-def test_what_is_done_and_read(home):
-    placed = judged(home.exo("place", "smollm2", "-o", "json").ok().out)["item"]["instance_id"]
+def test_read_and_write_commands_match_schemas(home):
+    instance_id = judged(home.exo("place", "smollm2", "-o", "json").ok().out)["item"]["instance_id"]
     judged(home.exo("chat", "hi", "--no-stdin", "-o", "json").ok().out)
-    for words in READS:
-        judged(home.exo(*words.split(), "-o", "json").ok().out)
-    for words in (f"runners restart {placed}", f"wait {placed}", "node uncordon first", f"delete {placed}"):
-        judged(home.exo(*words.split(), "-o", "json").ok().out)
-    judged(home.exo("delete", placed, "-o", "json").failed(3).err)
+    for command in READS:
+        judged(home.exo(*command.split(), "-o", "json").ok().out)
+    for command in (
+        f"runners restart {instance_id}",
+        f"wait {instance_id}",
+        "node uncordon first",
+        f"delete {instance_id}",
+    ):
+        judged(home.exo(*command.split(), "-o", "json").ok().out)
+    judged(home.exo("delete", instance_id, "-o", "json").failed(3).err)
     judged(home.exo("diff", "-f", "-", "-o", "json", stdin="[models.one]").failed(10).out)
     judged(home.exo("apply", "-f", "-", "-o", "json", stdin="[models.one]").ok().out)
     judged(home.exo("apply", "--prune", "-f", "-", "-o", "json", stdin="[models]").ok().out)
 
 
-def test_what_has_no_frame(home):
+def test_state_and_events_match_schemas(home):
     home.exo("place", "smollm2", "--new").ok()
     assert judged(home.exo("state").ok().out, "State")["instances"]
     records = [judged(line, "Record") for line in home.exo("events").ok().out.splitlines()]
     assert [record["index"] for record in records] == list(range(len(records)))
 
 
-def test_what_is_found_and_said(home):
+def test_doctor_and_logs_match_schemas(home):
     assert judged(home.exo("doctor", "-o", "json").out)["items"]
     judged(home.exo("node", "logs", "-o", "json").ok().out)
 
 
-def test_every_field_of_a_runner_can_be_had_alone(home):
+def test_runner_fields_are_selectable(home):
     home.exo("place", "smollm2").ok()
     [runner] = home.exo("runners", "-o", "json").ok().items
     assert runner.keys() <= set(schemas.get_command_fields("runners"))
@@ -68,40 +73,45 @@ def test_every_field_of_a_runner_can_be_had_alone(home):
     }
 
 
-def test_a_request_at_work(home, script):
+def test_task_commands_match_schemas(home, script):
     home.place("busy", script("rate 50", 'repeat forever token "w{n} "'))
     home.begin("chat", "hi", "-m", "busy", "--no-stdin", *FOR_EVER)
     task = wait_until(lambda: home.exo("tasks", "-o", "value=.task_id").ok().out.strip(), "a task")
-    for words in ("tasks", f"tasks show {task}", f"tasks cancel {task}"):
-        judged(home.exo(*words.split(), "-o", "json").ok().out)
+    for command in ("tasks", f"tasks show {task}", f"tasks cancel {task}"):
+        judged(home.exo(*command.split(), "-o", "json").ok().out)
 
 
-def test_names_of_ones_own(home):
-    for words in ("add brief --from smollm2 --temperature 0 --logit-bias 198=-5", "show brief", "rm brief"):
-        judged(home.exo("models", *words.split(), "-o", "json").ok().out)
+def test_preset_commands_match_schemas(home):
+    for command in ("add brief --from smollm2 --temperature 0 --logit-bias 198=-5", "show brief", "rm brief"):
+        judged(home.exo("models", *command.split(), "-o", "json").ok().out)
 
 
-def test_what_is_asked_of_logs(home, tmp_path):
+def test_replay_modes_match_schemas(home, tmp_path):
     home.exo("replay", "--export", tmp_path / "other").ok()
-    own, there, node_id = home.paths.log, tmp_path / "other", home.show()["node_id"]
-    for words in (
-        (own, there), (own, "--explain", node_id), (own, "--events"), (own, "--without", "2"), (own, "--timeline"),
-        (own, "--reducer", "exo_cli.engine.core.reducer:apply"), (home.path / "recording", "--rerun"),
-    ):  # fmt: skip
-        ended = home.exo("replay", *words, "-o", "json")
-        assert ended.out, ended
-        judged(ended.out)
+    log_dir, exported_log, node_id = home.paths.log, tmp_path / "other", home.show()["node_id"]
+    for argv in (
+        (log_dir, exported_log),
+        (log_dir, "--explain", node_id),
+        (log_dir, "--events"),
+        (log_dir, "--without", "2"),
+        (log_dir, "--timeline"),
+        (log_dir, "--reducer", "exo_cli.engine.core.reducer:apply"),
+        (home.path / "recording", "--rerun"),
+    ):
+        result = home.exo("replay", *argv, "-o", "json")
+        assert result.out, result
+        judged(result.out)
 
 
 @pytest.mark.long
-def test_a_cluster_and_who_may_join_it(new_home):
+def test_cluster_commands_and_node_start_match_schemas(new_home):
     home = new_home()
-    for words in (f"init --listen {home.address}", "invite", "show", "rotate"):
-        judged(home.exo("cluster", *words.split(), "-o", "json").ok().out)
+    for command in (f"init --listen {home.address}", "invite", "show", "rotate"):
+        judged(home.exo("cluster", *command.split(), "-o", "json").ok().out)
     judged(home.exo("doctor", "network", "-o", "json").out)
     home.exo("node", "stop").ok()
     home.exo("config", "set", "node.start.name", "desk").ok()
-    begun = home.exo("node", "start", "--detach", "--listen", home.address, "-o", "json").ok()
-    assert judged(begun.out)["item"]["name"] == "desk"
-    assert psutil.Process(begun.item["pid"]).environ()["EXO_NO_CONFIG"] == "1", "its words have all that counts"
+    result = home.exo("node", "start", "--detach", "--listen", home.address, "-o", "json").ok()
+    assert judged(result.out)["item"]["name"] == "desk"
+    assert psutil.Process(result.item["pid"]).environ()["EXO_NO_CONFIG"] == "1", "config is passed through argv"
     home.exo("node", "stop").ok()

@@ -1,4 +1,4 @@
-"""Nodes that are sent to the wrong place, and copied folders: each is told what is wrong, and nothing runs on twice."""
+"""Error reporting for bad peer addresses and for duplicate node IDs from cloned homes."""
 
 import os
 import shutil
@@ -17,108 +17,108 @@ def master(new_home, script):
 
 
 def a_copy(master, new_home):
-    """Another home with what the first has on disk."""
-    copy = new_home()
-    shutil.copytree(master.paths.data, copy.paths.data)
-    return copy
+    """Create a home with a copy of another node's data directory, including its node ID."""
+    clone = new_home()
+    shutil.copytree(master.paths.data, clone.paths.data)
+    return clone
 
 
 @pytest.mark.long
-def test_a_copy_that_greets_its_original_leaves_and_both_say_so(master, new_home):
-    copy = a_copy(master, new_home)
-    node = copy.begin("node", "start", "--listen", copy.address, "--peer", master.address)
+def test_clone_joining_original_exits_and_both_report_conflict(master, new_home):
+    clone = a_copy(master, new_home)
+    node = clone.begin("node", "start", "--listen", clone.address, "--peer", master.address)
     node.wait(20).failed(11, f"is in use at {master.address}", "hint: EXO_HOME=")
-    wait_until(lambda: f"a node at {copy.address} was turned away" in master.node.err, "a word of the original")
+    wait_until(lambda: f"rejected the node at {clone.address}" in master.node.err, "the rejection warning")
     assert [item["state"] for item in master.nodes()] == ["alive"]
 
 
 @pytest.mark.long
-def test_a_copy_of_the_master_of_two_leaves_too(master, new_home):
+def test_clone_of_two_node_master_exits(master, new_home):
     second = new_home()
     second.start(peer=master)
-    copy = a_copy(master, new_home)
-    # It was told of nobody, and knows the second node from its log.
-    copy.begin("node", "start", "--listen", copy.address).wait(20).failed(11, f"is in use at {master.address}")
+    clone = a_copy(master, new_home)
+    # Without --peer, the clone finds the second node in its log.
+    clone.begin("node", "start", "--listen", clone.address).wait(20).failed(11, f"is in use at {master.address}")
     assert master.show()["phase"] == "master"
     second.stop()
 
 
 @pytest.mark.long
-def test_a_copy_that_came_while_its_original_slept_stays(master, new_home, script):
+def test_clone_replaces_suspended_original(master, new_home, script):
     original = new_home()
     node_id = original.start(engine=script("echo"), peer=master)["node_id"]
     master.exo("place", "m", "--nodes", node_id).ok()
     (runner,) = original.runner_processes()
     os.kill(original.pid, signal.SIGSTOP)
     try:
-        wait_until(lambda: len(master.nodes()) == 1, "it is missed", 30)
-        copy = a_copy(original, new_home)
-        copy.start(peer=master)
+        wait_until(lambda: len(master.nodes()) == 1, "the original to time out", 30)
+        clone = a_copy(original, new_home)
+        clone.start(peer=master)
     finally:
         os.kill(original.pid, signal.SIGCONT)
-    original.node.wait(20).failed(11, f"is in use at {copy.address}", "hint: EXO_HOME=")
+    original.node.wait(20).failed(11, f"is in use at {clone.address}", "hint: EXO_HOME=")
     assert alive([runner]) == []
     assert {item["state"] for item in master.nodes()} == {"alive"}
-    copy.stop()
+    clone.stop()
 
 
 @pytest.mark.long
-def test_a_node_whose_peer_is_not_there_says_so_and_goes_on_trying(new_home):
+def test_unreachable_peer_is_reported_and_retried(new_home):
     home, port = new_home(), free_port()
     node = home.begin("node", "start", "--listen", home.address, "--peer", f"127.0.0.1:{port}")
     wait_until(lambda: f"peer 127.0.0.1:{port}: " in node.err, "a warning")
-    item = wait_until(home.show, "a node that answers")
+    item = wait_until(home.show, "the node to respond")
     assert (item["phase"], list(item["tried"])) == ("seeking", [f"127.0.0.1:{port}"])
-    assert [each["state"] for each in home.nodes()] == ["seeking"]
-    home.exo("chat", "hello").failed(5, "no master", f"127.0.0.1:{port}", "hint: exo node show")
-    home.exo("place", "smollm2", seconds=20).failed(5, "no master", f"127.0.0.1:{port}")
-    # The peer comes up after all.
-    late = new_home()
-    late.port = port
-    late.start()
-    wait_until(lambda: home.show()["phase"] == "following", "a node that has joined", 20)
+    assert [entry["state"] for entry in home.nodes()] == ["seeking"]
+    home.exo("chat", "hello").failed(5, "not found a master", f"127.0.0.1:{port}", "hint: exo node show")
+    home.exo("place", "smollm2", seconds=20).failed(5, "not found a master", f"127.0.0.1:{port}")
+    # The peer starts late.
+    late_peer = new_home()
+    late_peer.port = port
+    late_peer.start()
+    wait_until(lambda: home.show()["phase"] == "following", "the node to join", 20)
     assert home.show()["tried"] == {}
 
 
 @pytest.mark.long
-def test_a_node_cannot_be_its_own_peer(new_home):
+def test_node_cannot_be_its_own_peer(new_home):
     home = new_home()
-    own = home.exo("node", "start", "--listen", home.address, "--peer", home.address)
-    own.failed(2, f"--peer {home.address} is the address of this node itself")
+    result = home.exo("node", "start", "--listen", home.address, "--peer", home.address)
+    result.failed(2, f"--peer {home.address} is this node's own address")
     by_name = home.begin("node", "start", "--listen", home.address, "--peer", f"localhost:{home.port}")
-    wait_until(lambda: "it is the address of this node itself" in by_name.err, "a warning")
+    wait_until(lambda: "this is the node's own address" in by_name.err, "a warning")
 
 
 @pytest.mark.long
-def test_the_command_that_starts_one_in_the_background_says_so_as_well(master, new_home):
-    copy = a_copy(master, new_home)
-    words = ("node", "start", "--detach", "--listen", copy.address, "--peer", master.address)
-    copy.exo(*words).failed(11, f"is in use at {master.address}")
-    # Told of nobody, it asks where it was before.
-    copy.exo(*words[:-2]).failed(11, f"is in use at {master.address}")
-    lost, port = new_home(), free_port()
-    started = lost.exo("node", "start", "-d", "--listen", lost.address, "--peer", f"127.0.0.1:{port}").ok()
-    assert f"warning: peer 127.0.0.1:{port}: " in started.err
-    lost.exo("node", "stop").ok()
+def test_detached_start_reports_peer_errors(master, new_home):
+    clone = a_copy(master, new_home)
+    argv = ("node", "start", "--detach", "--listen", clone.address, "--peer", master.address)
+    clone.exo(*argv).failed(11, f"is in use at {master.address}")
+    # Without --peer, the clone contacts its previous address.
+    clone.exo(*argv[:-2]).failed(11, f"is in use at {master.address}")
+    isolated, port = new_home(), free_port()
+    result = isolated.exo("node", "start", "-d", "--listen", isolated.address, "--peer", f"127.0.0.1:{port}").ok()
+    assert f"warning: peer 127.0.0.1:{port}: " in result.err
+    isolated.exo("node", "stop").ok()
 
 
 @pytest.mark.long
-def test_a_node_that_joins_another_cluster_says_what_ends(master, new_home, script):
+def test_joining_another_cluster_warns_about_stopped_instances(master, new_home, script):
     home = new_home()
     home.start(engine=script('token "w"'))
     instance = home.place("m", script('token "w"'))
     home.stop()
     home.start(peer=master)
-    wait_until(lambda: f"which ends {instance}" in home.node.err, "a warning")
+    wait_until(lambda: f"which stops {instance}" in home.node.err, "a warning")
     assert home.runners() == []
     home.stop()
 
 
-def test_who_is_interrupted_while_starting_one_leaves_none(new_home):
+def test_interrupted_detached_start_leaves_no_process(new_home):
     home = new_home()
-    starting = home.begin("node", "start", "--detach", "--listen", home.address)
+    launcher = home.begin("node", "start", "--detach", "--listen", home.address)
     log = home.paths.state / "node.log"
-    wait_until(log.exists, "a node that begins", 5)
-    starting.process.send_signal(signal.SIGINT)
-    assert starting.wait(10).code == -signal.SIGINT
-    wait_until(lambda: not processes_of(home), "no process of that home")
+    wait_until(log.exists, "the node to start", 5)
+    launcher.process.send_signal(signal.SIGINT)
+    assert launcher.wait(10).code == -signal.SIGINT
+    wait_until(lambda: not processes_of(home), "all processes to exit")

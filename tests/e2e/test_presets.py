@@ -1,4 +1,4 @@
-"""A name of one's own on two nodes: placed on the other one, chatted with, served, and listed with all there is."""
+"""Model presets in a two-node cluster."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = pytest.mark.long
 SETTINGS = ("--context", 64, "--temperature", 0.25, "--top-k", 7, "--system", "Be brief.")
 
 
-def test_a_preset_works_where_another_node_runs_it(new_home, script):
+def test_preset_applies_to_instance_on_remote_node(new_home, script):
     ann, bob = new_home(), new_home()
     a_model(ann.path / "models/org--tiny")
     engine = script('token "yes"')
@@ -18,30 +18,30 @@ def test_a_preset_works_where_another_node_runs_it(new_home, script):
     wait_until(lambda: len(ann.nodes()) == 2, "two nodes")
     assert ann.exo("models", "add", "brief", "--from", "org/tiny", *SETTINGS).ok().out == "brief\n"
 
-    placed = ann.exo("place", "brief", "--nodes", "bob", "-o", "json").ok().item
-    assert (placed["model"], placed["context_tokens"]) == ("org/tiny", 64)
-    said = ann.exo("chat", "-m", "brief", "--no-place", "--top-k", 3, "hello").ok()
-    assert said.out == "yes\n"
+    placement = ann.exo("place", "brief", "--nodes", "bob", "-o", "json").ok().item
+    assert (placement["model"], placement["context_tokens"]) == ("org/tiny", 64)
+    result = ann.exo("chat", "-m", "brief", "--no-place", "--top-k", 3, "hello").ok()
+    assert result.out == "yes\n"
     ann.wait_idle()
-    [task] = [each["event"]["task"] for each in ann.records() if each["event"]["type"] == "TaskCreated"]
+    [task] = [item["event"]["task"] for item in ann.records() if item["event"]["type"] == "TaskCreated"]
     assert (task["sampling"]["temperature"], task["sampling"]["top_k"]) == (0.25, 3)
 
     ann.clear()
-    assert ann.exo("chat", "-m", "brief", "hello").ok().out == "yes\n", "it is placed when it is not"
+    assert ann.exo("chat", "-m", "brief", "hello").ok().out == "yes\n", "the preset is placed on demand"
     [instance] = ann.call("instances")["items"]
     assert (instance["context_tokens"], instance["presets"]) == (64, ["brief"])
     assert ann.exo("chat", "hello").ok().out == "yes\n"
     ann.clear()
     ann.exo("chat", "hello").ok()
     assert ann.call("instances")["items"][0]["presets"] == ["brief"], (
-        "the last model is the name, not what it stands for"
+        "the last used model is the preset, not its base model"
     )
 
-    for words in (("wait",), ("runners", "why"), ("runners", "restart"), ("delete",)):
-        ann.exo(*words, "brief").ok()
+    for argv in (("wait",), ("runners", "why"), ("runners", "restart"), ("delete",)):
+        ann.exo(*argv, "brief").ok()
 
-    listed = bob.exo("models", "list", "--cluster", "-o", "json").ok()
-    assert ("ann", "org/tiny", "whole") in [(each["node"], each["model"], each["status"]) for each in listed.items]
+    listing = bob.exo("models", "list", "--cluster", "-o", "json").ok()
+    assert ("ann", "org/tiny", "whole") in [(item["node"], item["model"], item["status"]) for item in listing.items]
     ann.kill()
-    listed = bob.exo("models", "list", "--cluster").ok()
-    assert listed.err == "ann has not said what it has\n"
+    listing = bob.exo("models", "list", "--cluster").ok()
+    assert listing.err == "no response from ann\n"

@@ -1,4 +1,4 @@
-"""Reaching a node: what is printed where it starts, its other ports, and what helps when it does not answer."""
+"""Connecting to a node: its reported address, wrong ports and suspended processes."""
 
 import signal
 
@@ -8,23 +8,22 @@ import pytest
 
 @pytest.fixture(scope="module")
 def home(new_home):
-    """A node in the background."""
+    """A detached node, with the result of its start command in `start_result`."""
     home = new_home()
-    started = home.exo("node", "start", "--detach", "--listen", home.address).ok()
-    home.said = started
+    home.start_result = home.exo("node", "start", "--detach", "--listen", home.address).ok()
     yield home
     home.exo("node", "stop")
 
 
-def test_a_node_in_the_background_says_where_it_listens(home):
-    node_id, pid = home.said.out.split()
-    assert home.said.err.splitlines() == [
-        f"node {node_id} ({home.show()['name']}) listens on {home.address}, pid {pid}"
+def test_detached_start_prints_listen_address(home):
+    node_id, pid = home.start_result.out.split()
+    assert home.start_result.err.splitlines() == [
+        f"node {node_id} ({home.show()['name']}) listening on {home.address}, pid {pid}"
     ]  # fmt: skip
 
 
 @pytest.mark.long
-def test_a_document_of_it_says_so_too(new_home):
+def test_detached_start_json_includes_listen_address(new_home):
     home = new_home()
     item = home.exo("node", "start", "--detach", "--listen", home.address, "-o", "json").ok().item
     home.exo("node", "stop").ok()
@@ -32,25 +31,25 @@ def test_a_document_of_it_says_so_too(new_home):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("other", [1, 2])
-def test_another_port_of_a_node_leads_to_the_one_for_commands(home, other):
+@pytest.mark.parametrize("port_offset", [1, 2])
+def test_wrong_port_error_suggests_control_port(home, port_offset):
     host = home.address.rpartition(":")[0]
-    wrong = f"{host}:{home.port + other}"
-    ended = home.exo("node", "list", "--endpoint", wrong)
-    ended.failed(5, f"error: the node answers at {home.address}, not at {wrong} (from --endpoint)\n")
-    [_, hint] = ended.err.splitlines()
+    wrong_address = f"{host}:{home.port + port_offset}"
+    result = home.exo("node", "list", "--endpoint", wrong_address)
+    result.failed(5, f"error: the node is listening at {home.address}, not at {wrong_address} (from --endpoint)\n")
+    [_, hint] = result.err.splitlines()
     assert hint == f"hint: exo node show --endpoint {home.address}"
     home.exo(*hint.split()[2:]).ok()
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not psutil.LINUX, reason="what a process does is read from /proc")
-def test_a_suspended_node_is_told_from_one_that_hangs(home):
-    process = psutil.Process(int(home.said.out.split()[1]))
+@pytest.mark.skipif(not psutil.LINUX, reason="process state is read from /proc")
+def test_suspended_node_is_reported_with_resume_hint(home):
+    process = psutil.Process(int(home.start_result.out.split()[1]))
     process.send_signal(signal.SIGSTOP)
     try:
-        ended = home.exo("node", "stop").failed(5, f"error: the node is suspended (pid {process.pid})")
-        assert f"hint: kill -CONT {process.pid}\n" in ended.err
+        result = home.exo("node", "stop").failed(5, f"error: the node is suspended (pid {process.pid})")
+        assert f"hint: kill -CONT {process.pid}\n" in result.err
     finally:
         process.send_signal(signal.SIGCONT)
     home.exo("node", "show").ok()

@@ -1,4 +1,4 @@
-"""The logs of three real nodes side by side, and a log that is followed while its node writes it."""
+"""Comparing the logs of three real nodes, and following a live log."""
 
 import json
 import signal
@@ -9,17 +9,17 @@ from tests.e2e.cluster import wait_until
 
 
 @pytest.mark.long
-def test_a_failure_that_its_node_could_not_report_is_found_from_all_three_and_from_no_single_log(new_home, script):
+def test_unreported_failure_is_found_only_by_comparing_logs(new_home, script):
     homes = first, second, third = new_home(), new_home(), new_home()
     engine = script('repeat 3 token "w{n} "')
     first.start(engine=engine, name="first")
     second.start(engine=engine, name="second", peer=first)
     third.start(engine=engine, name="third", peer=first)
-    wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three nodes that see each other")
+    wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three connected nodes")
     first.exo("place", "wide", "--min-nodes", 3, "--strategy", "pipeline").ok()
-    mine = third.show()["node_id"]
-    [runner_id] = [each["runner_id"] for each in third.runners() if each["node_id"] == mine]
-    # Nobody is left to report to: then a runner of the third node dies, and so does the node.
+    third_id = third.show()["node_id"]
+    [runner_id] = [item["runner_id"] for item in third.runners() if item["node_id"] == third_id]
+    # Kill the master first, so the third node cannot report its runner's crash before it is killed too.
     first.kill()
     [process] = third.runner_processes()
     process.kill()
@@ -28,21 +28,21 @@ def test_a_failure_that_its_node_could_not_report_is_found_from_all_three_and_fr
     second.stop()
     paths = [home.path for home in homes]
     for path in paths:
-        alone = second.exo("replay", path, "--check", "-o", "json").item
-        assert all(each["id"] != runner_id for each in alone["findings"]), alone
-    compared = second.exo("replay", *paths, "--check", "-o", "json", HOME="/nonexistent")
-    assert compared.code == 1, compared
-    [unreported] = [each for each in compared.item["findings"] if each["kind"] == "unreported"]
+        report = second.exo("replay", path, "--check", "-o", "json").item
+        assert all(item["id"] != runner_id for item in report["findings"]), report
+    comparison = second.exo("replay", *paths, "--check", "-o", "json", HOME="/nonexistent")
+    assert comparison.code == 1, comparison
+    [unreported] = [item for item in comparison.item["findings"] if item["kind"] == "unreported"]
     assert unreported["id"] == runner_id
-    assert f"node {mine} knew at " in unreported["why"]
+    assert f"node {third_id} observed at " in unreported["why"]
     assert "signal 9" in unreported["why"]
-    assert compared.item["first_difference"] is None
-    story = second.exo("replay", *paths, "--explain", runner_id).ok()
-    assert "(in no log)" in story.out
-    assert f"finding: unreported, after record {unreported['since_index']}" in story.out
-    said = second.exo("replay", *paths)
-    assert "the same up to record" in said.out
-    assert said.code == 0
+    assert comparison.item["first_difference"] is None
+    trace = second.exo("replay", *paths, "--explain", runner_id).ok()
+    assert "(journal only)" in trace.out
+    assert f"finding: unreported, after record {unreported['since_index']}" in trace.out
+    result = second.exo("replay", *paths)
+    assert "logs match up to record" in result.out
+    assert result.code == 0
 
 
 def _journal(home):
@@ -50,13 +50,13 @@ def _journal(home):
 
 
 @pytest.mark.long
-def test_a_log_is_followed_while_its_node_writes_it(new_home, script):
+def test_replay_follow_streams_new_records(new_home, script):
     home = new_home()
     home.start(engine=script('token "a"'))
-    following = home.begin("replay", "--follow", "-o", "jsonl", "--filter", "type=InstanceCreated")
+    tail = home.begin("replay", "--follow", "-o", "jsonl", "--filter", "type=InstanceCreated")
     instance_id = home.place("tiny", script('token "b"'))
-    following.wait_says("}\n")
-    rows = [json.loads(line) for line in following.out.splitlines()]
+    tail.wait_says("}\n")
+    rows = [json.loads(line) for line in tail.out.splitlines()]
     assert any(instance_id in row["what"] for row in rows)
-    following.process.send_signal(signal.SIGINT)
-    following.wait(5).failed(-signal.SIGINT)
+    tail.process.send_signal(signal.SIGINT)
+    tail.wait(5).failed(-signal.SIGINT)

@@ -1,4 +1,4 @@
-"""The page of `exo replay --html` in a real browser: what its script makes of a recording of the public system."""
+"""`exo replay --html` pages for upstream exo recordings, rendered in a real browser."""
 
 import os
 import shutil
@@ -14,13 +14,13 @@ from tests.e2e.browser import CTRL, PROGRAM, QUIET, SHIFT, Browser
 
 RECORDINGS = Path(__file__).parents[1] / "data" / "recordings"
 STALE = "runner-795e8229451abd81"
-TICKS = "[...document.querySelectorAll('#axis text')].map((each) => each.textContent)"
+TICKS = "[...document.querySelectorAll('#axis text')].map((tick) => tick.textContent)"
 DETAIL = "document.querySelector('#detail').textContent"
 FOCUSED = "[document.activeElement.parentNode.dataset.lane, document.activeElement.dataset.begin]"
 
 
 class Drawn(HTMLParser):
-    """The lanes of a page, and the spans and marks in each, as they stand in the document."""
+    """The lanes, spans and findings parsed from a rendered page, in document order."""
 
     def __init__(self, text):
         super().__init__()
@@ -29,31 +29,31 @@ class Drawn(HTMLParser):
         self.close()
 
     def handle_starttag(self, tag, attrs):
-        given = dict(attrs)
-        if "data-lane" in given:
-            self.lanes[given["data-lane"]] = (given["data-sort"], [])
-        elif "data-begin" in given or "data-refused" in given:
-            self.lanes[next(reversed(self.lanes))][1].append(given)
-        elif "data-finding" in given:
-            self.findings.append(given["data-finding"])
+        attributes = dict(attrs)
+        if "data-lane" in attributes:
+            self.lanes[attributes["data-lane"]] = (attributes["data-sort"], [])
+        elif "data-begin" in attributes or "data-refused" in attributes:
+            self.lanes[next(reversed(self.lanes))][1].append(attributes)
+        elif "data-finding" in attributes:
+            self.findings.append(attributes["data-finding"])
         self.images += tag == "img"
-        self.marks += "data-refused" in given
+        self.marks += "data-refused" in attributes
 
-    def named(self, sort):
-        return sorted(name for name, (each, _) in self.lanes.items() if each == sort)
+    def get_lane_ids(self, kind):
+        return sorted(name for name, (lane_kind, _) in self.lanes.items() if lane_kind == kind)
 
-    def stale(self):
+    def get_stale_spans(self):
         return {
-            (name, each["data-stale"], each["data-status"], int(each["data-begin"]), int(each["data-end"]))
+            (name, span["data-stale"], span["data-status"], int(span["data-begin"]), int(span["data-end"]))
             for name, (_, spans) in self.lanes.items()
-            for each in spans
-            if "data-stale" in each
+            for span in spans
+            if "data-stale" in span
         }
 
 
 @pytest.fixture
 def browser_folder(tmp_path):
-    """Where the browser keeps what it keeps; only where there is a browser."""
+    """Browser profile directory. Skips without Chromium, or fails if EXO_TEST_NEED_ALL is set."""
     if shutil.which(PROGRAM) is None:
         (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"needs {PROGRAM}")
     return tmp_path / "browser"
@@ -61,21 +61,21 @@ def browser_folder(tmp_path):
 
 @pytest.fixture
 def browse(browser_folder):
-    """A function that has the browser draw a page, and reads what came of it."""
+    """Return a function that renders a page in Chromium and parses the DOM."""
 
     def draw(page):
-        how = [f"--user-data-dir={browser_folder}", "--virtual-time-budget=3000", "--dump-dom"]
-        done = subprocess.run(
-            [PROGRAM, *QUIET, *how, page.as_uri()], capture_output=True, text=True, timeout=90, check=True
+        flags = [f"--user-data-dir={browser_folder}", "--virtual-time-budget=3000", "--dump-dom"]
+        result = subprocess.run(
+            [PROGRAM, *QUIET, *flags, page.as_uri()], capture_output=True, text=True, timeout=90, check=True
         )
-        return Drawn(done.stdout)
+        return Drawn(result.stdout)
 
     return draw
 
 
 @pytest.fixture
 def written(tmp_path):
-    """A function that has the real program write the page of a log."""
+    """Return a function that runs `exo replay --html` on a log."""
 
     def write(log):
         page, exo = tmp_path / "page.html", Path(sys.executable).with_name("exo")
@@ -87,33 +87,33 @@ def written(tmp_path):
 
 @pytest.fixture
 def driven(browser_folder):
-    """A function that opens a page in a browser to drive."""
-    opened = []
+    """Return a function that opens a page in an interactive browser session."""
+    browsers = []
 
     def drive(page):
-        opened.append(Browser(browser_folder, page.as_uri()))
-        return opened[-1]
+        browsers.append(Browser(browser_folder, page.as_uri()))
+        return browsers[-1]
 
     yield drive
-    for each in opened:
-        each.close()
+    for browser in browsers:
+        browser.close()
 
 
 @pytest.mark.system
-def test_a_lost_node_is_drawn_with_its_stale_runner(browse, written):
-    told = browse(written(RECORDINGS / "node-lost.bin.zst"))
-    assert len(told.named("node")) == 3
-    assert told.named("instance") == ["instance-b394fb36bb2d420f", "instance-d70820fe119a72d1"]
+def test_lost_node_is_rendered_with_stale_runner(browse, written):
+    timeline = browse(written(RECORDINGS / "node-lost.bin.zst"))
+    assert len(timeline.get_lane_ids("node")) == 3
+    assert timeline.get_lane_ids("instance") == ["instance-b394fb36bb2d420f", "instance-d70820fe119a72d1"]
     others = ["runner-a5aa3c814f426dcb", "runner-f1d69ed617f5e837"]
-    assert told.named("runner") == [STALE, *others]
-    order = list(told.lanes)
+    assert timeline.get_lane_ids("runner") == [STALE, *others]
+    order = list(timeline.lanes)
     assert order[3:] == ["instance-d70820fe119a72d1", STALE, others[1], "instance-b394fb36bb2d420f", others[0]]
-    # Lost at record 96; the status that came late is that of record 101.
-    assert told.stale() == {
+    # The node is lost at record 96, and the late status arrives at record 101.
+    assert timeline.get_stale_spans() == {
         (STALE, "stale_runner", "Running", 96, 101),
         (STALE, "stale_runner", "Ready", 101, 113),
     }
-    assert told.findings == ["stale_runner", "orphan_task", "ghost_download"]
+    assert timeline.findings == ["stale_runner", "orphan_task", "ghost_download"]
 
 
 @pytest.mark.system
@@ -125,15 +125,15 @@ def test_a_lost_node_is_drawn_with_its_stale_runner(browse, written):
         ("stale-after-crash.bin", {("runner-2217beaddbc496cb", "stale_runner", "Failed", 74, 97)}),
     ],
 )
-def test_just_what_is_stale_is_marked(browse, written, log, stale):
-    told = browse(written(RECORDINGS / log))
-    assert told.lanes
-    assert told.stale() == stale
-    assert len(told.findings) == len(stale)
+def test_only_stale_spans_are_marked(browse, written, log, stale):
+    timeline = browse(written(RECORDINGS / log))
+    assert timeline.lanes
+    assert timeline.get_stale_spans() == stale
+    assert len(timeline.findings) == len(stale)
 
 
 @pytest.mark.system
-def test_a_hostile_name_is_only_a_name(browse, tmp_path):
+def test_html_in_names_is_escaped(browse, tmp_path):
     name = "</script><img src=x onerror=document.title=1>"
     row = {"index": 0, "type": name, "what": name, "by": name, "client": name, "cause": None}
     times = {"from_at": name, "to_at": None, "first_at": name, "last_at": name}
@@ -151,42 +151,49 @@ def test_a_hostile_name_is_only_a_name(browse, tmp_path):
     page = tmp_path / "page.html"
     lanes = {"first_index": 0, "last_index": 9, "left_out": 1, **times, "lanes": [lane]}
     page.write_text(replay_timeline.render_html_timeline(name, lanes, [finding]))
-    told = browse(page)
-    assert (told.images, told.marks) == (0, 1)
-    assert told.named("node") == told.findings == [name]
-    assert told.stale() == {(name, name, name, 0, 10)}
+    timeline = browse(page)
+    assert (timeline.images, timeline.marks) == (0, 1)
+    assert timeline.get_lane_ids("node") == timeline.findings == [name]
+    assert timeline.get_stale_spans() == {(name, name, name, 0, 10)}
 
 
 @pytest.mark.system
-def test_pointing_and_keys_tell_of_spans_and_zoom(driven, written):
+def test_mouse_and_keyboard_select_spans_and_zoom(driven, written):
     page = driven(written(RECORDINGS / "node-lost.bin.zst"))
-    every = page.run(TICKS)
-    assert every[0] == "0"
+    full_ticks = page.run(TICKS)
+    assert full_ticks[0] == "0"
     page.point(f"[data-lane='{STALE}'] [data-status='Loading']")
-    assert "began withrecord 41, RunnerStatusUpdated" in page.run(DETAIL)
+    assert "start eventrecord 41, RunnerStatusUpdated" in page.run(DETAIL)
     page.click("#findings a")
     assert page.run(FOCUSED) == [STALE, "96"]
-    assert "and no RunnerShutdown cameremedyrestart every node: no request takes it awaylookcurl" in page.run(DETAIL)
+    details = [
+        "and no RunnerShutdown followed",
+        "remedy",
+        "restart every node: no API request can remove it",
+        "check",
+        "curl",
+    ]
+    assert "".join(details) in page.run(DETAIL)
     page.press("ArrowRight")
     assert page.run(FOCUSED) == [STALE, "101"]
     page.press("ArrowUp")
     assert page.run(FOCUSED) == ["instance-d70820fe119a72d1", "15"]
     page.press("+")
-    near = page.run(TICKS)
-    assert near != every
+    zoomed_ticks = page.run(TICKS)
+    assert zoomed_ticks != full_ticks
     page.press("ArrowLeft", SHIFT)
-    assert page.run(TICKS) != near
+    assert page.run(TICKS) != zoomed_ticks
     page.press("0")
-    assert page.run(TICKS) == every
+    assert page.run(TICKS) == full_ticks
     page.point("#lanes", "mouseWheel", deltaX=0, deltaY=-200, modifiers=CTRL)
-    assert page.run(TICKS) != every
+    assert page.run(TICKS) != full_ticks
     page.click("#all")
-    assert page.run(TICKS) == every
+    assert page.run(TICKS) == full_ticks
     assert page.problems == []
 
 
 @pytest.mark.system
-def test_what_got_into_a_page_would_not_run(driven, written):
+def test_content_security_policy_blocks_injected_content(driven, written):
     file = written(RECORDINGS / "clean.bin")
     text = file.read_text()
     file.write_text(
@@ -195,6 +202,6 @@ def test_what_got_into_a_page_would_not_run(driven, written):
     page = driven(file)
     assert page.run("document.body.id") == ""
     assert page.run("document.querySelectorAll('[data-sort=node]').length") == 2
-    refused = [each["entry"]["text"] for each in page.problems if isinstance(each, dict)]
-    assert len(refused) == 2
-    assert all("Content Security Policy" in each for each in refused)
+    violations = [entry["entry"]["text"] for entry in page.problems if isinstance(entry, dict)]
+    assert len(violations) == 2
+    assert all("Content Security Policy" in entry for entry in violations)

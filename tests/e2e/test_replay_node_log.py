@@ -1,4 +1,4 @@
-"""The log of a real node through all that can happen to it: nothing is found in it, and what is spliced in is."""
+"""Replay checks pass on a real node's log and detect injected faults."""
 
 from datetime import timedelta
 
@@ -24,7 +24,7 @@ from tests.support.builders import a_node, a_status, a_task, an_instance
 
 @pytest.fixture(scope="module")
 def home(new_home, script):
-    """A node that placed, answered, lost a runner, was killed, came back, and deleted."""
+    """A stopped node whose log covers placement, chats, a runner crash, a node crash and deletion."""
     home = new_home()
     engine = script('token "a"')
     home.start(engine=engine, name="own")
@@ -47,54 +47,56 @@ def home(new_home, script):
 
 
 def is_ready(home):
-    return [each["status"] for each in home.runners()] == ["RunnerReady"]
+    return [runner["status"] for runner in home.runners()] == ["RunnerReady"]
 
 
 @pytest.fixture(scope="module")
 def lines(home):
-    """The header and the records of its log."""
-    seen = [each.line for each in scan_log(home.paths.log)]
-    return seen[0], [each for each in seen if isinstance(each, Record)]
+    """The header and records of the node's log."""
+    entries = [entry.line for entry in scan_log(home.paths.log)]
+    return entries[0], [entry for entry in entries if isinstance(entry, Record)]
 
 
 def found(path):
-    answer = replay(str(path), check=True)
-    kinds = [(each["kind"], each["id"], each["since_index"]) for each in answer["item"]["findings"]]
-    return kinds, answer["exit_code"]
+    report = replay(str(path), check=True)
+    findings = [(finding["kind"], finding["id"], finding["since_index"]) for finding in report["item"]["findings"]]
+    return findings, report["exit_code"]
 
 
 @pytest.mark.long
-def test_nothing_is_found_in_it(home, lines):
+def test_real_log_has_no_findings(home, lines):
     assert found(home.path) == ([], 0)
     _, records = lines
     assert {"InstanceCreated", "RunnerStatusUpdated", "TaskCreated", "InstanceDeleted"} <= {
-        each.event.type for each in records
+        record.event.type for record in records
     }
-    assert any(each.event.runner_status.type == "RunnerFailed" for each in records if is_status(each))
-    checked = home.exo("replay", home.path, "--check", "--strict")
-    checked.ok()
+    assert any(record.event.runner_status.type == "RunnerFailed" for record in records if is_status(record))
+    result = home.exo("replay", home.path, "--check", "--strict")
+    result.ok()
 
 
 def is_status(record):
     return isinstance(record.event, RunnerStatusUpdated)
 
 
-# What is spliced in --------------------------------------------------------------------------------------------------
+# Fault injectors: each returns the modified records and the expected findings.
 
 
 def behind(records, *events):
-    """The records, and behind them some events; a number lets so many seconds pass."""
-    result, at = list(records), records[-1].at
+    """Return `records` with `events` appended. An integer advances the clock by that many seconds."""
+    result, timestamp = list(records), records[-1].at
     for event in events:
         if isinstance(event, int):
-            at += timedelta(seconds=event)
+            timestamp += timedelta(seconds=event)
         else:
-            result.append(records[-1].model_copy(update={"index": result[-1].index + 1, "at": at, "event": event}))
+            result.append(
+                records[-1].model_copy(update={"index": result[-1].index + 1, "at": timestamp, "event": event})
+            )
     return result
 
 
 def a_late_status(records):
-    first = next(each.event for each in records if is_status(each))
+    first = next(record.event for record in records if is_status(record))
     late = RunnerStatusUpdated(runner_id=first.runner_id, runner_status=a_status("Idle"), attempt=99)
     return behind(records, late), [("stale_runner", first.runner_id, records[-1].index + 1)]
 
@@ -111,14 +113,14 @@ def a_lost_node_without_clean_up(records):
 
 
 def an_orphan_task(records):
-    placed = next(each.event.instance for each in records if isinstance(each.event, InstanceCreated))
-    task = a_task("t-spliced", placed.instance_id, TaskStatus.RUNNING)
+    instance = next(record.event.instance for record in records if isinstance(record.event, InstanceCreated))
+    task = a_task("t-spliced", instance.instance_id, TaskStatus.RUNNING)
     created = TaskCreated(task_id="t-spliced", task=task)
     return behind(records, created, 61, facts(records)), [("orphan_task", "t-spliced", records[-1].index + 1)]
 
 
 def facts(records):
-    joined = next(each.event for each in records if isinstance(each.event, NodeJoined))
+    joined = next(record.event for record in records if isinstance(record.event, NodeJoined))
     return NodeGatheredInfo(node_id=joined.node_id, facts=joined.facts)
 
 
@@ -135,23 +137,23 @@ def an_older_term(records):
 
 
 def an_illegal_transition(records):
-    ready = next(each for each in records if is_status(each) and each.event.runner_status.type == "RunnerReady")
-    place = records.index(ready) + 1
-    wrong = ready.event.model_copy(update={"runner_status": a_status("Loading")})
-    moved = [each.model_copy(update={"index": each.index + 1}) for each in records[place:]]
-    spliced = ready.model_copy(update={"index": ready.index + 1, "event": wrong})
-    return [*records[:place], spliced, *moved], [("illegal_transition", ready.event.runner_id, spliced.index)]
+    ready = next(record for record in records if is_status(record) and record.event.runner_status.type == "RunnerReady")
+    position = records.index(ready) + 1
+    illegal_event = ready.event.model_copy(update={"runner_status": a_status("Loading")})
+    shifted = [record.model_copy(update={"index": record.index + 1}) for record in records[position:]]
+    spliced = ready.model_copy(update={"index": ready.index + 1, "event": illegal_event})
+    return [*records[:position], spliced, *shifted], [("illegal_transition", ready.event.runner_id, spliced.index)]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "splice",
+    "inject",
     [a_late_status, a_lost_node_without_clean_up, an_orphan_task, an_index_gap, an_older_term, an_illegal_transition],
 )
-def test_what_is_spliced_in_is_exactly_what_is_found(tmp_path, home, lines, splice):
+def test_injected_fault_is_the_only_finding(tmp_path, home, lines, inject):
     _, records = lines
-    first = next(iter(sorted(home.paths.log.glob("*.log")))).read_bytes().splitlines(keepends=True)[0]
-    assert decode_line(first).base_index == -1
-    spliced, expected = splice(records)
-    (tmp_path / "spliced.log").write_bytes(first + b"".join(map(encode_record, spliced)))
+    header = next(iter(sorted(home.paths.log.glob("*.log")))).read_bytes().splitlines(keepends=True)[0]
+    assert decode_line(header).base_index == -1
+    spliced, expected = inject(records)
+    (tmp_path / "spliced.log").write_bytes(header + b"".join(map(encode_record, spliced)))
     assert found(tmp_path / "spliced.log") == (expected, 1)

@@ -95,7 +95,7 @@ def send(client, method, params, max_events=8):
     except ExoError as error:
         if error.exit_code in {ExitCode.INTERNAL, ExitCode.UNAVAILABLE} or error.code == "runner_failed":
             raise
-        if error.message.startswith("it did not end"):
+        if error.message.startswith("timed out after 60 s"):
             raise
         return error
     return None
@@ -155,7 +155,7 @@ def test_limits_are_the_same_on_every_route(client):
         assert message in error.message
 
 
-def test_the_node_does_not_rely_on_checks_by_the_sender(cluster):
+def test_node_enforces_limits_on_raw_peer_requests(cluster):
     owner, _ = cluster
     deep = CHAT | {"tools": [{"name": "f", "parameters": nested(150)}]}
     forwarded = messages.StartGeneration(
@@ -173,13 +173,13 @@ def test_the_node_does_not_rely_on_checks_by_the_sender(cluster):
             assert message in messages.decode_envelope(reply).body.reason
 
 
-def test_random_chats(client):
+def test_node_survives_random_chats(client):
     rng = random.Random(SEED)
     accepted = [send(client, "chat", random_chat(rng)) is None for _ in range(150)]
     assert 10 < sum(accepted) < 140
 
 
-def test_random_control_requests(client, cluster):
+def test_node_survives_random_control_requests(client, cluster):
     rng, (owner, forwarder) = random.Random(SEED), cluster
     runner, node_id = owner.runners()[0], forwarder.show()["node_id"]
     instance_id = runner["instance_id"]

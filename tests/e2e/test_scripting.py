@@ -1,4 +1,4 @@
-"""The examples of docs/scripting.md, in their order, on two nodes; and that the commands in its tables exist."""
+"""Run the examples in docs/scripting.md in order on two nodes, and check the commands in its tables."""
 
 import re
 import shlex
@@ -15,16 +15,16 @@ STRICT = "set -euo pipefail\ncd {}\n{}"
 
 
 def examples(title):
-    """The blocks below a heading."""
+    """Return the shell code blocks under a heading."""
     section = PAGE.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-    found = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
-    assert found, title
-    return found
+    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+    assert blocks, title
+    return blocks
 
 
 @pytest.fixture(scope="module")
 def desk(new_home, script):
-    """A node with another one beside it, whose models say again what they are told."""
+    """The master of a two-node cluster whose models echo the prompt."""
     needs("jq")
     desk, laptop = new_home(), new_home()
     engine = script("echo")
@@ -36,7 +36,7 @@ def desk(new_home, script):
 
 @pytest.fixture
 def run(desk, tmp_path):
-    """Run an example in a folder of its own."""
+    """Return a function that runs an example in a temporary directory."""
     return lambda text: desk.shell(STRICT.format(tmp_path, text), 60).ok()
 
 
@@ -45,11 +45,11 @@ def models(home):
 
 
 @pytest.mark.system
-def test_deploy_replace_and_drain(desk, run):
+def test_deploy_replace_apply_and_drain_examples_succeed(desk, run):
     first, guarded, later = examples("Deploy and wait")
-    said = run(first).out.splitlines()
-    assert said[0] == "What is the capital of France?"
-    assert said[1].startswith("it answers as i-")
+    lines = run(first).out.splitlines()
+    assert lines[0] == "What is the capital of France?"
+    assert lines[1].startswith("it answers as i-")
     run(guarded)
     assert run(later).out.strip().endswith("Why is the sky blue?")
     assert models(desk) == ["smollm2"]
@@ -62,38 +62,38 @@ def test_deploy_replace_and_drain(desk, run):
 
 
 @pytest.mark.system
-def test_a_list_of_questions(run, tmp_path):
+def test_batch_example_answers_every_prompt(run, tmp_path):
     run(*examples("Run a batch of prompts"))
-    asked, answered = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.txt"))
-    assert sorted(asked) == sorted(answered)
+    questions, answers = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.txt"))
+    assert sorted(questions) == sorted(answers)
 
 
 @pytest.mark.system
-def test_a_log_without_a_fault_and_a_failure_that_is_told_at_once(desk, run, script):
+def test_log_check_passes_and_watch_examples_report_changes(desk, run, script):
     run(*examples("Check the log in CI"))
-    watch, events = (desk.begin_shell(each) for each in examples("React to changes"))
+    watch, events = (desk.begin_shell(snippet) for snippet in examples("React to changes"))
     engine = f"scripted:{script('on load raise no')}"
     deleted = []
 
     def is_told():
-        """Of one that was deleted after the follower had connected."""
+        """Place and delete a failing instance. Return whether the event stream has reported any deletion yet."""
         deleted.append(desk.exo("place", "broken", "--engine", engine, "--no-wait").ok().out.strip())
         watch.wait_says(f"{deleted[-1]}-0 failed:")
         desk.exo("delete", deleted[-1]).ok()
         return not set(deleted).isdisjoint(events.out.split())
 
-    wait_until(is_told, "a deletion is told", 30)
+    wait_until(is_told, "a deletion event", 30)
 
 
-def test_the_tables_name_commands_that_exist():
+def test_commands_in_tables_exist():
     rows = [line.rpartition(" | ")[2] for line in PAGE.splitlines() if line.startswith("| `")]
-    commands = [each for row in rows for each in re.findall(r"`(exo [^`]*)`", row)]
+    commands = [snippet for row in rows for snippet in re.findall(r"`(exo [^`]*)`", row)]
     assert len(commands) > 25
     for command in commands:
         node, at_top = TABLE, True
-        for word in shlex.split(command)[1:]:
-            if word.startswith("-"):
-                assert word in node["options"], command
-            elif word in node["commands"]:
-                node, at_top = node["commands"][word], False
+        for arg in shlex.split(command)[1:]:
+            if arg.startswith("-"):
+                assert arg in node["options"], command
+            elif arg in node["commands"]:
+                node, at_top = node["commands"][arg], False
         assert not at_top, command

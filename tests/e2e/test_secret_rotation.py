@@ -1,4 +1,4 @@
-"""The cluster gets another secret while people work: who is there has it, and the one before lets nobody in."""
+"""Rotating the secret of a running cluster."""
 
 import signal
 
@@ -12,13 +12,13 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def three(new_home, script):
-    """Nodes with a secret, which know each other."""
+    """A three-node cluster with a shared secret."""
     engine, secret = script("rate 50", 'repeat forever token "w{n} "'), generate_secret()
     homes = [new_home() for _ in range(3)]
     for number, home in enumerate(homes):
         write_secret(home.paths.secret, secret)
         home.start(engine=engine, name=f"n{number}", **({"peer": homes[0]} if number else {}))
-    wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three nodes that see each other", 20)
+    wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three connected nodes", 20)
     return homes
 
 
@@ -27,15 +27,15 @@ def fingerprints(homes):
 
 
 def are_one(homes):
-    """Whether they all hear each other, with one secret."""
-    seen = [[node["state"] for node in home.nodes()] for home in homes]
-    return len(fingerprints(homes)) == 1 and seen == [["alive"] * len(homes)] * len(homes)
+    """Return whether all nodes share one secret and see each other as alive."""
+    states = [[node["state"] for node in home.nodes()] for home in homes]
+    return len(fingerprints(homes)) == 1 and states == [["alive"] * len(homes)] * len(homes)
 
 
-def test_chats_and_runners_go_on_and_the_old_secret_is_refused(new_home, three):
-    old, stranger = read_secret(three[0].paths.secret), new_home()
-    write_secret(stranger.paths.secret, old)
-    assert stranger.exo("status", "--endpoint", three[1].address).ok().out
+def test_rotation_preserves_chats_and_revokes_old_secret(new_home, three):
+    old, outsider = read_secret(three[0].paths.secret), new_home()
+    write_secret(outsider.paths.secret, old)
+    assert outsider.exo("status", "--endpoint", three[1].address).ok().out
     for model in ("near", "far"):
         three[0].exo("place", model, "--nodes", three[2].show()["node_id"]).ok()
     runners = three[2].runner_processes()
@@ -50,16 +50,16 @@ def test_chats_and_runners_go_on_and_the_old_secret_is_refused(new_home, three):
     fingerprint = three[1].exo("cluster", "rotate").ok().out.strip()
     assert fingerprints(three) == {fingerprint} != {old.fingerprint}
     for chat in chats:
-        said = len(chat.out.split())
-        wait_until(lambda chat=chat, said=said: len(chat.out.split()) > said + 20, "more words")
-        words = chat.out.split()[:-1]
-        assert words == [f"w{number}" for number in range(len(words))]
+        token_count = len(chat.out.split())
+        wait_until(lambda chat=chat, token_count=token_count: len(chat.out.split()) > token_count + 20, "more tokens")
+        tokens = chat.out.split()[:-1]
+        assert tokens == [f"w{number}" for number in range(len(tokens))]
     assert len(alive(runners)) == 2
     assert are_one(three)
-    assert three[0].show()["term"] == term, "no master was missed"
+    assert three[0].show()["term"] == term, "rotation triggers no election"
 
     before = three[1].call("status")["item"]["dropped"].get("wrong_secret", 0)
-    stranger.exo("status", "--endpoint", three[1].address).failed(4, "the secret does not match")
+    outsider.exo("status", "--endpoint", three[1].address).failed(4, "the secret does not match")
     assert three[1].call("status")["item"]["dropped"]["wrong_secret"] > before
     for home in three:
         new = read_secret(home.paths.secret)
@@ -72,34 +72,34 @@ def test_chats_and_runners_go_on_and_the_old_secret_is_refused(new_home, three):
         chat.wait()
 
 
-def test_cut_short_it_comes_to_its_end_by_itself(three):
-    """One node takes the new secret; who should have told the others is gone, and one of them is killed."""
+def test_interrupted_rotation_completes_without_coordinator(three):
+    """One node activates the new secret while the coordinator is gone and another node is down."""
     secret = generate_secret()
     for home in three:
         home.call("keep_secret", secret=secret.text, by="n-gone")
     three[2].kill()
     three[0].call("take_secret", fingerprint=secret.fingerprint)
-    wait_until(lambda: fingerprints(three[:2]) == {secret.fingerprint}, "the other one takes it too", 15)
+    wait_until(lambda: fingerprints(three[:2]) == {secret.fingerprint}, "both live nodes to switch", 15)
     three[2].start(name="n2")
     wait_until(lambda: are_one(three), "three nodes with the new secret", 30)
     assert fingerprints(three) == {secret.fingerprint}
 
 
-def test_who_is_away_is_left_outside_if_people_say_so_and_told_what_to_do(three):
+def test_locking_out_unreachable_node_requires_confirmation(three):
     before = fingerprints(three)
     three[2].kill()
-    wait_until(lambda: "suspect" in {node["state"] for node in three[0].nodes()}, "one that is away")
+    wait_until(lambda: "suspect" in {node["state"] for node in three[0].nodes()}, "a suspect node")
     three[0].exo("cluster", "rotate").failed(11, "n2 (", "hint: exo cluster rotate --yes")
-    wait_until(lambda: len(three[0].nodes()) == 2, "nobody waits for it any more", 30)
-    three[1].exo("cluster", "rotate").failed(11, "n2 (", "leave and join again")
+    wait_until(lambda: len(three[0].nodes()) == 2, "the dead node to time out", 30)
+    three[1].exo("cluster", "rotate").failed(11, "n2 (", "leave and rejoin")
     assert fingerprints(three[:2]) == before
     item = three[0].exo("cluster", "rotate", "--yes", "-o", "json").ok().item
-    assert ([each[:2] for each in item["outside"]], item["late"], len(item["nodes"])) == (["n2"], [], 2)
+    assert ([name[:2] for name in item["outside"]], item["late"], len(item["nodes"])) == (["n2"], [], 2)
     assert fingerprints(three[:2]) == {item["fingerprint"]}
     for home in three[:2]:
-        assert home.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "it was asked about already"
+        assert home.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "already confirmed"
     three[2].exo("node", "start", "--detach", "--listen", three[2].address).ok()
     try:
-        wait_until(lambda: "exo cluster leave" in (three[2].show()["alone"] or ""), "it says what to do", 30)
+        wait_until(lambda: "exo cluster leave" in (three[2].show()["alone"] or ""), "the rejoin hint", 30)
     finally:
         three[2].exo("node", "stop").ok()

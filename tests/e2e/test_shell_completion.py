@@ -1,4 +1,4 @@
-"""TAB in real shells with a real node: what is placed is offered, also while the node is frozen."""
+"""Tab completion in real shells against a real node."""
 
 import os
 import signal
@@ -18,17 +18,17 @@ def home(new_home, script):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("name", ["bash", "zsh", "fish"])
-def test_what_is_placed_is_offered(home, tmp_path, monkeypatch, name):
-    needs(name)
+@pytest.mark.parametrize("shell_name", ["bash", "zsh", "fish"])
+def test_shell_completes_ids_even_when_node_is_suspended(home, tmp_path, monkeypatch, shell_name):
+    needs(shell_name)
     monkeypatch.setenv("EXO_HOME", str(home.path))
     instance_id = home.exo("place", "m").ok().out.strip()
-    shell = Shell(name, PROGRAM, tmp_path)
+    shell = Shell(shell_name, PROGRAM, tmp_path)
     try:
         assert shell.completed("exo delete ") == ["delete", instance_id]
         assert shell.completed("exo node show ") == ["node", "show", home.show()["node_id"]]
         os.kill(home.pid, signal.SIGSTOP)
-        assert shell.completed("exo delete i") == ["delete", instance_id], "what it said last"
+        assert shell.completed("exo delete i") == ["delete", instance_id], "falls back to cached candidates"
     finally:
         os.kill(home.pid, signal.SIGCONT)
         shell.close()

@@ -1,4 +1,4 @@
-"""The short form of `make soak`: real nodes are killed, frozen and disturbed while people chat."""
+"""A short run of `make soak`: inject faults into real nodes under chat load."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.soak import soak
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def test_a_cluster_lives_through_bad_times(homes):
-    folder = homes / "soak"
-    folder.mkdir()
-    soak(folder, seed=1, seconds=30)
+def test_cluster_survives_random_faults(homes):
+    work_dir = homes / "soak"
+    work_dir.mkdir()
+    soak(work_dir, seed=1, seconds=30)

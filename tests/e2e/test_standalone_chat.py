@@ -1,4 +1,4 @@
-"""`exo chat` without a node: it starts one for its own duration, and nothing is left of it."""
+"""Without a running node, `exo chat` starts a temporary one and cleans it up."""
 
 import signal
 from contextlib import suppress
@@ -13,33 +13,33 @@ GONE_SECONDS = 5.0
 
 @pytest.fixture
 def home(new_home, script):
-    """No node, and an engine for those that chats start."""
+    """A home with no running node and a scripted default engine."""
     home = new_home()
     file = script("rate 100", 'repeat 60 token "w{n} "')
     home.environment["EXO_ENGINE"] = f"scripted:{file}"
     yield home
     for process in processes_of(home):
-        with suppress(psutil.NoSuchProcess):  # It was ending by itself.
+        with suppress(psutil.NoSuchProcess):  # already exited
             process.kill()
 
 
 def nothing_runs(home):
-    wait_until(lambda: not processes_of(home), f"no process of {home.path}", GONE_SECONDS)
+    wait_until(lambda: not processes_of(home), f"processes in {home.path} to exit", GONE_SECONDS)
     assert not home.paths.control_socket.exists()
 
 
-def test_a_chat_brings_its_node_and_takes_it_along(home):
+def test_chat_starts_and_stops_temporary_node(home):
     home.exo("chat", "hello", "--no-start").failed(5, "no node is running")
-    said = home.exo("chat", "hello", "--max-tokens", 3).ok()
-    assert said.out == "w0 w1 w2 \n"
-    assert "starting one for this chat" in said.err
-    assert "exo node start --detach && exo place smollm2" in said.err.splitlines()[-1]
+    result = home.exo("chat", "hello", "--max-tokens", 3).ok()
+    assert result.out == "w0 w1 w2 \n"
+    assert "starting one for this chat" in result.err
+    assert "exo node start --detach && exo place smollm2" in result.err.splitlines()[-1]
     nothing_runs(home)
-    assert not home.paths.log.exists() or home.log_bytes() == 0, "its log was in memory"
+    assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
 
 
 @pytest.mark.long
-def test_two_at_once_share_one_node(home):
+def test_concurrent_chats_share_temporary_node(home):
     first = home.begin("chat", "hello")
     second = home.begin("chat", "hello")
     first.wait_says("w1 ")
@@ -52,7 +52,7 @@ def test_two_at_once_share_one_node(home):
 
 
 @pytest.mark.long
-def test_nothing_is_left_of_a_chat_that_is_killed(home):
+def test_killed_chat_leaves_no_processes(home):
     chat = home.begin("chat", "hello")
     chat.wait_says("w1 ")
     assert len(processes_of(home)) == 3
@@ -62,19 +62,21 @@ def test_nothing_is_left_of_a_chat_that_is_killed(home):
 
 
 @pytest.mark.long
-def test_a_solo_node_that_is_killed_takes_its_runner_along(home):
+def test_runner_exits_when_temporary_node_is_killed(home):
     chat = home.begin("chat", "hello")
     chat.wait_says("w1 ")
     [node] = called(processes_of(home), "--solo")
     node.kill()
     chat.wait(5).failed(5)
-    wait_until(lambda: not processes_of(home), "no process", GONE_SECONDS)
+    wait_until(lambda: not processes_of(home), "all processes to exit", GONE_SECONDS)
 
 
 @pytest.mark.long
-def test_who_joins_a_cluster_is_told_of_an_open_chat(home, script):
+def test_cluster_join_is_rejected_during_standalone_chat(home, script):
     chat = home.begin("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
     chat.wait_says("here")
-    home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(11, "an open chat has a node", "hint: exo node stop")
+    home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(
+        11, "an open chat is running its own node", "hint: exo node stop"
+    )
     chat.process.send_signal(signal.SIGINT)
     assert chat.wait().code == -signal.SIGINT

@@ -1,4 +1,4 @@
-"""Thoughts and calls on their whole way: from a runner through a node to a command, and to a client of HTTP."""
+"""Reasoning and tool calls, from the runner through the node to the CLI."""
 
 import json
 
@@ -9,23 +9,23 @@ WEATHER = {"name": "weather", "parameters": {"type": "object", "properties": {"d
 
 
 @pytest.mark.long
-def test_thoughts_and_calls_arrive_as_such(new_home, script, tmp_path):
+def test_chat_separates_reasoning_text_and_tool_calls(new_home, script, tmp_path):
     home = new_home()
-    said = [
+    tokens = [
         "<thi",
         "nk>\n",
         "so",
         "</think>\n\n",
         "Let me",
         " see",
-        *(CALL[at : at + 5] for at in range(0, len(CALL), 5)),
+        *(CALL[offset : offset + 5] for offset in range(0, len(CALL), 5)),
     ]
-    home.start(engine=script("\n".join(f"token {json.dumps(piece)}" for piece in said)))
+    home.start(engine=script("\n".join(f"token {json.dumps(token)}" for token in tokens)))
     home.exo("place", "m").ok()
     (tmp_path / "tools.json").write_text(json.dumps([WEATHER]))
-    ended = home.exo("chat", "hi", "--tools", str(tmp_path / "tools.json")).ok()
-    text, call = ended.out.splitlines()
-    assert (text, ended.err) == ("Let me see", "so\n")
+    result = home.exo("chat", "hi", "--tools", str(tmp_path / "tools.json")).ok()
+    text, call = result.out.splitlines()
+    assert (text, result.err) == ("Let me see", "so\n")
     assert json.loads(call).items() >= {"name": "weather", "arguments": {"days": 3}}.items()
-    # Who offers nothing gets the text as it is.
+    # Without --tools, tool-call markup is passed through as text.
     assert home.exo("chat", "hi").ok().out == f"Let me see{CALL}\n"

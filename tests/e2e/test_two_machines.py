@@ -1,6 +1,6 @@
-"""Two machines with a cable between them: the first minute of somebody who has just installed the program on both.
+"""First-run setup on two machines.
 
-The machines are network namespaces, so that nothing is on loopback: addresses are found, ports are the usual ones.
+The machines are network namespaces, which exercises address detection and default ports off loopback.
 """
 
 import os
@@ -21,20 +21,20 @@ _COUNT = count()
 class Machine(Home):
     """A home whose commands run in a network namespace."""
 
-    space = ""
+    namespace = ""
 
     def _begin(self, words, stdin, environment):
-        return super()._begin(("ip", "netns", "exec", self.space, *words), stdin, environment)
+        return super()._begin(("ip", "netns", "exec", self.namespace, *words), stdin, environment)
 
 
-def ip(*words):
-    """Run `ip`; what it printed. Raises CalledProcessError."""
-    return subprocess.run(("ip", *words), check=True, capture_output=True, text=True, timeout=10).stdout
+def ip(*argv):
+    """Run `ip` and return its stdout. Raises CalledProcessError on failure."""
+    return subprocess.run(("ip", *argv), check=True, capture_output=True, text=True, timeout=10).stdout
 
 
 @pytest.fixture
 def spaces():
-    """Two network namespaces with a cable between them, and nothing else; whatever runs in them is ended."""
+    """Two isolated network namespaces joined by a veth pair. Their processes are killed on teardown."""
     if shutil.which("ip") is None:
         pytest.skip("not run: needs ip (Debian package iproute2)")
     names = [f"exo-{os.getpid()}-{number}" for number in (1, 2)]
@@ -62,15 +62,15 @@ def _remove(names):
 
 @pytest.fixture
 def machines(spaces, homes):
-    """Two homes with nothing in them, not even a cache."""
-    made = []
-    for space in spaces:
+    """One fresh home per namespace, with a cold cache."""
+    created = []
+    for namespace in spaces:
         number = next(_COUNT)
         machine = Machine(homes / f"m{number}", homes / f"n{number}")
-        machine.space = space
-        made.append(machine)
-    yield made
-    for machine in made:
+        machine.namespace = namespace
+        created.append(machine)
+    yield created
+    for machine in created:
         if machine.show() is not None:
             machine.exo("node", "stop")
         machine.close()
@@ -78,29 +78,32 @@ def machines(spaces, homes):
 
 @pytest.mark.long
 @pytest.mark.model
-def test_four_commands_make_a_cluster_that_answers(machines):
+def test_init_join_place_and_chat_finish_within_a_minute(machines):
     first, second = machines
-    began = time.monotonic()
-    typed = first.exo("cluster", "init").ok().out.split()
-    assert typed[:3] == ["exo", "cluster", "join"]
-    second.exo(*typed[1:]).ok()
+    started_at = time.monotonic()
+    join_argv = first.exo("cluster", "init").ok().out.split()
+    assert join_argv[:3] == ["exo", "cluster", "join"]
+    second.exo(*join_argv[1:]).ok()
     second.exo("place", "smollm2", "--min-nodes", 2, seconds=MINUTE).ok()
-    said = first.exo("chat", "What is the capital of France?", "--temperature", 0, seconds=MINUTE).ok().out
-    took = time.monotonic() - began
-    assert "Paris" in said
+    output = first.exo("chat", "What is the capital of France?", "--temperature", 0, seconds=MINUTE).ok().out
+    elapsed = time.monotonic() - started_at
+    assert "Paris" in output
     assert {item["node_id"] for item in first.runners()} == {item["node_id"] for item in second.nodes()}
-    assert took < MINUTE
+    assert elapsed < MINUTE
 
 
 @pytest.mark.long
-def test_a_machine_with_another_address_is_told_how_to_get_back(machines):
+def test_address_change_reports_restart_hint_and_node_rejoins(machines):
     first, second = machines
-    typed = first.exo("cluster", "init").ok().out.split()
-    second.exo(*typed[1:]).ok()
-    ip("-n", second.space, "address", "delete", "10.77.0.2/24", "dev", "eth0")
-    ip("-n", second.space, "address", "add", "10.77.0.22/24", "dev", "eth0")
-    said = wait_until(lambda: second.show()["alone"], "a node that is alone", 40)
-    assert said.startswith("this machine no longer has the address 10.77.0.2; exo node stop && exo node start --detach")
+    join_argv = first.exo("cluster", "init").ok().out.split()
+    second.exo(*join_argv[1:]).ok()
+    ip("-n", second.namespace, "address", "delete", "10.77.0.2/24", "dev", "eth0")
+    ip("-n", second.namespace, "address", "add", "10.77.0.22/24", "dev", "eth0")
+    warning = wait_until(lambda: second.show()["alone"], "the isolation warning", 40)
+    assert warning.startswith(
+        "this machine no longer has the address 10.77.0.2; "
+        "to use the new one, run exo node stop && exo node start --detach"
+    )
     second.exo("node", "stop").ok()
     second.exo("node", "start", "--detach").ok()
     wait_until(lambda: "10.77.0.22:7101" in str(first.nodes()), "the node at its new address", 20)
