@@ -20,5 +20,5 @@ def test_chat_with_closed_stdout_fails_without_affecting_node(new_home, script):
     home = new_home()
     home.start(engine=script("echo"))
     home.exo("place", "m").ok()
-    home.shell("exo chat hi >&-").failed(1, "error: cannot write the output", "hint: exo chat hi > output.txt")
+    home.shell("exo chat hi >&-").failed(1, "error: cannot write output", "hint: exo chat hi > output.txt")
     assert home.exo("chat", "still up").ok().out == "still up\n"
