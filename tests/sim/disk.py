@@ -1,4 +1,4 @@
-"""A disk that takes its time, fails when told so, and keeps of a torn write what it had reached."""
+"""Simulated log storage with latency, injected failures and torn writes."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -17,10 +17,10 @@ TAIL_BYTES = 1 << 20
 
 
 class Disk:
-    """The log of one node: it outlives the process."""
+    """A node's log and vote, which survive process restarts."""
 
-    def __init__(self, shell: "Shell") -> None:
-        self.shell, self.world = shell, shell.world
+    def __init__(self, node: "Shell") -> None:
+        self.node, self.world = node, node.world
         self.header: bytes | None = None
         self.vote = Vote()
         self.base_index, self.base_term = -1, 0
@@ -35,14 +35,14 @@ class Disk:
         return self.base_index + len(self.lines)
 
     def write(self, header: SegmentHeader | None, records: list[Record], then: Callable[[Input | None], None]) -> None:
-        """Begin anew, append, or both; `then` gets Appended or AppendFailed when it is through."""
-        world, life = self.world, self.shell.life
+        """Reset the log to `header` if given, append `records`, and call `on_done` after a random delay."""
+        world, incarnation = self.world, self.node.incarnation
         self._busy = (header, records)
-        wait = world.rng.uniform(0.2, 1.0) if world.chance(self.slow) else world.rng.uniform(0.0002, 0.01)
-        world.later(wait, lambda: self._done(life, then))
+        delay = world.rng.uniform(0.2, 1.0) if world.chance(self.slow) else world.rng.uniform(0.0002, 0.01)
+        world.later(delay, lambda: self._done(incarnation, then))
 
-    def _done(self, life: int, then: Callable[[Input | None], None]) -> None:
-        if life != self.shell.life or not self.shell.is_alive or self._busy is None:
+    def _done(self, incarnation: int, then: Callable[[Input | None], None]) -> None:
+        if incarnation != self.node.incarnation or not self.node.is_alive or self._busy is None:
             return
         (header, records), self._busy = self._busy, None
         if header is not None:
@@ -61,13 +61,15 @@ class Disk:
 
     def _write(self, record: Record) -> None:
         if record.index != self.last_index + 1:
-            self.world.fail(f"{self.shell.name} writes index {record.index} behind {self.last_index}")
-        line, place = encode_record(record), (record.index, record.term)
-        if (known := self.world.lines.setdefault(place, line)) != line:
-            self.world.fail(f"index {record.index} is {line!r} on {self.shell.name} and was {known!r}")
-        before = self.terms[-1] if self.terms else self.base_term
-        if self.world.before.setdefault(place, before) != before:
-            self.world.fail(f"record {place} follows term {before} on {self.shell.name}, and another one elsewhere")
+            self.world.fail(f"{self.node.name} writes index {record.index} after {self.last_index}")
+        line, position = encode_record(record), (record.index, record.term)
+        if (existing := self.world.lines.setdefault(position, line)) != line:
+            self.world.fail(f"index {record.index} is {line!r} on {self.node.name} but {existing!r} elsewhere")
+        previous_term = self.terms[-1] if self.terms else self.base_term
+        if self.world.before.setdefault(position, previous_term) != previous_term:
+            self.world.fail(
+                f"record {position} follows term {previous_term} on {self.node.name}, but a different term elsewhere"
+            )
         event = record.event
         if isinstance(event, TermStarted) and self.world.masters.setdefault(record.term, event.master) != event.master:
             self.world.fail(f"term {record.term} has two masters")
@@ -75,11 +77,11 @@ class Disk:
         self.terms.append(record.term)
 
     def crash(self) -> None:
-        """The process is killed: a write under way may have reached the disk whole, in part, or not."""
-        busy, self._busy = self._busy, None
-        if busy is None or self.is_failing:
+        """Simulate a torn write by persisting a random prefix of the pending records."""
+        pending, self._busy = self._busy, None
+        if pending is None or self.is_failing:
             return
-        header, records = busy
+        header, records = pending
         if header is not None:
             if self.world.chance(0.5):
                 return
@@ -88,12 +90,11 @@ class Disk:
             self._write(record)
 
     def wipe(self) -> None:
-        """Nothing is there any more."""
+        """Erase the log and the vote."""
         self.header, self.vote = None, Vote()
         self.base_index, self.base_term, self.lines, self.terms = -1, 0, [], []
 
     def fold(self) -> State:
-        """The state that the log holds."""
         state = State()
         if self.header is not None:
             header = decode_line(self.header)
@@ -106,11 +107,11 @@ class Disk:
         return state
 
     def tail(self, asked: GetLogTail, tail: LogTail) -> LogTail:
-        """What the node fills into the replica's answer."""
-        before = asked.first_index - 1
-        if before < self.base_index or before > self.last_index:
+        """Fill `tail` with the requested records, or set `snapshot_needed` if the logs do not match."""
+        previous_index = asked.first_index - 1
+        if previous_index < self.base_index or previous_index > self.last_index:
             return tail.model_copy(update={"snapshot_needed": True})
-        term = self.base_term if before == self.base_index else self.terms[before - self.base_index - 1]
+        term = self.base_term if previous_index == self.base_index else self.terms[previous_index - self.base_index - 1]
         if term != asked.previous_term:
             return tail.model_copy(update={"snapshot_needed": True})
         lines: list[str] = []

@@ -1,7 +1,7 @@
-"""The simulated hands of a node: runner processes and downloads that obey the planner, fail on cue, and take time.
+"""Simulated action executor: runner processes and downloads with latency and injected failures.
 
-A group forms when every rank connects to the very endpoints that the others listen at; a rank that waits for one that
-never comes fails after a while, as the real one does, and so does a task that no longer moves.
+A group forms when all ranks agree on each other's endpoints. Like a real runner, a rank fails after a timeout if a
+sibling never connects or a task stalls.
 """
 
 from dataclasses import dataclass, field
@@ -33,7 +33,7 @@ GRACE_SECONDS = 3.0
 
 @dataclass
 class Process:
-    """A runner process. `group`: the endpoints it was told; `tasks`: what it works on."""
+    """A simulated runner process. `group` holds the ring endpoints passed at connect time."""
 
     runner_id: str
     attempt: int
@@ -47,27 +47,27 @@ class Process:
 
 
 class Hands:
-    """What one life of a node does to its machine."""
+    """Executes planner actions for one incarnation of a node."""
 
-    def __init__(self, shell: "Shell") -> None:
-        self.shell, self.world, self.life = shell, shell.world, shell.life
+    def __init__(self, node: "Shell") -> None:
+        self.node, self.world, self.incarnation = node, node.world, node.incarnation
         self.processes: dict[str, Process] = {}
         self.fetching: dict[str, object] = {}
-        self.downloads_tried = 0
-        self.loads_tried = 0
+        self.download_attempts = 0
+        self.load_attempts = 0
 
     @property
     def _is_over(self) -> bool:
-        return not self.shell.is_alive or self.shell.life != self.life
+        return not self.node.is_alive or self.node.incarnation != self.incarnation
 
     def do(self, action: Action | CancelDownload) -> None:
-        """Begin what the planner asked for."""
+        """Start an action. Its results reach the replica as later inputs."""
         match action:
             case CreateRunner():
                 self._create(action.runner_id or "")
             case DownloadModel():
-                # As the real ones: what is gone by then is not brought, and nobody hears of it.
-                if action.instance_id in self.shell.replica.state.instances:
+                # Like the real executor, silently skip downloads for deleted instances.
+                if action.instance_id in self.node.replica.state.instances:
                     self._download(action.model_id)
             case CancelDownload():
                 self._cancel_download(action.model_id)
@@ -86,7 +86,7 @@ class Hands:
                         self._work(process, action)
 
     def say(self, process: Process, status: str, **fields: object) -> None:
-        """A process reports, unless it is over or its machine was killed."""
+        """Report a runner status to the replica. A failed runner can only report Shutdown."""
         if self._is_over or self.processes.get(process.runner_id) is not process:
             return
         if process.is_over and status != "Shutdown":
@@ -97,94 +97,98 @@ class Hands:
             process.tasks.clear()
         if status == "Shutdown":
             del self.processes[process.runner_id]
-        told = a_status(status, **fields)
-        self.world.note(self.shell.name, f"runner {process.runner_id}@{process.attempt} {status}")
-        self.shell.deliver(RunnerChanged(process.runner_id, process.attempt, told))
+        runner_status = a_status(status, **fields)
+        self.world.note(self.node.name, f"runner {process.runner_id}@{process.attempt} {status}")
+        self.node.deliver(RunnerChanged(process.runner_id, process.attempt, runner_status))
 
     def _after(self, seconds: float, process: Process, status: str, **fields: object) -> None:
         self.world.later(seconds, lambda: self.say(process, status, **fields))
 
-    # Steps -------------------------------------------------------------------------------------------------------
+    # Runner lifecycle
 
     def _create(self, runner_id: str) -> None:
         if runner_id in self.processes:
-            self.world.fail(f"{self.shell.name} creates {runner_id} twice")
-        local = self.shell.replica.reconciler.local.runners[runner_id]
-        endpoint = f"{self.shell.name}:{self.world.rng.randint(20000, 60000)}"
+            self.world.fail(f"{self.node.name} creates {runner_id} twice")
+        local = self.node.replica.reconciler.local.runners[runner_id]
+        endpoint = f"{self.node.name}:{self.world.rng.randint(20000, 60000)}"
         process = Process(runner_id, local.attempt, local.instance, local.shard.rank, endpoint)
         self.processes[runner_id] = process
         self._after(self.world.rng.uniform(0.05, 0.6), process, "Idle", ring_endpoint=endpoint)
 
     def _shut_down(self, runner_id: str) -> None:
-        if (process := self.processes.get(runner_id)) is None:  # its last report is on its way
+        if (process := self.processes.get(runner_id)) is None:  # the Shutdown report is already in flight
             return
-        if process.is_over:  # it died before; there is nothing left to wait for
+        if process.is_over:  # the process already exited
             self._after(0.01, process, "Shutdown")
             return
-        is_deaf = process.status in {"Connecting", "WarmingUp"}
+        is_blocked = process.status in {"Connecting", "WarmingUp"}
         self._after(0.01, process, "ShuttingDown")
-        # One that waits for the others hears nothing until it is killed.
-        wait = self.world.rng.uniform(0.05, 0.8)
-        self._after(GRACE_SECONDS if is_deaf else wait, process, "Shutdown")
+        # A runner blocked on its siblings ignores the request and is killed after the grace period.
+        delay = self.world.rng.uniform(0.05, 0.8)
+        self._after(GRACE_SECONDS if is_blocked else delay, process, "Shutdown")
 
     def crash(self, process: Process) -> None:
-        """It dies."""
+        """Fail the runner as if by SIGKILL, unless it is starting or shutting down."""
         if process.status not in {"ShuttingDown", "starting"}:
             self.say(process, "Failed", error_message="killed", signal=9, phase=process.status)
 
     def _members(self, process: Process) -> list[Process | None]:
-        """The processes that really listen where this one was told its group is."""
-        found: list[Process | None] = []
+        """Return the live, reachable runner at each group endpoint, or None where there is none."""
+        members: list[Process | None] = []
         for endpoint in process.group:
             name = (endpoint or ":").partition(":")[0]
-            shell = self.world.shells.get(name)
-            reachable = shell is not None and shell.is_alive and not self.world.is_cut(name, self.shell.name)
-            mine = shell.hands.processes.values() if shell is not None and reachable else ()
-            found.append(next((each for each in mine if each.endpoint == endpoint and not each.is_over), None))
-        return found
+            node = self.world.nodes.get(name)
+            reachable = node is not None and node.is_alive and not self.world.is_cut(name, self.node.name)
+            candidates = node.executor.processes.values() if node is not None and reachable else ()
+            members.append(
+                next((member for member in candidates if member.endpoint == endpoint and not member.is_over), None)
+            )
+        return members
 
     def _is_together(self, process: Process, statuses: set[str]) -> bool:
         members = self._members(process)
-        return all(each is not None and each.group == process.group and each.status in statuses for each in members)
+        return all(
+            member is not None and member.group == process.group and member.status in statuses for member in members
+        )
 
     def _connect(self, process: Process) -> None:
-        runners = self.shell.replica.state.runners
+        runners = self.node.replica.state.runners
         ids = process.instance.runner_ids
-        told = {each: runners[each].ring_endpoint for each in ids if each in runners}
-        told[process.runner_id] = process.endpoint
-        process.group = tuple(told.get(each) for each in ids)
+        endpoints = {runner_id: runners[runner_id].ring_endpoint for runner_id in ids if runner_id in runners}
+        endpoints[process.runner_id] = process.endpoint
+        process.group = tuple(endpoints.get(runner_id) for runner_id in ids)
         self.say(process, "Connecting")
         self._wait(process, "Connecting", {"Connecting", "Connected"}, "Connected")
 
     def _load(self, process: Process, *, tried: bool = False) -> None:
-        """Files that somebody deleted are fetched first, or cost the process its life."""
+        """Load the model, downloading missing files first. The runner fails if that download fails."""
         model_id = process.instance.model_card.model_id
         if self._is_over or process.is_over:
             return
-        if model_id not in self.shell.files:
+        if model_id not in self.node.files:
             if model_id not in self.fetching and tried:
-                self.say(process, "Failed", error_message="there is no config.json", phase=process.status)
+                self.say(process, "Failed", error_message="config.json not found", phase=process.status)
                 return
             if model_id not in self.fetching:
                 self._download(model_id)
             self.world.later(POLL_SECONDS, lambda: self._load(process, tried=True))
             return
         total = len(process.instance.shards[process.rank].layers)
-        self.loads_tried += 1
+        self.load_attempts += 1
         self.say(process, "Loading", layers_loaded=0, total_layers=total)
-        wait = self.world.rng.uniform(0.1, 1.5)
+        delay = self.world.rng.uniform(0.1, 1.5)
         if "bad-load" in process.instance.model_card.model_id:
-            self._after(wait, process, "Failed", error_message="no such tensor", phase="Loading")
+            self._after(delay, process, "Failed", error_message="no such tensor", phase="Loading")
             return
-        self._after(wait / 2, process, "Loading", layers_loaded=total // 2, total_layers=total)
-        self._after(wait, process, "Loaded")
+        self._after(delay / 2, process, "Loading", layers_loaded=total // 2, total_layers=total)
+        self._after(delay, process, "Loaded")
 
     def _warm_up(self, process: Process) -> None:
         self.say(process, "WarmingUp")
         self._wait(process, "WarmingUp", {"WarmingUp", "Ready", "Running"}, "Ready")
 
     def _wait(self, process: Process, phase: str, together: set[str], then: str, waited: float = 0.0) -> None:
-        """All ranks have to be there; who waits too long fails with the phase named."""
+        """Report `next_status` once all ranks are in `required_statuses`, or fail after the stall timeout."""
         if self._is_over or process.is_over or process.status != phase:
             return
         if not process.group or self._is_together(process, together):
@@ -192,42 +196,42 @@ class Hands:
         elif waited > STALL_SECONDS:
             self.say(process, "Failed", error_message=f"stalled in {phase}", phase=phase)
         else:
-            wait = POLL_SECONDS
-            self.world.later(wait, lambda: self._wait(process, phase, together, then, waited + wait))
+            delay = POLL_SECONDS
+            self.world.later(delay, lambda: self._wait(process, phase, together, then, waited + delay))
 
     def _download(self, model_id: str) -> None:
-        name = self.shell.name
-        self.downloads_tried += 1
+        name = self.node.name
+        self.download_attempts += 1
         if model_id in self.fetching:
-            self.world.fail(f"{name} fetches {model_id} twice")
-        mine = self.fetching[model_id] = object()
+            self.world.fail(f"{name} downloads {model_id} twice")
+        token = self.fetching[model_id] = object()
 
         def report(kind: str, **fields: object) -> None:
-            if self._is_over or self.fetching.get(model_id) is not mine:
+            if self._is_over or self.fetching.get(model_id) is not token:
                 return
             if kind != "Ongoing":
                 del self.fetching[model_id]
             if kind == "Completed":
-                self.shell.files.add(model_id)
-            self.shell.deliver(DownloadChanged(a_download(name, model_id, kind, **fields)))
+                self.node.files.add(model_id)
+            self.node.deliver(DownloadChanged(a_download(name, model_id, kind, **fields)))
 
-        if model_id in self.shell.files:
+        if model_id in self.node.files:
             self.world.later(0.01, lambda: report("Completed", total_bytes=100, downloaded_bytes=100))
             return
-        wait = self.world.rng.uniform(0.1, 2.0)
-        self.world.later(wait / 2, lambda: report("Ongoing", downloaded_bytes=50, total_bytes=100))
+        delay = self.world.rng.uniform(0.1, 2.0)
+        self.world.later(delay / 2, lambda: report("Ongoing", downloaded_bytes=50, total_bytes=100))
         if "bad-download" in model_id or self.world.chance(self.world.drop):
-            self.world.later(wait, lambda: report("Failed", error_message="connection reset"))
+            self.world.later(delay, lambda: report("Failed", error_message="connection reset"))
         else:
-            self.world.later(wait, lambda: report("Completed", total_bytes=100, downloaded_bytes=100))
+            self.world.later(delay, lambda: report("Completed", total_bytes=100, downloaded_bytes=100))
 
     def _cancel_download(self, model_id: str) -> None:
-        """What has come stays; nothing when it is over already."""
+        """Cancel an active download and report it as Pending with its partial progress."""
         if self.fetching.pop(model_id, None) is not None:
-            waiting = a_download(self.shell.name, model_id, "Pending", downloaded_bytes=50, total_bytes=100)
-            self.world.later(0.01, lambda: None if self._is_over else self.shell.deliver(DownloadChanged(waiting)))
+            progress = a_download(self.node.name, model_id, "Pending", downloaded_bytes=50, total_bytes=100)
+            self.world.later(0.01, lambda: None if self._is_over else self.node.deliver(DownloadChanged(progress)))
 
-    # Work --------------------------------------------------------------------------------------------------------
+    # Tasks
 
     def _work(self, process: Process, task: GenerationTask) -> None:
         if process.is_over:
@@ -241,15 +245,15 @@ class Hands:
         if self._is_over or process.is_over or task.task_id not in process.tasks:
             return
         members = self._members(process) if process.group else [process]
-        if not all(each is not None and task.task_id in each.tasks for each in members):
+        if not all(member is not None and task.task_id in member.tasks for member in members):
             left, stalled = left + POLL_SECONDS, stalled + POLL_SECONDS
         if stalled > STALL_SECONDS:
             self.say(process, "Failed", error_message="stalled in Running", phase="Running")
         elif left <= 0:
-            for each in members:
-                if each is not None and each is not process:
-                    self.world.shells[each.endpoint.partition(":")[0]].end_chat(task.task_id, TaskStatus.COMPLETE)
-            self.shell.end_chat(task.task_id, TaskStatus.COMPLETE)
+            for member in members:
+                if member is not None and member is not process:
+                    self.world.nodes[member.endpoint.partition(":")[0]].end_chat(task.task_id, TaskStatus.COMPLETE)
+            self.node.end_chat(task.task_id, TaskStatus.COMPLETE)
         else:
             self.world.later(POLL_SECONDS, lambda: self._go_on(process, task, left - POLL_SECONDS, stalled))
 
@@ -262,10 +266,10 @@ class Hands:
 
     def _cancelled(self, task: GenerationTask) -> None:
         if not self._is_over:
-            self.shell.end_chat(task.task_id, TaskStatus.CANCELLED)
+            self.node.end_chat(task.task_id, TaskStatus.CANCELLED)
 
     def drop(self, task_id: str) -> None:
-        """A task is over for every process of this machine."""
+        """Remove a task from all local runners, and report Ready for those that become idle."""
         for process in list(self.processes.values()):
             if process.tasks.pop(task_id, None) is not None and not process.tasks and process.status == "Running":
                 self.say(process, "Ready")

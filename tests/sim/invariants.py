@@ -1,4 +1,4 @@
-"""What must hold of a cluster that was left in peace: one history, everything answered, nothing stale, all at rest."""
+"""Safety and convergence invariants, checked after faults stop and the cluster settles."""
 
 from collections import Counter
 
@@ -24,14 +24,14 @@ from tests.sim.world import World
 
 
 def check_all(world: World, clients: Clients) -> None:
-    """Everything below, in this order; of a cluster that can only wait, that it does."""
+    """Check every invariant. A strict cluster that permanently lost quorum must only have no master."""
     if waits_for_ever(world):
-        if any(each.replica.is_master for each in world.shells.values()):
-            world.fail("a strict cluster went on though half of its voters have lost their disks")
+        if any(member.replica.is_master for member in world.nodes.values()):
+            world.fail("a strict cluster has a master although half of its voters lost their disks")
         return
     events = one_history(world)
     if world.epochs and _state(world).is_strict:
-        world.fail("a strict cluster went on without most of its voters")
+        world.fail("a strict cluster started a new epoch without quorum")
     every_answer_is_true(world, clients, events)
     tasks_end_once(world, events)
     nothing_is_stale(world)
@@ -40,42 +40,45 @@ def check_all(world: World, clients: Clients) -> None:
 
 
 def waits_for_ever(world: World) -> bool:
-    """Whether it is strict, and so many voters have lost their disks that no majority has its log."""
-    state = max((each.replica.state for each in world.shells.values()), key=lambda each: (each.term, each.index))
-    lost = [each for each in state.voters if world.shells[each].replica.state.cluster_id != state.cluster_id]
+    """Return whether the cluster is strict and at least half of its voters have lost their logs."""
+    state = max(
+        (member.replica.state for member in world.nodes.values()),
+        key=lambda candidate: (candidate.term, candidate.index),
+    )
+    lost = [member for member in state.voters if world.nodes[member].replica.state.cluster_id != state.cluster_id]
     return state.is_strict and 2 * len(lost) >= len(state.voters)
 
 
 def one_history(world: World) -> list[Event]:
-    """There is one master, and all nodes have its state; its history goes back to 0 and folds to that state."""
-    masters = [each for each in world.shells.values() if each.replica.is_master]
+    """Check that there is one master and that replaying its log yields every node's state. Return the events."""
+    masters = [member for member in world.nodes.values() if member.replica.is_master]
     if len(masters) != 1:
-        world.fail(f"the masters are {[each.name for each in masters]}")
+        world.fail(f"expected one master, got {[member.name for member in masters]}")
     records = [decode_line(line) for line in history(world, masters[0])]
     state, events, term = State(), list[Event](), 0
     for index, record in enumerate(records):
         assert isinstance(record, Record)
         if record.index != index or record.term < term:
-            world.fail(f"record {record.index} of term {record.term} stands at {index} behind term {term}")
+            world.fail(f"record {record.index} of term {record.term} is at index {index} after term {term}")
         if (record.term > term) != isinstance(record.event, TermStarted):
-            world.fail(f"record {index} of term {record.term} behind term {term} is a {record.event.type}")
+            world.fail(f"record {index} of term {record.term} after term {term} is a {record.event.type}")
         term = record.term
         apply(state, record)
         events.append(record.event)
         if index == len(records) // 2 and load(state.dump()).hash() != state.hash():
-            world.fail(f"the snapshot at {index} is not the state")
-    want = state.hash()
-    for shell in world.shells.values():
-        mine = shell.replica.state
-        if mine.index != state.index:
-            world.fail(f"{shell.name} has {mine.index} of {state.index} records ({shell.replica.follower.link})")
-        if mine.hash() != want or shell.disk.fold().hash() != want:
-            world.fail(f"{shell.name} has another state at {mine.index}")
+            world.fail(f"the snapshot at {index} does not round-trip")
+    expected_hash = state.hash()
+    for node in world.nodes.values():
+        node_state = node.replica.state
+        if node_state.index != state.index:
+            world.fail(f"{node.name} has {node_state.index} of {state.index} records ({node.replica.follower.link})")
+        if node_state.hash() != expected_hash or node.disk.fold().hash() != expected_hash:
+            world.fail(f"{node.name} has a divergent state at {node_state.index}")
     return events
 
 
 def history(world: World, master: Shell) -> list[bytes]:
-    """Every record that led to this node's state, also those that only others wrote."""
+    """Return the master's log from index 0, including records it received only as a snapshot."""
     state = master.replica.state
     index, term, lines = state.index, state.term, list[bytes]()
     while index >= 0:
@@ -85,79 +88,90 @@ def history(world: World, master: Shell) -> list[bytes]:
 
 
 def every_answer_is_true(world: World, clients: Clients, events: list[Event]) -> None:
-    """Each command got its answer, and what was acknowledged is in the log exactly once.
+    """Check that every command has a result and that acknowledged changes are in the log exactly once.
 
-    What was acknowledged and is lost after all was named: no second node had it, or most voters were silent for long.
-    What had been placed and had ended again before it was lost is missed by nobody.
+    An acknowledged change may be lost only if it was unreplicated or a node took over without quorum. The loss must
+    be journaled, unless it concerns the placement of an instance that was already deleted.
     """
-    created = Counter(each.instance.instance_id for each in events if isinstance(each, InstanceCreated))
-    deleted = Counter(each.instance_id for each in events if isinstance(each, InstanceDeleted))
+    created = Counter(event.instance.instance_id for event in events if isinstance(event, InstanceCreated))
+    deleted = Counter(event.instance_id for event in events if isinstance(event, InstanceDeleted))
     for name, count in [*created.items(), *deleted.items()]:
         if count != 1:
             world.fail(f"instance {name} is created or deleted {count} times")
     for command_id, command in clients.commands.items():
-        answer = clients.answers.get(command_id)
-        if answer is None:
-            world.fail(f"{command_id} has no answer")
-        elif answer.status == "committed":
-            placed = isinstance(command, PlaceInstance) and answer.subject not in created
-            # A master that did not know yet of another one's instance had nothing to delete.
-            had_it = answer.changed != "unchanged" or len(world.masters) == 1
-            stays = isinstance(command, DeleteInstance) and command.instance_id in created.keys() - deleted.keys()
-            stays = stays and had_it
-            if placed or stays:
-                may_be_lost = not answer.replicated or world.epochs
-                is_missed = answer.subject not in (world.undone | world.ended if placed else world.undone)
-                if not may_be_lost or is_missed:
-                    world.fail(f"{command_id} is answered {answer}, which is not in the log")
+        result = clients.answers.get(command_id)
+        if result is None:
+            world.fail(f"{command_id} has no result")
+        elif result.status == "committed":
+            place_lost = isinstance(command, PlaceInstance) and result.subject not in created
+            # A delete is a no-op on a master that has not yet seen another master's instance.
+            knew_instance = result.changed != "unchanged" or len(world.masters) == 1
+            delete_lost = isinstance(command, DeleteInstance) and command.instance_id in created.keys() - deleted.keys()
+            delete_lost = delete_lost and knew_instance
+            if place_lost or delete_lost:
+                may_be_lost = not result.replicated or world.epochs
+                is_unreported = result.subject not in (world.undone | world.ended if place_lost else world.undone)
+                if not may_be_lost or is_unreported:
+                    world.fail(f"{command_id} returned {result}, which is not in the log")
 
 
 def tasks_end_once(world: World, events: list[Event]) -> None:
-    """Each task of the log is created once and has exactly one terminal status."""
-    began = Counter(each.task_id for each in events if isinstance(each, TaskCreated))
-    ended = Counter(
-        each.task_id
-        for each in events
-        if isinstance(each, TaskStatusUpdated) and each.task_status not in ACTIVE_TASK_STATUSES
+    """Check that each logged task is created once and has exactly one terminal status."""
+    start_counts = Counter(event.task_id for event in events if isinstance(event, TaskCreated))
+    end_counts = Counter(
+        event.task_id
+        for event in events
+        if isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES
     )
-    if set(began.values()) - {1} or set(ended.values()) - {1} or began.keys() != ended.keys():
-        wrong = {each for each in began.keys() | ended.keys() if (began[each], ended[each]) != (1, 1)}
-        world.fail(f"tasks without one beginning and one end: {sorted(wrong)}")
+    if set(start_counts.values()) - {1} or set(end_counts.values()) - {1} or start_counts.keys() != end_counts.keys():
+        invalid = {
+            task_id
+            for task_id in start_counts.keys() | end_counts.keys()
+            if (start_counts[task_id], end_counts[task_id]) != (1, 1)
+        }
+        world.fail(f"tasks without exactly one start and one end: {sorted(invalid)}")
 
 
 def nothing_is_stale(world: World) -> None:
-    """No runner without its instance and its node, no task, no node that is gone; processes as the state says."""
+    """Check that the state matches the actual nodes and runner processes and has no leftover tasks."""
     state = _state(world)
-    if set(state.nodes) != set(world.shells):
-        world.fail(f"the state knows the nodes {sorted(state.nodes)}")
+    if set(state.nodes) != set(world.nodes):
+        world.fail(f"unexpected cluster members: {sorted(state.nodes)}")
     if state.tasks:
-        world.fail(f"tasks are left: {sorted(state.tasks)}")
+        world.fail(f"leftover tasks: {sorted(state.tasks)}")
     for runner_id, runner in state.runners.items():
         instance = state.instance_of_runner(runner_id)
         if instance is None:
             world.fail(f"runner {runner_id} is {runner.status.type} without an instance")
-    for shell in world.shells.values():
-        for process in shell.hands.processes.values():
-            told = state.runners.get(process.runner_id)
-            if told is None or told.status.type != f"Runner{process.status}" or told.attempt != process.attempt:
-                world.fail(f"{process.runner_id}@{process.attempt} is {process.status}, the state says {told}")
-    listed = {each for shell in world.shells.values() for each in shell.hands.processes}
+    for node in world.nodes.values():
+        for process in node.executor.processes.values():
+            recorded = state.runners.get(process.runner_id)
+            if (
+                recorded is None
+                or recorded.status.type != f"Runner{process.status}"
+                or recorded.attempt != process.attempt
+            ):
+                world.fail(f"{process.runner_id}@{process.attempt} is {process.status}, but the state has {recorded}")
+    live_runner_ids = {process_id for node in world.nodes.values() for process_id in node.executor.processes}
     for runner_id, runner in state.runners.items():
-        if runner_id not in listed and runner.status.type != "RunnerFailed":
+        if runner_id not in live_runner_ids and runner.status.type != "RunnerFailed":
             world.fail(f"runner {runner_id} is {runner.status.type} without a process")
 
 
 def everything_is_served(world: World, clients: Clients) -> None:
-    """What is placed is ready, or its failure is final and to be seen: others have its memory, or it never loads."""
+    """Check that every instance is serving, unless its model is broken or its restart was rejected."""
     state = _state(world)
-    no_room = {
+    rejected_restarts = {
         command.instance_id
         for command_id, command in clients.commands.items()
         if isinstance(command, RestartInstance) and clients.answers[command_id].status == "refused"
     }
     for instance in state.instances.values():
-        statuses = [state.runners[each].status.type if each in state.runners else None for each in instance.runner_ids]
-        if instance.instance_id in no_room and "RunnerFailed" in statuses:
+        statuses = [
+            state.runners[runner_id].status.type if runner_id in state.runners else None
+            for runner_id in instance.runner_ids
+        ]
+        if instance.instance_id in rejected_restarts and "RunnerFailed" in statuses:
             continue
         if not _is_settled(state, instance, statuses):
             world.fail(f"instance {instance.instance_id} ({instance.model_card.model_id}) is {statuses}")
@@ -169,27 +183,26 @@ def _is_settled(state: State, instance: Instance, statuses: list[str | None]) ->
     if model_id == "bad-download":
         return all(status in {"RunnerIdle", "RunnerConnected"} for status in statuses)
     if model_id == "bad-load":
-        seen = [status for status in statuses if status is not None]
-        return failures is not None and failures.terminal and seen == ["RunnerFailed"]
+        present = [status for status in statuses if status is not None]
+        return failures is not None and failures.terminal and present == ["RunnerFailed"]
     return all(status in SERVING for status in statuses)
 
 
 def nobody_waits(world: World) -> None:
-    """No question, report or chat is left over anywhere."""
-    for shell in world.shells.values():
-        replica = shell.replica
+    """Check that no node has leftover requests, reports, proposals or tasks."""
+    for node in world.nodes.values():
+        replica = node.replica
         if replica.follower.outbox or replica.context.log.unstable or replica.reconciler.admitted_tasks:
-            world.fail(f"{shell.name} still has {replica.follower.outbox} {replica.reconciler.admitted_tasks}")
-        if leftover := waiting(shell):
-            world.fail(f"{shell.name} still waits: {leftover}")
+            world.fail(f"{node.name} still has {replica.follower.outbox} {replica.reconciler.admitted_tasks}")
+        if leftover := waiting(node):
+            world.fail(f"{node.name} has pending proposals: {leftover}")
         if len(replica.follower._inflight) > 1:
-            world.fail(f"{shell.name} forgot questions: {replica.follower._inflight}")
+            world.fail(f"{node.name} leaked in-flight requests: {replica.follower._inflight}")
 
 
-def waiting(shell: Shell) -> list[object]:
-    """Who waits for an answer of a node."""
-    return list(shell.replica.proposals._pending)
+def waiting(node: Shell) -> list[object]:
+    return list(node.replica.proposals._pending)
 
 
 def _state(world: World) -> State:
-    return next(each.replica.state for each in world.shells.values() if each.replica.is_master)
+    return next(member.replica.state for member in world.nodes.values() if member.replica.is_master)

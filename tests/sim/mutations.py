@@ -1,4 +1,4 @@
-"""The rules of election and replication, each with a way to break it, so that the tests can show what it is for."""
+"""Mutations that each disable one election or replication safety rule."""
 
 from collections.abc import Callable
 
@@ -13,36 +13,36 @@ Break = Callable[[pytest.MonkeyPatch], None]
 
 
 def logs_behind_are_elected(patch: pytest.MonkeyPatch) -> None:
-    """Whoever asks gets the vote."""
-    asked = Election.handle_vote_request
+    """Grant votes to candidates whose logs are behind."""
+    original = Election.handle_vote_request
     patch.setattr(
         Election,
         "handle_vote_request",
-        lambda self, given, body, now, effects: asked(
-            self, given, body.model_copy(update={"last_index": 1 << 40, "last_term": 1 << 50}), now, effects
+        lambda self, request, body, now, effects: original(
+            self, request, body.model_copy(update={"last_index": 1 << 40, "last_term": 1 << 50}), now, effects
         ),
     )
 
 
 def a_few_votes_are_enough(patch: pytest.MonkeyPatch) -> None:
-    """Nobody else has to agree."""
-    count = Election._tally_votes
+    """Count every voter as having granted its vote."""
+    original = Election._tally_votes
 
     def alone(self: Election, now: object, effects: object) -> None:
         if self._current_campaign is not None:
             self._current_campaign.votes |= set(self._context.state.voters)
-        count(self, now, effects)  # type: ignore[arg-type]
+        original(self, now, effects)  # type: ignore[arg-type]
 
     patch.setattr(Election, "_tally_votes", alone)
 
 
 def epochs_are_all_one(patch: pytest.MonkeyPatch) -> None:
-    """Who begins without votes takes the next term."""
+    """Make a takeover without quorum use the next term instead of a new epoch."""
     patch.setattr(election, "next_epoch_term", lambda term, node_id: term + 1)
 
 
 def another_masters_records_are_kept(patch: pytest.MonkeyPatch) -> None:
-    """What came early is put behind another master's log."""
+    """Let records buffered from the previous master be appended to the new master's log."""
 
     def begin(self: Follower, term: int) -> None:
         self.link.term, self.link.log_matches = term, False
@@ -51,11 +51,11 @@ def another_masters_records_are_kept(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_do_not_wait(patch: pytest.MonkeyPatch) -> None:
-    """What this disk holds is called replicated."""
+    """Treat records as replicated as soon as they are durable locally."""
     patch.setattr(ProgressTracker, "replicated_index", lambda self, now: self._context.state.index)
 
 
-# With a seed that shows what each rule is for. That votes outlive a restart, and reports a master, is tested by itself.
+# A seed that detects each mutation. Unit tests cover vote persistence and report resubmission.
 RULES: dict[Break, int] = {
     logs_behind_are_elected: 36,
     a_few_votes_are_enough: 8,

@@ -1,4 +1,4 @@
-"""Each rule of election and replication is there for something: without it the simulation breaks a promise."""
+"""Mutation tests: the simulation must fail when an election or replication safety rule is disabled."""
 
 import pytest
 
@@ -9,10 +9,10 @@ from tests.sim.world import BrokenPromiseError
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize(("broken", "seed"), RULES.items(), ids=lambda each: getattr(each, "__name__", str(each)))
-def test_without_it_a_promise_is_broken(broken, seed):
+@pytest.mark.parametrize(("mutation", "seed"), RULES.items(), ids=lambda value: getattr(value, "__name__", str(value)))
+def test_simulation_detects_mutation(mutation, seed):
     run(seed)
     with pytest.MonkeyPatch.context() as patch:
-        broken(patch)
+        mutation(patch)
         with pytest.raises(BrokenPromiseError):
             run(seed)

@@ -1,4 +1,4 @@
-"""Recordings of the simulation, through faults and fail-over, stepped again: no difference, and a planted one found."""
+"""Rerunning simulation recordings reproduces their effects and detects changes to the planner."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from tests.sim.scenario import run
 pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
 SEEDS = (22, 24, 28, 38)
-# What each rule answers with, and no other does.
+# The action type that is unique to each planner rule.
 ANSWERS = {
     "cancel tasks": "CancelTask",
     "kill runner": "Shutdown",
@@ -31,65 +31,64 @@ ANSWERS = {
 
 @pytest.fixture(scope="module")
 def recordings(tmp_path_factory):
-    """Every life of every node of some seeds."""
-    folders = []
+    """The recording files of all node incarnations for SEEDS."""
+    directories = []
     for seed in SEEDS:
-        folders.append(tmp_path_factory.mktemp(f"seed-{seed}-"))
-        run(seed, folders[-1])
-    return [file for folder in folders for file in sorted(folder.iterdir())]
+        directories.append(tmp_path_factory.mktemp(f"seed-{seed}-"))
+        run(seed, directories[-1])
+    return [file for directory in directories for file in sorted(directory.iterdir())]
 
 
 def inputs_of(file):
     return [json.loads(line) for line in file.read_bytes().splitlines()[1:]]
 
 
-def test_they_hold_what_can_happen(recordings):
-    seen = {each["input"]["type"] for file in recordings for each in inputs_of(file)}
-    assert seen >= {"Start", "Tick", "Appended", "AppendFailed", "Submitted", "Heard", "Asked", "Replied"}
-    assert seen >= {"RunnerChanged", "DownloadChanged", "ChatAdmitted", "ChatCancelled", "ChatEnded"}
-    parts = {part for file in recordings for each in inputs_of(file) for part in each["effects"]}
-    assert parts >= {"note", "vote", "restart", "append", "send", "act", "answer"}
+def test_recordings_cover_input_and_effect_types(recordings):
+    input_types = {step["input"]["type"] for file in recordings for step in inputs_of(file)}
+    assert input_types >= {"Start", "Tick", "Appended", "AppendFailed", "Submitted", "Heard", "Asked", "Replied"}
+    assert input_types >= {"RunnerChanged", "DownloadChanged", "ChatAdmitted", "ChatCancelled", "ChatEnded"}
+    effect_kinds = {kind for file in recordings for step in inputs_of(file) for kind in step["effects"]}
+    assert effect_kinds >= {"note", "vote", "restart", "append", "send", "act", "answer"}
 
 
-def test_stepped_again_they_have_no_difference(recordings):
+def test_rerun_reproduces_recorded_effects(recordings):
     for file in recordings:
-        told = rerun_recording(str(file))
-        assert told["exit_code"] == ExitCode.OK, told["item"]["difference"]
-        assert told["item"]["inputs"] == len(inputs_of(file))
+        result = rerun_recording(str(file))
+        assert result["exit_code"] == ExitCode.OK, result["item"]["difference"]
+        assert result["item"]["inputs"] == len(inputs_of(file))
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
-def test_nor_in_a_process_whose_sets_have_another_order(recordings, hash_seed):
-    script = "import sys; from exo_cli.engine.replay.experiments import rerun\n"
-    script += "sys.exit(sum(rerun(file)['exit_code'] for file in sys.argv[1:]))"
-    done = subprocess.run(
+def test_rerun_is_independent_of_hash_seed(recordings, hash_seed):
+    script = "import sys; from exo_cli.engine.replay.experiments import rerun_recording\n"
+    script += "sys.exit(sum(rerun_recording(file)['exit_code'] for file in sys.argv[1:]))"
+    result = subprocess.run(
         [sys.executable, "-c", script, *map(str, recordings)],
         check=False,
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
     )
-    assert done.returncode == 0
+    assert result.returncode == 0
 
 
-def test_every_rule_is_tried():
+def test_action_table_covers_every_planner_rule():
     assert ANSWERS.keys() == planner.RULES.keys()
 
 
 @pytest.mark.parametrize("rule", ANSWERS)
-def test_a_changed_rule_of_the_planner_is_named_by_its_first_input(recordings, monkeypatch, rule):
-    """Without a rule everything is as it was until that rule had something to say."""
+def test_rerun_reports_first_input_affected_by_disabled_rule(recordings, monkeypatch, rule):
     monkeypatch.setitem(planner.RULES, rule, lambda view: iter(()))
-    found = 0
+    n_divergences = 0
     for file in recordings:
-        acts = [[act["type"] for act in each["effects"].get("act", ())] for each in inputs_of(file)]
-        expected = next((number for number, each in enumerate(acts, 1) if ANSWERS[rule] in each), None)
-        told = rerun_recording(str(file))
-        difference = told["item"]["difference"]
+        actions_per_step = [[action["type"] for action in step["effects"].get("act", ())] for step in inputs_of(file)]
+        expected = next((number for number, step in enumerate(actions_per_step, 1) if ANSWERS[rule] in step), None)
+        result = rerun_recording(str(file))
+        difference = result["item"]["difference"]
         assert (difference and difference["input"]) == expected, (file, difference)
-        assert told["exit_code"] == (ExitCode.OK if expected is None else ExitCode.DIFFERS)
+        assert result["exit_code"] == (ExitCode.OK if expected is None else ExitCode.DIFFERS)
         if difference:
-            found += 1
-            place = acts[expected - 1].index(ANSWERS[rule])
-            assert any(each["path"].startswith(("act", f"act[{place}]")) for each in difference["changes"])
+            n_divergences += 1
+            position = actions_per_step[expected - 1].index(ANSWERS[rule])
+            assert any(change["path"].startswith(("act", f"act[{position}]")) for change in difference["changes"])
             assert difference["type"] == inputs_of(file)[expected - 1]["input"]["type"]
-    assert found
+    assert n_divergences

@@ -1,6 +1,6 @@
-"""A smoke of the simulation (`make sim` and `python -m tests.sim --seeds N` are the long forms), and two stories of it.
+"""Simulation smoke tests and log growth bounds. For longer runs, use `make sim`.
 
-The seeds of REGRESSIONS once broke a promise; what was wrong then is said beside each.
+REGRESSIONS maps seeds that once violated an invariant to the bug they exposed.
 """
 
 import pytest
@@ -13,65 +13,65 @@ from tests.sim.world import World
 from tests.support.builders import a_card, a_wish
 
 REGRESSIONS = {
-    27: "who had voted in a later term followed the master of the earlier one",
-    561: "two nodes whose folders were thrown away began a cluster of their own beside the one they had",
+    27: "a node that voted in a later term followed the master of an earlier term",
+    561: "two wiped nodes bootstrapped a second cluster",
 }
 
 
 @pytest.mark.parametrize("seed", [1, 2, *REGRESSIONS])
-def test_all_is_well_in_the_end(seed):
+def test_invariants_hold_after_faults(seed):
     run(seed)
 
 
 @pytest.mark.parametrize("seed", [3, 4])
-def test_nor_is_anything_lost_where_nodes_are_drained_and_masters_chosen(seed):
-    run(seed, is_ruled=True)
+def test_invariants_hold_with_drains_and_leadership_transfers(seed):
+    run(seed, admin_operations=True)
 
 
-def test_a_seed_tells_one_story():
+def test_same_seed_produces_same_trace():
     assert run(7).told(20000) == run(7).told(20000)
 
 
 def alone(model_id: str) -> tuple[World, Clients]:
-    """One healthy node, and a model that somebody wants."""
+    """Start a fault-free single-node cluster and submit a placement of the model."""
     world = a_world(1, n_nodes=1)
-    for shell in world.shells.values():
-        shell.start()
+    for node in world.nodes.values():
+        node.start()
     world.run(1.0)
     clients = Clients(world)
     clients.send(a_wish(a_card(model_id)))
     return world, clients
 
 
-def test_a_model_that_never_loads_writes_a_bounded_log():
-    """Begun five times, then its failure is final: nothing more is written, however long it stays."""
+def test_log_is_bounded_when_model_never_loads():
+    """The fifth failure is terminal, and no records are written after it."""
     world, _ = alone("bad-load")
     world.run(60.0)
-    shell = world.shells["n0"]
-    assert shell.hands.loads_tried == 5
-    written = len(world.lines)
-    assert written <= 4 + 2 + 5 * 4
+    node = world.nodes["n0"]
+    assert node.executor.load_attempts == 5
+    n_records = len(world.lines)
+    assert n_records <= 4 + 2 + 5 * 4
     world.run(600.0)
-    assert len(world.lines) == written
+    assert len(world.lines) == n_records
 
 
-def test_twenty_failed_loads_write_a_bounded_log():
-    """Restarted by hand again and again: so many records a try, never one a tick of the planner."""
+def test_log_is_bounded_across_twenty_failed_loads():
+    """The log grows with each load attempt, not with each planner tick."""
     world, clients = alone("bad-load")
     instance_id = ""
-    while world.shells["n0"].hands.loads_tried < 20:
+    while world.nodes["n0"].executor.load_attempts < 20:
         world.run(world.now + 100.0)
-        instance_id = next(iter(world.shells["n0"].replica.state.instances))
+        instance_id = next(iter(world.nodes["n0"].replica.state.instances))
         clients.send(DeleteInstance(instance_id=instance_id))
         clients.send(a_wish(a_card("bad-load")))
     assert len(world.lines) <= 6 + 20 * 4 + 5 * 3 + 4
 
 
-def test_a_model_that_never_arrives_writes_a_bounded_log():
-    """Tried for ever, at most every ten seconds; a try that gets no farther than the last one writes nothing."""
+def test_log_is_bounded_when_download_always_fails():
+    """The download is retried forever with backoff, but attempts without new progress write no records."""
     world, _ = alone("bad-download")
     world.run(300.0)
-    shell = world.shells["n0"]
-    assert shell.hands.downloads_tried >= 20
-    assert shell.hands.downloads_tried <= 300.0 / KeyedBackoff().cap_seconds + 8
+    node = world.nodes["n0"]
+    assert node.executor.download_attempts >= 20
+    assert node.executor.download_attempts <= 300.0 / KeyedBackoff().cap_seconds + 8
     assert len(world.lines) <= 10

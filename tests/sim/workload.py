@@ -1,4 +1,4 @@
-"""What people do to the cluster, and what fate does: clients that ask and ask again, and faults, both by the seed."""
+"""Seeded client workload and fault injection."""
 
 from dataclasses import dataclass, field
 
@@ -26,7 +26,7 @@ MODELS = ("good", "good", "other", "big", "bad-load", "bad-download")
 
 @dataclass
 class Clients:
-    """Every command that was ever sent, what it was answered, and the chats."""
+    """Simulated clients that issue random operations and record each command and its result."""
 
     world: World
     answers: dict[str, CommandResult] = field(default_factory=dict)
@@ -34,34 +34,37 @@ class Clients:
     chats: int = 0
 
     def act(self) -> None:
-        """One thing that somebody wants."""
         rng = self.world.rng
-        shell = self._somebody()
-        if shell is None:
+        node = self._somebody()
+        if node is None:
             return
-        instances = list(shell.replica.state.instances)
+        instances = list(node.replica.state.instances)
         kind = rng.choice(["place", "place", "delete", "chat", "chat", "chat", "cancel", "restart"])
-        kind = "rule" if self.world.is_ruled and rng.random() < RULED else kind
+        kind = "admin" if self.world.admin_operations and rng.random() < RULED else kind
         if kind == "place":
             self.send(self._wish())
         elif kind == "chat":
-            self._chat(shell)
-        elif kind == "rule":
-            self.send(self._rule(shell))
+            self._chat(node)
+        elif kind == "admin":
+            self.send(self._rule(node))
         elif kind == "cancel":
-            shell.cancel_chat()
+            node.cancel_chat()
         elif instances:
-            chosen = rng.choice(instances)
-            self.send(DeleteInstance(instance_id=chosen) if kind == "delete" else RestartInstance(instance_id=chosen))
+            instance_id = rng.choice(instances)
+            self.send(
+                DeleteInstance(instance_id=instance_id)
+                if kind == "delete"
+                else RestartInstance(instance_id=instance_id)
+            )
 
     def _somebody(self) -> Shell | None:
-        alive = [each for each in self.world.shells.values() if each.is_alive]
+        alive = [member for member in self.world.nodes.values() if member.is_alive]
         return self.world.rng.choice(alive) if alive else None
 
-    def _rule(self, shell: Shell) -> Command:
-        """A node is to be left, to be used again, or to be master."""
-        rng, cordoned = self.world.rng, sorted(shell.replica.state.cordons)
-        name = rng.choice([*self.world.shells])
+    def _rule(self, node: Shell) -> Command:
+        """Return a random promote, cordon or uncordon command."""
+        rng, cordoned = self.world.rng, sorted(node.replica.state.cordons)
+        name = rng.choice([*self.world.nodes])
         if rng.random() < 0.4:
             return PromoteNode(node_id=name)
         if cordoned:
@@ -72,11 +75,11 @@ class Clients:
         name = self.world.rng.choice(MODELS)
         card = a_card(name, layer_bytes=(200 if name == "big" else 10) * MIB)
         return a_wish(
-            card, min_nodes=self.world.rng.randint(1, min(3, len(self.world.shells))), new=self.world.chance(0.3)
+            card, min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))), new=self.world.chance(0.3)
         )
 
     def send(self, command: Command) -> None:
-        """Ask until there is an answer, with one id, each time at whatever node is there."""
+        """Submit a command through random live nodes, retrying with the same ID until the result is final."""
         command_id = f"cmd-{len(self.commands)}"
         self.commands[command_id] = command
         self._ask(command_id)
@@ -86,16 +89,16 @@ class Clients:
     def _ask(self, command_id: str) -> None:
         if command_id in self.answers:
             return
-        shell = self._somebody()
-        if shell is None:
+        node = self._somebody()
+        if node is None:
             self.world.later(0.5, lambda: self._ask(command_id))
             return
-        life, told = shell.life, []
+        incarnation, responses = node.incarnation, []
 
         def hear(answer: CommandResult) -> None:
-            if told:
-                self.world.fail(f"{command_id} is answered twice")
-            told.append(answer)
+            if responses:
+                self.world.fail(f"{command_id} got two responses")
+            responses.append(answer)
             self.world.note("cli", f"{command_id} {answer.status} {answer.changed} {answer.subject} {answer.index}")
             if answer.status == "unknown" or (answer.refusal is not None and answer.refusal.code == "read_only"):
                 self.world.later(0.1, lambda: self._ask(command_id))
@@ -103,47 +106,52 @@ class Clients:
                 self._keep(command_id, answer)
 
         def watch() -> None:
-            if shell.life != life or not shell.is_alive:
-                if not told:
+            if node.incarnation != incarnation or not node.is_alive:
+                if not responses:
                     self._ask(command_id)
-            elif not told and not shell.is_frozen and self.world.now > max(began, shell.thawed) + 12.0:
-                self.world.fail(f"{command_id} is not answered by {shell.name} within its deadline")
-            elif not told:
+            elif not responses and not node.is_frozen and self.world.now > max(submitted_at, node.thawed) + 12.0:
+                self.world.fail(f"{command_id} got no response from {node.name} within its deadline")
+            elif not responses:
                 self.world.later(0.5, watch)
 
-        began = self.world.now
-        self.world.note("cli", f"{command_id} to {shell.name}: {self.commands[command_id].type}")
-        by = By(node=shell.name, client="sim")
-        shell.submit(Submission(command_id=command_id, by=by, command=self.commands[command_id]), hear)
+        submitted_at = self.world.now
+        self.world.note("cli", f"{command_id} to {node.name}: {self.commands[command_id].type}")
+        by = By(node=node.name, client="sim")
+        node.submit(Submission(command_id=command_id, by=by, command=self.commands[command_id]), hear)
         self.world.later(0.5, watch)
 
     def _keep(self, command_id: str, answer: CommandResult) -> None:
         earlier = self.answers.setdefault(command_id, answer)
-        did = [each for each in (earlier, answer) if each.status == "committed" and each.changed != "unchanged"]
-        stays = earlier.replicated and not self.world.epochs
-        if stays and len({(each.index, each.subject) for each in did}) > 1:
-            self.world.fail(f"{command_id} is answered {earlier} and {answer}")
+        changes = [
+            outcome for outcome in (earlier, answer) if outcome.status == "committed" and outcome.changed != "unchanged"
+        ]
+        is_durable = earlier.replicated and not self.world.epochs
+        if is_durable and len({(outcome.index, outcome.subject) for outcome in changes}) > 1:
+            self.world.fail(f"{command_id} has conflicting results {earlier} and {answer}")
 
-    def _chat(self, shell: Shell) -> None:
-        state = shell.replica.state
+    def _chat(self, node: Shell) -> None:
+        state = node.replica.state
         ready = [
-            each
-            for each in state.instances.values()
-            if all(one in state.runners and state.runners[one].status.type in SERVING for one in each.runner_ids)
+            candidate
+            for candidate in state.instances.values()
+            if all(
+                runner_id in state.runners and state.runners[runner_id].status.type in SERVING
+                for runner_id in candidate.runner_ids
+            )
         ]
         if not ready:
             return
         instance = self.world.rng.choice(ready)
         self.chats += 1
         task = a_task(f"t-{self.chats}", instance.instance_id, client="sim")
-        target = self.world.shells[instance.shards[0].node_id]
-        if not self.world.is_cut(shell.name, target.name):
+        target = self.world.nodes[instance.shards[0].node_id]
+        if not self.world.is_cut(node.name, target.name):
             self.world.note("cli", f"{task.task_id} on {instance.instance_id} at {target.name}")
             self.world.later(0.01, lambda: target.open_chat(task))
 
 
 class Fate:
-    """What goes wrong, until it stops."""
+    """Injects a seed-dependent mix of network, disk, clock and process faults."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -152,47 +160,46 @@ class Fate:
         world.repeat = rng.choice([0.0, 0.1])
         world.slow = rng.choice([0.0, 0.0, 0.02, 0.1])
         world.delay_seconds = rng.choice([0.005, 0.05, 0.3])
-        for shell in world.shells.values():
-            shell.disk.slow = rng.choice([0.0, 0.0, 0.1])
+        for node in world.nodes.values():
+            node.disk.slow = rng.choice([0.0, 0.0, 0.1])
         self.kinds = rng.sample([*KINDS], k=rng.randint(1, len(KINDS)))
 
     def strike(self) -> None:
-        """One fault."""
         world, rng = self.world, self.world.rng
-        shell = rng.choice(list(world.shells.values()))
+        node = rng.choice(list(world.nodes.values()))
         kind = rng.choice(self.kinds)
-        if kind == "kill" and shell.is_alive:
-            shell.kill()
-            world.later(rng.choice([0.05, 1.0, 4.0, 15.0, 15.0]), lambda: self._revive(shell))
-        elif kind == "cut" and len(world.shells) > 1:
-            self._cut(shell)
+        if kind == "kill" and node.is_alive:
+            node.kill()
+            world.later(rng.choice([0.05, 1.0, 4.0, 15.0, 15.0]), lambda: self._revive(node))
+        elif kind == "cut" and len(world.nodes) > 1:
+            self._cut(node)
         elif kind == "blackout":
             self._black_out()
-        elif kind == "wipe" and len(world.shells) > 1:
-            self._wipe(shell)
+        elif kind == "wipe" and len(world.nodes) > 1:
+            self._wipe(node)
         elif kind == "clock":
-            shell.clock_seconds += rng.uniform(-5000, 5000)
-        elif kind == "freeze" and shell.is_alive and not shell.is_frozen:
-            shell.freeze(rng.choice([0.3, 2.0, 6.0, 14.0]))
+            node.clock_seconds += rng.uniform(-5000, 5000)
+        elif kind == "freeze" and node.is_alive and not node.is_frozen:
+            node.freeze(rng.choice([0.3, 2.0, 6.0, 14.0]))
         elif kind == "files":
-            world.note(shell.name, "somebody deletes its models")
-            shell.files.clear()
+            world.note(node.name, "model files deleted")
+            node.files.clear()
         elif kind == "disk":
-            world.note(shell.name, "disk fails")
-            shell.disk.is_failing = True
-            world.later(rng.uniform(0.1, 4.0), lambda: self._mend(shell))
-        elif kind == "runner" and shell.is_alive and shell.hands.processes:
-            process = rng.choice(list(shell.hands.processes.values()))
-            world.note(shell.name, f"runner {process.runner_id} is killed")
-            shell.hands.crash(process)
+            world.note(node.name, "disk fails")
+            node.disk.is_failing = True
+            world.later(rng.uniform(0.1, 4.0), lambda: self._mend(node))
+        elif kind == "runner" and node.is_alive and node.executor.processes:
+            process = rng.choice(list(node.executor.processes.values()))
+            world.note(node.name, f"runner {process.runner_id} is killed")
+            node.executor.crash(process)
 
-    def _cut(self, shell: Shell) -> None:
+    def _cut(self, node: Shell) -> None:
         world = self.world
-        others = [each for each in world.shells if each != shell.name]
-        chosen = others if world.chance(0.5) else [world.rng.choice(others)]
-        pairs = {(shell.name, each) for each in chosen} if world.chance(0.7) else set()
-        pairs |= {(each, shell.name) for each in chosen} if world.chance(0.7) or not pairs else set()
-        world.note(shell.name, f"is cut off from {' '.join(chosen)}")
+        peers = [peer for peer in world.nodes if peer != node.name]
+        targets = peers if world.chance(0.5) else [world.rng.choice(peers)]
+        pairs = {(node.name, peer) for peer in targets} if world.chance(0.7) else set()
+        pairs |= {(peer, node.name) for peer in targets} if world.chance(0.7) or not pairs else set()
+        world.note(node.name, f"is partitioned from {' '.join(targets)}")
         world.cuts |= pairs
         world.later(world.rng.choice([0.5, 3.0, 8.0, 20.0, 20.0]), lambda: self._heal(pairs))
 
@@ -201,35 +208,37 @@ class Fate:
         self.world.cuts -= pairs
 
     def _black_out(self) -> None:
-        """All machines lose their power, and come back one after another."""
+        """Kill every node and restart each after a random delay."""
         self.world.note("", "blackout")
-        for shell in self.world.shells.values():
-            if shell.is_alive:
-                shell.kill()
-            self.world.later(self.world.rng.uniform(0.5, 6.0), lambda shell=shell: self._revive(shell))
+        for node in self.world.nodes.values():
+            if node.is_alive:
+                node.kill()
+            self.world.later(self.world.rng.uniform(0.5, 6.0), lambda node=node: self._revive(node))
 
-    def _wipe(self, shell: Shell) -> None:
-        """Somebody throws the folders of a node that does not vote away."""
-        voters = {name for each in self.world.shells.values() if each.life for name in each.replica.state.voters}
-        if shell.is_alive and shell.seeds and shell.name not in voters:
-            shell.kill()
-            shell.disk.wipe()
-            self.world.later(self.world.rng.choice([0.5, 15.0]), lambda: self._revive(shell))
+    def _wipe(self, node: Shell) -> None:
+        """Kill the node, erase its disk and restart it later. Voters and the seed node are exempt."""
+        voters = {
+            name for member in self.world.nodes.values() if member.incarnation for name in member.replica.state.voters
+        }
+        if node.is_alive and node.seeds and node.name not in voters:
+            node.kill()
+            node.disk.wipe()
+            self.world.later(self.world.rng.choice([0.5, 15.0]), lambda: self._revive(node))
 
-    def _revive(self, shell: Shell) -> None:
-        if not shell.is_alive:
-            shell.start()
+    def _revive(self, node: Shell) -> None:
+        if not node.is_alive:
+            node.start()
 
-    def _mend(self, shell: Shell) -> None:
-        self.world.note(shell.name, "disk works")
-        shell.disk.is_failing = False
+    def _mend(self, node: Shell) -> None:
+        self.world.note(node.name, "disk recovered")
+        node.disk.is_failing = False
 
     def stop(self) -> None:
-        """Nothing goes wrong from now on."""
+        """Clear network and disk faults and restart all stopped nodes."""
         world = self.world
         world.note("", "faults stop")
         world.drop = world.repeat = world.slow = 0.0
         world.cuts.clear()
-        for shell in world.shells.values():
-            shell.disk.is_failing, shell.disk.slow = False, 0.0
-            self._revive(shell)
+        for node in world.nodes.values():
+            node.disk.is_failing, node.disk.slow = False, 0.0
+            self._revive(node)

@@ -1,7 +1,6 @@
-"""The simulated world: one queue, one clock, one seed; a network that loses, delays, repeats and splits.
+"""Discrete-event simulator with a network that drops, delays, duplicates and partitions messages.
 
-Nothing here knows what a message means. Everything that happens is drawn from `rng` in the order of the queue, so a
-seed tells a whole run.
+Messages are opaque here. All randomness is drawn from `rng` in event order, so the seed determines the whole run.
 """
 
 import heapq
@@ -24,17 +23,17 @@ if TYPE_CHECKING:
 
 
 class BrokenPromiseError(AssertionError):
-    """A promise was broken; the trace tells how."""
+    """The simulated cluster violated an invariant."""
 
 
 class World:
-    """Time, chance, and the wires between shells."""
+    """The virtual clock, RNG, network and global history shared by all simulated nodes."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.seed, self.now, self.steps = seed, 0.0, 0
         self.trace: deque[tuple[float, str, tuple[object, ...]]] = deque(maxlen=20000)
-        self.shells: dict[str, Shell] = {}
+        self.nodes: dict[str, Shell] = {}
         self.follows: dict[tuple[str, str], set[str]] = {}
         self.cuts: set[tuple[str, str]] = set()
         self.drop = self.repeat = self.slow = 0.0
@@ -46,52 +45,52 @@ class World:
         self.undone: set[str] = set()
         self.ended: set[str] = set()
         self.epochs = 0
-        self.is_ruled = False
+        self.admin_operations = False
         self.records: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
 
-    def door(self, shell: "Shell") -> "Replica | Recorder":
-        """What a shell steps: its new replica, with a recorder in front of it where `records` is a folder."""
+    def door(self, node: "Shell") -> "Replica | Recorder":
+        """Return the node's replica, wrapped in a Recorder if recording is enabled."""
         if self.records is None:
-            return shell.replica
-        self.recorders.append(Recorder(self.records / f"{shell.name}-{shell.life}", shell.replica, shell.seeds))
+            return node.replica
+        self.recorders.append(Recorder(self.records / f"{node.name}-{node.incarnation}", node.replica, node.seeds))
         return self.recorders[-1]
 
     def later(self, seconds: float, do: Callable[[], None]) -> None:
-        """Do something after a while; equal times in the order of asking."""
+        """Schedule a callback. Callbacks due at the same time run in FIFO order."""
         self._count += 1
         heapq.heappush(self._queue, (self.now + seconds, self._count, do))
 
     def run(self, until: float) -> None:
-        """Let time pass."""
+        """Run scheduled callbacks until the virtual clock reaches `until`."""
         while self._queue and self._queue[0][0] <= until:
-            self.now, _, do = heapq.heappop(self._queue)
-            do()
+            self.now, _, callback = heapq.heappop(self._queue)
+            callback()
         self.now = until
 
-    def note(self, who: str, *what: object) -> None:
-        """A line of the trace; it is put into words only when somebody asks."""
-        self.trace.append((self.now, who, what))
+    def note(self, who: str, *parts: object) -> None:
+        """Append a trace entry, deferring formatting until the trace is read."""
+        self.trace.append((self.now, who, parts))
 
     def told(self, lines: int) -> list[str]:
-        """The end of the trace."""
-        chosen = list(self.trace)[max(0, len(self.trace) - lines) :]
-        return [f"{now:9.3f} {who:>3} {' '.join(_short(each) for each in what)}" for now, who, what in chosen]
+        """Format the last `lines` trace entries."""
+        entries = list(self.trace)[max(0, len(self.trace) - lines) :]
+        return [f"{now:9.3f} {source:>3} {' '.join(_short(part) for part in parts)}" for now, source, parts in entries]
 
     def fail(self, why: str) -> None:
-        """A promise is broken."""
+        """Raise an invariant violation tagged with the seed and the virtual time."""
         raise BrokenPromiseError(f"seed {self.seed}, {self.now:.3f} s: {why}")
 
     def chance(self, probability: float) -> bool:
-        """True that often."""
+        """Return True with the given probability."""
         return probability > 0 and self.rng.random() < probability
 
-    # Wires -------------------------------------------------------------------------------------------------------
+    # Network
 
     def is_cut(self, one: str, other: str) -> bool:
-        """Whether nothing gets from one node to the other."""
+        """Return whether messages from `source` to `target` are blocked. Partitions can be one-way."""
         return one != other and (one, other) in self.cuts
 
     def _delay(self) -> float:
@@ -100,14 +99,13 @@ class World:
         return self.rng.uniform(0.0005, self.delay_seconds)
 
     def at(self, address: str) -> "Shell | None":
-        """Who listens there."""
-        return self.shells.get(address.partition(":")[0])
+        return self.nodes.get(address.partition(":")[0])
 
     def publish(self, source: "Shell", publish: Publish) -> None:
-        """To every follower, each by its own luck."""
+        """Send a message to every subscriber, with independent loss, delay and duplication."""
         payload = encode_envelope(source.replica.build_envelope(publish.message))
         for name in sorted(self.follows.get((source.address, publish.topic), ())):
-            target = self.shells[name]
+            target = self.nodes[name]
             copies = 2 if self.chance(self.repeat) else 1
             for _ in range(copies):
                 if not self.chance(self.drop):
@@ -118,22 +116,22 @@ class World:
             target.hear(payload)
 
     def ask(self, source: "Shell", ask: SendRequest) -> None:
-        """Carry a question there; its answer, or none, comes back exactly once."""
-        life, payload = source.life, encode_envelope(source.replica.build_envelope(ask.message))
+        """Send a request. The sender receives exactly one response or error."""
+        incarnation, payload = source.incarnation, encode_envelope(source.replica.build_envelope(ask.message))
         target = self.at(ask.address)
-        self.later(ask.timeout_seconds, lambda: source.replied(life, ask.request_id, None, "timeout"))
+        self.later(ask.timeout_seconds, lambda: source.replied(incarnation, ask.request_id, None, "timeout"))
         if target is None or not target.is_alive or self.chance(self.drop / 2):
-            self.later(0.01, lambda: source.replied(life, ask.request_id, None, "nobody there"))
+            self.later(0.01, lambda: source.replied(incarnation, ask.request_id, None, "connection refused"))
             return
 
         def answer(message: Message) -> None:
-            answered = encode_envelope(target.replica.build_envelope(message))
+            response = encode_envelope(target.replica.build_envelope(message))
             if not self.chance(self.drop):
-                self.later(self._delay(), lambda: back(answered))
+                self.later(self._delay(), lambda: back(response))
 
         def back(answered: bytes) -> None:
             if not self.is_cut(target.name, source.name):
-                source.replied(life, ask.request_id, answered, "")
+                source.replied(incarnation, ask.request_id, answered, "")
 
         def arrive() -> None:
             if not self.is_cut(source.name, target.name):
@@ -145,6 +143,6 @@ class World:
 def _short(value: object) -> str:
     if not isinstance(value, BaseModel):
         return str(value)
-    plain = value.model_dump(mode="json", exclude_none=True)
-    name = plain.pop("type", type(value).__name__)
-    return f"{name} {json.dumps(plain)}"
+    fields = value.model_dump(mode="json", exclude_none=True)
+    name = fields.pop("type", type(value).__name__)
+    return f"{name} {json.dumps(fields)}"

@@ -1,4 +1,4 @@
-"""Identity: a copy leaves, and nobody else does, however late, early or often somebody says that an id is taken."""
+"""Duplicate node IDs: the clone stops and the original keeps running, regardless of message timing."""
 
 import pytest
 
@@ -28,16 +28,15 @@ def a_replica(address="a:1", *, peers=("b:1",), state=None, started=0.0):
 
 
 def question(replica, seconds):
-    """The next greeting of a node, whenever it comes after a time."""
+    """Tick from `seconds` until the replica sends a Hello, and return the request and its time."""
     for tick in range(100):
-        for each in replica.step(Tick(), now(seconds + tick * 0.5)).messages:
-            if isinstance(each, SendRequest) and isinstance(each.message, Hello):
-                return each, seconds + tick * 0.5
-    raise AssertionError("it greets nobody")
+        for send in replica.step(Tick(), now(seconds + tick * 0.5)).messages:
+            if isinstance(send, SendRequest) and isinstance(send.message, Hello):
+                return send, seconds + tick * 0.5
+    raise AssertionError("no Hello was sent")
 
 
 def said(replica, ask, body, seconds, source="b"):
-    """What comes of an answer."""
     envelope = Envelope(cluster="c", source=source, incarnation=1, version="1", body=body)
     return replica.step(ResponseReceived(ask.request_id, envelope), now(seconds))
 
@@ -47,74 +46,77 @@ def taken(address="b:1", **details):
 
 
 @pytest.mark.parametrize(
-    ("mine", "theirs", "leaves"), [(1.0, 100.0, True), (1.0, 1.5, True), (30.0, 1.0, False), (100.0, 1000.0, False)]
+    ("own_uptime", "peer_uptime", "stops"),
+    [(1.0, 100.0, True), (1.0, 1.5, True), (30.0, 1.0, False), (100.0, 1000.0, False)],
 )
-def test_of_two_the_later_one_leaves_if_it_is_young(mine, theirs, leaves):
+def test_newer_duplicate_stops_only_if_recently_started(own_uptime, peer_uptime, stops):
     replica = a_replica()
-    ask, seconds = question(replica, mine)
-    effects = said(replica, ask, taken(uptime_seconds=theirs), seconds, source="a")
-    assert (effects.stop is not None) == leaves
-    assert [note.fields["why"] for note in effects.journal] == ["node id a is in use"]
+    request, seconds = question(replica, own_uptime)
+    effects = said(replica, request, taken(uptime_seconds=peer_uptime), seconds, source="a")
+    assert (effects.stop is not None) == stops
+    assert [entry.fields["why"] for entry in effects.journal] == ["node id a is in use"]
 
 
-@pytest.mark.parametrize(("address", "leaves"), [("a:1", False), ("c:1", True)])
-def test_of_two_that_began_together_and_ask_each_other_one_leaves(address, leaves):
+@pytest.mark.parametrize(("address", "stops"), [("a:1", False), ("c:1", True)])
+def test_address_breaks_tie_between_simultaneous_duplicates(address, stops):
     replica = a_replica(address)
-    ask, seconds = question(replica, 0.2)
+    request, seconds = question(replica, 0.2)
     hello = Hello(address="b:1", facts=a_node("a"))
-    greeting = Envelope(cluster="", source="a", incarnation=2, version="1", body=hello)
-    answered = replica.step(RequestReceived(greeting, "b"), now(seconds))
-    assert any(isinstance(each, SendResponse) and isinstance(each.message, ErrorResponse) for each in answered.messages)
-    effects = said(replica, ask, taken(uptime_seconds=0.2), seconds, source="a")
-    assert (effects.stop is not None) == leaves
+    envelope = Envelope(cluster="", source="a", incarnation=2, version="1", body=hello)
+    hello_effects = replica.step(RequestReceived(envelope, "b"), now(seconds))
+    assert any(
+        isinstance(send, SendResponse) and isinstance(send.message, ErrorResponse) for send in hello_effects.messages
+    )
+    effects = said(replica, request, taken(uptime_seconds=0.2), seconds, source="a")
+    assert (effects.stop is not None) == stops
 
 
-def test_a_master_that_comes_back_elsewhere_is_not_driven_out_by_who_hears_late():
+def test_master_at_new_address_survives_stale_duplicate_id_errors():
     state = a_state(nodes=("a", "b", "c"), instances=[an_instance("i", ("a",))])
     replica = a_replica("a:2", peers=("b:7101", "c:7101"), state=state)
     welcome = Welcome(cluster_id="c-test", master="a", master_address="a:2", term=2, head=100, peers={})
     seconds = 0.0
-    for at, answer in ((0.0, taken("a:7101")), (3.0, welcome), (25.0, taken("a:7101")), (27.0, welcome)):
-        ask, seconds = question(replica, max(at, seconds))
-        assert said(replica, ask, answer, seconds, source=ask.address[0]).stop is None
+    for earliest, response in ((0.0, taken("a:7101")), (3.0, welcome), (25.0, taken("a:7101")), (27.0, welcome)):
+        request, seconds = question(replica, max(earliest, seconds))
+        assert said(replica, request, response, seconds, source=request.address[0]).stop is None
 
 
-def test_who_is_refused_by_a_third_for_seconds_leaves():
+def test_node_stops_after_repeated_duplicate_id_errors_from_third_party():
     replica = a_replica()
-    left = []
+    stopped = []
     seconds = 0.0
     for _ in range(6):
-        ask, seconds = question(replica, seconds + 0.5)
-        left.append(said(replica, ask, taken("z:1"), seconds).stop is not None)
-    assert not left[0]
-    assert left[-1]
+        request, seconds = question(replica, seconds + 0.5)
+        stopped.append(said(replica, request, taken("z:1"), seconds).stop is not None)
+    assert not stopped[0]
+    assert stopped[-1]
 
 
-def test_itself_is_named_as_that_once_and_asked_no_more():
+def test_own_address_as_peer_is_logged_and_marked_contacted():
     replica = a_replica(state=a_state(nodes=("a", "x")), peers=("localhost:1",))
-    ask, seconds = question(replica, 0.5)
-    effects = said(replica, ask, taken("a:1", uptime_seconds=1.0), seconds, source="a")
+    request, seconds = question(replica, 0.5)
+    effects = said(replica, request, taken("a:1", uptime_seconds=1.0), seconds, source="a")
     assert effects.stop is None
-    assert [note.fields["why"] for note in effects.journal] == ["it is the address of this node itself"]
+    assert [entry.fields["why"] for entry in effects.journal] == ["this is the node's own address"]
     assert "localhost:1" in replica.follower.link.contacted
 
 
-def test_where_it_was_before_it_asks_once_and_says_nothing():
+def test_previous_address_is_probed_once_without_logging_errors():
     replica = a_replica("a:2", peers=(), state=a_state(nodes=("a",)))
     assert replica.is_master
-    ask, seconds = question(replica, 0.5)
-    assert ask.address == "a:7101"
-    effects = replica.step(ResponseReceived(ask.request_id, None, "nobody there"), now(seconds))
+    request, seconds = question(replica, 0.5)
+    assert request.address == "a:7101"
+    effects = replica.step(ResponseReceived(request.request_id, None, "connection refused"), now(seconds))
     assert (effects.journal, replica.follower.link.peer_errors) == ([], {})
-    with pytest.raises(AssertionError, match="it greets nobody"):
+    with pytest.raises(AssertionError, match="no Hello was sent"):
         question(replica, seconds + 1.0)
 
 
-@pytest.mark.parametrize(("address", "incarnation", "leaves"), [("b:1", 3, True), ("b:1", 1, False), ("a:1", 3, False)])
-def test_who_wakes_and_finds_a_copy_in_its_place_leaves(address, incarnation, leaves):
-    """However long it has run. One that lives at the same address is this very node, which lost count of its starts."""
+@pytest.mark.parametrize(("address", "incarnation", "stops"), [("b:1", 3, True), ("b:1", 1, False), ("a:1", 3, False)])
+def test_node_stops_when_superseded_by_newer_incarnation_at_other_address(address, incarnation, stops):
+    """Uptime is irrelevant. A newer incarnation at the same address means this node lost its start counter."""
     state = a_state(nodes=("b",))
     state.nodes["a"] = Node(facts=a_node("a", addresses=(address,)), incarnation=incarnation)
     effects = Effects()
     a_replica(state=state).identity.stop_if_superseded(effects)
-    assert (effects.stop is not None) == leaves
+    assert (effects.stop is not None) == stops

@@ -1,4 +1,4 @@
-"""The replica's promises, one door: what goes in, and what must come out. Each was once broken (see the simulation)."""
+"""Input and effect tests of `Replica.step`, covering regressions found by the simulation."""
 
 from exo_cli.engine.core.consensus.effects import (
     CommandSubmitted,
@@ -43,40 +43,39 @@ from tests.support.replica_harness import Node, a_pair, a_snapshot
 
 
 def said(effects: Effects) -> list[str]:
-    """The answers to clients."""
-    return [f"{each.reply_to} {each.result.status} {each.result.changed}" for each in effects.responses]
+    return [f"{response.reply_to} {response.result.status} {response.result.changed}" for response in effects.responses]
 
 
 def events(records: list[Record]) -> list[str]:
-    return [each.event.type for each in records]
+    return [record.event.type for record in records]
 
 
 def a_tail(master: Node, first: int) -> LogTail:
-    lines = tuple(encode_record(each).decode().rstrip("\n") for each in master.log if each.index >= first)
+    lines = tuple(encode_record(record).decode().rstrip("\n") for record in master.log if record.index >= first)
     return LogTail(lines=lines, head=master.replica.state.index, term=master.replica.context.log.term)
 
 
-# Joining and following -----------------------------------------------------------------------------------------------
+# Joining and following
 
 
-def test_a_newcomer_asks_for_a_snapshot_in_the_name_of_the_cluster_that_welcomed_it():
+def test_joining_node_requests_snapshot_with_cluster_id_from_welcome():
     master, follower = Node("a").start(), Node("b", ("a:7101",)).start()
     follower.tick()
-    cluster = master.replica.state.cluster_id
-    follower.answer(Hello, Welcome(cluster_id=cluster, master="a", master_address="a:7101", term=1, head=2), master)
-    assert follower.replica.build_envelope(GetSnapshot()).cluster == cluster
+    cluster_id = master.replica.state.cluster_id
+    follower.answer(Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master)
+    assert follower.replica.build_envelope(GetSnapshot()).cluster == cluster_id
     reply = master.step(RequestReceived(follower.replica.build_envelope(GetSnapshot()), "q"))
-    assert [type(each.message) for each in reply.messages if isinstance(each, SendResponse)] == [Snapshot]
+    assert [type(send.message) for send in reply.messages if isinstance(send, SendResponse)] == [Snapshot]
 
 
-def test_a_follower_joins_by_its_own_report():
+def test_follower_joins_by_submitting_node_report():
     _, follower = a_pair()
     (submit,) = follower.asks()
     assert isinstance(submit, SubmitRequest)
     assert isinstance(submit.submissions[0].command, ReportNode)
 
 
-def test_a_gap_is_asked_for_once():
+def test_log_gap_triggers_single_tail_request():
     master, follower = a_pair()
     master.wish(a_wish())
     assert follower.asks(follower.beat(3, master)) == [GetLogTail(first_index=3, previous_term=1)]
@@ -85,52 +84,55 @@ def test_a_gap_is_asked_for_once():
     assert follower.replica.follower.link.phase == "following"
 
 
-def test_a_snapshot_that_comes_while_a_tail_is_asked_for_does_not_leave_it_joining():
-    """Sim seed 4212: reports were never handed in again."""
+def test_follower_catches_up_when_snapshot_overtakes_tail_response():
+    """Regression (sim seed 4212): the follower never resubmitted its reports."""
     master, follower = a_pair()
     master.wish(a_wish())
     follower.beat(3, master)
-    tail_asked = follower.all
+    tail_effects = follower.all
     follower.replica.follower.request_snapshot(effects := Effects())
-    (ask,) = [each for each in effects.messages if isinstance(each, SendRequest)]
-    follower.step(ResponseReceived(ask.request_id, master.replica.build_envelope(a_snapshot(master))))
-    (tail_ask,) = [each for each in tail_asked.messages if isinstance(each, SendRequest)]
-    follower.step(ResponseReceived(tail_ask.request_id, master.replica.build_envelope(a_tail(master, 3))))
+    (request,) = [send for send in effects.messages if isinstance(send, SendRequest)]
+    follower.step(ResponseReceived(request.request_id, master.replica.build_envelope(a_snapshot(master))))
+    (tail_request,) = [send for send in tail_effects.messages if isinstance(send, SendRequest)]
+    follower.step(ResponseReceived(tail_request.request_id, master.replica.build_envelope(a_tail(master, 3))))
     follower.beat(3, master)
     assert follower.replica.follower.link.phase == "following"
     assert follower.replica.state.index == 3
 
 
-def test_a_snapshot_older_than_the_log_is_left_alone():
+def test_snapshot_older_than_log_is_ignored():
     master, follower = a_pair()
-    old = a_snapshot(master)
+    old_snapshot = a_snapshot(master)
     master.wish(a_wish())
     follower.beat(3, master)
     follower.answer(GetLogTail, a_tail(master, 3), master)
     follower.replica.follower.request_snapshot(effects := Effects())
-    (ask,) = [each for each in effects.messages if isinstance(each, SendRequest)]
-    follower.replica.follower.link.phase = "following"  # a welcome let it go on by a tail meanwhile
-    assert follower.step(ResponseReceived(ask.request_id, master.replica.build_envelope(old))).reset_log is None
+    (request,) = [send for send in effects.messages if isinstance(send, SendRequest)]
+    follower.replica.follower.link.phase = "following"  # a Welcome led to catch-up by log tail in the meantime
+    assert (
+        follower.step(ResponseReceived(request.request_id, master.replica.build_envelope(old_snapshot))).reset_log
+        is None
+    )
     assert follower.replica.state.index == 3
 
 
-def test_what_a_master_that_lost_the_end_of_its_log_publishes_is_not_put_behind_another_history():
-    """Its indexes fit, its events do not: the follower asks before it takes anything, and takes the state."""
+def test_batch_from_new_term_requires_log_match_check():
+    """A master that lost its log tail may publish different events at the same indexes."""
     master, follower = a_pair()
     master.wish(a_wish(), "c1")
     follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=1, lines=a_tail(master, 3).lines))))
     assert follower.replica.state.index == 3
-    effects = follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=2, lines=("not looked at",)))))
+    effects = follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=2, lines=("never decoded",)))))
     assert effects.records == []
     assert follower.asks(effects) == [GetLogTail(first_index=4, previous_term=1)]
     assert follower.replica.follower.link.phase == "catching"
 
 
-def test_a_snapshot_with_another_hash_is_refused():
+def test_snapshot_with_wrong_hash_is_rejected():
     master, follower = Node("a").start(), Node("b", ("a:7101",)).start()
     follower.tick()
-    cluster = master.replica.state.cluster_id
-    follower.answer(Hello, Welcome(cluster_id=cluster, master="a", master_address="a:7101", term=1, head=2), master)
+    cluster_id = master.replica.state.cluster_id
+    follower.answer(Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master)
     forged = a_snapshot(master).model_copy(update={"state_hash": "0" * 64})
     effects = follower.answer(GetSnapshot, forged, master)
     assert effects.reset_log is None
@@ -138,93 +140,93 @@ def test_a_snapshot_with_another_hash_is_refused():
     assert follower.replica.follower.link.phase == "seeking"
 
 
-def test_published_records_come_once_and_in_order():
+def test_published_records_are_deduplicated_and_ordered():
     master, follower = a_pair()
     master.wish(a_wish(), "c1")
     master.wish(a_wish(new=True), "c2")
-    lines = [encode_record(each).decode().rstrip("\n") for each in master.log[3:]]
+    lines = [encode_record(record).decode().rstrip("\n") for record in master.log[3:]]
     for order in ([1], [1, 0], [0]):
-        batch = LogBatch(term=1, lines=tuple(lines[each] for each in order))
+        batch = LogBatch(term=1, lines=tuple(lines[index] for index in order))
         follower.step(MessageReceived(master.replica.build_envelope(batch)))
-    assert [each.index for each in follower.log] == [3, 4]
+    assert [record.index for record in follower.log] == [3, 4]
     assert follower.replica.state.hash() == master.replica.state.hash()
 
 
-def test_a_foreign_message_is_dropped():
+def test_messages_from_other_cluster_are_dropped_or_rejected():
     master, follower = a_pair()
-    other = Node("x").start()
-    effects = follower.step(MessageReceived(other.replica.build_envelope(Heartbeat(term=9, master="x", head=99))))
+    peer = Node("x").start()
+    effects = follower.step(MessageReceived(peer.replica.build_envelope(Heartbeat(term=9, master="x", head=99))))
     assert effects.messages == []
     assert effects.journal[0].kind == "dropped"
     assert (
-        master.step(RequestReceived(other.replica.build_envelope(GetSnapshot()), "q")).messages[0].message.code
+        master.step(RequestReceived(peer.replica.build_envelope(GetSnapshot()), "q")).messages[0].message.code
         == "other_cluster"
     )  # type: ignore[union-attr]
 
 
-def test_a_copied_folder_is_refused():
+def test_hello_with_duplicate_node_id_is_rejected():
     master, _ = a_pair()
     for address, source in (("z:1", Node("b")), ("z:2", Node("b"))):
         hello = Hello(address=address, facts=a_node("b"))
         effects = master.step(RequestReceived(source.replica.build_envelope(hello), "q"))
-        last = next(each.message for each in effects.messages if isinstance(each, SendResponse))
-    assert isinstance(last, ErrorResponse)
-    assert last.code == "duplicate_id"
-    assert last.hint
+        response = next(send.message for send in effects.messages if isinstance(send, SendResponse))
+    assert isinstance(response, ErrorResponse)
+    assert response.code == "duplicate_id"
+    assert response.hint
 
 
-# Who begins ----------------------------------------------------------------------------------------------------------
+# Bootstrap
 
 
 def refused(node: Node, *, seeks: bool, fresh: bool, other: Node) -> bool:
-    """Whether a node begins when the other says that it knows no master."""
+    """Return whether `node` becomes master after `peer` responds that it has no master."""
     node.tick(20.0)
     details: dict[str, object] = {"seeks": seeks, "fresh": fresh}
     node.answer(Hello, ErrorResponse(code="no_master", reason="none", details=details), other)
     return node.replica.is_master
 
 
-def test_of_two_new_nodes_the_smaller_id_begins():
+def test_fresh_node_with_lowest_id_bootstraps_cluster():
     a, b = Node("a", ("b:7101",)).start(), Node("b", ("a:7101",)).start()
     assert refused(a, seeks=True, fresh=True, other=b)
     assert not refused(b, seeks=True, fresh=True, other=a)
 
 
-def test_a_follower_of_a_master_that_is_away_does_not_begin():
-    """Sim seed 5: two of them met, and one took the cluster over."""
+def test_nodes_do_not_bootstrap_while_existing_master_is_unreachable():
+    """Regression (sim seed 5): two followers contacted each other and one took over the cluster."""
     _, b = a_pair()
-    a_new_life = Node("b", ("c:7101",), b.replica.state, life=2).start()
-    assert not refused(a_new_life, seeks=True, fresh=False, other=Node("c"))
+    restarted = Node("b", ("c:7101",), b.replica.state, life=2).start()
+    assert not refused(restarted, seeks=True, fresh=False, other=Node("c"))
     assert not refused(Node("a", ("b:7101",)).start(), seeks=False, fresh=False, other=b)
 
 
-def test_a_node_with_a_history_begins_before_a_new_one():
-    alone = Node("z").start()
-    again = Node("z", ("a:7101",), alone.replica.state, life=2).start()
-    assert not again.replica.is_master
-    assert refused(again, seeks=True, fresh=True, other=Node("a"))
-    assert not refused(Node("a", ("z:7101",)).start(), seeks=True, fresh=False, other=again)
+def test_node_with_log_bootstraps_before_fresh_node():
+    original = Node("z").start()
+    restarted = Node("z", ("a:7101",), original.replica.state, life=2).start()
+    assert not restarted.replica.is_master
+    assert refused(restarted, seeks=True, fresh=True, other=Node("a"))
+    assert not refused(Node("a", ("z:7101",)).start(), seeks=True, fresh=False, other=restarted)
 
 
-# Disk ----------------------------------------------------------------------------------------------------------------
+# Disk
 
 
-def test_a_term_that_could_not_be_written_begins_later():
+def test_term_start_is_retried_after_failed_append():
     node = Node("a")
     node.is_full = True
     node.start()
     assert said(node.wish(a_wish())) == ["me refused unchanged"]
     hello = Hello(address="b:7101", facts=a_node("b"))
-    greeted = node.step(RequestReceived(Node("b").replica.build_envelope(hello), "q"))
-    assert [each.message.code for each in greeted.messages if isinstance(each, SendResponse)] == ["no_master"]  # type: ignore[union-attr]
-    assert [each for each in node.tick(2.0).messages if isinstance(each, Publish) and each.topic == "events"] == []
+    hello_effects = node.step(RequestReceived(Node("b").replica.build_envelope(hello), "q"))
+    assert [send.message.code for send in hello_effects.messages if isinstance(send, SendResponse)] == ["no_master"]  # type: ignore[union-attr]
+    assert [send for send in node.tick(2.0).messages if isinstance(send, Publish) and send.topic == "events"] == []
     node.is_full = False
     node.tick(2.0)
     assert events(node.log) == ["TermStarted", "VotersChanged", "NodeJoined"]
     assert node.replica.is_member
 
 
-def test_reports_wait_in_order_until_the_disk_takes_them():
+def test_reports_stay_queued_in_order_while_disk_is_full():
     node = Node("a").start()
     node.wish(a_wish())
     (runner_id,) = node.replica.reconciler.local.runners
@@ -234,24 +236,28 @@ def test_reports_wait_in_order_until_the_disk_takes_them():
     assert said(node.wish(a_wish(new=True), "c2")) == ["me refused unchanged"]
     node.is_full = False
     node.tick(0.1)
-    assert len(node.log) == 4, "it is tried again after a while"
+    assert len(node.log) == 4, "the append is retried only after a delay"
     node.tick(2.0)
-    assert [each.event.runner_status.type for each in node.log[4:]] == ["RunnerIdle", "RunnerLoading", "RunnerLoaded"]  # type: ignore[union-attr]
+    assert [record.event.runner_status.type for record in node.log[4:]] == [
+        "RunnerIdle",
+        "RunnerLoading",
+        "RunnerLoaded",
+    ]  # type: ignore[union-attr]
 
 
-def test_of_two_wishes_at_once_that_fit_alone_the_second_is_refused_with_the_figures():
-    """Also before the first is durable: both are in one message."""
+def test_second_placement_in_batch_is_rejected_when_memory_is_reserved():
+    """Each placement fits by itself, and the first is not yet durable when the second is decided."""
     master, follower = a_pair()
-    wishes = [a_wish(a_card(name, layer_bytes=500 * MIB), nodes=("a",)) for name in ("one", "other")]
+    commands = [a_wish(a_card(name, layer_bytes=500 * MIB), nodes=("a",)) for name in ("first", "second")]
     submissions = tuple(
-        Submission(command_id=wish.model_card.model_id, by=By(node="b"), command=wish) for wish in wishes
+        Submission(command_id=command.model_card.model_id, by=By(node="b"), command=command) for command in commands
     )
     effects = master.step(
         RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=submissions)), "q")
     )
-    (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answers, SubmitResponse)
-    first, second = answers.answers
+    (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
+    assert isinstance(response, SubmitResponse)
+    first, second = response.answers
     assert (first.changed, second.status) == ("created", "refused")
     assert second.refusal is not None
     details = second.refusal.details
@@ -259,85 +265,85 @@ def test_of_two_wishes_at_once_that_fit_alone_the_second_is_refused_with_the_fig
     assert second.refusal.exit_code == 9
 
 
-def test_a_hint_too_long_to_be_sent_is_left_out_whole():
-    """It names the model by its path; a refusal that could not be put into a message would end the master."""
+def test_oversized_rejection_hint_is_omitted():
+    """The hint contains the model path. A rejection that cannot be encoded would crash the master."""
     for length, has_hint in ((3000, True), (9000, False)):
         card = a_card("m", source="folder", path="/" * length + "m")
-        (answered,) = Node("a").start().wish(a_wish(card, min_nodes=2)).responses
-        assert answered.result.refusal is not None
-        assert (answered.result.refusal.hint is not None) == has_hint
+        (response,) = Node("a").start().wish(a_wish(card, min_nodes=2)).responses
+        assert response.result.refusal is not None
+        assert (response.result.refusal.hint is not None) == has_hint
 
 
-def test_unchanged_is_answered_once_what_it_rests_on_is_durable():
-    """Sim seed 392: two wishes came in one message, the first was not written."""
+def test_unchanged_result_waits_for_preceding_records_to_be_durable():
+    """Regression (sim seed 392): two commands arrived in one batch and the first append failed."""
     master, follower = a_pair()
-    wishes = [Submission(command_id=f"c{each}", by=By(node="b"), command=a_wish()) for each in (1, 2)]
+    submissions = [Submission(command_id=f"c{number}", by=By(node="b"), command=a_wish()) for number in (1, 2)]
     master.is_full = True
     effects = master.step(
-        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(wishes))), "q")
+        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(submissions))), "q")
     )
-    (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answers, SubmitResponse)
-    assert [each.status for each in answers.answers] == ["refused", "refused"]
+    (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
+    assert isinstance(response, SubmitResponse)
+    assert [result.status for result in response.answers] == ["refused", "refused"]
     master.is_full = False
     effects = master.step(
-        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(wishes))), "q")
+        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(submissions))), "q")
     )
-    (answers,) = [each.message for each in effects.messages if isinstance(each, SendResponse)]
-    assert isinstance(answers, SubmitResponse)
-    assert [each.changed for each in answers.answers] == ["created", "unchanged"]
-    assert answers.answers[0].subject == answers.answers[1].subject
+    (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
+    assert isinstance(response, SubmitResponse)
+    assert [result.changed for result in response.answers] == ["created", "unchanged"]
+    assert response.answers[0].subject == response.answers[1].subject
 
 
-def test_a_batch_that_is_torn_is_not_taken_for_done():
-    """A power cut may keep the first records of a command alone; asked again, the rest follows."""
+def test_retry_completes_command_after_torn_write():
+    """A power failure may persist only the first records of a command."""
     node = Node("a").start()
     node.wish(a_wish())
     instance_id = next(iter(node.replica.state.instances))
-    before = len(node.log)
+    log_length = len(node.log)
     node.step(CommandSubmitted(Submission(command_id="t1", by=By(node="a"), command=_begun(instance_id)), "me"))
     node.wish(DeleteInstance(instance_id=instance_id), "delete")
     torn = State()
-    for record in node.log[: before + 2]:
+    for record in node.log[: log_length + 2]:
         apply(torn, record)
-    assert events(node.log)[before : before + 3] == ["TaskCreated", "TaskStatusUpdated", "InstanceDeleted"]
-    again = Node("a", (), torn, life=2).start()
-    assert said(again.wish(DeleteInstance(instance_id=instance_id), "delete")) == ["me committed deleted"]
-    assert instance_id not in again.replica.state.instances
+    assert events(node.log)[log_length : log_length + 3] == ["TaskCreated", "TaskStatusUpdated", "InstanceDeleted"]
+    restarted = Node("a", (), torn, life=2).start()
+    assert said(restarted.wish(DeleteInstance(instance_id=instance_id), "delete")) == ["me committed deleted"]
+    assert instance_id not in restarted.replica.state.instances
 
 
 def _begun(instance_id: str) -> Command:
     return ReportTask(task=a_task("t", instance_id, TaskStatus.RUNNING), ends=False)
 
 
-# Answers -------------------------------------------------------------------------------------------------------------
+# Responses
 
 
-def test_the_same_command_again_has_the_same_answer():
+def test_retried_command_returns_same_result_without_new_records():
     node = Node("a").start()
-    first, again = node.wish(a_wish()), node.wish(a_wish(), reply_to="again")
+    first, retry = node.wish(a_wish()), node.wish(a_wish(), reply_to="again")
     assert said(first) == ["me committed created"]
-    assert said(again) == ["again committed created"]
-    assert first.responses[0].result == again.responses[0].result
-    assert again.records == []
+    assert said(retry) == ["again committed created"]
+    assert first.responses[0].result == retry.responses[0].result
+    assert retry.records == []
 
 
-def test_a_follower_hands_a_command_in_once_however_often_it_is_asked():
+def test_follower_deduplicates_retried_commands():
     _, follower = a_pair()
     follower.wish(a_wish())
     follower.wish(a_wish(), reply_to="again")
-    assert [each.command_id for each in follower.replica.follower.outbox].count("c1") == 1
+    assert [submission.command_id for submission in follower.replica.follower.outbox].count("c1") == 1
 
 
-def test_nobody_waits_past_the_deadline():
+def test_command_result_is_unknown_after_timeout():
     _, follower = a_pair()
     follower.wish(a_wish())
     assert said(follower.tick(9.9)) == []
     assert said(follower.tick(0.2)) == ["me unknown unchanged"]
 
 
-def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
-    """Sim seed 1013: Running, Ready, and then the first message once more."""
+def test_delayed_duplicate_report_does_not_revert_newer_status():
+    """Regression (sim seed 1013): Running, Ready, then a duplicate of Running."""
     master, follower = a_pair()
     master.wish(a_wish())
     (instance,) = master.replica.state.instances.values()
@@ -346,11 +352,11 @@ def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
     def submit(*statuses: str) -> None:
         reports = [
             Submission(
-                command_id=f"r-{each}",
+                command_id=f"r-{status}",
                 by=By(node="a"),
-                command=ReportRunner(node_id="a", runner_id=runner_id, attempt=9, status=a_status(each)),
+                command=ReportRunner(node_id="a", runner_id=runner_id, attempt=9, status=a_status(status)),
             )
-            for each in statuses
+            for status in statuses
         ]
         master.step(
             RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(reports))), "q")
@@ -361,16 +367,16 @@ def test_a_report_that_comes_again_late_does_not_undo_what_came_after_it():
     assert master.replica.state.runners[runner_id].status.type == "RunnerReady"
 
 
-def test_an_answer_counts_once_the_own_state_holds_it():
-    """Sim seed 82: a follower shut its runner down before it knew that the failure was the last one."""
+def test_report_settles_only_after_follower_applies_its_record():
+    """Regression (sim seed 82): a follower shut down its runner before learning that the failure was terminal."""
     master, follower = a_pair()
-    answers = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
-    (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
+    master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
+    (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
     follower.answer(SubmitRequest, reply, master)
     follower.replica.reconciler.local.downloading.add("tiny")
     follower.step(DownloadChanged(a_download("b")))
-    answers = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
-    (reply,) = [each.message for each in answers.messages if isinstance(each, SendResponse)]
+    master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
+    (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
     follower.answer(SubmitRequest, reply, master)
     assert follower.replica.reconciler.local.downloading == {"tiny"}
     follower.beat(4, master)
@@ -378,10 +384,10 @@ def test_an_answer_counts_once_the_own_state_holds_it():
     assert follower.replica.reconciler.local.downloading == set()
 
 
-# Looking after -------------------------------------------------------------------------------------------------------
+# Failure detection
 
 
-def test_a_member_that_was_never_heard_is_found_silent():
+def test_member_without_heartbeats_times_out():
     master, follower = a_pair()
     master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
     assert "b" in master.replica.state.nodes
@@ -390,7 +396,7 @@ def test_a_member_that_was_never_heard_is_found_silent():
     assert "b" not in master.replica.state.nodes
 
 
-def test_a_master_that_slept_loses_nobody():
+def test_suspended_master_does_not_remove_members():
     master, follower = a_pair()
     master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
     master.tick()
@@ -398,8 +404,8 @@ def test_a_master_that_slept_loses_nobody():
     assert "b" in master.replica.state.nodes
 
 
-def test_a_master_that_is_back_alone_places_where_somebody_is():
-    """What was wished while it was none is decided as soon as it is one: it has waited for nobody by then."""
+def test_restarted_master_places_only_on_reachable_nodes():
+    """Queued commands are decided right after the election, before absent nodes have timed out."""
     nodes = {"a": a_node("a"), "b": a_node("b", memory_bytes=16384 * MIB)}
     state = a_state(nodes=nodes)
     state.term, state.index, state.voters, state.master = 3, 20, ("a",), "a"
@@ -408,4 +414,4 @@ def test_a_master_that_is_back_alone_places_where_somebody_is():
     for _ in range(8):
         node.tick()
     assert node.replica.is_master
-    assert [each.shards[0].node_id for each in node.replica.state.instances.values()] == ["a"]
+    assert [instance.shards[0].node_id for instance in node.replica.state.instances.values()] == ["a"]

@@ -1,4 +1,4 @@
-"""The sequencer: any order in, once and in order out (the field's ordered-buffer cases)."""
+"""ReorderBuffer releases records exactly once and in index order, whatever their arrival order."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,75 +13,75 @@ def records(*indexes, mark="t"):
 
 
 def out(sequencer, *indexes):
-    return [each.index for each in sequencer.offer(records(*indexes))]
+    return [record.index for record in sequencer.offer(records(*indexes))]
 
 
-def test_fresh():
-    sequencer = ReorderBuffer(0)
-    assert (sequencer.next_index, out(sequencer)) == (0, [])
+def test_new_buffer_is_empty():
+    buffer = ReorderBuffer(0)
+    assert (buffer.next_index, out(buffer)) == (0, [])
 
 
-def test_in_order():
-    sequencer = ReorderBuffer(0)
-    assert (out(sequencer, 0, 1, 2), sequencer.next_index) == ([0, 1, 2], 3)
+def test_ordered_records_are_released_immediately():
+    buffer = ReorderBuffer(0)
+    assert (out(buffer, 0, 1, 2), buffer.next_index) == ([0, 1, 2], 3)
 
 
-def test_shuffled():
+def test_shuffled_records_are_released_in_order():
     assert out(ReorderBuffer(0), 2, 0, 1) == [0, 1, 2]
 
 
-def test_a_gap_waits():
-    sequencer = ReorderBuffer(0)
-    assert (out(sequencer, 0, 2), sequencer.next_index) == ([0], 1)
-    assert (out(sequencer, 1), sequencer.next_index) == ([1, 2], 3)
+def test_records_after_gap_are_held_until_gap_is_filled():
+    buffer = ReorderBuffer(0)
+    assert (out(buffer, 0, 2), buffer.next_index) == ([0], 1)
+    assert (out(buffer, 1), buffer.next_index) == ([1, 2], 3)
 
 
-def test_the_first_of_two_different_ones_wins():
-    sequencer = ReorderBuffer(0)
-    assert sequencer.offer(records(1, mark="first")) == []
-    assert sequencer.offer(records(1, mark="second")) == []
-    given_out = sequencer.offer(records(0))
-    assert [each.event.task_id for each in given_out] == ["t0", "first1"]
+def test_first_record_wins_on_index_conflict():
+    buffer = ReorderBuffer(0)
+    assert buffer.offer(records(1, mark="first")) == []
+    assert buffer.offer(records(1, mark="second")) == []
+    released = buffer.offer(records(0))
+    assert [record.event.task_id for record in released] == ["t0", "first1"]
 
 
-def test_what_came_out_is_ignored():
-    sequencer = ReorderBuffer(0)
-    assert out(sequencer, 0, 1) == [0, 1]
-    assert out(sequencer, 0, 1) == []
-    assert sequencer.offer(records(1, mark="other")) == []
-    assert (out(sequencer, 4, 2), sequencer.next_index) == ([2], 3)
-    assert out(sequencer, 3) == [3, 4]
+def test_already_released_indexes_are_ignored():
+    buffer = ReorderBuffer(0)
+    assert out(buffer, 0, 1) == [0, 1]
+    assert out(buffer, 0, 1) == []
+    assert buffer.offer(records(1, mark="other")) == []
+    assert (out(buffer, 4, 2), buffer.next_index) == ([2], 3)
+    assert out(buffer, 3) == [3, 4]
 
 
-def test_what_is_missing():
-    sequencer = ReorderBuffer(3)
-    assert sequencer.first_missing_index(2) is None
-    assert sequencer.first_missing_index(3) == 3
-    out(sequencer, 5)
-    assert sequencer.first_missing_index(5) == 3
+def test_first_missing_index_finds_gap_up_to_head():
+    buffer = ReorderBuffer(3)
+    assert buffer.first_missing_index(2) is None
+    assert buffer.first_missing_index(3) == 3
+    out(buffer, 5)
+    assert buffer.first_missing_index(5) == 3
 
 
-def test_a_snapshot_lets_go_of_what_it_covers():
-    sequencer = ReorderBuffer(0)
-    out(sequencer, 3, 6, 7)
-    sequencer.reset(5)
-    assert out(sequencer, 3, 4) == []
-    assert out(sequencer, 5) == [5, 6, 7]
+def test_reset_discards_records_covered_by_snapshot():
+    buffer = ReorderBuffer(0)
+    out(buffer, 3, 6, 7)
+    buffer.reset(5)
+    assert out(buffer, 3, 4) == []
+    assert out(buffer, 5) == [5, 6, 7]
 
 
-def test_the_buffer_is_bounded():
-    sequencer = ReorderBuffer(0)
-    sequencer.offer(records(*range(1, MAX_BUFFERED_RECORDS + 50)))
-    came = out(sequencer, 0)
-    assert len(came) == MAX_BUFFERED_RECORDS + 1
-    assert sequencer.first_missing_index(MAX_BUFFERED_RECORDS + 49) == MAX_BUFFERED_RECORDS + 1
+def test_buffer_size_is_bounded():
+    buffer = ReorderBuffer(0)
+    buffer.offer(records(*range(1, MAX_BUFFERED_RECORDS + 50)))
+    released = out(buffer, 0)
+    assert len(released) == MAX_BUFFERED_RECORDS + 1
+    assert buffer.first_missing_index(MAX_BUFFERED_RECORDS + 49) == MAX_BUFFERED_RECORDS + 1
 
 
 @given(st.lists(st.integers(0, 12), max_size=60), st.integers(1, 4))
-def test_once_in_order_without_gaps(order, at_once):
-    sequencer, came = ReorderBuffer(0), []
-    for start in range(0, len(order), at_once):
-        came += out(sequencer, *order[start : start + at_once])
-    assert came == list(range(len(came)))
-    first_missing = next(each for each in range(14) if each not in order)
-    assert len(came) == first_missing == sequencer.next_index
+def test_any_arrival_order_releases_contiguous_prefix(order, batch_size):
+    buffer, released = ReorderBuffer(0), []
+    for start in range(0, len(order), batch_size):
+        released += out(buffer, *order[start : start + batch_size])
+    assert released == list(range(len(released)))
+    first_missing = next(index for index in range(14) if index not in order)
+    assert len(released) == first_missing == buffer.next_index

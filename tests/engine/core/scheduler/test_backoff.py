@@ -1,4 +1,4 @@
-"""The keyed back-off: 0.5 s doubling to 10 s, each key for itself, forgotten by success."""
+"""KeyedBackoff: per-key exponential backoff from 0.5 s to 10 s."""
 
 from math import inf
 
@@ -8,17 +8,17 @@ from hypothesis import strategies as st
 from exo_cli.engine.core.scheduler.planner import KeyedBackoff
 
 
-def test_waits_double_up_to_the_cap():
-    backoff, now, waits = KeyedBackoff(), 100.0, []
+def test_delay_doubles_up_to_cap():
+    backoff, now, delays = KeyedBackoff(), 100.0, []
     for _ in range(8):
         backoff.record_failure("k", now)
-        waits.append(backoff.retry_at("k") - now)
+        delays.append(backoff.retry_at("k") - now)
         now = backoff.retry_at("k")
-    assert waits == [0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0]
+    assert delays == [0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0]
     assert backoff.attempts("k") == 8
 
 
-def test_the_first_try_is_free_and_keys_are_apart():
+def test_first_attempt_is_immediate_and_keys_are_independent():
     backoff = KeyedBackoff()
     assert backoff.may_proceed("k", 0.0)
     assert backoff.attempts("k") == 0
@@ -31,7 +31,7 @@ def test_the_first_try_is_free_and_keys_are_apart():
     assert backoff.next_retry_at(0.0) == 0.5
 
 
-def test_success_resets_and_forbidden_waits_for_it():
+def test_blocked_key_proceeds_only_after_reset():
     backoff = KeyedBackoff()
     backoff.block("k")
     assert not backoff.may_proceed("k", 1e12)
@@ -42,7 +42,7 @@ def test_success_resets_and_forbidden_waits_for_it():
     assert backoff.retry_at("k") == 0.5
 
 
-def test_a_thousand_failures_do_not_overflow():
+def test_delay_does_not_overflow_after_many_failures():
     backoff = KeyedBackoff()
     for _ in range(2000):
         backoff.record_failure("k", 0.0)
@@ -50,7 +50,7 @@ def test_a_thousand_failures_do_not_overflow():
 
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.floats(0, 1e6)), max_size=30))
-def test_no_key_ever_waits_longer_than_the_cap(failures):
+def test_delay_stays_between_base_and_cap(failures):
     backoff = KeyedBackoff(base_seconds=0.25, cap_seconds=3.0)
     for key, now in failures:
         backoff.record_failure(key, now)

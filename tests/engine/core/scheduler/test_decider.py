@@ -1,4 +1,4 @@
-"""The decider: what follows from a command, and the one place where a stale report is turned down."""
+"""Decider: the events each command produces, and rejection of stale reports."""
 
 import pytest
 
@@ -32,21 +32,20 @@ from tests.support.builders import (
 
 
 def told(decision):
-    """A decision in a few words."""
     if isinstance(decision, Rejection):
-        return f"refused {decision.code}"
+        return f"rejected {decision.code}"
     return [_told(event) for event in decision]
 
 
 def _told(event):
-    words = [event.type]
+    parts = [event.type]
     for name in ("instance_id", "runner_id", "task_id", "node_id"):
-        words += [value] if (value := getattr(event, name, None)) else []
+        parts += [value] if (value := getattr(event, name, None)) else []
     if (status := getattr(event, "runner_status", None)) is not None:
-        words += [status.type.removeprefix("Runner"), f"@{event.attempt}"]
+        parts += [status.type.removeprefix("Runner"), f"@{event.attempt}"]
     if (status := getattr(event, "task_status", None)) is not None:
-        words.append(str(status))
-    return " ".join(words)
+        parts.append(str(status))
+    return " ".join(parts)
 
 
 def say(state, command, command_id="c"):
@@ -54,7 +53,7 @@ def say(state, command, command_id="c"):
 
 
 def grown(state, command, command_id="c"):
-    """The state after a command."""
+    """Return the state after applying the command's events. The command must be accepted."""
     decision = decide(state, command, command_id)
     assert not isinstance(decision, Rejection), decision
     for event in decision:
@@ -68,53 +67,52 @@ def report(name, runner_id="i-0", attempt=1, node_id="a", **fields):
 
 ONE, TWO = an_instance("i", ("a",)), an_instance("i", ("a", "b"))
 
-# Place and delete ----------------------------------------------------------------------------------------------------
+# Place and delete
 
 
-def test_place_then_again_is_unchanged():
+def test_place_is_idempotent():
     state = grown(a_state(), a_wish())
     (instance,) = state.instances.values()
     assert say(state, a_wish()) == []
     assert say(state, a_wish(), "other id") == []
     assert say(state, a_wish(new=True), "other id") != []
-    assert say(state, a_wish(min_nodes=2), "other id") != [], "the one that is there does not fit this wish"
+    assert say(state, a_wish(min_nodes=2), "other id") != [], "the existing instance has too few nodes"
     assert instance.shards[0].runner_id == f"{instance.instance_id}-0"
 
 
-def test_the_same_command_names_the_same_instance():
-    first, again = decide(a_state(), a_wish(), "c"), decide(a_state(), a_wish(), "c")
-    assert first == again
+def test_instance_id_is_derived_from_command_id():
+    first, retry = decide(a_state(), a_wish(), "c"), decide(a_state(), a_wish(), "c")
+    assert first == retry
     assert first != decide(a_state(), a_wish(), "d")
 
 
-def test_place_that_does_not_fit_is_refused_with_figures():
-    refused = decide(a_state(), a_wish(a_card(layer_bytes=1 << 40)), "c")
-    assert isinstance(refused, Rejection)
-    assert refused.exit_code == ExitCode.INFEASIBLE
-    assert {"needed_bytes", "usable_bytes", "missing_bytes"} <= refused.details.keys()
+def test_infeasible_placement_is_rejected_with_memory_details():
+    rejection = decide(a_state(), a_wish(a_card(layer_bytes=1 << 40)), "c")
+    assert isinstance(rejection, Rejection)
+    assert rejection.exit_code == ExitCode.INFEASIBLE
+    assert {"needed_bytes", "usable_bytes", "missing_bytes"} <= rejection.details.keys()
 
 
-def test_two_places_at_once_do_not_share_memory():
-    """The second is decided on what the first will take, though its runners do not exist yet."""
+def test_placement_reserves_memory_before_runners_start():
     state = a_state(nodes={"a": a_node("a", memory_bytes=600 * MIB)})
     card = a_card(layer_bytes=20 * MIB)
     placed = grown(state, a_wish(card), "first")
-    refused = decide(placed, a_wish(card, new=True), "second")
-    assert isinstance(refused, Rejection)
-    assert refused.exit_code == ExitCode.INFEASIBLE
+    rejection = decide(placed, a_wish(card, new=True), "second")
+    assert isinstance(rejection, Rejection)
+    assert rejection.exit_code == ExitCode.INFEASIBLE
     [instance] = placed.instances.values()
-    assert refused.details["memory"][0]["reserved_bytes"] == instance.shards[0].memory_bytes
-    assert refused.hint == f"exo delete {instance.instance_id}"
+    assert rejection.details["memory"][0]["reserved_bytes"] == instance.shards[0].memory_bytes
+    assert rejection.hint == f"exo delete {instance.instance_id}"
     assert say(grown(placed, DeleteInstance(instance_id=instance.instance_id), "x"), a_wish(card)) != []
 
 
-def test_layers_of_a_wish_are_those_of_what_is_there():
+def test_place_reuses_instance_only_if_layer_split_matches():
     state = a_state(instances=[TWO])
     assert say(state, a_wish(nodes=("b", "a"), layers=(6, 6))) == []
     assert say(state, a_wish(nodes=("a", "b"), layers=(5, 7))) != []
 
 
-def test_restart_of_what_others_took_the_memory_of():
+def test_restart_is_rejected_when_memory_was_reassigned():
     state = a_state(nodes={"a": a_node("a", memory_bytes=600 * MIB)})
     card = a_card(layer_bytes=20 * MIB)
     state = grown(state, a_wish(card), "first")
@@ -123,97 +121,97 @@ def test_restart_of_what_others_took_the_memory_of():
     restart = RestartInstance(instance_id=first)
     assert say(state, restart) == []
     state = grown(state, a_wish(card, new=True), "second")
-    assert say(state, restart) == "refused infeasible"
+    assert say(state, restart) == "rejected infeasible"
 
 
-def test_delete_of_an_unknown_id():
-    refused = decide(a_state(), DeleteInstance(instance_id="i"), "c")
-    assert isinstance(refused, Rejection)
-    assert (refused.code, refused.exit_code) == ("not_found", ExitCode.NOT_FOUND)
+def test_delete_of_unknown_instance_is_rejected():
+    rejection = decide(a_state(), DeleteInstance(instance_id="i"), "c")
+    assert isinstance(rejection, Rejection)
+    assert (rejection.code, rejection.exit_code) == ("not_found", ExitCode.NOT_FOUND)
 
 
 @pytest.mark.parametrize("status", sorted(ACTIVE_TASK_STATUSES))
-def test_l12_delete_cancels_open_tasks_first(status):
+def test_delete_cancels_active_tasks_first(status):
     state = a_state(instances=[ONE], tasks=[a_task(status=status)])
     assert say(state, DeleteInstance(instance_id="i")) == ["TaskStatusUpdated t Cancelled", "InstanceDeleted i"]
 
 
 @pytest.mark.parametrize("status", sorted(set(TaskStatus) - ACTIVE_TASK_STATUSES))
-def test_l13_ended_tasks_are_left_alone(status):
+def test_delete_does_not_cancel_finished_tasks(status):
     state = a_state(instances=[ONE], tasks=[a_task(status=status)])
     assert say(state, DeleteInstance(instance_id="i")) == ["InstanceDeleted i"]
 
 
-def test_l14_tasks_of_other_instances_are_left_alone():
+def test_delete_does_not_cancel_tasks_of_other_instances():
     state = a_state(
         instances=[ONE, an_instance("j", ("a",))],
         tasks=[a_task("t1", "i", TaskStatus.RUNNING), a_task("t2", "j", TaskStatus.RUNNING)],
     )
     assert say(state, DeleteInstance(instance_id="i")) == ["TaskStatusUpdated t1 Cancelled", "InstanceDeleted i"]
-    assert say(grown(state, DeleteInstance(instance_id="i")), DeleteInstance(instance_id="i")) == "refused not_found"
+    assert say(grown(state, DeleteInstance(instance_id="i")), DeleteInstance(instance_id="i")) == "rejected not_found"
 
 
-def test_delete_of_what_is_going_changes_nothing():
+def test_delete_of_terminating_instance_is_noop():
     assert say(a_state(runners={"i-0": "Ready"}), DeleteInstance(instance_id="i")) == []
 
 
-# Runners -------------------------------------------------------------------------------------------------------------
+# Runners
 
 
-def running(name="Ready", attempt=5, instance=TWO, **others):
-    return a_state(instances=[instance], runners={"i-0": name, **others}, attempt=attempt)
+def running(name="Ready", attempt=5, instance=TWO, **other_runners):
+    return a_state(instances=[instance], runners={"i-0": name, **other_runners}, attempt=attempt)
 
 
 @pytest.mark.parametrize(
-    ("state", "said", "expected"),
+    ("state", "command", "expected"),
     [
-        # A first report, and the next ones.
+        # Valid transitions.
         (a_state(instances=[TWO]), report("Idle"), ["RunnerStatusUpdated i-0 Idle @1"]),
         (running("Idle"), report("Loaded", attempt=5), ["RunnerStatusUpdated i-0 Loaded @5"]),
         (running("Loaded"), report("Failed", attempt=5), ["RunnerStatusUpdated i-0 Failed @5"]),
         (running("Failed"), report("Idle", attempt=6), ["RunnerStatusUpdated i-0 Idle @6"]),
         (running("Ready"), report("Shutdown", attempt=5), ["RunnerStatusUpdated i-0 Shutdown @5"]),
-        # Twice.
+        # Repeated statuses.
         (running("Ready"), report("Ready", attempt=5), []),
         (running("Loading"), report("Loading", attempt=5), []),
         (running("Loading"), report("Loading", attempt=5, layers_loaded=3), ["RunnerStatusUpdated i-0 Loading @5"]),
-        # Backwards, and what cannot follow.
-        (running("Ready"), report("Loading", attempt=5), "refused stale"),
-        (running("Failed"), report("Ready", attempt=5), "refused stale"),
-        (running("ShuttingDown"), report("Ready", attempt=5), "refused stale"),
-        # Of an older attempt, whatever it is.
-        (running("Idle"), report("Ready", attempt=4), "refused stale"),
-        (running("Idle"), report("Shutdown", attempt=4), "refused stale"),
-        # Late: the instance or the node is gone.
-        (a_state(), report("Idle"), "refused stale"),
-        (a_state(runners={"i-0": "Ready"}), report("ShuttingDown"), "refused stale"),
+        # Invalid transitions.
+        (running("Ready"), report("Loading", attempt=5), "rejected stale"),
+        (running("Failed"), report("Ready", attempt=5), "rejected stale"),
+        (running("ShuttingDown"), report("Ready", attempt=5), "rejected stale"),
+        # Reports from an older attempt.
+        (running("Idle"), report("Ready", attempt=4), "rejected stale"),
+        (running("Idle"), report("Shutdown", attempt=4), "rejected stale"),
+        # The instance or node no longer exists.
+        (a_state(), report("Idle"), "rejected stale"),
+        (a_state(runners={"i-0": "Ready"}), report("ShuttingDown"), "rejected stale"),
         (a_state(runners={"i-0": "Ready"}), report("Shutdown"), ["RunnerStatusUpdated i-0 Shutdown @1"]),
-        (a_state(), report("Shutdown"), "refused stale"),
-        (a_state(nodes="bc", instances=[TWO]), report("Idle"), "refused stale"),
-        # Of a node that does not have it.
-        (a_state(instances=[TWO]), report("Idle", node_id="b"), "refused stale"),
+        (a_state(), report("Shutdown"), "rejected stale"),
+        (a_state(nodes="bc", instances=[TWO]), report("Idle"), "rejected stale"),
+        # The reporting node does not host the runner.
+        (a_state(instances=[TWO]), report("Idle", node_id="b"), "rejected stale"),
     ],
 )
-def test_reports_of_runners(state, said, expected):
-    assert say(state, said) == expected
+def test_runner_report_is_applied_unless_duplicate_or_stale(state, command, expected):
+    assert say(state, command) == expected
 
 
-def test_the_refusal_says_what_and_why():
-    refused = decide(running("Ready"), report("Loading", attempt=5), "c")
-    assert isinstance(refused, Rejection)
-    assert "RunnerLoading" in refused.reason
-    assert "RunnerReady" in refused.reason
-    assert "i-0" in refused.reason
+def test_stale_rejection_names_runner_and_both_statuses():
+    rejection = decide(running("Ready"), report("Loading", attempt=5), "c")
+    assert isinstance(rejection, Rejection)
+    assert "RunnerLoading" in rejection.reason
+    assert "RunnerReady" in rejection.reason
+    assert "i-0" in rejection.reason
 
 
-def test_restart_shuts_down_what_runs_and_clears_what_failed():
+def test_restart_shuts_down_live_runners_and_clears_failed_runners():
     state = running("Ready", instance=TWO, **{"i-1": "Failed"})
     assert say(state, RestartInstance(instance_id="i")) == [
         "RunnerStatusUpdated i-0 ShuttingDown @5",
         "RunnerStatusUpdated i-1 Shutdown @5",
     ]
     assert say(grown(state, RestartInstance(instance_id="i")), RestartInstance(instance_id="i"), "again") == []
-    assert say(a_state(), RestartInstance(instance_id="i")) == "refused not_found"
+    assert say(a_state(), RestartInstance(instance_id="i")) == "rejected not_found"
 
 
 def test_restart_clears_a_terminal_failure():
@@ -222,12 +220,14 @@ def test_restart_clears_a_terminal_failure():
     assert grown(state, RestartInstance(instance_id="i")).failures == {}
 
 
-def test_restart_takes_back_that_a_download_failed_for_good():
-    failed = a_download("a", kind="Failed", downloaded_bytes=3, total_bytes=9, error_message="no room", permanent=True)
+def test_restart_resets_permanently_failed_download():
+    failed = a_download(
+        "a", kind="Failed", downloaded_bytes=3, total_bytes=9, error_message="disk full", permanent=True
+    )
     state = a_state(instances=[TWO], downloads=[failed, a_download("b")])
-    after = grown(state, RestartInstance(instance_id="i")).downloads
-    assert after["a"]["tiny"] == a_download("a", kind="Pending", downloaded_bytes=3, total_bytes=9)
-    assert after["b"]["tiny"] == a_download("b")
+    downloads = grown(state, RestartInstance(instance_id="i")).downloads
+    assert downloads["a"]["tiny"] == a_download("a", kind="Pending", downloaded_bytes=3, total_bytes=9)
+    assert downloads["b"]["tiny"] == a_download("b")
 
 
 @pytest.mark.parametrize(
@@ -236,19 +236,19 @@ def test_restart_takes_back_that_a_download_failed_for_good():
         (a_state(runners={"i-0": "Ready"}), ["RunnerStatusUpdated i-0 Shutdown @1"]),
         (running("Failed"), ["RunnerStatusUpdated i-0 Shutdown @5"]),
         (a_state(nodes="b", instances=[TWO], runners={"i-0": "Ready"}), ["RunnerStatusUpdated i-0 Shutdown @1"]),
-        (running("Ready"), "refused conflict"),
-        (a_state(), "refused not_found"),
+        (running("Ready"), "rejected conflict"),
+        (a_state(), "rejected not_found"),
     ],
 )
-def test_forget(state, expected):
+def test_forget_removes_only_orphaned_or_failed_runners(state, expected):
     assert say(state, ForgetRunner(runner_id="i-0")) == expected
 
 
-# Nodes ---------------------------------------------------------------------------------------------------------------
+# Nodes
 
 
 def busy():
-    """A split model at work: rank 0 on a, rank 1 on b; another one on b alone; a task on each."""
+    """Return a state with instance i on nodes a and b, instance j on b, and a running task on each."""
     return a_state(
         instances=[TWO, an_instance("j", ("b",))],
         runners={"i-0": "Running", "i-1": "Running", "j-0": "Ready"},
@@ -257,7 +257,7 @@ def busy():
     )
 
 
-def test_node_restart_ends_what_its_process_had_and_then_it_joins():
+def test_node_restart_ends_tasks_and_runners_before_rejoin():
     assert say(busy(), ReportNode(node_id="a", incarnation=2, facts=a_node("a"))) == [
         "TaskStatusUpdated t1 Failed",
         "TaskDeleted t1",
@@ -266,7 +266,7 @@ def test_node_restart_ends_what_its_process_had_and_then_it_joins():
     ]
 
 
-def test_node_lost_ends_its_runners_and_instances_and_then_it_goes():
+def test_node_loss_ends_tasks_runners_and_instances_before_removal():
     assert say(busy(), ReportNodeLost(node_id="b")) == [
         "TaskStatusUpdated t2 Failed",
         "TaskDeleted t2",
@@ -283,8 +283,8 @@ def test_node_lost_ends_its_runners_and_instances_and_then_it_goes():
 @pytest.mark.parametrize(
     "command", [ReportNode(node_id="b", incarnation=2, facts=a_node("b")), ReportNodeLost(node_id="b")]
 )
-def test_what_a_node_had_of_an_instance_that_is_gone_ends_with_it(command):
-    """Nobody else can say so: the process that was to end those runners is gone itself."""
+def test_node_restart_or_loss_clears_runners_of_deleted_instance(command):
+    """The node process that would have reported their shutdown no longer exists."""
     state = grown(busy(), DeleteInstance(instance_id="i"))
     assert "RunnerStatusUpdated i-1 Shutdown @1" in say(state, command)
     assert "i-0" in grown(state, command).runners
@@ -293,43 +293,43 @@ def test_what_a_node_had_of_an_instance_that_is_gone_ends_with_it(command):
 @pytest.mark.parametrize(
     "command", [ReportNode(node_id="a", incarnation=2, facts=a_node("a")), ReportNodeLost(node_id="b")]
 )
-@pytest.mark.parametrize("kept", range(8))
-def test_a_torn_batch_is_decided_again_and_ends_the_same(command, kept):
-    """A power cut may keep only the first records of a batch; the same report then brings the rest."""
-    whole, torn = grown(busy(), command), busy()
+@pytest.mark.parametrize("n_persisted", range(8))
+def test_retry_after_torn_write_reaches_same_state(command, n_persisted):
+    """A power failure may persist only the first records of a batch."""
+    expected, torn = grown(busy(), command), busy()
     decision = decide(torn, command, "c")
     assert not isinstance(decision, Rejection)
-    for event in decision[:kept]:
+    for event in decision[:n_persisted]:
         torn = apply_to_copy(torn, a_record(event, torn.index + 1))
     torn = grown(torn, command)
-    assert {**torn.dump(), "outcomes": 0} == {**whole.dump(), "outcomes": 0}
+    assert {**torn.dump(), "outcomes": 0} == {**expected.dump(), "outcomes": 0}
 
 
-def test_reports_of_a_node():
-    known = a_state()
-    assert say(known, ReportNode(node_id="new", incarnation=1, facts=a_node("new"))) == ["NodeJoined new"]
-    assert say(known, ReportNode(node_id="a", incarnation=1, facts=a_node("a"))) == []
-    assert say(known, ReportNode(node_id="a", incarnation=0, facts=a_node("a"))) == "refused stale"
+def test_node_report_emits_events_only_for_joins_and_changes():
+    state = a_state()
+    assert say(state, ReportNode(node_id="new", incarnation=1, facts=a_node("new"))) == ["NodeJoined new"]
+    assert say(state, ReportNode(node_id="a", incarnation=1, facts=a_node("a"))) == []
+    assert say(state, ReportNode(node_id="a", incarnation=0, facts=a_node("a"))) == "rejected stale"
     renamed = ReportNode(node_id="a", incarnation=1, facts=a_node("other"))
-    assert say(known, renamed) == ["NodeGatheredInfo a"]
-    assert say(grown(known, renamed), renamed) == []
+    assert say(state, renamed) == ["NodeGatheredInfo a"]
+    assert say(grown(state, renamed), renamed) == []
 
 
 @pytest.mark.parametrize(("available", "events"), [(8192 - 512, []), (8192 - 513, ["NodeGatheredInfo a"])])
-def test_free_memory_is_news_from_a_sixteenth_on(available, events):
+def test_available_memory_is_recorded_when_change_exceeds_one_sixteenth(available, events):
     facts = a_node("a", memory_available_bytes=available * MIB)
     assert say(a_state(), ReportNode(node_id="a", incarnation=1, facts=facts)) == events
 
 
-def test_reports_of_downloads():
+def test_download_report_is_deduplicated_and_requires_known_node():
     state = a_state()
     progress = ReportDownload(progress=a_download("a", kind="Failed", error_message="no route"))
     assert say(state, progress) == ["NodeDownloadProgress"]
-    assert say(grown(state, progress), progress) == [], "the same failure again is no news"
-    assert say(state, ReportDownload(progress=a_download("gone"))) == "refused stale"
+    assert say(grown(state, progress), progress) == [], "a repeated failure emits no event"
+    assert say(state, ReportDownload(progress=a_download("gone"))) == "rejected stale"
 
 
-# Tasks ---------------------------------------------------------------------------------------------------------------
+# Tasks
 
 
 def chat(status, begins=True, ends=True, **fields):
@@ -350,32 +350,32 @@ def serving() -> State:
     return a_state(instances=[ONE], runners={"i-0": "Ready"})
 
 
-def test_a_short_chat_is_one_batch():
+def test_short_task_is_recorded_in_single_batch():
     assert say(serving(), DONE) == WHOLE
     (created, *_) = decide(serving(), DONE, "c")
     assert (created.task.task_status, created.task.tokens) == ("Running", None)
 
 
-def test_a_long_chat_begins_and_ends():
+def test_long_task_records_start_and_end_separately():
     assert say(serving(), BEGUN) == ["TaskCreated t"]
     assert say(grown(serving(), BEGUN), BEGUN) == []
     assert say(grown(serving(), BEGUN), REST) == WHOLE[1:]
 
 
-def test_late_history_is_taken_with_its_end_only():
+def test_task_report_for_deleted_instance_is_accepted_only_if_finished():
     assert say(past(serving()), DONE) == WHOLE
-    assert say(past(serving()), BEGUN) == "refused stale"
-    assert say(a_state(), DONE) == "refused stale", "of an instance that was never seen"
+    assert say(past(serving()), BEGUN) == "rejected stale"
+    assert say(a_state(), DONE) == "rejected stale", "the instance never existed"
 
 
-def test_exactly_one_terminal_status():
+def test_task_gets_exactly_one_terminal_status():
     state = past(grown(serving(), BEGUN))
     assert state.tasks["t"].task_status == "Cancelled"
     assert say(state, REST) == ["TaskDeleted t"]
-    assert say(grown(state, REST), REST) == "refused stale"
+    assert say(grown(state, REST), REST) == "rejected stale"
 
 
-def test_the_end_of_a_task_that_a_lost_node_had_is_not_told_twice():
+def test_task_end_report_is_stale_after_node_restart():
     state = grown(grown(serving(), BEGUN), ReportNode(node_id="a", incarnation=2, facts=a_node("a")))
     assert state.tasks == {}
-    assert say(state, REST) == "refused stale"
+    assert say(state, REST) == "rejected stale"

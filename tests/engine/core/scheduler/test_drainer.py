@@ -1,4 +1,4 @@
-"""Cordoned nodes: nothing new comes there, and what is there is ready elsewhere before it ends."""
+"""Cordon and drain: cordoned nodes get no new instances, and existing instances migrate without downtime."""
 
 import pytest
 
@@ -30,9 +30,9 @@ THERE = an_instance("j", ("b",), replaces="i")
 MOVE = MigrateInstance(instance_id="i", at=at(0))
 
 
-def a_cluster(*instances, cordoned=("a",), ends_after_seconds=None, **other) -> State:
-    state = a_state(instances=instances, **other)
-    state.cordons = {each: Cordon(since=at(0), ends_after_seconds=ends_after_seconds) for each in cordoned}
+def a_cluster(*instances, cordoned=("a",), ends_after_seconds=None, **overrides) -> State:
+    state = a_state(instances=instances, **overrides)
+    state.cordons = {node_id: Cordon(since=at(0), ends_after_seconds=ends_after_seconds) for node_id in cordoned}
     return state
 
 
@@ -44,10 +44,10 @@ def grown(state, command, command_id="c", busy=()) -> State:
     return state
 
 
-# The wish ------------------------------------------------------------------------------------------------------------
+# Cordons
 
 
-def test_a_node_is_cordoned_once_and_stays_so_while_it_is_away():
+def test_cordon_is_idempotent_and_survives_node_timeout():
     state = grown(a_state(), CordonNode(node_id="a"))
     assert decide(state, CordonNode(node_id="a"), "c") == ()
     assert decide(state, CordonNode(node_id="a", ends_after_seconds=5), "c") == (
@@ -57,67 +57,72 @@ def test_a_node_is_cordoned_once_and_stays_so_while_it_is_away():
     assert list(state.cordons) == ["a"]
     assert decide(state, UncordonNode(node_id="a"), "c") == (NodeUncordoned(node_id="a"),)
     assert decide(a_state(), UncordonNode(node_id="a"), "c") == ()
-    for wish in (CordonNode(node_id="x"), UncordonNode(node_id="x")):
-        refused = decide(a_state(), wish, "c")
-        assert isinstance(refused, Rejection)
-        assert refused.exit_code == ExitCode.NOT_FOUND
+    for command in (CordonNode(node_id="x"), UncordonNode(node_id="x")):
+        rejection = decide(a_state(), command, "c")
+        assert isinstance(rejection, Rejection)
+        assert rejection.exit_code == ExitCode.NOT_FOUND
 
 
-def test_states_without_cordons_have_the_hash_that_they_had():
+def test_uncordon_restores_state_hash():
     state = a_state(instances=[HERE])
-    before = state.hash()
+    original_hash = state.hash()
     cordoned = grown(state, CordonNode(node_id="a"))
     cordoned.index = state.index
-    assert cordoned.hash() != before
-    again = grown(cordoned, UncordonNode(node_id="a"))
-    again.index = state.index
-    assert again.hash() == before
+    assert cordoned.hash() != original_hash
+    uncordoned = grown(cordoned, UncordonNode(node_id="a"))
+    uncordoned.index = state.index
+    assert uncordoned.hash() == original_hash
 
 
-# Placement -----------------------------------------------------------------------------------------------------------
+# Placement
 
 
-def test_nothing_new_comes_to_a_cordoned_node_and_placement_says_why():
+def test_placement_skips_cordoned_nodes_and_reports_reason():
     state = a_cluster(cordoned=("b", "c"))
-    (placed,) = decide(state, a_wish(), "c")
-    assert placed.instance.node_ids == ("a",)
-    refused = decide(state, a_wish(min_nodes=2), "c")
-    assert "nodes b, c are cordoned" in refused.reason
-    refused = decide(state, a_wish(nodes=("b",)), "c")
-    assert (refused.reason, refused.hint) == ("node b is cordoned", "exo node uncordon b")
-    refused = decide(state, a_wish(a_card(layer_bytes=1000 * MIB)), "c")
-    assert "nodes b, c are cordoned" in refused.reason.splitlines()[0]
-    told = {(each.strategy, each.n_nodes): each.why_not for each in list_plan_options(state, a_wish())}
-    assert told["pipeline", 1] is None
-    assert told["pipeline", 2] == "2 nodes are needed, and nodes b, c are cordoned"
-    assert ("pipeline", 4) not in told
+    (event,) = decide(state, a_wish(), "c")
+    assert event.instance.node_ids == ("a",)
+    rejection = decide(state, a_wish(min_nodes=2), "c")
+    assert "nodes b, c are cordoned" in rejection.reason
+    rejection = decide(state, a_wish(nodes=("b",)), "c")
+    assert (rejection.reason, rejection.hint) == ("node b is cordoned", "exo node uncordon b")
+    rejection = decide(state, a_wish(a_card(layer_bytes=1000 * MIB)), "c")
+    assert "nodes b, c are cordoned" in rejection.reason.splitlines()[0]
+    reasons = {(option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, a_wish())}
+    assert reasons["pipeline", 1] is None
+    assert reasons["pipeline", 2] == "2 nodes required, but nodes b, c are cordoned"
+    assert ("pipeline", 4) not in reasons
 
 
-def test_of_two_that_fit_a_wish_the_one_that_stays_is_meant():
+def test_existing_instance_lookup_prefers_replacement():
     state = a_cluster(HERE, THERE)
     assert find_existing_instance(state, a_wish()) == THERE
     assert find_existing_instance(a_cluster(HERE), a_wish()) == HERE
 
 
-# The steps of a move -------------------------------------------------------------------------------------------------
+# Migration
 
 
-def test_a_replacement_is_placed_as_the_first_one_was():
+def test_replacement_inherits_original_settings():
     state = a_cluster(HERE, runners={"i-0": "Ready"})
-    (placed,) = decide(state, MOVE, "c")
-    assert isinstance(placed, InstanceCreated)
-    new = placed.instance
-    assert (new.replaces, new.node_ids, new.keep_alive_seconds, new.context_tokens) == ("i", ("b",), 600, 512)
+    (event,) = decide(state, MOVE, "c")
+    assert isinstance(event, InstanceCreated)
+    replacement = event.instance
+    assert (replacement.replaces, replacement.node_ids, replacement.keep_alive_seconds, replacement.context_tokens) == (
+        "i",
+        ("b",),
+        600,
+        512,
+    )
 
 
-def test_where_two_nodes_are_gone_for_it_one_will_do():
+def test_replacement_may_use_fewer_nodes():
     state = a_cluster(an_instance("i", ("a", "b")), nodes="ab")
-    (placed,) = decide(state, MOVE, "c")
-    assert placed.instance.node_ids == ("b",)
+    (event,) = decide(state, MOVE, "c")
+    assert event.instance.node_ids == ("b",)
 
 
 @pytest.mark.parametrize(
-    ("there", "busy", "tasks", "ends"),
+    ("replacement_status", "busy", "tasks", "is_deleted"),
     [
         ("Loading", (), (), False),
         ("Ready", (), (), True),
@@ -126,69 +131,68 @@ def test_where_two_nodes_are_gone_for_it_one_will_do():
         ("Ready", {"j"}, [a_task("t", "j", TaskStatus.RUNNING)], True),
     ],
 )
-def test_it_ends_when_the_other_is_ready_and_nobody_is_answered_by_it(there, busy, tasks, ends):
-    state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": there}, tasks=tasks)
-    gone = InstanceDeleted(instance_id="i", reason=DeleteReason.MOVED)
-    assert decide(state, MOVE, "c", busy) == ((gone,) if ends else ())
+def test_original_is_deleted_once_idle_and_replacement_is_ready(replacement_status, busy, tasks, is_deleted):
+    state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": replacement_status}, tasks=tasks)
+    deletion = InstanceDeleted(instance_id="i", reason=DeleteReason.MOVED)
+    assert decide(state, MOVE, "c", busy) == ((deletion,) if is_deleted else ())
 
 
-def test_where_there_is_no_room_it_stays_and_says_so():
+def test_drain_is_blocked_without_capacity_on_other_nodes():
     card = a_card(layer_bytes=500 * MIB)
     nodes = {"a": a_node("a"), "b": a_node("b", memory_bytes=1024 * MIB)}
     state = a_cluster(an_instance("i", ("a",), card), nodes=nodes, runners={"i-0": "Ready"})
     assert isinstance(decide(state, MOVE, "c"), Rejection)
-    (left,) = find_drain_blockers(state, "a")
-    assert left.is_permanent
-    assert "no room" in left.reason
+    (blocker,) = find_drain_blockers(state, "a")
+    assert blocker.is_permanent
+    assert "no capacity on other nodes" in blocker.reason
     assert list(MigrationTracker().due_commands(state, tuple, 0.0, at(0))) == []
 
 
-def test_after_its_time_it_ends_whoever_is_answered():
+def test_busy_instance_is_evicted_at_drain_deadline():
     state = a_cluster(HERE, runners={"i-0": "Ready"}, ends_after_seconds=30)
-    later = MigrateInstance(instance_id="i", at=at(30))
+    at_deadline = MigrateInstance(instance_id="i", at=at(30))
     assert isinstance(decide(state, MOVE, "c", {"i"})[0], InstanceCreated)
-    assert decide(state, later, "c", {"i"}) == (InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED),)
+    assert decide(state, at_deadline, "c", {"i"}) == (InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED),)
 
 
-def test_what_has_failed_for_good_is_in_nobodys_way():
+def test_terminally_failed_instance_does_not_block_drain():
     state = a_cluster(HERE, runners={"i-0": a_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=0, runner_id="i-0", terminal=True)
     assert find_drain_blockers(state, "a") == []
     assert list(MigrationTracker().due_commands(state, tuple, 0.0, at(0))) == []
 
 
-@pytest.mark.parametrize(("there", "stays"), [("Loading", ["i"]), ("Ready", ["i", "j"])])
-def test_after_all_the_node_is_needed(there, stays):
-    """What is not ready elsewhere yet goes; what is, takes the place of the first one all the same."""
-    state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": there})
+@pytest.mark.parametrize(("replacement_status", "remaining"), [("Loading", ["i"]), ("Ready", ["i", "j"])])
+def test_uncordon_cancels_migration_unless_replacement_is_ready(replacement_status, remaining):
+    state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": replacement_status})
     state = grown(state, UncordonNode(node_id="a"))
-    assert list(state.instances) == stays
-    assert is_draining(state, HERE) == (len(stays) == 2)
+    assert list(state.instances) == remaining
+    assert is_draining(state, HERE) == (len(remaining) == 2)
 
 
-def test_the_steps_are_due_one_after_another():
-    moves, state = MigrationTracker(), a_cluster(HERE, runners={"i-0": "Ready"})
+def test_migration_tracker_waits_for_replacement_and_idle_grace_period():
+    tracker, state = MigrationTracker(), a_cluster(HERE, runners={"i-0": "Ready"})
 
     def due(seconds, busy=()):
-        return [each.instance_id for each in moves.due_commands(state, lambda: busy, seconds, at(seconds))]
+        return [command.instance_id for command in tracker.due_commands(state, lambda: busy, seconds, at(seconds))]
 
     assert due(0) == ["i"]
-    assert due(1) == [], "it was tried, and nothing has changed"
+    assert due(1) == [], "no retry while the state is unchanged"
     state = grown(state, MOVE)
-    new = find_replacement(state, "i")
+    replacement = find_replacement(state, "i")
     assert due(2) == []
-    state.runners[new.runner_ids[0]] = a_state(runners={"x": "Ready"}).runners["x"]
+    state.runners[replacement.runner_ids[0]] = a_state(runners={"x": "Ready"}).runners["x"]
     assert due(3, {"i"}) == []
     assert due(4) == []
-    assert due(4.5, {"i"}) == [], "somebody had not heard of the other one"
+    assert due(4.5, {"i"}) == [], "a late request reached the original instance"
     assert due(5) == []
     assert due(5 + DRAIN_GRACE_SECONDS) == ["i"]
 
 
-# A master ------------------------------------------------------------------------------------------------------------
+# Failover
 
 
-def test_the_master_moves_it_by_itself_and_so_does_the_next_one():
+def test_migration_continues_after_master_restart():
     state = a_state(nodes=("a", "b"))
     state.voters, state.master = ("a",), "a"
     state.instances = {"i": an_instance("i", ("b",))}
@@ -198,23 +202,23 @@ def test_the_master_moves_it_by_itself_and_so_does_the_next_one():
         node.tick()
     node.wish(CordonNode(node_id="b"))
     node.tick()
-    new = find_replacement(node.replica.state, "i")
-    assert new is not None
-    assert new.node_ids == ("a",)
-    again = Node("a", (), node.replica.state.copy(), life=2).start()
+    replacement = find_replacement(node.replica.state, "i")
+    assert replacement is not None
+    assert replacement.node_ids == ("a",)
+    restarted = Node("a", (), node.replica.state.copy(), life=2).start()
     for _ in range(4):
-        again.tick()
-    attempt = again.replica.reconciler.local.runners[new.runner_ids[0]].attempt
+        restarted.tick()
+    attempt = restarted.replica.reconciler.local.runners[replacement.runner_ids[0]].attempt
     for name in ("Idle", "Loading", "Loaded", "WarmingUp", "Ready"):
-        again.step(RunnerChanged(new.runner_ids[0], attempt, a_status(name)))
-    assert "i" in again.replica.state.instances
-    while again.seconds < 10 and "i" in again.replica.state.instances:
-        hear(again, "b")
-        again.tick()
-    assert list(again.replica.state.instances) == [new.instance_id]
+        restarted.step(RunnerChanged(replacement.runner_ids[0], attempt, a_status(name)))
+    assert "i" in restarted.replica.state.instances
+    while restarted.seconds < 10 and "i" in restarted.replica.state.instances:
+        hear(restarted, "b")
+        restarted.tick()
+    assert list(restarted.replica.state.instances) == [replacement.instance_id]
 
 
-def test_who_deletes_an_instance_that_moves_is_obeyed():
+def test_deleting_migrating_instance_keeps_replacement():
     state = grown(a_cluster(HERE, THERE), DeleteInstance(instance_id="i"))
     assert list(state.instances) == ["j"]
     assert not is_draining(state, THERE)

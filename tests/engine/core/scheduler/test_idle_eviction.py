@@ -1,4 +1,4 @@
-"""Idle instances: unloaded after their time by the master's clock, or when memory is short, and never while in use."""
+"""Idle instances are unloaded when their keep-alive expires or memory is needed, but never while in use."""
 
 import pytest
 
@@ -12,8 +12,8 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.engine.core.consensus.test_replica import Node
 from tests.support.builders import MIB, a_card, a_node, a_record, a_state, a_status, a_task, a_wish, an_instance, at
+from tests.support.replica_harness import Node
 
 KEPT = an_instance("i", ("a",), keep_alive_seconds=600)
 UNLOAD = InstanceDeleted(instance_id="i", reason=DeleteReason.IDLE)
@@ -23,10 +23,10 @@ def unload(state, seconds, busy=()):
     return decide(state, UnloadInstance(instance_id="i", at=at(seconds)), "c", busy)
 
 
-# When ----------------------------------------------------------------------------------------------------------------
+# Keep-alive
 
 
-def test_it_goes_when_its_time_is_over_and_not_before():
+def test_instance_unloads_exactly_when_keep_alive_expires():
     state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
     assert unload(state, 599) == ()
     assert unload(state, 600) == (UNLOAD,)
@@ -44,18 +44,18 @@ def test_it_goes_when_its_time_is_over_and_not_before():
         a_state(instances=[KEPT], runners={"i-0": "Ready"}, tasks=[a_task(status=TaskStatus.RUNNING)]),
         a_state(),
     ],
-    ids=["coming up", "not begun", "kept for ever", "in use", "gone"],
+    ids=["loading", "no-runner", "no-keep-alive", "in-use", "deleted"],
 )
-def test_nothing_else_is_unloaded(state):
+def test_unload_skips_ineligible_instances(state):
     assert unload(state, 1e6) == ()
 
 
-def test_what_a_node_answers_now_is_in_use_though_the_log_has_not_heard_of_it():
+def test_busy_instance_is_not_unloaded_before_task_is_logged():
     state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
     assert unload(state, 1e6, busy={"i"}) == ()
 
 
-def test_how_long_it_is_kept_can_be_changed():
+def test_keep_alive_can_be_changed():
     state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
     assert decide(state, SetKeepAlive(instance_id="i", keep_alive_seconds=600), "c") == ()
     [event] = decide(state, SetKeepAlive(instance_id="i"), "c")
@@ -64,23 +64,23 @@ def test_how_long_it_is_kept_can_be_changed():
     assert decide(state, SetKeepAlive(instance_id="j"), "c").exit_code == ExitCode.NOT_FOUND
 
 
-def test_old_states_have_the_hashes_that_they_had():
-    """What a chat leaves behind is a time, and an instance that is kept for ever says nothing of it."""
+def test_last_use_time_and_unset_keep_alive_do_not_affect_state_hash():
+    """Logs written before these fields existed must keep their state hash."""
     state = State()
     apply(state, a_record(InstanceCreated(instance=an_instance("i", ("a",))), seconds=5))
-    hashed = state.hash()
+    original_hash = state.hash()
     assert state.used_at == {"i": at(5)}
     assert load(state.dump()).used_at == state.used_at
     state.used_at.clear()
-    assert state.hash() == hashed
+    assert state.hash() == original_hash
     assert "keep_alive_seconds" not in str(state.dump())
 
 
-# The master's clock --------------------------------------------------------------------------------------------------
+# The master's clock
 
 
-def a_master(*steps):
-    """A master with an instance that is ready and kept for a minute."""
+def a_master():
+    """Return a master and the ID of its ready instance, which has a 60 s keep-alive."""
     node = Node("a").start()
     node.wish(a_wish(a_card(), keep_alive_seconds=60))
     [instance] = node.replica.state.instances.values()
@@ -101,10 +101,10 @@ def pass_time(node, seconds):
 
 
 def reasons(node):
-    return [each.event.reason for each in node.log if isinstance(each.event, InstanceDeleted)]
+    return [record.event.reason for record in node.log if isinstance(record.event, InstanceDeleted)]
 
 
-def test_a_master_unloads_what_nobody_uses():
+def test_master_unloads_idle_instance_once():
     node, instance_id = a_master()
     pass_time(node, 59)
     assert instance_id in node.replica.state.instances
@@ -114,7 +114,7 @@ def test_a_master_unloads_what_nobody_uses():
     assert reasons(node) == ["idle"]
 
 
-def test_a_chat_keeps_it_while_it_lasts_and_for_its_time_after():
+def test_keep_alive_restarts_when_task_ends():
     node, instance_id = a_master()
     pass_time(node, 59)
     task = a_task("t", instance_id)
@@ -127,31 +127,31 @@ def test_a_chat_keeps_it_while_it_lasts_and_for_its_time_after():
     assert reasons(node) == ["idle"]
 
 
-def test_a_new_master_judges_as_the_last_one_did():
+def test_replayed_state_yields_same_expiry_time():
     node, instance_id = a_master()
     pass_time(node, 30)
     task = a_task("t", instance_id)
     node.step(TaskAdmitted(task, is_owner=True))
     node.step(TaskEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
-    folded = State()
+    replayed = State()
     for record in node.log:
-        apply(folded, record)
-    assert folded.used_at == node.replica.state.used_at
-    due = UnloadInstance(instance_id=instance_id, at=at(89))
-    assert decide(folded, due, "c") == decide(node.replica.state, due, "c") == ()
-    due = UnloadInstance(instance_id=instance_id, at=at(90))
-    assert decide(folded, due, "c") == decide(node.replica.state, due, "c") != ()
+        apply(replayed, record)
+    assert replayed.used_at == node.replica.state.used_at
+    command = UnloadInstance(instance_id=instance_id, at=at(89))
+    assert decide(replayed, command, "c") == decide(node.replica.state, command, "c") == ()
+    command = UnloadInstance(instance_id=instance_id, at=at(90))
+    assert decide(replayed, command, "c") == decide(node.replica.state, command, "c") != ()
 
 
-def test_a_node_that_has_not_told_of_its_chats_may_have_some():
+def test_remote_instance_is_assumed_busy_until_heartbeat_reports_idle():
     state = a_state(nodes="ab", instances=[an_instance("i", ("b",), keep_alive_seconds=60)], runners={"i-0": "Ready"})
     node = Node("a", state=state).start()
     node.seconds = 1000.0
 
     def hear(*busy):
-        pulse = PeerHeartbeat(address="b:7101", term=1, head=1, busy=busy or None)
+        heartbeat = PeerHeartbeat(address="b:7101", term=1, head=1, busy=busy or None)
         node.step(
-            MessageReceived(node.replica.build_envelope(pulse).model_copy(update={"source": "b", "incarnation": 1}))
+            MessageReceived(node.replica.build_envelope(heartbeat).model_copy(update={"source": "b", "incarnation": 1}))
         )
         node.tick()
 
@@ -163,59 +163,59 @@ def test_a_node_that_has_not_told_of_its_chats_may_have_some():
     assert reasons(node) == ["idle"]
 
 
-def test_a_node_tells_at_once_when_its_chats_begin_and_end():
+def test_node_publishes_busy_instances_on_task_start_and_end():
     node = Node("b", ("a:7101",), a_state(instances=[an_instance("i", ("b",))], runners={"i-0": "Ready"})).start()
 
     def told(given):
         effects = node.step(given)
-        return [each.message.busy for each in effects.messages if isinstance(each, Publish)]
+        return [send.message.busy for send in effects.messages if isinstance(send, Publish)]
 
     task = a_task("t", "i")
     assert told(TaskAdmitted(task, is_owner=True)) == [("i",)]
     assert told(TaskEnded(task)) == [None]
 
 
-# Memory --------------------------------------------------------------------------------------------------------------
+# Memory
 
 
-def a_full_node(**ages):
-    """Instances of 240 MiB each by the seconds since their use, on a node that has room for three."""
+def a_full_node(**idle_seconds):
+    """Return a 1 GiB node's state with a 320 MiB instance per keyword, idle for the given seconds."""
     card = a_card("old", layer_bytes=20 * MIB)
-    placed = [an_instance(name, ("a",), card, context_tokens=512) for name in ages]
+    instances = [an_instance(name, ("a",), card, context_tokens=512) for name in idle_seconds]
     sized = [
-        each.model_copy(update={"shards": (each.shards[0].model_copy(update={"memory_bytes": 320 * MIB}),)})
-        for each in placed
+        instance.model_copy(update={"shards": (instance.shards[0].model_copy(update={"memory_bytes": 320 * MIB}),)})
+        for instance in instances
     ]
     state = a_state(
         nodes={"a": a_node("a", memory_bytes=1024 * MIB)},
         instances=sized,
-        runners={f"{name}-0": "Ready" for name in ages},
+        runners={f"{name}-0": "Ready" for name in idle_seconds},
     )
-    state.used_at = {name: at(1000 - age) for name, age in ages.items()}
+    state.used_at = {name: at(1000 - age) for name, age in idle_seconds.items()}
     return state
 
 
-def evicting(state, layer_bytes=10 * MIB, busy=(), **other):
-    decision = decide(state, a_wish(a_card("new", layer_bytes=layer_bytes), evict=True, **other), "c", busy)
+def evicting(state, layer_bytes=10 * MIB, busy=(), **overrides):
+    decision = decide(state, a_wish(a_card("new", layer_bytes=layer_bytes), evict=True, **overrides), "c", busy)
     if isinstance(decision, Rejection):
         return decision
     assert isinstance(decision[-1], InstanceCreated)
-    assert {each.reason for each in decision[:-1]} <= {"evicted"}
-    return [each.instance_id for each in decision[:-1]]
+    assert {event.reason for event in decision[:-1]} <= {"evicted"}
+    return [event.instance_id for event in decision[:-1]]
 
 
-def test_nothing_goes_where_there_is_room():
+def test_no_eviction_when_model_fits():
     assert evicting(a_full_node(x=1)) == []
 
 
-def test_the_least_recently_used_goes_and_no_more():
+def test_eviction_takes_least_recently_used_instances_until_model_fits():
     state = a_full_node(x=1, y=3, z=2)
     assert isinstance(decide(state, a_wish(a_card("new")), "c"), Rejection)
     assert evicting(state) == ["y"]
     assert evicting(state, layer_bytes=30 * MIB) == ["y", "z"]
 
 
-def test_what_would_go_in_vain_stays():
+def test_eviction_spares_instance_whose_memory_is_not_needed():
     state = a_full_node(x=3, y=2, z=1)
     small = state.instances["x"]
     state.instances["x"] = small.model_copy(
@@ -225,32 +225,32 @@ def test_what_would_go_in_vain_stays():
     assert evicting(state, layer_bytes=10 * MIB) == ["y"]
 
 
-def test_what_is_in_use_stays_and_is_named():
+def test_busy_instances_are_not_evicted_and_are_named_in_rejection():
     state = a_full_node(x=1, y=3, z=2)
     assert evicting(state, busy={"y"}) == ["z"]
     state.runners["z-0"] = a_state(runners={"z-0": "Loading"}).runners["z-0"]
-    refused = evicting(state, busy={"y", "x"})
-    assert (refused.exit_code, refused.details["in_use"]) == (ExitCode.INFEASIBLE, ["x"])
-    assert refused.reason.splitlines()[-1] == "in use, and in the way: x (old)"
+    rejection = evicting(state, busy={"y", "x"})
+    assert (rejection.exit_code, rejection.details["in_use"]) == (ExitCode.INFEASIBLE, ["x"])
+    assert rejection.reason.splitlines()[-1] == "blocked by instances in use: x (old)"
     assert state.instances.keys() == {"x", "y", "z"}
 
 
-def test_a_command_that_would_work_asks_for_the_same():
-    refused = evicting(a_full_node(x=1), busy={"x"}, layer_bytes=10 * MIB, min_nodes=2, keep_alive_seconds=5400)
-    assert refused.hint == "exo place new --keep-alive 90m --evict"
+def test_rejection_hint_preserves_keep_alive_and_evict_flags():
+    rejection = evicting(a_full_node(x=1), busy={"x"}, layer_bytes=10 * MIB, min_nodes=2, keep_alive_seconds=5400)
+    assert rejection.hint == "exo place new --keep-alive 90m --evict"
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(90, "90s"), (600, "10m"), (3600, "1h"), (172_800, "2d")])
-def test_durations_are_read_as_they_are_said(seconds, text):
+def test_duration_format_round_trips(seconds, text):
     assert (format_duration(seconds), parse_duration(text)) == (text, seconds)
 
 
-def test_nothing_goes_for_what_never_fits():
-    refused = evicting(a_full_node(x=1), layer_bytes=1 << 30)
-    assert refused.exit_code == ExitCode.INFEASIBLE
-    assert "in_use" not in refused.details
+def test_no_eviction_when_model_can_never_fit():
+    rejection = evicting(a_full_node(x=1), layer_bytes=1 << 30)
+    assert rejection.exit_code == ExitCode.INFEASIBLE
+    assert "in_use" not in rejection.details
 
 
-def test_a_keep_alive_beyond_the_range_of_timedelta_never_expires():
+def test_keep_alive_beyond_timedelta_range_never_expires():
     state = a_state(instances=[an_instance("i", ("a",), keep_alive_seconds=2**63)], runners={"i-0": "Ready"})
     assert unload(state, 1e6) == ()

@@ -1,4 +1,4 @@
-"""The planner's cases by the ids of the field (P1 to P21), the extra ones, and what must never lock up."""
+"""Planner rules: cases derived from upstream exo, edge cases and deadlock recovery."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -17,23 +17,22 @@ THREE = an_instance("i", ("a", "b", "c"))
 
 
 def told(action: Action | None) -> str:
-    """An action in a few words."""
     if action is None:
         return "None"
-    named = getattr(action, "runner_id", None) or getattr(action, "model_id", None) or action.task_id
-    return f"{action.type} {named}"
+    target = getattr(action, "runner_id", None) or getattr(action, "model_id", None) or action.task_id
+    return f"{action.type} {target}"
 
 
 @dataclass(frozen=True)
 class Case:
-    """`node` plans; `mine` are its processes, `state` the statuses in the state, `have` who has the model."""
+    """The planner's input on `node` and the expected action. Runners map runner IDs to status names."""
 
     id: str
     instance: Instance | None
     node: str
-    mine: Mapping[str, str]
-    others: Mapping[str, str]
-    have: Iterable[str]
+    local_runners: Mapping[str, str]
+    remote_runners: Mapping[str, str]
+    downloaded_on: Iterable[str]
     expected: str
     tasks: tuple[str, ...] = ()
     admitted: Mapping[str, TaskStatus] = field(default_factory=dict)
@@ -42,73 +41,112 @@ class Case:
         instances = [self.instance] if self.instance else []
         state = a_state(
             instances=instances,
-            runners={**self.mine, **self.others},
-            downloads=[a_download(node_id) for node_id in self.have],
+            runners={**self.local_runners, **self.remote_runners},
+            downloads=[a_download(node_id) for node_id in self.downloaded_on],
         )
-        local = a_local(self.node, state, self.mine)
+        local = a_local(self.node, state, self.local_runners)
         admitted = {task_id: a_task(task_id, status=status) for task_id, status in self.admitted.items()}
         return told(plan_next_action(local, state, admitted, now=1000.0))
 
 
 PENDING = {"t": TaskStatus.PENDING}
 CASES = [
-    Case("P1", ONE, "a", {"i-0": "Idle"}, {}, "", "DownloadModel tiny"),
-    Case("P2", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "ab", "LoadModel i-0"),
-    Case("P3", ONE, "a", {"i-0": "Idle"}, {}, "a", "LoadModel i-0"),
-    Case("P4", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "a", "None"),
-    Case("P4 then", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "ab", "LoadModel i-0"),
-    Case("P5", None, "a", {"i-0": "Ready"}, {}, "a", "Shutdown i-0"),
-    Case("P6", TWO, "a", {"i-0": "Ready"}, {"i-1": "Failed"}, "ab", "Shutdown i-0"),
-    Case("P7", ONE, "a", {}, {}, "", "CreateRunner i-0"),
-    Case("P8", ONE, "a", {"i-0": "Ready"}, {}, "a", "None"),
-    Case("P9", an_instance("i", ("b",)), "a", {}, {}, "", "None"),
-    Case("P10", TWO, "a", {"i-0": "Ready"}, {"i-1": "Ready"}, "ab", "TextGeneration t", admitted=PENDING),
-    Case("P11", TWO, "a", {"i-0": "Running"}, {"i-1": "Loaded"}, "ab", "None", admitted=PENDING),
-    Case("P14", TWO, "a", {"i-0": "Running"}, {"i-1": "Running"}, "ab", "None"),
-    Case("P15", THREE, "b", {"i-1": "Loaded"}, {"i-0": "Loaded", "i-2": "WarmingUp"}, "abc", "StartWarmup i-1"),
-    Case("P16", TWO, "a", {"i-0": "Loaded"}, {"i-1": "WarmingUp"}, "ab", "StartWarmup i-0"),
-    Case("P18", TWO, "a", {"i-0": "Loaded"}, {"i-1": "Loaded"}, "ab", "None"),
-    Case("P18 then", TWO, "a", {"i-0": "Loaded"}, {"i-1": "WarmingUp"}, "ab", "StartWarmup i-0"),
-    Case("P19", TWO, "b", {"i-1": "Loaded"}, {"i-0": "WarmingUp"}, "ab", "StartWarmup i-1"),
-    Case("P20", TWO, "a", {"i-0": "Loaded"}, {"i-1": "Loading"}, "ab", "None"),
-    Case("P21", TWO, "a", {"i-0": "Loaded"}, {"i-1": "Loaded"}, "ab", "None"),
-    # The field's extra cases.
+    Case("model missing", ONE, "a", {"i-0": "Idle"}, {}, "", "DownloadModel tiny"),
+    Case("group connected", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "ab", "LoadModel i-0"),
+    Case("single rank downloaded", ONE, "a", {"i-0": "Idle"}, {}, "a", "LoadModel i-0"),
+    Case("sibling download missing", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "a", "None"),
+    Case("sibling download finished", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "ab", "LoadModel i-0"),
+    Case("instance deleted", None, "a", {"i-0": "Ready"}, {}, "a", "Shutdown i-0"),
+    Case("sibling failed", TWO, "a", {"i-0": "Ready"}, {"i-1": "Failed"}, "ab", "Shutdown i-0"),
+    Case("runner missing", ONE, "a", {}, {}, "", "CreateRunner i-0"),
+    Case("ready without tasks", ONE, "a", {"i-0": "Ready"}, {}, "a", "None"),
+    Case("instance on other node", an_instance("i", ("b",)), "a", {}, {}, "", "None"),
+    Case("task pending", TWO, "a", {"i-0": "Ready"}, {"i-1": "Ready"}, "ab", "TextGeneration t", admitted=PENDING),
+    Case(
+        "task pending, sibling not ready",
+        TWO,
+        "a",
+        {"i-0": "Running"},
+        {"i-1": "Loaded"},
+        "ab",
+        "None",
+        admitted=PENDING,
+    ),
+    Case("running without tasks", TWO, "a", {"i-0": "Running"}, {"i-1": "Running"}, "ab", "None"),
+    Case(
+        "middle rank warms up",
+        THREE,
+        "b",
+        {"i-1": "Loaded"},
+        {"i-0": "Loaded", "i-2": "WarmingUp"},
+        "abc",
+        "StartWarmup i-1",
+    ),
+    Case("rank 0 warms up last", TWO, "a", {"i-0": "Loaded"}, {"i-1": "WarmingUp"}, "ab", "StartWarmup i-0"),
+    Case("rank 0 before sibling warmup", TWO, "a", {"i-0": "Loaded"}, {"i-1": "Loaded"}, "ab", "None"),
+    Case("rank 0 after sibling warmup", TWO, "a", {"i-0": "Loaded"}, {"i-1": "WarmingUp"}, "ab", "StartWarmup i-0"),
+    Case("last rank warms up", TWO, "b", {"i-1": "Loaded"}, {"i-0": "WarmingUp"}, "ab", "StartWarmup i-1"),
+    Case("sibling still loading", TWO, "a", {"i-0": "Loaded"}, {"i-1": "Loading"}, "ab", "None"),
+    Case("all ranks loaded", TWO, "a", {"i-0": "Loaded"}, {"i-1": "Loaded"}, "ab", "None"),
+    # Group formation and sibling failures.
     Case("connect 0 of 2", TWO, "a", {"i-0": "Idle"}, {"i-1": "Idle"}, "ab", "ConnectToGroup i-0"),
     Case("connect 1 of 2, too early", TWO, "b", {"i-1": "Idle"}, {"i-0": "Idle"}, "ab", "None"),
     Case("connect 1 of 2", TWO, "b", {"i-1": "Idle"}, {"i-0": "Connecting"}, "ab", "ConnectToGroup i-1"),
-    Case("sibling failed, mine never was", TWO, "a", {}, {"i-1": "Failed"}, "ab", "None"),
-    Case("sibling failed, so did mine", TWO, "a", {}, {"i-0": "Failed", "i-1": "Failed"}, "ab", "CreateRunner i-0"),
+    Case("sibling failed, no local runner", TWO, "a", {}, {"i-1": "Failed"}, "ab", "None"),
+    Case("both ranks failed", TWO, "a", {}, {"i-0": "Failed", "i-1": "Failed"}, "ab", "CreateRunner i-0"),
     Case("sibling missing from the state", TWO, "a", {"i-0": "Idle"}, {}, "ab", "None"),
     Case("sibling missing, task waits", TWO, "a", {"i-0": "Connecting"}, {}, "ab", "Shutdown i-0", admitted=PENDING),
-    Case("middle rank connects first", THREE, "b", {"i-1": "Idle"}, {"i-0": "Idle", "i-2": "Idle"}, "abc",
-         "ConnectToGroup i-1"),
-    Case("last waits for all", THREE, "c", {"i-2": "Idle"}, {"i-0": "Connecting", "i-1": "Idle"}, "abc", "None"),
-    Case("load while a sibling loads", TWO, "b", {"i-1": "Connected"}, {"i-0": "Loaded"}, "ab", "LoadModel i-1"),
-    Case("a download that is missing after connecting", TWO, "a", {"i-0": "Connected"}, {"i-1": "Connected"}, "b",
-         "DownloadModel tiny"),
-    # Where the public system locks up: a sibling began anew while this one is past its group.
-    *(
-        Case(f"left behind: {mine}, sibling {other}", TWO, "a", {"i-0": mine}, {"i-1": other}, "ab", "Shutdown i-0")
-        for mine in ("Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running")
-        for other in ("Idle", "ShuttingDown")
+    Case(
+        "middle rank connects first",
+        THREE,
+        "b",
+        {"i-1": "Idle"},
+        {"i-0": "Idle", "i-2": "Idle"},
+        "abc",
+        "ConnectToGroup i-1",
     ),
-]  # fmt: skip
+    Case(
+        "last rank waits for all siblings",
+        THREE,
+        "c",
+        {"i-2": "Idle"},
+        {"i-0": "Connecting", "i-1": "Idle"},
+        "abc",
+        "None",
+    ),
+    Case("load while a sibling loads", TWO, "b", {"i-1": "Connected"}, {"i-0": "Loaded"}, "ab", "LoadModel i-1"),
+    Case(
+        "model missing after connect",
+        TWO,
+        "a",
+        {"i-0": "Connected"},
+        {"i-1": "Connected"},
+        "b",
+        "DownloadModel tiny",
+    ),
+    # Upstream exo deadlocks here: a sibling restarted after the local runner joined the group.
+    *(
+        Case(f"stale group: {own}, sibling {sibling}", TWO, "a", {"i-0": own}, {"i-1": sibling}, "ab", "Shutdown i-0")
+        for own in ("Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running")
+        for sibling in ("Idle", "ShuttingDown")
+    ),
+]
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
-def test_plan(case):
+def test_planner_selects_expected_action(case):
     assert case.run() == case.expected
 
 
-def test_p5_p7_name_the_instance():
+def test_create_and_shutdown_actions_carry_instance_id():
     state = a_state(instances=[ONE])
     action = plan_next_action(LocalState("a"), state, {}, 0.0)
     assert action is not None
     assert action.instance_id == "i"
-    # Not of an instance in the state: still shut down under its own id.
-    gone = plan_next_action(a_local("a", state, {"x-0": "Ready"}), a_state(), {}, 0.0)
-    assert gone is not None
-    assert (gone.type, gone.instance_id) == ("Shutdown", "x")
+    # An orphaned runner is shut down under the ID of its deleted instance.
+    shutdown = plan_next_action(a_local("a", state, {"x-0": "Ready"}), a_state(), {}, 0.0)
+    assert shutdown is not None
+    assert (shutdown.type, shutdown.instance_id) == ("Shutdown", "x")
 
 
 def ready_pair(node: str = "a") -> tuple[State, LocalState]:
@@ -119,7 +157,7 @@ def ready_pair(node: str = "a") -> tuple[State, LocalState]:
 
 
 @pytest.mark.parametrize("kind", [None, ImageGeneration, ImageEdits])
-def test_p10_is_the_very_task(kind):
+def test_task_is_forwarded_unchanged_and_only_once(kind):
     state, local = ready_pair()
     task = kind(task_id="t", instance_id="i") if kind else a_task()
     assert plan_next_action(local, state, {"t": task}, 0.0) is task
@@ -127,43 +165,43 @@ def test_p10_is_the_very_task(kind):
     assert plan_next_action(local, state, {"t": task}, 0.0) is None, "a task is forwarded once"
 
 
-def test_p12_task_of_another_instance():
+def test_task_for_other_instance_is_not_forwarded():
     state, local = ready_pair()
     assert plan_next_action(local, state, {"t": a_task(instance_id="j")}, 0.0) is None
 
 
-def test_p13_only_open_tasks():
+def test_finished_tasks_are_not_forwarded():
     state, local = ready_pair()
-    ended = {
+    finished_tasks = {
         str(status): a_task(str(status), status=status) for status in TaskStatus if status not in {"Pending", "Running"}
     }
-    ended.pop("Cancelled")
-    assert plan_next_action(local, state, ended, 0.0) is None
+    finished_tasks.pop("Cancelled")
+    assert plan_next_action(local, state, finished_tasks, 0.0) is None
 
 
-def test_p17_sibling_idle_means_the_group_is_gone():
-    """P17 says None; there the public system then waits for ever, so here the loaded rank starts anew."""
+def test_loaded_runner_shuts_down_when_sibling_is_idle():
+    """Upstream exo plans no action here and deadlocks."""
     state = a_state(
         instances=[TWO], runners={"i-0": "Idle", "i-1": "Loaded"}, downloads=[a_download("a"), a_download("b")]
     )
     assert told(plan_next_action(a_local("b", state, {"i-1": "Loaded"}), state, {}, 0.0)) == "Shutdown i-1"
 
 
-@pytest.mark.parametrize(("connected_to", "expected"), [(1, "None"), (0, "Shutdown i-0")])
-def test_a_sibling_that_seems_idle_may_only_be_ahead_of_its_reports(connected_to, expected):
-    """Its connecting was heard of at the other end of the ring before it was in the log."""
+@pytest.mark.parametrize(("connected_attempt", "expected"), [(1, "None"), (0, "Shutdown i-0")])
+def test_idle_sibling_causes_shutdown_only_if_its_attempt_changed(connected_attempt, expected):
+    """The ring can connect before the sibling's Connecting status reaches the log."""
     state = a_state(
         instances=[TWO], runners={"i-0": "Connecting", "i-1": "Idle"}, downloads=[a_download("a"), a_download("b")]
     )
     local = a_local("a", state, {"i-0": "Connected"})
-    local.runners["i-0"].group_attempts = {"i-1": connected_to}
+    local.runners["i-0"].group_attempts = {"i-1": connected_attempt}
     assert told(plan_next_action(local, state, {}, 0.0)) == expected
 
 
 @pytest.mark.parametrize(
-    ("connecting_since", "expected", "ended"), [(8, "ConnectToGroup i-0", "None"), (5, "None", "Shutdown i-1")]
+    ("connecting_since", "expected", "sibling_action"), [(8, "ConnectToGroup i-0", "None"), (5, "None", "Shutdown i-1")]
 )
-def test_who_began_anew_waits_for_a_sibling_of_the_earlier_group_to_begin_anew(connecting_since, expected, ended):
+def test_restarted_runner_waits_for_stale_sibling_to_restart(connecting_since, expected, sibling_action):
     state = a_state(instances=[TWO], runners={"i-0": "Idle", "i-1": "Connecting"})
     for runner_id, since in (("i-0", 7), ("i-1", connecting_since)):
         state.runners[runner_id] = replace(state.runners[runner_id], since_index=since, attempt=5)
@@ -172,14 +210,14 @@ def test_who_began_anew_waits_for_a_sibling_of_the_earlier_group_to_begin_anew(c
     for local in (idle, connecting):
         local.downloading.add("tiny")
     assert told(plan_next_action(idle, state, {}, 0.0)) == expected
-    assert told(plan_next_action(connecting, state, {}, 0.0)) == ended, "or both would wait"
+    assert told(plan_next_action(connecting, state, {}, 0.0)) == sibling_action, "both ranks would deadlock"
 
 
-def test_cancel_comes_before_anything_else():
+def test_cancelling_forwarded_task_has_highest_priority():
     state, local = ready_pair()
     state.instances["new"] = an_instance("new", ("a",))
     cancelled = {"t": a_task(status=TaskStatus.CANCELLED)}
-    assert told(plan_next_action(local, state, cancelled, 0.0)) == "CreateRunner new-0", "it was never forwarded"
+    assert told(plan_next_action(local, state, cancelled, 0.0)) == "CreateRunner new-0", "the task was never forwarded"
     local.runners["i-0"].forwarded.add("t")
     action = plan_next_action(local, state, cancelled, 0.0)
     assert action is not None
@@ -188,7 +226,7 @@ def test_cancel_comes_before_anything_else():
     assert told(plan_next_action(local, state, cancelled, 0.0)) == "CreateRunner new-0"
 
 
-def test_rules_are_in_the_order_of_the_law():
+def test_rules_are_in_priority_order():
     assert list(RULES) == [
         "cancel tasks",
         "kill runner",
@@ -202,7 +240,7 @@ def test_rules_are_in_the_order_of_the_law():
 
 
 @pytest.mark.parametrize("status", ["Idle", "Connected", "Loaded"])
-def test_an_order_under_way_is_not_given_twice(status):
+def test_pending_runner_command_is_not_repeated(status):
     instance = ONE if status != "Connected" else TWO
     state = a_state(
         instances=[instance],
@@ -215,19 +253,19 @@ def test_an_order_under_way_is_not_given_twice(status):
     assert plan_next_action(local, state, {}, 0.0) is None
 
 
-def test_the_process_here_knows_better_than_the_state():
+def test_local_runner_status_overrides_replicated_status():
     state = a_state(
         instances=[TWO], runners={"i-0": "Idle", "i-1": "Connecting"}, downloads=[a_download("a"), a_download("b")]
     )
     assert plan_next_action(a_local("a", state, {"i-0": "Connecting"}), state, {}, 0.0) is None
 
 
-def test_a_starting_process_is_left_alone():
+def test_starting_runner_gets_no_action():
     state = a_state(instances=[ONE])
     assert plan_next_action(a_local("a", state, {"i-0": ""}), state, {}, 0.0) is None
 
 
-def test_download_gate():
+def test_download_is_skipped_while_active_backing_off_or_blocked():
     state = a_state(instances=[ONE], runners={"i-0": "Idle"}, downloads=[a_download("a", kind="Failed")])
     local = a_local("a", state, {"i-0": "Idle"})
     assert told(plan_next_action(local, state, {}, 0.0)) == "DownloadModel tiny"
@@ -241,34 +279,33 @@ def test_download_gate():
     assert plan_next_action(local, state, {}, 1e9) is None
 
 
-def test_a_runner_whose_instance_is_gone_wants_no_download():
-    """Nobody would bring it, and whoever placed the model next would wait for ever."""
+def test_orphaned_runner_does_not_start_download():
+    """The executor would drop the download, and the next placement of the model would wait forever."""
     local = a_local("a", a_state(instances=[ONE]), {"i-0": "Idle"})
     assert told(plan_next_action(local, a_state(), {}, 0.0)) == "Shutdown i-0"
     local.runners["i-0"].pending_command = "Shutdown"
     assert plan_next_action(local, a_state(), {}, 0.0) is None
 
 
-@pytest.mark.parametrize("kind", ["Idle", "Ready"])
+@pytest.mark.parametrize("status", ["Idle", "Ready"])
 @pytest.mark.parametrize("nodes", [("b",), ("a", "b")])
-def test_a_runner_ends_whose_instance_another_master_placed_elsewhere(nodes, kind):
-    """The id of an instance derives from the wish, which was handed in again when the first master was silent."""
-    local = a_local("a", a_state(instances=[ONE]), {"i-0": kind})
+def test_runner_shuts_down_when_new_master_places_instance_differently(nodes, status):
+    """Instance IDs derive from command IDs, so a retry after failover can reuse an ID with different shards."""
+    local = a_local("a", a_state(instances=[ONE]), {"i-0": status})
     state = a_state(instances=[an_instance("i", nodes)], runners={"i-0": "Ready"})
     assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
     local.runners["i-0"].pending_command = "Shutdown"
     assert plan_next_action(local, state, {}, 0.0) is None
 
 
-def test_a_node_with_other_layers_than_it_needs_fetches_more():
-    """Both ranks have files of the model, and one not those of its shard: nobody loads before it has."""
+def test_missing_shard_layers_are_downloaded_before_any_rank_loads():
     wrong, right = (a_download("b", layers=(layers,)) for layers in ((0, 6), (6, 12)))
     runners = {"i-0": "Connected", "i-1": "Connected"}
-    for have, expected in ((wrong, {"a": "None", "b": "DownloadModel tiny"}), (right, {"a": "LoadModel i-0"})):
-        state = a_state(instances=[TWO], runners=runners, downloads=[a_download("a"), have])
+    for download, expected in ((wrong, {"a": "None", "b": "DownloadModel tiny"}), (right, {"a": "LoadModel i-0"})):
+        state = a_state(instances=[TWO], runners=runners, downloads=[a_download("a"), download])
         for node_id, action in expected.items():
-            mine = {"i-0" if node_id == "a" else "i-1": "Connected"}
-            assert told(plan_next_action(a_local(node_id, state, mine), state, {}, now=0.0)) == action
+            local_runners = {"i-0" if node_id == "a" else "i-1": "Connected"}
+            assert told(plan_next_action(a_local(node_id, state, local_runners), state, {}, now=0.0)) == action
 
 
 def test_two_instances_share_one_download():
@@ -280,7 +317,7 @@ def test_two_instances_share_one_download():
     assert plan_next_action(local, state, {}, 0.0) is None
 
 
-def test_loading_waits_until_what_was_deleted_is_gone():
+def test_load_waits_for_runners_of_deleted_instances_to_exit():
     state = a_state(instances=[ONE], runners={"i-0": "Idle", "gone-0": "ShuttingDown"}, downloads=[a_download("a")])
     local = a_local("a", state, {"i-0": "Idle", "gone-0": "ShuttingDown"})
     local.runners["gone-0"].pending_command = "Shutdown"
@@ -289,7 +326,7 @@ def test_loading_waits_until_what_was_deleted_is_gone():
     assert told(plan_next_action(local, state, {}, 0.0)) == "LoadModel i-0"
 
 
-def test_creation_waits_for_the_back_off():
+def test_runner_creation_waits_for_backoff():
     state = a_state(instances=[ONE])
     local = LocalState("a")
     local.start_backoff.record_failure("i", 10.0)
@@ -305,23 +342,23 @@ def failed_alone(count: int, unsettled: int = 0) -> tuple[State, LocalState]:
     return state, local
 
 
-def test_failed_is_shut_down_once_its_report_is_settled():
+def test_failed_runner_shuts_down_after_report_is_acknowledged():
     state, local = failed_alone(1, unsettled=1)
     assert plan_next_action(local, state, {}, 0.0) is None
     local.runners["i-0"].unacked_reports = 0
     assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
 
 
-def test_the_fifth_failure_stays_to_be_seen():
+def test_terminally_failed_runner_is_neither_removed_nor_recreated():
     state, local = failed_alone(5)
     assert plan_next_action(local, state, {}, 1e9) is None
     local.runners.clear()
-    assert plan_next_action(local, state, {}, 1e9) is None, "and is not created again"
+    assert plan_next_action(local, state, {}, 1e9) is None, "the runner must not be recreated"
     del state.failures["i"]
     assert told(plan_next_action(local, state, {}, 1e9)) == "CreateRunner i-0"
 
 
-def test_siblings_of_a_terminal_failure_end_and_stay_away():
+def test_siblings_of_terminally_failed_runner_stop_and_are_not_recreated():
     state = a_state(instances=[TWO], runners={"i-0": "Ready", "i-1": "Failed"})
     state.failures["i"] = Failures(count=5, last_index=9, runner_id="i-1", terminal=True)
     local = a_local("a", state, {"i-0": "Ready"})
@@ -331,7 +368,7 @@ def test_siblings_of_a_terminal_failure_end_and_stay_away():
     assert plan_next_action(local, state, {}, 1e9) is None
 
 
-def test_a_restart_is_obeyed_by_the_attempt_that_was_meant():
+def test_restart_applies_only_to_targeted_attempt():
     state = a_state(instances=[ONE], runners={"i-0": "ShuttingDown"}, downloads=[a_download("a")])
     local = a_local("a", state, {"i-0": "Ready"})
     assert told(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
@@ -339,15 +376,17 @@ def test_a_restart_is_obeyed_by_the_attempt_that_was_meant():
     assert plan_next_action(local, state, {}, 0.0) is None
 
 
-def test_shutdown_is_asked_once():
+def test_shutdown_is_requested_once():
     local = a_local("a", a_state(), {"i-0": "Ready"})
     local.runners["i-0"].pending_command = "Shutdown"
     assert plan_next_action(local, a_state(), {}, 0.0) is None
 
 
 @pytest.mark.parametrize("instance", [ONE, TWO, THREE])
-def test_idle_when_all_is_ready(instance):
-    everybody = dict.fromkeys(instance.runner_ids, "Ready")
-    state = a_state(instances=[instance], runners=everybody, downloads=[a_download(each) for each in instance.node_ids])
+def test_no_action_when_all_runners_are_ready(instance):
+    runners = dict.fromkeys(instance.runner_ids, "Ready")
+    state = a_state(
+        instances=[instance], runners=runners, downloads=[a_download(node_id) for node_id in instance.node_ids]
+    )
     for shard in instance.shards:
         assert plan_next_action(a_local(shard.node_id, state, {shard.runner_id: "Ready"}), state, {}, 0.0) is None

@@ -1,4 +1,4 @@
-"""Effects and states in words, short enough to read a story by."""
+"""Compact text format for replica effects and cluster states in scenario files."""
 
 import re
 
@@ -15,19 +15,19 @@ _QUIET = {"Pulse", "Heartbeat"}
 
 
 class Words:
-    """It remembers which instance it called i1."""
+    """Formats effects and states, aliasing generated instance IDs as i1, i2 and so on."""
 
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
 
     def meant(self, text: str) -> str:
-        """The real id behind i1 or i1-0."""
-        real = {short: long for long, short in self._names.items()}
-        head, dash, rank = text.partition("-")
-        return real.get(head, head) + dash + rank
+        """Return the full ID for an instance alias (i1) or a runner alias (i1-0)."""
+        full_ids = {short: long for long, short in self._names.items()}
+        alias, dash, rank = text.partition("-")
+        return full_ids.get(alias, alias) + dash + rank
 
     def short(self, text: str) -> str:
-        """The same text with short ids."""
+        """Replace the instance and cluster IDs in `text` with their aliases."""
 
         def name(found: re.Match[str]) -> str:
             return self._names.setdefault(found[0], f"i{len(self._names) + 1}")
@@ -35,45 +35,47 @@ class Words:
         return _CLUSTER.sub("c-1", _INSTANCE.sub(name, text))
 
     def effects(self, who: str, effects: Effects) -> list[str]:
-        """One line an effect, in the order in which they are carried out."""
-        lines = [f"note {each.kind}{self._fields(each.fields)}" for each in effects.journal if each.kind != "dropped"]
+        """Return one line per effect, in execution order."""
+        lines = [
+            f"journal {entry.kind}{self._fields(entry.fields)}" for entry in effects.journal if entry.kind != "dropped"
+        ]
         if effects.reset_log is not None:
-            lines.append(f"restart at {effects.reset_log.base_index}")
-        lines += [f"append {each.index}.{each.term} {event(each.event)}" for each in effects.records]
-        lines += [told for each in effects.messages if (told := _send(each))]
+            lines.append(f"reset log at {effects.reset_log.base_index}")
+        lines += [f"append {entry.index}.{entry.term} {event(entry.event)}" for entry in effects.records]
+        lines += [text for entry in effects.messages if (text := _send(entry))]
         for action in effects.actions:
             if isinstance(action, EndTask):
-                lines.append(f"act end {action.task_id} {action.code}: {action.error}")
+                lines.append(f"action EndTask {action.task_id} {action.code}: {action.error}")
             else:
-                what = getattr(action, "runner_id", None) or getattr(action, "model_id", None) or action.task_id
-                lines.append(f"act {action.type} {what}")
-        for answered in effects.responses:
-            answer = answered.result
-            refusal = f" {answer.refusal.code}: {answer.refusal.reason}" if answer.refusal else ""
-            subject = f" {answer.subject}" if answer.subject else ""
-            told = f"{answer.changed}{subject} at {answer.index}" if answer.status == "committed" else answer.status
-            lines.append(f"answer {answered.reply_to} {told}{refusal}")
+                target = getattr(action, "runner_id", None) or getattr(action, "model_id", None) or action.task_id
+                lines.append(f"action {action.type} {target}")
+        for response in effects.responses:
+            result = response.result
+            rejection = f" {result.refusal.code}: {result.refusal.reason}" if result.refusal else ""
+            subject = f" {result.subject}" if result.subject else ""
+            text = f"{result.changed}{subject} at {result.index}" if result.status == "committed" else result.status
+            lines.append(f"response {response.reply_to} {text}{rejection}")
         if effects.stop is not None:
-            lines.append(f"leave {effects.stop.reason}")
-        return [self.short(f"{who} {each}") for each in lines]
+            lines.append(f"stop {effects.stop.reason}")
+        return [self.short(f"{who} {entry}") for entry in lines]
 
     def _fields(self, fields: dict[str, object]) -> str:
         return "".join(f" {value}" for value in fields.values())
 
     def state(self, state: State) -> list[str]:
-        """A state in a few lines."""
         lines = [f"index {state.index} term {state.term} master {state.master} nodes {' '.join(state.nodes)}"]
-        lines += [f"instance {_instance(each)}" for each in state.instances.values()]
-        lines += [f"runner {name} {each.status.type}@{each.attempt}" for name, each in state.runners.items()]
-        lines += [f"failures {name} {each.count}{' terminal' * each.terminal}" for name, each in state.failures.items()]
-        lines += [f"task {name} {each.task_status}" for name, each in state.tasks.items()]
+        lines += [f"instance {_instance(entry)}" for entry in state.instances.values()]
+        lines += [f"runner {name} {entry.status.type}@{entry.attempt}" for name, entry in state.runners.items()]
+        lines += [
+            f"failures {name} {entry.count}{' terminal' * entry.terminal}" for name, entry in state.failures.items()
+        ]
+        lines += [f"task {name} {entry.task_status}" for name, entry in state.tasks.items()]
         for node_id, models in state.downloads.items():
-            lines += [f"download {node_id} {each.model_id} {each.kind}" for each in models.values()]
-        return [self.short(f"  {each}") for each in lines]
+            lines += [f"download {node_id} {entry.model_id} {entry.kind}" for entry in models.values()]
+        return [self.short(f"  {entry}") for entry in lines]
 
 
 def event(told: Event) -> str:
-    """An event in words."""
     match told:
         case InstanceCreated():
             return f"InstanceCreated {_instance(told.instance)}"
@@ -88,18 +90,18 @@ def event(told: Event) -> str:
 
 
 def _instance(instance: Instance) -> str:
-    parts = " ".join(f"{each.node_id}:{each.start_layer}-{each.end_layer}" for each in instance.shards)
-    return f"{instance.instance_id} {instance.model_card.model_id} {parts}"
+    shards = " ".join(f"{shard.node_id}:{shard.start_layer}-{shard.end_layer}" for shard in instance.shards)
+    return f"{instance.instance_id} {instance.model_card.model_id} {shards}"
 
 
 def _send(send: object) -> str | None:
     match send:
         case Publish() if isinstance(send.message, LogBatch):
-            indexes = [getattr(decode_line(each.encode()), "index", None) for each in send.message.lines]
+            indexes = [getattr(decode_line(line.encode()), "index", None) for line in send.message.lines]
             return f"publish {indexes[0]} to {indexes[-1]}"
         case Publish() if send.message.type not in _QUIET:
             return f"publish {send.message.type}"
         case SendRequest():
-            return f"ask {send.address.partition(':')[0]} {send.message.type}"
+            return f"request {send.address.partition(':')[0]} {send.message.type}"
         case _:
             return None

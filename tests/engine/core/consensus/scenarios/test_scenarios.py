@@ -1,7 +1,7 @@
-"""The transcripts: commands in, effects out, one file a story. `pytest tests/engine/core/consensus/scenarios --rewrite`, then read the diff.
+"""Data-driven replica tests, one scenario per .txt file.
 
-A line that begins with `> ` is a command to the stage, one that begins with `# ` is told to the reader; all others are
-what came of the command above them.
+Lines starting with `> ` are commands (see harness.py) and lines starting with `#` are comments. All other lines are
+the expected output of the preceding command. To update them, run pytest with `--rewrite` and review the diff.
 """
 
 from pathlib import Path
@@ -14,34 +14,39 @@ SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 def play(text: str) -> str:
-    """The same story with what follows from its commands today."""
-    stage, told = Stage(), []
+    """Run the scenario's commands and return its text with the output regenerated."""
+    cluster, output = Stage(), []
     for line in text.splitlines():
         if line.startswith("> "):
-            told += [line, *stage.do(line[2:])]
+            output += [line, *cluster.do(line[2:])]
         elif line.startswith("#") or not line:
-            told.append(line)
-    return "\n".join(told) + "\n"
+            output.append(line)
+    return "\n".join(output) + "\n"
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script(path, request):
-    written = path.read_text()
-    played = play(written)
+def test_scenario_output_matches_file(path, request):
+    expected = path.read_text()
+    actual = play(expected)
     if request.config.getoption("--rewrite"):
-        path.write_text(played)
+        path.write_text(actual)
     else:
-        assert played == written, (
-            f"{path.name} tells another story: pytest tests/engine/core/consensus/scenarios --rewrite, then read the diff"
-        )
+        assert actual == expected, f"{path.name} differs; to update it, rerun with --rewrite and review the diff"
 
 
-def test_there_are_stories():
+def test_core_scenarios_are_collected():
     names = {path.stem for path in SCRIPTS}
-    assert {"place", "delete", "crash", "late-status", "join", "node-lost"} <= names
+    assert {
+        "instance-placement",
+        "instance-delete",
+        "runner-crash-loop",
+        "stale-status",
+        "node-join",
+        "node-lost",
+    } <= names
 
 
-def test_every_verb_is_played():
+def test_every_harness_command_is_used_by_a_scenario():
     verbs = {name.removeprefix("do_") for name in vars(Stage) if name.startswith("do_")}
     used = {line.split()[1] for path in SCRIPTS for line in path.read_text().splitlines() if line.startswith("> ")}
     assert used == verbs
