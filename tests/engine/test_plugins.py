@@ -1,4 +1,4 @@
-"""Engines of other packages, in a runner as in the probe of a node."""
+"""Third-party engine plugins in the runner and the hardware probe."""
 
 import json
 import subprocess
@@ -10,42 +10,42 @@ from exo_cli.engine.plugins import ENGINE_ENTRY_POINT_GROUP, validate_engine
 from exo_cli.engine.runner.protocol import Assign
 from tests.engine.runner.child_harness import Child, an_instance
 
-NAMES = ("theirs", "broken", "mlx", "Not A Name")
+NAMES = ("acme", "broken", "mlx", "Not A Name")
 
 
 @pytest.fixture
 def package(tmp_path):
-    """A folder with an installed package that brings engines: one works, one does not, one is called like ours."""
-    told = tmp_path / "theirs-1.0.dist-info"
-    told.mkdir()
-    (told / "METADATA").write_text("Metadata-Version: 2.1\nName: theirs\nVersion: 1.0\n")
-    targets = {"broken": "theirs_broken:Engine"}
-    rows = [f"{name} = {targets.get(name, 'theirs:engine')}" for name in NAMES]
-    (told / "entry_points.txt").write_text("\n".join([f"[{ENGINE_ENTRY_POINT_GROUP}]", *rows]) + "\n")
-    (tmp_path / "theirs.py").write_text("from exo_cli.engine.inference.scripted import ScriptedEngine as engine\n")
-    (tmp_path / "theirs_broken.py").write_text("raise OSError('no such card')\n")
-    (tmp_path / "script").write_text("token theirs")
+    """An installed package with working, broken, conflicting and invalidly named engines."""
+    dist_info = tmp_path / "acme-1.0.dist-info"
+    dist_info.mkdir()
+    (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: acme\nVersion: 1.0\n")
+    targets = {"broken": "acme_broken:Engine"}
+    rows = [f"{name} = {targets.get(name, 'acme:engine')}" for name in NAMES]
+    (dist_info / "entry_points.txt").write_text("\n".join([f"[{ENGINE_ENTRY_POINT_GROUP}]", *rows]) + "\n")
+    (tmp_path / "acme.py").write_text("from exo_cli.engine.inference.scripted import ScriptedEngine as engine\n")
+    (tmp_path / "acme_broken.py").write_text("raise OSError('no such card')\n")
+    (tmp_path / "script").write_text("token acme")
     return tmp_path
 
 
 @pytest.mark.long
-def test_one_that_works_answers_and_a_broken_one_fails_its_own_runner(package):
-    variables = {"PYTHONPATH": str(package)}
-    with Child(env=variables) as child, Child(env=variables) as other:
-        other.send(Assign(instance=an_instance("broken"), runner_id="i-1-0", threads=1))
-        child.make_ready(f"theirs:{package / 'script'}")
+def test_plugin_engine_generates_and_broken_plugin_fails_only_its_runner(package):
+    env = {"PYTHONPATH": str(package)}
+    with Child(env=env) as child, Child(env=env) as broken_child:
+        broken_child.send(Assign(instance=an_instance("broken"), runner_id="i-1-0", threads=1))
+        child.make_ready(f"acme:{package / 'script'}")
         child.ask("t")
         assert child.until_done("t").reason == "stop"
-        assert child.text_of("t") == "theirs"
-        assert other.until_status("RunnerFailed").error_message == "OSError: no such card"
+        assert child.text_of("t") == "acme"
+        assert broken_child.until_status("RunnerFailed").error_message == "OSError: no such card"
 
 
 @pytest.mark.long
-def test_a_node_hears_of_them_and_ours_keep_their_names(package, monkeypatch):
+def test_probe_lists_plugin_engines_without_shadowing_builtins(package, monkeypatch):
     monkeypatch.syspath_prepend(str(package))
     monkeypatch.setenv("PYTHONPATH", str(package))
     command = [sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe"]
-    told = json.loads(subprocess.run(command, capture_output=True, timeout=60, check=True).stdout)
-    assert [name for name in told["engines"] if name != "llamacpp"] == ["mlx", "scripted", "theirs", "broken"]
-    assert validate_engine("theirs") is None
-    assert "known: auto, llamacpp, mlx" in validate_engine("nobodys")
+    report = json.loads(subprocess.run(command, capture_output=True, timeout=60, check=True).stdout)
+    assert [name for name in report["engines"] if name != "llamacpp"] == ["mlx", "scripted", "acme", "broken"]
+    assert validate_engine("acme") is None
+    assert "known: auto, llamacpp, mlx" in validate_engine("missing")

@@ -1,4 +1,4 @@
-"""The probe: addresses, what runners hold, and asking for mlx once."""
+"""The hardware probe: addresses, memory and cached backend detection."""
 
 import json
 import os
@@ -34,15 +34,15 @@ def fresh():
 def interfaces(monkeypatch, **addresses):
     down = {"eth9"}
     stats = {name: SimpleNamespace(isup=name not in down, speed=2500 * (name != "lo")) for name in addresses}
-    families = {
-        name: [SimpleNamespace(family=socket.AF_INET6 if ":" in one else socket.AF_INET, address=one) for one in some]
-        for name, some in addresses.items()
+    entries = {
+        name: [SimpleNamespace(family=socket.AF_INET6 if ":" in ip else socket.AF_INET, address=ip) for ip in ips]
+        for name, ips in addresses.items()
     }
     monkeypatch.setattr(psutil, "net_if_stats", lambda: stats)
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: families)
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: entries)
 
 
-def test_addresses_in_order_of_reach(monkeypatch):
+def test_addresses_are_sorted_by_reachability(monkeypatch):
     interfaces(
         monkeypatch,
         lo=["127.0.0.1", "::1"],
@@ -52,7 +52,7 @@ def test_addresses_in_order_of_reach(monkeypatch):
     assert interface_addresses() == ("10.0.0.5", "2001:db8::1", "169.254.3.4", "fe80::1%eth0")
 
 
-def test_loopback_when_there_is_nothing_else(monkeypatch):
+def test_addresses_fall_back_to_loopback(monkeypatch):
     interfaces(monkeypatch, lo=["127.0.0.1", "::1"])
     assert interface_addresses() == ("127.0.0.1", "::1")
 
@@ -61,7 +61,7 @@ def test_loopback_when_there_is_nothing_else(monkeypatch):
     ("n_cores", "runners", "threads"),
     [(8, 1, 7), (8, 3, 2), (2, 1, 1), (2, 5, 1), (1, 1, 1), (8, 0, 7)],
 )
-def test_threads(n_cores, runners, threads):
+def test_cores_are_divided_among_runners(n_cores, runners, threads):
     assert threads_per_runner(n_cores, runners) == threads
 
 
@@ -73,82 +73,82 @@ ANSWER = {
 
 
 def a_child(monkeypatch, tmp_path, code, deadline_seconds=20.0):
-    """A child that counts how often it is asked."""
-    count = tmp_path / "asked"
+    """Replace the probe subprocess with `code` and return a function that counts its runs."""
+    count = tmp_path / "calls"
     script = f"open({str(count)!r}, 'a').write('x')\n{code}"
     monkeypatch.setattr(probe, "PROBE_COMMAND", (sys.executable, "-c", script))
     monkeypatch.setattr(probe, "PROBE_TIMEOUT_SECONDS", deadline_seconds)
     return lambda: len(count.read_text())
 
 
-def test_mlx_is_asked_for_once(monkeypatch, tmp_path):
-    asked = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
+def test_backend_probe_is_cached_per_version(monkeypatch, tmp_path):
+    count_calls = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
     expected = Backends(("mlx_metal", "mlx_cpu"), ("mlx",), 5, 4e9)
     for _ in range(3):
         assert probe_backends(tmp_path / "cache") == expected
     probe._probe_backends_cached.cache_clear()
     assert probe_backends(tmp_path / "cache") == expected
-    assert asked() == 1
+    assert count_calls() == 1
     monkeypatch.setattr(probe, "version", lambda name: "99")
     assert probe_backends(tmp_path / "cache") == expected
-    assert asked() == 2
+    assert count_calls() == 2
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"installed": 1}', '{"installed": "x", "found": {}}'])
-def test_a_damaged_memory_is_no_answer(monkeypatch, tmp_path, text):
-    asked = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
+def test_corrupt_probe_cache_is_ignored(monkeypatch, tmp_path, text):
+    count_calls = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
     (tmp_path / "backends.json").write_text(text)
     assert probe_backends(tmp_path).names == ("mlx_metal", "mlx_cpu")
-    assert asked() == 1
+    assert count_calls() == 1
 
 
 @pytest.mark.parametrize(
-    ("code", "fault"),
+    ("code", "message"),
     [
         ("print('mlx needs glibc 2.35'); raise SystemExit(1)", "mlx needs glibc 2.35"),
-        ("print('no json')", "mlx could not be asked"),
+        ("print('no json')", "mlx probe failed"),
         ("print('[]')", "[]"),
-        ("raise SystemExit(3)", "asking for mlx ended with code 3"),
-        ("import time; time.sleep(9)", "mlx did not answer within 1 s"),
+        ("raise SystemExit(3)", "mlx probe exited with code 3"),
+        ("import time; time.sleep(9)", "mlx probe timed out after 1 s"),
     ],
 )
-def test_without_mlx_there_is_a_reason_and_it_is_not_remembered(monkeypatch, tmp_path, code, fault):
+def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, code, message):
     a_child(monkeypatch, tmp_path, code, deadline_seconds=1.0)
-    found = probe_backends(tmp_path / "cache")
-    assert found.names == ()
-    assert found.fault.startswith(fault)
+    backends = probe_backends(tmp_path / "cache")
+    assert backends.names == ()
+    assert backends.fault.startswith(message)
     assert not (tmp_path / "cache").exists()
 
 
-def test_facts_of_a_node(monkeypatch, tmp_path):
+def test_probe_node_collects_facts(monkeypatch, tmp_path):
     a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
     facts = probe_node("laptop", ("10.0.0.5:7101",), log_dir="/x/log", cache=tmp_path)
     assert (facts.name, facts.addresses, facts.backends, facts.engines) == (
         "laptop", ("10.0.0.5:7101",), ("mlx_metal", "mlx_cpu"), ("mlx",),
     )  # fmt: skip
-    assert (facts.memory_available_bytes, facts.model_memory_bytes) == (5, 5), "Metal gives no more"
+    assert (facts.memory_available_bytes, facts.model_memory_bytes) == (5, 5), "capped by the Metal working set"
     assert facts.bytes_per_second == 4e9
     assert facts.log_dir == "/x/log"
     assert facts.platform.startswith(sys.platform)
     assert probe_node("laptop", cache=tmp_path).addresses == interface_addresses()
 
 
-def test_what_runners_hold_is_there_for_models(monkeypatch, tmp_path):
+def test_runner_memory_counts_toward_model_memory(monkeypatch, tmp_path):
     a_child(monkeypatch, tmp_path, "raise SystemExit(1)")
-    gone = subprocess.run([sys.executable, "-c", "import os; print(os.getpid())"], capture_output=True, check=True)
-    alone = probe_node("laptop", cache=tmp_path, runner_pids=[int(gone.stdout)])
-    assert alone.model_memory_bytes == alone.memory_available_bytes
-    beside = probe_node("laptop", cache=tmp_path, runner_pids=[os.getpid()])
-    assert beside.model_memory_bytes - beside.memory_available_bytes > 10 << 20
+    exited = subprocess.run([sys.executable, "-c", "import os; print(os.getpid())"], capture_output=True, check=True)
+    without_runner = probe_node("laptop", cache=tmp_path, runner_pids=[int(exited.stdout)])
+    assert without_runner.model_memory_bytes == without_runner.memory_available_bytes
+    with_runner = probe_node("laptop", cache=tmp_path, runner_pids=[os.getpid()])
+    assert with_runner.model_memory_bytes - with_runner.memory_available_bytes > 10 << 20
 
 
-def test_the_speed_of_a_link(monkeypatch):
+def test_link_speed_is_looked_up_by_address(monkeypatch):
     interfaces(monkeypatch, lo=["127.0.0.1"], eth0=["10.0.0.5", "2001:db8::1"])
     speeds = {"10.0.0.5:7101": 2500, "[2001:db8::1]:7101": 2500, "127.0.0.1:7101": None, "10.0.0.9:1": None}
     assert {address: probe._link_megabits(address) for address in speeds} == speeds
 
 
-def test_where_interfaces_are_a_secret_nobody_knows_their_speed(monkeypatch):
+def test_link_speed_is_unknown_when_permission_is_denied(monkeypatch):
     def refuse():
         raise PermissionError(1, "Operation not permitted")
 
@@ -166,7 +166,7 @@ esac
 
 
 @pytest.mark.parametrize(("free", "expected"), [("1000", 1300 << 20), ("[N/A]", None)])
-def test_cuda_has_a_memory_of_its_own(monkeypatch, tmp_path, free, expected):
+def test_cuda_memory_is_read_from_nvidia_smi(monkeypatch, tmp_path, free, expected):
     program = tmp_path / "smi"
     program.write_text(SMI.format(free=free))
     program.chmod(0o755)
@@ -177,21 +177,21 @@ def test_cuda_has_a_memory_of_its_own(monkeypatch, tmp_path, free, expected):
     assert gpu_memory_bytes([12], str(tmp_path / "none")) is None
 
 
-def test_the_real_child_is_asked(tmp_path):
-    found = probe_backends(tmp_path)
-    assert "mlx_cpu" in found.names, found.fault
-    assert "mlx" in found.engines
-    assert found.bytes_per_second > 1e8
+def test_real_probe_detects_mlx_cpu(tmp_path):
+    backends = probe_backends(tmp_path)
+    assert "mlx_cpu" in backends.names, backends.fault
+    assert "mlx" in backends.engines
+    assert backends.bytes_per_second > 1e8
 
 
-@pytest.mark.parametrize("family", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])
-def test_what_mlx_lm_has_is_let_through(family):
-    check_architecture(a_wish(a_card(family=family), engine="mlx"))
+@pytest.mark.parametrize("architecture", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])
+def test_architecture_supported_by_mlx_lm_is_accepted(architecture):
+    check_architecture(a_wish(a_card(family=architecture), engine="mlx"))
 
 
-def test_a_family_that_mlx_lm_lacks_is_refused_before_anything_is_fetched():
+def test_unsupported_architecture_is_rejected_before_download():
     card = a_card(family="t5")
-    with pytest.raises(InfeasibleError, match="of the family 't5', and mlx-lm has no models of it"):
+    with pytest.raises(InfeasibleError, match="has architecture 't5', which mlx-lm does not support"):
         check_architecture(a_wish(card, engine="mlx"))
-    check_architecture(a_wish(card, engine="of-others"))
+    check_architecture(a_wish(card, engine="third-party"))
     check_architecture(a_wish(card.model_copy(update={"own_code": True}), engine="mlx"))

@@ -1,4 +1,4 @@
-"""The client of programs on trio: what the blocking one answers and raises, for many questions at a time."""
+"""The trio client: concurrent requests with the same results and errors as the blocking client."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ def client(path: Path) -> AsyncClient:
     return AsyncClient(Endpoint(f"unix:{path}"))
 
 
-async def test_events_come_in_order_and_then_the_result(path, client):
+async def test_stream_yields_events_in_order_then_result(path, client):
     with FakeNode(path, {"chat": answers("a", "b")}) as node:
         async with client.stream("chat", model="m") as events:
             assert [event["type"] async for event in events] == ["waiting", "started", "chunk", "chunk"]
@@ -30,7 +30,7 @@ async def test_events_come_in_order_and_then_the_result(path, client):
         assert node.asked == [{"id": 1, "method": "chat", "params": {"model": "m"}}]
 
 
-async def test_an_answer_that_nobody_reads_holds_up_no_other(path, client):
+async def test_unread_stream_does_not_block_other_calls(path, client):
     flood = script(*({"text": "x" * 10_000} for _ in range(1000)), ends={})
     with FakeNode(path, {"flood": flood, "status": result({"revision": 3})}):
         async with client.stream("flood") as events:
@@ -38,21 +38,20 @@ async def test_an_answer_that_nobody_reads_holds_up_no_other(path, client):
             assert await client.call("status") == {"revision": 3}
 
 
-async def test_more_ask_at_once_than_a_node_has_room_for(path, client):
-    seen = []
+async def test_concurrent_calls_beyond_listen_backlog_succeed(path, client):
+    results = []
 
     async def ask():
-        seen.append(await client.call("status"))
+        results.append(await client.call("status"))
 
     with FakeNode(path, {"status": result({"revision": 3})}):
         async with trio.open_nursery() as nursery:
             for _ in range(300):
                 nursery.start_soon(ask)
-    assert seen == [{"revision": 3}] * 300
+    assert results == [{"revision": 3}] * 300
 
 
-async def test_a_node_that_has_much_to_do_is_waited_for(path, client, nursery, autojump_clock):
-    """It greets whoever asks, but not soon."""
+async def test_client_waits_for_slow_handshake(path, client, nursery, autojump_clock):
 
     async def greet(stream):
         await trio.sleep(10)
@@ -68,27 +67,27 @@ async def test_a_node_that_has_much_to_do_is_waited_for(path, client, nursery, a
         nursery.cancel_scope.cancel()
 
 
-async def test_leaving_closes_the_connection(path, client):
+async def test_exiting_stream_closes_connection(path, client):
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node:
         async with client.stream("chat") as events:
             await anext(events)
         await trio.to_thread.run_sync(node.wait_left)
 
 
-async def test_what_the_node_refuses_is_raised(path, client):
+async def test_node_error_is_raised_with_hints(path, client):
     with FakeNode(path, {"chat": error(NotFoundError("no model is placed", "exo place smollm2"))}):
         with pytest.raises(NotFoundError, match="no model is placed") as caught:
             await client.call("chat")
         assert caught.value.hints == ("exo place smollm2",)
 
 
-async def test_nobody_there(client):
+async def test_missing_socket_is_reported_as_absent(client):
     with pytest.raises(UnavailableError) as caught:
         await client.call("status")
     assert caught.value.details["reason"] == "absent"
 
 
-async def test_a_node_that_goes_away(path, client):
+async def test_disconnect_is_reported_as_lost(path, client):
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node:
         async with client.stream("chat") as events:
             await anext(events)
@@ -98,12 +97,12 @@ async def test_a_node_that_goes_away(path, client):
     assert caught.value.details["reason"] == "lost"
 
 
-async def test_a_node_that_says_nothing(path, client):
+async def test_response_timeout_is_reported_as_hung(path, client):
     with FakeNode(path, {"status": script(ends=None)}), pytest.raises(UnavailableError) as caught:
         await client.call("status", deadline_seconds=0.05)
     assert caught.value.details["reason"] == "hung"
 
 
-async def test_a_node_of_another_version(path, client):
-    with FakeNode(path, {}, {**HELLO, "control": 99}), pytest.raises(ConflictError, match="the command is the older"):
+async def test_protocol_version_mismatch_is_rejected(path, client):
+    with FakeNode(path, {}, {**HELLO, "control": 99}), pytest.raises(ConflictError, match="the command is out of date"):
         await client.call("status")

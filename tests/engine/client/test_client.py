@@ -1,4 +1,4 @@
-"""The client: every way in which a node can be absent, hang, lie or stop in the middle ends in one clear error."""
+"""The blocking client reports one clear error for an absent, hung, incompatible or disconnected node."""
 
 import socket
 import time
@@ -23,7 +23,7 @@ from tests.support.fake_rpc_server import HELLO, FakeNode, error, result, script
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """Where the node's socket is."""
+    """The control socket path."""
     return tmp_path / "control.sock"
 
 
@@ -35,7 +35,7 @@ def _reason(caught: pytest.ExceptionInfo[UnavailableError]) -> object:
     return caught.value.details["reason"]
 
 
-def test_a_call_has_its_result(path: Path) -> None:
+def test_call_returns_result(path: Path) -> None:
     with FakeNode(path, {"status": result({"revision": 3})}) as node, _client(path) as client:
         assert client.hello["node_id"] == HELLO["node_id"]
         assert client.call("status", a=1) == {"revision": 3}
@@ -52,77 +52,77 @@ def test_a_stream_yields_events_and_returns_its_result(path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [code for code in ExitCode if code])
-def test_an_error_keeps_its_code_and_hints(path: Path, code: ExitCode) -> None:
-    refusal = FailedError("no", "exo runners", code="odd", exit_code=code, details={"a": 1})
-    with FakeNode(path, {"place": error(refusal)}), _client(path) as client, pytest.raises(ExoError) as caught:
+def test_error_preserves_code_and_hints(path: Path, code: ExitCode) -> None:
+    failure = FailedError("no", "exo runners", code="odd", exit_code=code, details={"a": 1})
+    with FakeNode(path, {"place": error(failure)}), _client(path) as client, pytest.raises(ExoError) as caught:
         client.call("place")
     assert (caught.value.exit_code, caught.value.code, caught.value.hints) == (code, "odd", ("exo runners",))
     assert caught.value.details == {"a": 1}
 
 
-def test_a_node_that_has_no_master_says_so_also_to_who_has_a_deadline(path: Path) -> None:
+def test_no_master_error_is_preserved_when_deadline_is_set(path: Path) -> None:
     methods = {"wait": error(UnavailableError("no master"))}
     with FakeNode(path, methods), _client(path) as client, pytest.raises(UnavailableError) as caught:
         next(client.stream("wait", deadline_seconds=5))
     assert (caught.value.message, caught.value.details) == ("no master", {})
 
 
-def test_errors_are_of_the_class_of_their_code() -> None:
+def test_exit_code_selects_error_class() -> None:
     assert isinstance(decode_error({"exit": 3, "message": "x"}), NotFoundError)
     assert isinstance(decode_error({"exit": 7, "message": "x"}), BadStateError)
     assert decode_error({"exit": 99}).exit_code is ExitCode.FAILED
 
 
-def test_nobody_there_names_the_endpoint_and_who_chose_it(path: Path) -> None:
+def test_absent_node_error_names_endpoint_and_its_source(path: Path) -> None:
     with pytest.raises(UnavailableError) as caught:
         _client(path, "EXO_ENDPOINT")
     assert _reason(caught) == "absent"
     assert f"unix:{path} (from EXO_ENDPOINT)" in caught.value.message
 
 
-def test_a_socket_left_behind_is_nobody(path: Path) -> None:
-    left = socket.socket(socket.AF_UNIX)
-    left.bind(str(path))
-    left.close()
+def test_stale_socket_is_reported_as_absent(path: Path) -> None:
+    stale = socket.socket(socket.AF_UNIX)
+    stale.bind(str(path))
+    stale.close()
     with pytest.raises(UnavailableError) as caught:
         _client(path)
     assert _reason(caught) == "absent"
 
 
-def test_a_path_too_long_for_a_socket_is_nobody(tmp_path: Path) -> None:
+def test_overlong_socket_path_raises_unavailable_error(tmp_path: Path) -> None:
     with pytest.raises(UnavailableError):
         _client(tmp_path / ("x" * 200))
 
 
-def test_a_node_that_does_not_greet_is_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handshake_timeout_is_reported_as_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
     with FakeNode(path, {}, hello=None), pytest.raises(UnavailableError) as caught:
         _client(path)
     assert _reason(caught) == "hung"
 
 
-def test_something_else_that_answers_is_foreign(path: Path) -> None:
+def test_non_exo_service_is_reported_as_foreign(path: Path) -> None:
     with FakeNode(path, {}, hello={"ftp": 220}), pytest.raises(UnavailableError) as caught:
         _client(path)
     assert _reason(caught) == "foreign"
 
 
-@pytest.mark.parametrize(("spoken", "older"), [(0, "the node is the older"), (2, "the command is the older")])
-def test_another_protocol_says_which_side_is_old(path: Path, spoken: int, older: str) -> None:
-    with FakeNode(path, {}, hello={**HELLO, "control": spoken}), pytest.raises(ConflictError, match=older):
+@pytest.mark.parametrize(("version", "message"), [(0, "the node is out of date"), (2, "the command is out of date")])
+def test_protocol_mismatch_names_outdated_side(path: Path, version: int, message: str) -> None:
+    with FakeNode(path, {}, hello={**HELLO, "control": version}), pytest.raises(ConflictError, match=message):
         _client(path)
 
 
-def test_an_answer_that_is_overdue(path: Path) -> None:
+def test_response_timeout_is_reported_as_hung(path: Path) -> None:
     with FakeNode(path, {"status": script(ends=None)}), _client(path) as client:
-        began = time.monotonic()
+        start = time.monotonic()
         with pytest.raises(UnavailableError) as caught:
             client.call("status", deadline_seconds=0.1)
-        assert time.monotonic() - began < 1
+        assert time.monotonic() - start < 1
     assert _reason(caught) == "hung"
 
 
-def test_a_node_that_ends_in_the_middle_is_lost(path: Path) -> None:
+def test_disconnect_during_stream_is_reported_as_lost(path: Path) -> None:
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node, _client(path) as client:
         stream = client.stream("chat")
         next(stream)
@@ -132,7 +132,7 @@ def test_a_node_that_ends_in_the_middle_is_lost(path: Path) -> None:
     assert _reason(caught) == "lost"
 
 
-def test_silence_is_no_failure_while_the_node_greets(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_stream_stays_open_while_liveness_probe_succeeds(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_client, "IDLE_PROBE_SECONDS", 0.05)
     with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node, _client(path) as client:
         stream = client.stream("chat")
@@ -145,7 +145,7 @@ def test_silence_is_no_failure_while_the_node_greets(path: Path, monkeypatch: py
             node.hello = None
 
         original = engine_client.LocalConnection.close
-        # The first probe is greeted, the second is not: the silence then ends as a hung node.
+        # The first probe succeeds and the second times out, so the node is reported as hung.
         monkeypatch.setattr(engine_client.LocalConnection, "close", lambda link: (original(link), stop_greeting(link)))
         with pytest.raises(UnavailableError) as caught:
             next(stream)
@@ -154,7 +154,7 @@ def test_silence_is_no_failure_while_the_node_greets(path: Path, monkeypatch: py
     assert _reason(caught) == "hung"
 
 
-def test_a_stream_closed_early_is_cancelled_and_its_rest_passed_over(path: Path) -> None:
+def test_closing_stream_cancels_request_and_skips_remaining_frames(path: Path) -> None:
     with FakeNode(path, {"chat": script({"n": 1}, {"n": 2}, ends={}), "status": result({"ok": 1})}) as node:
         with _client(path) as client:
             stream = client.stream("chat")
@@ -164,12 +164,12 @@ def test_a_stream_closed_early_is_cancelled_and_its_rest_passed_over(path: Path)
         node.wait_asked({"id": 1, "cancel": True})
 
 
-def test_renewing_opens_before_it_closes(path: Path) -> None:
+def test_reconnect_opens_new_connection(path: Path) -> None:
     with FakeNode(path, {"status": result({})}) as node, _client(path) as client:
         client.reconnect()
         assert client.call("status") == {}
         assert node.connections == 2
 
 
-def test_the_local_endpoint_is_this_homes(home: Path) -> None:
+def test_local_endpoint_is_under_exo_home(home: Path) -> None:
     assert local_endpoint() == Endpoint(f"unix:{home}/run/control.sock")

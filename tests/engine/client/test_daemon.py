@@ -1,4 +1,4 @@
-"""Nodes in the background: wherever an interrupt comes, no process is left that nobody knows."""
+"""Interrupting the start of a background node never leaves an orphan process."""
 
 import signal
 import sys
@@ -13,7 +13,7 @@ from exo_cli.engine.client import daemon
 
 @pytest.fixture
 def program(tmp_path, monkeypatch):
-    """What is started instead of a node: it stays until it is ended."""
+    """Replace the node executable with a script that sleeps."""
     path = tmp_path / "sleeper"
     path.write_text("#!/bin/sh\nexec sleep 60\n")
     path.chmod(0o700)
@@ -22,7 +22,7 @@ def program(tmp_path, monkeypatch):
 
 
 def interrupted(log, place):
-    """Begin one, and be interrupted at the so-many-th line of it; whether it has so many."""
+    """Spawn a node and raise SIGINT at the nth executed line. Return whether that line was reached."""
     lines = 0
 
     def trace(frame, event, _argument):
@@ -46,32 +46,32 @@ def interrupted(log, place):
 
 
 def alive():
-    found = []
-    for each in psutil.Process().children(recursive=True):
+    children = []
+    for child in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
-            if each.status() != psutil.STATUS_ZOMBIE:
-                found.append(each)
-    return found
+            if child.status() != psutil.STATUS_ZOMBIE:
+                children.append(child)
+    return children
 
 
-# Nobody waits for what is ended: the command ends as well.
+# Killed children are not reaped, because the command exits too.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_wherever_an_interrupt_comes_nobody_is_left(program, tmp_path):
-    before = signal.getsignal(signal.SIGINT)
+def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
+    old_handler = signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        place = 1
-        while interrupted(tmp_path / "state" / "node.log", place):
-            end = time.monotonic() + 5
-            while left := alive():
-                assert time.monotonic() < end, (place, left)
+        interrupt_at = 1
+        while interrupted(tmp_path / "state" / "node.log", interrupt_at):
+            deadline = time.monotonic() + 5
+            while orphans := alive():
+                assert time.monotonic() < deadline, (interrupt_at, orphans)
                 time.sleep(0.005)
             assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
-            place += 1
-        assert place > 20, "it was interrupted nearly everywhere"
+            interrupt_at += 1
+        assert interrupt_at > 20, "too few lines were interrupted"
         [process] = alive()
         process.kill()
-        for each in psutil.Process().children():
-            each.wait(5)
+        for child in psutil.Process().children():
+            child.wait(5)
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, old_handler)

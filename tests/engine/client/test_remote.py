@@ -1,4 +1,4 @@
-"""A stream from a node at HOST:PORT, whose connection is lost at any point of it."""
+"""Streams from a remote node when the connection drops."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from exo_cli.engine.core.protocol import messages
 
 @pytest.fixture
 def answers(monkeypatch):
-    """A function that says what a node answers, and after how many seconds; the clock moves with it."""
+    """A function that queues (delay in seconds, response) pairs for a fake node with a fake clock."""
     steps, now = [], [1000.0]
 
     class Clock:
@@ -25,11 +25,11 @@ def answers(monkeypatch):
             self.address = address
 
         def request(self, _payload, _timeout_seconds, _data):
-            seconds, answer = steps.pop(0)
+            seconds, response = steps.pop(0)
             now[0] += seconds
-            if isinstance(answer, Exception):
-                raise answer
-            return messages.encode_envelope(messages.Envelope(source="n-a", version="1", body=answer))
+            if isinstance(response, Exception):
+                raise response
+            return messages.encode_envelope(messages.Envelope(source="n-a", version="1", body=response))
 
         def close(self):
             pass
@@ -44,12 +44,12 @@ ENDED = messages.PollResponse(control={"s": ({"event": {"n": 1}}, {"result": {"n
 LOST = ConnectionError("lost")
 
 
-def test_one_that_said_nothing_for_long_is_followed_on_like_any_other(answers):
+def test_stream_retries_after_connection_loss_during_long_poll(answers):
     answers([*OPENED, (remote.LONG_POLL_SECONDS + 0.1, LOST), (0.5, LOST), (0.5, ENDED)])
     assert list(Client(Endpoint("h:7101", "a test")).stream("chat")) == [{"n": 1}]
 
 
-def test_one_that_stays_away_is_given_up(answers):
+def test_stream_fails_when_node_stays_unreachable(answers):
     answers([*OPENED, *[(0.5, LOST)] * 9])
-    with pytest.raises(UnavailableError, match="no node can be reached"):
+    with pytest.raises(UnavailableError, match="cannot reach a node"):
         list(Client(Endpoint("h:7101", "a test")).stream("chat"))

@@ -1,4 +1,4 @@
-"""The node as a service of the system: what is written, and what the system's own programs are asked for."""
+"""Installing the node as a systemd or launchd service."""
 
 import os
 import plistlib
@@ -22,14 +22,17 @@ NASTY = ["--name=50% \"my\" $HOME\\ 'desk'; reboot", "--peer=10.0.0.5:7101"]
 
 @pytest.fixture
 def calls(tmp_path, monkeypatch):
-    """The system's programs: each writes down what it was asked for, and fails at what stands in `fails`."""
-    folder, told = tmp_path / "bin", tmp_path / "calls"
+    """Stub systemctl and launchctl, and return a function that drains their call log.
+
+    Subcommands listed in the file `fails` exit with an error.
+    """
+    folder, call_log = tmp_path / "bin", tmp_path / "calls"
     folder.mkdir()
-    told.touch()
+    call_log.touch()
     for name in ("systemctl", "launchctl"):
         program = folder / name
         program.write_text(
-            f'#!/bin/sh\necho "{name} $*" >> "{told}"\n'
+            f'#!/bin/sh\necho "{name} $*" >> "{call_log}"\n'
             f'if grep -qsx -- "$1 $2" "{tmp_path}/fails" || grep -qsx -- "$1" "{tmp_path}/fails"; then\n'
             "  echo 'no such thing' >&2; exit 1\nfi\n"
         )
@@ -37,8 +40,8 @@ def calls(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
 
     def take():
-        lines = told.read_text().splitlines()
-        told.write_text("")
+        lines = call_log.read_text().splitlines()
+        call_log.write_text("")
         return lines
 
     return take
@@ -49,7 +52,7 @@ def what(home, options=NASTY):
     return build_service_spec(find_paths(environment), options, environment)
 
 
-def test_systemd_takes_the_unit_and_reads_what_was_meant(tmp_path):
+def test_systemd_unit_is_valid_and_escapes_arguments(tmp_path):
     service = SystemdService(what(tmp_path / "a home"), tmp_path / "config")
     text = service.content.decode()
     assert "secret" not in text
@@ -60,27 +63,29 @@ def test_systemd_takes_the_unit_and_reads_what_was_meant(tmp_path):
         pytest.skip("not run: needs systemd-analyze")
     unit = tmp_path / service.unit
     unit.write_bytes(service.content)
-    done = subprocess.run(
+    process = subprocess.run(
         ["systemd-analyze", "--user", "--man=no", "verify", str(unit)],
         capture_output=True, text=True, timeout=30, check=False, env={**os.environ, "XDG_RUNTIME_DIR": str(tmp_path)},
     )  # fmt: skip
-    assert service.unit not in done.stderr, done.stderr
+    assert service.unit not in process.stderr, process.stderr
 
 
-def test_launchd_gets_the_words_as_they_are(tmp_path):
+def test_launchd_plist_keeps_arguments_verbatim(tmp_path):
     service = LaunchdService(what(tmp_path), tmp_path)
-    told = plistlib.loads(service.content)
-    assert told["ProgramArguments"][-4:] == ["node", "start", *NASTY]
-    assert told["EnvironmentVariables"] == {"EXO_HOME": str(tmp_path), "HF_HOME": "/m o/100%"}
-    assert told["KeepAlive"] == {"SuccessfulExit": False}
-    assert service.file.name == f"{told['Label']}.plist"
+    plist = plistlib.loads(service.content)
+    assert plist["ProgramArguments"][-4:] == ["node", "start", *NASTY]
+    assert plist["EnvironmentVariables"] == {"EXO_HOME": str(tmp_path), "HF_HOME": "/m o/100%"}
+    assert plist["KeepAlive"] == {"SuccessfulExit": False}
+    assert service.file.name == f"{plist['Label']}.plist"
 
 
-def test_systemd_is_asked_once_for_each_change(tmp_path, calls):
+def test_systemd_install_and_uninstall_are_idempotent(tmp_path, calls):
     service = SystemdService(what(tmp_path), tmp_path)
     unit = service.unit
     assert install_service(service)
-    assert calls() == [f"systemctl --user {each}" for each in ("daemon-reload", f"enable {unit}", f"restart {unit}")]
+    assert calls() == [
+        f"systemctl --user {command}" for command in ("daemon-reload", f"enable {unit}", f"restart {unit}")
+    ]
     assert not install_service(service)
     assert calls()[-1] == f"systemctl --user start {unit}"
     other = SystemdService(what(tmp_path, ["--no-vote"]), tmp_path)
@@ -94,7 +99,7 @@ def test_systemd_is_asked_once_for_each_change(tmp_path, calls):
     assert calls() == []
 
 
-def test_launchd_is_asked_once_for_each_change(tmp_path, calls):
+def test_launchd_reloads_only_when_service_changes(tmp_path, calls):
     service, domain = LaunchdService(what(tmp_path), tmp_path), f"gui/{os.getuid()}"
     (tmp_path / "fails").write_text("print\n")
     assert install_service(service)
@@ -110,18 +115,18 @@ def test_launchd_is_asked_once_for_each_change(tmp_path, calls):
     assert not service.file.exists()
 
 
-def test_what_the_system_says_is_told(tmp_path, calls, monkeypatch):
+def test_service_manager_errors_are_reported(tmp_path, calls, monkeypatch):
     (tmp_path / "fails").write_text("--user daemon-reload\n")
     with pytest.raises(FailedError, match="daemon-reload: no such thing"):
         install_service(SystemdService(what(tmp_path), tmp_path))
     assert not SystemdService(what(tmp_path), tmp_path).file.exists()
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(FailedError, match="there is no systemctl") as caught:
+    with pytest.raises(FailedError, match="systemctl: command not found") as caught:
         install_service(SystemdService(what(tmp_path), tmp_path))
     assert caught.value.hints == ("exo node start --detach",)
 
 
-def test_each_home_has_its_own():
+def test_service_name_is_unique_per_exo_home():
     paths = find_paths({"HOME": "/home/me"})
     assert build_service_spec(paths, (), {}).name == "exo"
     names = {what(home).name for home in ("/a", "/b")}

@@ -1,4 +1,4 @@
-"""What other nodes say, fetched for all who read here in one go. The other node is its real streams, without a wire."""
+"""Batched polling of streams that another node serves."""
 
 from contextlib import ExitStack
 
@@ -14,24 +14,24 @@ from exo_cli.engine.dataplane.streams import MAX_BATCH_BYTES, StreamRegistry, co
 
 
 class Other:
-    """Another node."""
+    """A peer with a real stream registry and no network."""
 
     def __init__(self):
-        self.streams, self.asked, self.refuses, self.is_away = StreamRegistry(), [], False, False
+        self.streams, self.polls, self.rejects, self.is_down = StreamRegistry(), [], False, False
 
     async def ask(self, _address, message, _timeout_seconds):
-        self.asked.append(set(message.after))
-        if self.is_away:
+        self.polls.append(set(message.after))
+        if self.is_down:
             raise trio.BrokenResourceError
-        if self.refuses:
+        if self.rejects:
             return ErrorResponse(code="gone", reason="no")
-        known = {task_id: stream for task_id in message.after if (stream := self.streams.find(task_id))}
-        unknown = tuple(set(message.after) - set(known))
-        self.streams.record_poll(known, now := trio.current_time())
+        streams_by_id = {task_id: stream for task_id in message.after if (stream := self.streams.find(task_id))}
+        unknown = tuple(set(message.after) - set(streams_by_id))
+        self.streams.record_poll(streams_by_id, now := trio.current_time())
         if not unknown:
             with trio.move_on_after(message.wait_seconds):
-                await self.streams.wait_for_frames(known, message.after, now)
-        return PollResponse(frames=collect_frames(known, message.after), unknown=unknown)
+                await self.streams.wait_for_frames(streams_by_id, message.after, now)
+        return PollResponse(frames=collect_frames(streams_by_id, message.after), unknown=unknown)
 
 
 @pytest.fixture
@@ -49,78 +49,78 @@ async def said(stream, after=-1):
         return [frame.text for frame in await stream.read(after)]
 
 
-async def test_one_question_is_for_all_who_read(other, elsewhere):
-    theirs = [other.streams.open(name, "i") for name in "abc"]
+async def test_single_poll_serves_all_subscribers(other, elsewhere):
+    peer_streams = [other.streams.open(name, "i") for name in "abc"]
     with elsewhere.subscribe("a", "x") as a, elsewhere.subscribe("b", "x") as b:
         for step in range(5):
-            for stream in theirs:
+            for stream in peer_streams:
                 stream.put_text(str(step))
-            assert [await said(each, step - 1) for each in (a, b)] == [[str(step)]] * 2
-        assert len(other.asked) <= 7
-        # Who comes while a question waits for news does not wait with it.
+            assert [await said(reader, step - 1) for reader in (a, b)] == [[str(step)]] * 2
+        assert len(other.polls) <= 7
+        # A new subscriber does not wait for the pending long poll.
         with elsewhere.subscribe("c", "x") as c:
             assert await said(c) == [*"01234"]
-            assert other.asked[-1] == {"a", "b", "c"}
+            assert other.polls[-1] == {"a", "b", "c"}
     await trio.testing.wait_all_tasks_blocked()
-    count = len(other.asked)
-    theirs[0].put_text("nobody reads")
+    count = len(other.polls)
+    peer_streams[0].put_text("unread")
     await trio.testing.wait_all_tasks_blocked()
-    assert len(other.asked) == count
+    assert len(other.polls) == count
 
 
-async def test_a_stream_that_is_lost_takes_no_other_along(other, elsewhere):
-    there = other.streams.open("a", "i")
+async def test_lost_stream_does_not_affect_other_streams(other, elsewhere):
+    peer_stream = other.streams.open("a", "i")
     with elsewhere.subscribe("a", "x") as a, elsewhere.subscribe("lost", "x") as lost:
-        with pytest.raises(FailedError, match="started anew"):
+        with pytest.raises(FailedError, match="node restarted"):
             await said(lost)
-        there.put_text("still here")
+        peer_stream.put_text("still here")
         assert await said(a) == ["still here"]
-        other.refuses = True
-        there.put_text("!")
-        with pytest.raises(UnavailableError, match="refused"):
+        other.rejects = True
+        peer_stream.put_text("!")
+        with pytest.raises(UnavailableError, match="rejected"):
             await said(a, 1)
 
 
-async def test_a_node_that_is_away_for_long_has_lost_its_streams(other, elsewhere, autojump_clock):
-    there = other.streams.open("a", "i")
+async def test_streams_fail_after_unreachable_timeout(other, elsewhere, autojump_clock):
+    peer_stream = other.streams.open("a", "i")
     with elsewhere.subscribe("a", "x") as a:
-        other.is_away = True
+        other.is_down = True
         await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS / 2)
-        other.is_away = False
-        there.put_text("back")
+        other.is_down = False
+        peer_stream.put_text("back")
         assert await said(a) == ["back"]
-        with ExitStack() as others:
+        with ExitStack() as subscriptions:
             for name in "bcde":
-                others.enter_context(elsewhere.subscribe(name, "x"))
-            other.is_away = True
+                subscriptions.enter_context(elsewhere.subscribe(name, "x"))
+            other.is_down = True
             await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS * 0.8)
-        await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS * 0.4)  # others who leave do not put it off
+        await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS * 0.4)  # Other readers unsubscribing must not reset the timeout.
         assert isinstance(a.failure, UnavailableError)
 
 
-async def test_what_others_wait_for_too_long_is_asked_for_by_itself(other, elsewhere):
+async def test_dedicated_subscription_is_polled_separately(other, elsewhere):
     for name in "ab":
         other.streams.open(name, "i")
     with elsewhere.subscribe("a", "x"), elsewhere.subscribe("b", "x", dedicated=True):
         await trio.testing.wait_all_tasks_blocked()
-        assert sorted(map(sorted, other.asked)) == [["a"], ["b"]]
+        assert sorted(map(sorted, other.polls)) == [["a"], ["b"]]
 
 
-async def test_more_are_read_than_one_question_takes(other, elsewhere):
+async def test_subscriptions_beyond_poll_limit_are_split(other, elsewhere):
     names = [f"t{number}" for number in range(MAX_STREAMS_PER_POLL + 2)]
     with ExitStack() as stack:
         streams = [stack.enter_context(elsewhere.subscribe(name, "x")) for name in names]
         for name in names:
             other.streams.open(name, "i").put_text(name)
         assert [(await said(stream))[0] for stream in streams] == names
-    assert max(map(len, other.asked)) == MAX_STREAMS_PER_POLL
+    assert max(map(len, other.polls)) == MAX_STREAMS_PER_POLL
 
 
-def test_what_goes_into_a_message_is_what_has_room():
+def test_collect_frames_respects_batch_size_limit():
     streams = StreamRegistry()
     names = ("large", "larger", "small")
     for name, size in zip(names, (MAX_BATCH_BYTES // 12, MAX_BATCH_BYTES // 6, 1), strict=True):
         streams.open(name, "i").put_text("x" * size)
-    known = {name: streams.find(name) for name in names}
-    assert list(collect_frames(known, dict.fromkeys(names, -1))) == ["large", "small"]
-    assert list(collect_frames(known, {"large": 0, "larger": -1, "small": 0})) == ["larger"]
+    streams_by_id = {name: streams.find(name) for name in names}
+    assert list(collect_frames(streams_by_id, dict.fromkeys(names, -1))) == ["large", "small"]
+    assert list(collect_frames(streams_by_id, {"large": 0, "larger": -1, "small": 0})) == ["larger"]

@@ -1,4 +1,4 @@
-"""What a node keeps of a chat for whoever reads its answer."""
+"""The request manager: stream retention, remote readers and cancellation."""
 
 from contextlib import aclosing
 
@@ -19,22 +19,21 @@ from exo_cli.engine.dataplane.streams import (
 from tests.support.builders import a_state, a_task, an_instance
 
 
-async def test_who_reads_slowly_gets_the_rest_of_what_was_over_long_ago():
-    """Between two pieces the client holds up its reader for longer than a finished stream is kept."""
-    chats = RequestManager("a", submit_input=None, send_request=None, state=None, nursery=None)
-    stream = chats.streams.open("t", "i")
+async def test_slow_reader_receives_all_frames_after_retention_expires():
+    manager = RequestManager("a", submit_input=None, send_request=None, state=None, nursery=None)
+    stream = manager.streams.open("t", "i")
     stream.put_text("so")
-    read = chats.read_frames("t", None)
-    said = [await anext(read)]
+    reader = manager.read_frames("t", None)
+    frames = [await anext(reader)]
     stream.put_text("much")
     stream.finish(trio.current_time(), "stop")
-    chats.streams.remove_expired(trio.current_time() + 2 * RETENTION_SECONDS)
-    said += [frame async for frame in read]
-    assert [frame.type for frame in said] == ["TokenChunk", "TokenChunk", "Finish"]
+    manager.streams.remove_expired(trio.current_time() + 2 * RETENTION_SECONDS)
+    frames += [frame async for frame in reader]
+    assert [frame.type for frame in frames] == ["TokenChunk", "TokenChunk", "Finish"]
 
 
 class Two:
-    """Two nodes: `far` answers, and whoever reads is at `near`."""
+    """Two request managers: `server` produces a stream that `client` reads."""
 
     def __init__(self, nursery):
         self.far = RequestManager("a", submit_input=self.feed, send_request=None, state=None, nursery=nursery)
@@ -43,7 +42,7 @@ class Two:
         self.stream.polled_at = trio.current_time()
 
     async def feed(self, _event):
-        raise AssertionError("nothing is cancelled")
+        raise AssertionError("unexpected cancellation")
 
     async def ask(self, _address, message, _seconds):
         assert isinstance(message, PollRequest)
@@ -56,89 +55,89 @@ class Two:
         return self.near.read_frames("t", "far")
 
 
-async def test_who_stops_reading_what_another_node_says_gets_the_rest(autojump_clock, nursery):
-    two = Two(nursery)
-    two.stream.put_text("so")
-    async with aclosing(two.read()) as read:
-        said = [await anext(read)]
+async def test_paused_remote_reader_receives_remaining_frames(autojump_clock, nursery):
+    nodes = Two(nursery)
+    nodes.stream.put_text("so")
+    async with aclosing(nodes.read()) as reader:
+        frames = [await anext(reader)]
         for word in ("much", " more"):
-            two.stream.put_text(word)
+            nodes.stream.put_text(word)
             await trio.sleep(2 * READER_TIMEOUT_SECONDS)
-            assert two.far.streams.abandoned_ids(trio.current_time()) == []
-        two.stream.finish(trio.current_time(), "stop")
+            assert nodes.far.streams.abandoned_ids(trio.current_time()) == []
+        nodes.stream.finish(trio.current_time(), "stop")
         await trio.sleep(2 * RETENTION_SECONDS)
-        two.far.streams.remove_expired(trio.current_time())
-        said += [frame async for frame in read]
-    assert "".join(frame.text for frame in said[:-1]) == "somuch more"
-    assert said[-1].type == "Finish"
+        nodes.far.streams.remove_expired(trio.current_time())
+        frames += [frame async for frame in reader]
+    assert "".join(frame.text for frame in frames[:-1]) == "somuch more"
+    assert frames[-1].type == "Finish"
 
 
-async def test_nobody_waits_for_a_runner_that_does_not_hear_of_a_cancel(autojump_clock, nursery):
-    fed = []
+async def test_cancelled_stream_finishes_after_grace_period_without_runner(autojump_clock, nursery):
+    inputs = []
 
     async def feed(given):
-        fed.append(given)
+        inputs.append(given)
 
-    chats = RequestManager("a", submit_input=feed, send_request=None, state=None, nursery=nursery)
-    stream = chats.streams.open("t", "i")
-    chats._tasks["t"] = a_task("t", "i")
+    manager = RequestManager("a", submit_input=feed, send_request=None, state=None, nursery=nursery)
+    stream = manager.streams.open("t", "i")
+    manager._tasks["t"] = a_task("t", "i")
     stream.count_tokens(3, trio.current_time())
-    await chats.cancel("t")
-    await chats.clean_up()
-    assert stream.is_open, "its runner may be about to say how far it came"
+    await manager.cancel("t")
+    await manager.clean_up()
+    assert stream.is_open, "the runner may still report its usage"
     await trio.sleep(CANCEL_GRACE_SECONDS + 0.1)
-    await chats.clean_up()
-    (end,) = stream.read_nowait(-1)
-    assert (end.reason, end.usage.tokens) == ("cancelled", 3)
-    assert [task.task_id for task, _ in chats.running] == ["t"], "it is still at work"
-    assert fed == [TaskCancelled("t")]
+    await manager.clean_up()
+    (finish,) = stream.read_nowait(-1)
+    assert (finish.reason, finish.usage.tokens) == ("cancelled", 3)
+    assert [task.task_id for task, _ in manager.running] == ["t"], "the task is still running"
+    assert inputs == [TaskCancelled("t")]
 
 
-async def test_a_node_that_is_lost_is_told_after_what_it_said(autojump_clock, nursery):
-    two = Two(nursery)
-    two.stream.put_text("so")
-    async with aclosing(two.read()) as read:
-        assert (await anext(read)).text == "so"
-        two.is_there = False
+async def test_peer_loss_is_raised_after_buffered_frames(autojump_clock, nursery):
+    nodes = Two(nursery)
+    nodes.stream.put_text("so")
+    async with aclosing(nodes.read()) as reader:
+        assert (await anext(reader)).text == "so"
+        nodes.is_there = False
         with pytest.raises(UnavailableError, match="cannot be reached"):
-            await anext(read)
+            await anext(reader)
 
 
-async def test_nobody_asks_for_what_nobody_reads_any_more(autojump_clock, nursery):
-    two = Two(nursery)
-    two.stream.put_text("so")
-    async with aclosing(two.read()) as read:
-        await anext(read)
-    asked = two.asked
+async def test_polling_stops_when_reader_closes(autojump_clock, nursery):
+    nodes = Two(nursery)
+    nodes.stream.put_text("so")
+    async with aclosing(nodes.read()) as reader:
+        await anext(reader)
+    n_polls = nodes.asked
     await trio.sleep(2 * READER_TIMEOUT_SECONDS)
-    assert two.asked == asked
-    assert two.far.streams.abandoned_ids(trio.current_time()) == ["t"]
+    assert nodes.asked == n_polls
+    assert nodes.far.streams.abandoned_ids(trio.current_time()) == ["t"]
 
 
-async def test_what_nobody_reads_of_another_node_is_bounded(autojump_clock, nursery):
-    two = Two(nursery)
-    two.stream.put_text("x" * (MAX_BUFFERED_BYTES // MAX_JSON_BYTES_PER_CHAR + 1))
-    async with aclosing(two.read()) as read:
-        await anext(read)
-        with pytest.raises(FailedError, match="the rest is lost"):
-            await anext(read)
+async def test_remote_stream_buffer_is_bounded(autojump_clock, nursery):
+    nodes = Two(nursery)
+    nodes.stream.put_text("x" * (MAX_BUFFERED_BYTES // MAX_JSON_BYTES_PER_CHAR + 1))
+    async with aclosing(nodes.read()) as reader:
+        await anext(reader)
+        with pytest.raises(FailedError, match="stream buffer overflow"):
+            await anext(reader)
 
 
 @pytest.mark.parametrize(
-    ("said", "faults"),
+    ("response", "errors"),
     [
         (Ack(), []),
-        (trio.TooSlowError(), ["node b cannot be reached, while reading its prompt"]),
-        (ErrorResponse(code="other_cluster", reason="no"), ["node b refused: no, while reading its prompt"]),
+        (trio.TooSlowError(), ["node b cannot be reached, while prefilling"]),
+        (ErrorResponse(code="other_cluster", reason="no"), ["node b rejected the request: no, while prefilling"]),
     ],
 )
-async def test_a_task_ends_that_another_rank_takes_no_part_in(said, faults):
+async def test_task_fails_unless_worker_rank_acknowledges(response, errors):
     async def ask(_address, _message, _seconds):
-        if isinstance(said, Exception):
-            raise said
-        return said
+        if isinstance(response, Exception):
+            raise response
+        return response
 
-    chats = RequestManager("a", submit_input=None, send_request=ask, state=lambda: a_state(nodes="ab"), nursery=None)
-    stream = chats.streams.open("t", "i")
-    assert await chats.notify_worker_ranks(a_task(), an_instance(node_ids="ab")) is (not faults)
-    assert [frame.error for frame in stream.read_nowait(-1)] == faults
+    manager = RequestManager("a", submit_input=None, send_request=ask, state=lambda: a_state(nodes="ab"), nursery=None)
+    stream = manager.streams.open("t", "i")
+    assert await manager.notify_worker_ranks(a_task(), an_instance(node_ids="ab")) is (not errors)
+    assert [frame.error for frame in stream.read_nowait(-1)] == errors

@@ -1,4 +1,4 @@
-"""Streams: text and images in one order, what is merged and what never is, and what counts as too much."""
+"""Stream buffers: frame order, coalescing and size limits."""
 
 import pytest
 
@@ -25,18 +25,18 @@ def an_image(number=0, data="YQ=="):
     return Image(number=number, data=data)
 
 
-def test_what_is_merged_does_not_grow_without_end(stream):
-    """Each merge copies it, and the whole node waits for that."""
-    words = [f"{number} " for number in range(MAX_COALESCED_LENGTH)]
-    for word in words:
-        stream.put_text(word)
+def test_coalesced_frame_length_is_bounded(stream):
+    """Each merge copies the frame and blocks the event loop."""
+    chunks = [f"{number} " for number in range(MAX_COALESCED_LENGTH)]
+    for chunk in chunks:
+        stream.put_text(chunk)
     frames = stream.read_nowait(-1)
-    assert "".join(frame.text for frame in frames) == "".join(words)
-    assert max(len(frame.text) for frame in frames) < MAX_COALESCED_LENGTH + len(words[-1])
+    assert "".join(frame.text for frame in frames) == "".join(chunks)
+    assert max(len(frame.text) for frame in frames) < MAX_COALESCED_LENGTH + len(chunks[-1])
     assert len(frames) < 2 * COALESCE_THRESHOLD_FRAMES
 
 
-def test_text_that_nobody_takes_is_merged_and_images_are_not(stream):
+def test_unread_text_is_coalesced_but_images_are_not(stream):
     for number in range(COALESCE_THRESHOLD_FRAMES + 1):
         stream.put_image(an_image(number))
     for text in "abc":
@@ -58,7 +58,7 @@ def test_text_that_nobody_takes_is_merged_and_images_are_not(stream):
     assert frames[COALESCE_THRESHOLD_FRAMES + 1].text == "abc"
 
 
-def test_what_a_reader_gets_at_once_is_one_frame_where_text_follows_text(stream):
+def test_adjacent_text_frames_are_coalesced_on_read(stream):
     for text in "ab":
         stream.put_text(text)
     stream.put_text("c", "reasoning")
@@ -68,43 +68,45 @@ def test_what_a_reader_gets_at_once_is_one_frame_where_text_follows_text(stream)
         stream.put_text("e" * MAX_COALESCED_LENGTH)
     stream.finish(0.0, "stop")
     frames = stream.read_nowait(-1)
-    told = list(coalesce_frames(frames))
-    assert [getattr(frame, "text", "")[:2] for frame in told] == ["ab", "c", "", "de", "ee", "ee", ""]
-    assert [frame.sequence for frame in told] == [1, 2, 3, 5, 6, 7, 8]
-    assert "".join(getattr(frame, "text", "") for frame in told) == "".join(
-        getattr(each, "text", "") for each in frames
+    coalesced = list(coalesce_frames(frames))
+    assert [getattr(frame, "text", "")[:2] for frame in coalesced] == ["ab", "c", "", "de", "ee", "ee", ""]
+    assert [frame.sequence for frame in coalesced] == [1, 2, 3, 5, 6, 7, 8]
+    assert "".join(getattr(frame, "text", "") for frame in coalesced) == "".join(
+        getattr(original, "text", "") for original in frames
     )
 
 
-def test_chances_are_all_kept_and_counted(stream):
-    other = TokenLogprob(token=151_643, text="\0", logprob=-0.0006354562333226204)
-    chosen = SampledTokenLogprob(**other.model_dump(), top=(other,) * 20)
+def test_logprobs_are_preserved_and_count_toward_buffer_size(stream):
+    alternative = TokenLogprob(token=151_643, text="\0", logprob=-0.0006354562333226204)
+    sampled = SampledTokenLogprob(**alternative.model_dump(), top=(alternative,) * 20)
     count = COALESCE_THRESHOLD_FRAMES + 5
     for number in range(count):
-        stream.put_text("\0" if number % 2 else "", logprobs=(chosen,))
+        stream.put_text("\0" if number % 2 else "", logprobs=(sampled,))
     assert sum(len(frame.logprobs) for frame in stream.read_nowait(-1)) == count
-    assert stream.buffered_bytes >= count * len(chosen.model_dump_json())
+    assert stream.buffered_bytes >= count * len(sampled.model_dump_json())
 
 
-def test_nothing_follows_the_end(stream):
+def test_finished_stream_ignores_further_frames(stream):
     assert stream.finish(0.0, "stop")
     assert not stream.finish(0.0, "error")
     stream.put_image(an_image())
     assert [frame.type for frame in stream.read_nowait(-1)] == ["Finish"]
 
 
-@pytest.mark.parametrize("put", ["text", "image"])
-def test_who_takes_nothing_is_too_far_behind_at_some_point_and_who_does_is_not(stream, put):
-    part = MAX_IMAGE_CHARS // (MAX_JSON_BYTES_PER_CHAR if put == "text" else 1)
-    taken = -1
+@pytest.mark.parametrize("kind", ["text", "image"])
+def test_buffer_limit_is_exceeded_only_when_reader_stalls(stream, kind):
+    chunk_length = MAX_IMAGE_CHARS // (MAX_JSON_BYTES_PER_CHAR if kind == "text" else 1)
+    last_sequence = -1
     for number in range(2 * MAX_BUFFERED_BYTES // MAX_IMAGE_CHARS):
-        stream.put_text("\0" * part) if put == "text" else stream.put_image(an_image(number, "A" * part))
-        taken = stream.read_nowait(taken)[-1].sequence
+        stream.put_text("\0" * chunk_length) if kind == "text" else stream.put_image(
+            an_image(number, "A" * chunk_length)
+        )
+        last_sequence = stream.read_nowait(last_sequence)[-1].sequence
         assert not stream.is_over_limit
     while not stream.is_over_limit:
-        stream.put_text("\0" * part) if put == "text" else stream.put_image(an_image(0, "A" * part))
-    # What another node asks for then still fits into a message.
+        stream.put_text("\0" * chunk_length) if kind == "text" else stream.put_image(an_image(0, "A" * chunk_length))
+    # A full buffer must still fit in one poll response.
     assert (
-        len(encode_envelope(Envelope(source="n", body=PollResponse(frames={"t": stream.read_nowait(taken)}))))
+        len(encode_envelope(Envelope(source="n", body=PollResponse(frames={"t": stream.read_nowait(last_sequence)}))))
         < TransportLimits().message_bytes
     )

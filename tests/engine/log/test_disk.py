@@ -1,7 +1,7 @@
-"""The log on disk: what crashes leave, what damage is, and who may write.
+"""The on-disk log: crash recovery, corruption detection and locking.
 
-The method: a good log of a few records is cut, padded and flipped at every place that matters, and each time the rule
-at the head of `exo_cli.engine.log` says what has to be found. The rest are real processes, killed and starved.
+Most tests truncate, pad or bit-flip a valid log and check the recovery rules in `exo_cli.engine.log`. The rest kill
+real writer processes or limit their disk space.
 """
 
 import io
@@ -51,7 +51,7 @@ def a_record(index: int, text: str = "größer 🦀") -> Record:
 
 
 def lines_of(count: int, first: int = 0) -> list[bytes]:
-    """The lines of a good segment: a header and `count` records."""
+    """Return the lines of a valid segment: a header and `count` records."""
     return [encode_header(a_header(first - 1)), *(encode_record(a_record(first + n)) for n in range(count))]
 
 
@@ -66,7 +66,7 @@ def write(folder: Path, data: bytes, first: int = 0) -> Path:
 
 
 def indexes(seen: list) -> list[int]:
-    return [each.line.index for each in seen if isinstance(each, ScannedLine) and isinstance(each.line, Record)]
+    return [entry.line.index for entry in seen if isinstance(entry, ScannedLine) and isinstance(entry.line, Record)]
 
 
 def reopen(folder: Path) -> DiskLog:
@@ -74,7 +74,7 @@ def reopen(folder: Path) -> DiskLog:
 
 
 def refuses(path: Path, *, record: int | None = None, byte: int | None = None) -> None:
-    """Readers and the writer refuse it, say where, and leave it as it is."""
+    """Check that readers and the writer reject the segment, report the location and leave it unchanged."""
     before = path.read_bytes()
     for read in (lambda: list(scan_log(path)), lambda: list(scan_log(path.parent)), lambda: reopen(path.parent)):
         with pytest.raises(BadDataError) as caught:
@@ -92,80 +92,80 @@ def refuses(path: Path, *, record: int | None = None, byte: int | None = None) -
 
 
 def cuts_back(path: Path, kept: list[int], torn_at: int) -> None:
-    """Readers report the torn tail and change nothing; the writer cuts it, says so, and goes on."""
+    """Check that readers only report the torn tail, while the writer truncates it, warns and can append."""
     before = path.read_bytes()
     for source in (path, path.parent, io.BytesIO(before)):
-        seen = list(scan_log(source))
-        assert indexes(seen) == kept
-        assert [each.offset for each in seen if isinstance(each, TornTail)] == [torn_at]
-        assert isinstance(seen[-1], TornTail)
+        entries = list(scan_log(source))
+        assert indexes(entries) == kept
+        assert [entry.offset for entry in entries if isinstance(entry, TornTail)] == [torn_at]
+        assert isinstance(entries[-1], TornTail)
     assert path.read_bytes() == before
     log = reopen(path.parent)
     assert len(log.warnings) == 1
     assert str(path) in log.warnings[0]
     assert f"byte {torn_at}" in log.warnings[0]
-    following = len(kept)
-    log.append([a_record(following)])
-    assert [record.index for record in log.read(0)] == [*kept, following]
+    next_index = len(kept)
+    log.append([a_record(next_index)])
+    assert [record.index for record in log.read(0)] == [*kept, next_index]
     log.close()
-    seen = list(scan_log(path.parent))
-    assert indexes(seen) == [*kept, following]
-    assert not [each for each in seen if isinstance(each, TornTail)]
+    entries = list(scan_log(path.parent))
+    assert indexes(entries) == [*kept, next_index]
+    assert not [entry for entry in entries if isinstance(entry, TornTail)]
 
 
 class TestTornTails:
     def test_every_cut_of_the_last_two_records(self, tmp_path):
-        good = b"".join(lines_of(4))
+        valid = b"".join(lines_of(4))
         ends = [sum(map(len, lines_of(4)[: n + 2])) for n in range(4)]
-        for cut in range(ends[1], len(good) + 1):
+        for cut in range(ends[1], len(valid) + 1):
             folder = tmp_path / str(cut)
-            path = write(folder, good[:cut])
-            whole = [n for n, end in enumerate(ends) if end - 1 <= cut]  # a record is whole without its newline
-            torn = [each for each in scan_log(path) if isinstance(each, TornTail)]
+            path = write(folder, valid[:cut])
+            intact = [n for n, end in enumerate(ends) if end - 1 <= cut]  # A record is intact without its newline.
+            torn = [entry for entry in scan_log(path) if isinstance(entry, TornTail)]
             if cut in ends:
                 assert not torn
-                assert indexes(list(scan_log(path))) == whole
+                assert indexes(list(scan_log(path))) == intact
             else:
-                at = cut if cut + 1 in ends else max(end for end in ends if end <= cut)
-                assert torn == [TornTail(str(path), at, cut - at)]
-                cuts_back(path, whole, at)
+                torn_at = cut if cut + 1 in ends else max(end for end in ends if end <= cut)
+                assert torn == [TornTail(str(path), torn_at, cut - torn_at)]
+                cuts_back(path, intact, torn_at)
 
     def test_a_missing_newline_costs_no_record(self, tmp_path):
-        good = b"".join(lines_of(2))
-        path = write(tmp_path / "log", good[:-1])
+        valid = b"".join(lines_of(2))
+        path = write(tmp_path / "log", valid[:-1])
         reopen(tmp_path / "log").close()
-        assert path.read_bytes() == good
+        assert path.read_bytes() == valid
 
     @pytest.mark.parametrize("padding", [1, 7, 512, 5000])
     def test_padding_with_zeros(self, tmp_path, padding):
         header, *records = lines_of(3)
-        good = header + b"".join(records)
-        last = len(good) - len(records[-1])
-        cuts_back(write(tmp_path / "after", good + b"\0" * padding), [0, 1, 2], len(good))
-        cuts_back(write(tmp_path / "inside", good[: last + 20] + b"\0" * padding), [0, 1], last)
-        cuts_back(write(tmp_path / "newline", good[:-1] + b"\0" * padding), [0, 1, 2], len(good) - 1)
+        valid = header + b"".join(records)
+        last = len(valid) - len(records[-1])
+        cuts_back(write(tmp_path / "after", valid + b"\0" * padding), [0, 1, 2], len(valid))
+        cuts_back(write(tmp_path / "inside", valid[: last + 20] + b"\0" * padding), [0, 1], last)
+        cuts_back(write(tmp_path / "newline", valid[:-1] + b"\0" * padding), [0, 1, 2], len(valid) - 1)
 
     def test_blocks_never_written_in_a_line_of_whole_length(self, tmp_path):
         lines = [*lines_of(2), encode_record(a_record(2, "x" * 3000))]
-        good = b"".join(lines)
-        last = len(good) - len(lines[-1])
+        valid = b"".join(lines)
+        last = len(valid) - len(lines[-1])
         block = -(-last // 512) * 512
-        cuts_back(write(tmp_path / "inside", good[:block] + b"\0" * 1024 + good[block + 1024 :]), [0, 1], last)
-        cuts_back(write(tmp_path / "front", good[:last] + b"\0" * 512 + good[last + 512 :]), [0, 1], last)
-        # Three records of one batch in the hole, and a part of the fourth.
+        cuts_back(write(tmp_path / "inside", valid[:block] + b"\0" * 1024 + valid[block + 1024 :]), [0, 1], last)
+        cuts_back(write(tmp_path / "front", valid[:last] + b"\0" * 512 + valid[last + 512 :]), [0, 1], last)
+        # The hole covers three records of a batch and part of the fourth.
         lines = [*lines_of(2), *(encode_record(a_record(n)) for n in range(2, 6))]
         last = sum(map(len, lines[:2])) + len(lines[2])
         hole = sum(map(len, lines[3:6])) + 50
-        good = b"".join(lines)
-        cuts_back(write(tmp_path / "batch", good[:last] + b"\0" * hole + good[last + hole :]), [0, 1], last)
+        valid = b"".join(lines)
+        cuts_back(write(tmp_path / "batch", valid[:last] + b"\0" * hole + valid[last + hole :]), [0, 1], last)
 
     def test_a_cut_within_a_character(self, tmp_path):
-        good = b"".join(lines_of(3))
-        for place in ("ö".encode(), "🦀".encode()):
-            cut = good.rindex(place) + 1
+        valid = b"".join(lines_of(3))
+        for character in ("ö".encode(), "🦀".encode()):
+            cut = valid.rindex(character) + 1
             with pytest.raises(UnicodeDecodeError):
-                good[:cut].decode()
-            cuts_back(write(tmp_path / str(cut), good[:cut]), [0, 1], sum(map(len, lines_of(2))))
+                valid[:cut].decode()
+            cuts_back(write(tmp_path / str(cut), valid[:cut]), [0, 1], sum(map(len, lines_of(2))))
 
     def test_every_cut_of_the_header_makes_an_empty_log(self, tmp_path):
         header = lines_of(0)[0]
@@ -179,11 +179,11 @@ class TestTornTails:
             folder = tmp_path / str(cut)
             write(folder, b"".join(lines_of(3)))
             newest = write(folder, lines_of(0, first=3)[0][:cut], first=3)
-            seen = list(scan_log(folder))
-            assert indexes(seen) == [0, 1, 2]
-            assert seen[-1] == TornTail(str(newest), 0, cut)
+            entries = list(scan_log(folder))
+            assert indexes(entries) == [0, 1, 2]
+            assert entries[-1] == TornTail(str(newest), 0, cut)
             log = reopen(folder)
-            assert log.warnings == [str(seen[-1])]
+            assert log.warnings == [str(entries[-1])]
             log.append([a_record(3)])
             assert [record.index for record in log.read(0)] == [0, 1, 2, 3]
             log.close()
@@ -195,20 +195,20 @@ class TestDamage:
     @pytest.mark.parametrize("mask", [0x01, 0x80, 0x0A, 0xFF])
     def test_a_flip_anywhere_before_the_last_record(self, tmp_path, mask):
         lines = lines_of(4)
-        good = b"".join(lines)
+        valid = b"".join(lines)
         starts = [sum(map(len, lines[:n])) for n in range(5)]
-        for place in range(0, starts[4], 1 if mask == 1 else 7):
-            line = max(n for n in range(5) if starts[n] <= place)
-            damaged = good[:place] + bytes([good[place] ^ mask]) + good[place + 1 :]
-            path = write(tmp_path / "log", damaged)
+        for offset in range(0, starts[4], 1 if mask == 1 else 7):
+            line = max(n for n in range(5) if starts[n] <= offset)
+            corrupt = valid[:offset] + bytes([valid[offset] ^ mask]) + valid[offset + 1 :]
+            path = write(tmp_path / "log", corrupt)
             refuses(path, record=line - 1 if line else None, byte=starts[line])
 
     def test_a_flip_in_the_last_record_is_not_taken_for_a_torn_write(self, tmp_path):
         lines = lines_of(3)
-        good = b"".join(lines)
-        start = len(good) - len(lines[-1])
-        for place in range(start, len(good)):
-            path = write(tmp_path / "log", good[:place] + bytes([good[place] ^ 1]) + good[place + 1 :])
+        valid = b"".join(lines)
+        start = len(valid) - len(lines[-1])
+        for offset in range(start, len(valid)):
+            path = write(tmp_path / "log", valid[:offset] + bytes([valid[offset] ^ 1]) + valid[offset + 1 :])
             refuses(path, record=2, byte=start)
 
     def test_a_newline_that_became_a_zero_joins_no_records(self, tmp_path):
@@ -250,7 +250,7 @@ class TestDamage:
         lines = lines_of(4)
         path = write(tmp_path, b"".join(lines[:2] + lines[3:]))
         assert indexes(list(scan_log(path))) == [0, 2, 3]
-        with pytest.raises(BadDataError, match="record 2 where 1 belongs"):
+        with pytest.raises(BadDataError, match="expected record 1, got 2"):
             reopen(tmp_path)
 
     def test_a_segment_under_a_wrong_name(self, tmp_path):
@@ -263,11 +263,11 @@ class TestDamage:
         lines[2] = lines[2].replace(b"RunnerFailed", b"RunnerFazled")
         lines[5] = lines[5][:-30]
         path = write(tmp_path, b"".join(lines))
-        seen = list(scan_log(path, skip_bad=True))
-        assert indexes(seen) == [0, 2, 3]
-        [skipped] = [each for each in seen if isinstance(each, SkippedLine)]
+        entries = list(scan_log(path, skip_bad=True))
+        assert indexes(entries) == [0, 2, 3]
+        [skipped] = [entry for entry in entries if isinstance(entry, SkippedLine)]
         assert (skipped.number, skipped.offset, skipped.unknown) == (3, len(lines[0] + lines[1]), False)
-        assert isinstance(seen[-1], TornTail)
+        assert isinstance(entries[-1], TornTail)
 
     def test_a_bad_header_can_be_passed_over(self, tmp_path):
         lines = lines_of(2)
@@ -304,18 +304,18 @@ DAMAGES = {
 )
 @example({5: "blank", 31: "blank"}, 80, True)
 @example({32: "open"}, 32, False)
-def test_several_lines_at_once_are_seen_as_one_after_another(tmp_path_factory, damages, count, skip_bad):
-    lines = [DAMAGES.get(damages.get(n, ""), bytes)(line) for n, line in enumerate(LINES[: count + 1])]
+def test_batched_scan_matches_line_by_line_scan(tmp_path_factory, corruptions, count, skip_bad):
+    lines = [DAMAGES.get(corruptions.get(n, ""), bytes)(line) for n, line in enumerate(LINES[: count + 1])]
     path = write(tmp_path_factory.mktemp("log"), b"".join(lines))
-    told = []
+    results = []
     for source in (path, io.BytesIO(path.read_bytes())):
-        told.append(seen := [])
+        results.append(entries := [])
         try:
-            for each in scan_log(source, str(path), skip_bad=skip_bad):
-                seen.append(each)  # noqa: PERF402 - what came before an error counts
+            for entry in scan_log(source, str(path), skip_bad=skip_bad):
+                entries.append(entry)  # noqa: PERF402 - keep the entries before an error
         except BadDataError as error:
-            seen.append((error.message, error.details))
-    assert told[0] == told[1]
+            entries.append((error.message, error.details))
+    assert results[0] == results[1]
 
 
 class TestNewerLogs:
@@ -331,9 +331,9 @@ class TestNewerLogs:
             list(scan_log(path, skip_bad=True))
         with pytest.raises(BadDataError):
             reopen(tmp_path)
-        seen = list(scan_log(path, skip_unknown=True))
-        assert indexes(seen) == [0, 2]
-        assert [each.unknown for each in seen if isinstance(each, SkippedLine)] == [True]
+        entries = list(scan_log(path, skip_unknown=True))
+        assert indexes(entries) == [0, 2]
+        assert [entry.unknown for entry in entries if isinstance(entry, SkippedLine)] == [True]
 
     def test_a_newer_format(self, tmp_path):
         path = write(tmp_path, append_crc(b'{"kind":"exo-log","format":99}') + b"".join(lines_of(2)[1:]))
@@ -346,12 +346,12 @@ class TestNewerLogs:
 class TestSegments:
     def test_a_folder_of_several_reads_as_one(self, tmp_path):
         for first, count in ((0, 100), (100, 1), (101, 200)):
-            closing = SegmentFooter(index=first + count - 1, term=1, state_hash="0" * 64)
-            write(tmp_path, b"".join(lines_of(count, first)) + encode_footer(closing), first)
-        (tmp_path / "notes.log").write_text("none of ours")
-        seen = list(scan_log(tmp_path))
-        assert indexes(seen) == list(range(301))
-        assert len([each for each in seen if isinstance(each.line, SegmentHeader)]) == 3
+            footer = SegmentFooter(index=first + count - 1, term=1, state_hash="0" * 64)
+            write(tmp_path, b"".join(lines_of(count, first)) + encode_footer(footer), first)
+        (tmp_path / "notes.log").write_text("unrelated file")
+        entries = list(scan_log(tmp_path))
+        assert indexes(entries) == list(range(301))
+        assert len([entry for entry in entries if isinstance(entry.line, SegmentHeader)]) == 3
         log = reopen(tmp_path)
         assert (log.first_index, log.last_index) == (0, 300)
         for first in (0, 63, 64, 99, 100, 101, 165, 300):
@@ -375,9 +375,9 @@ class TestSegments:
         log = reopen(tmp_path)
         log.append([a_record(0)])
         log.close(SegmentFooter(index=0, term=1, state_hash="ab" * 32))
-        seen = []
-        log = DiskLog.open_or_create(tmp_path, a_header, visit=seen.append)
-        assert [type(line).__name__ for line in seen] == ["SegmentHeader", "Record", "SegmentFooter"]
+        entries = []
+        log = DiskLog.open_or_create(tmp_path, a_header, visit=entries.append)
+        assert [type(line).__name__ for line in entries] == ["SegmentHeader", "Record", "SegmentFooter"]
         log.append([a_record(n) for n in range(1, 200)])
         assert [record.index for record in log.read(0)] == list(range(200))
         log.close()
@@ -386,11 +386,11 @@ class TestSegments:
         log.close()
 
     def test_a_header_is_made_only_for_a_new_log(self, tmp_path):
-        seen = []
-        log = DiskLog.open_or_create(tmp_path, lambda: a_header(4, 2), visit=seen.append)
-        assert seen == [log.header] == [a_header(4, 2)]
+        entries = []
+        log = DiskLog.open_or_create(tmp_path, lambda: a_header(4, 2), visit=entries.append)
+        assert entries == [log.header] == [a_header(4, 2)]
         log.close()
-        log = DiskLog.open_or_create(tmp_path, lambda: pytest.fail("there is a log"))
+        log = DiskLog.open_or_create(tmp_path, lambda: pytest.fail("the log already exists"))
         assert (log.header, log.last_index, log.last_term, log.warnings) == (a_header(4, 2), 4, 2, [])
         log.close()
 
@@ -488,48 +488,48 @@ while True:
                 process.send_signal(signal.SIGKILL)
                 for line in process.stdout:
                     acknowledged = int(line)
-            seen = list(scan_log(tmp_path))
-            assert indexes(seen) == list(range(len(indexes(seen))))
-            assert indexes(seen)[-1] >= acknowledged
+            entries = list(scan_log(tmp_path))
+            assert indexes(entries) == list(range(len(indexes(entries))))
+            assert indexes(entries)[-1] >= acknowledged
         log = reopen(tmp_path)
         log.append([a_record(log.last_index + 1)])
         log.close()
-        assert not [each for each in scan_log(tmp_path) if not isinstance(each, ScannedLine)]
+        assert not [entry for entry in scan_log(tmp_path) if not isinstance(entry, ScannedLine)]
 
     def test_a_full_disk_costs_the_batch_and_no_more(self, tmp_path):
-        # The limit is as a full disk: the write comes back short, the next one fails.
+        # RLIMIT_FSIZE acts like a full disk: a short write, then an error.
         script = """
 log.append([a_record(0)])
-end = log._pen.end
+end = log._writer.end_offset
 resource.setrlimit(resource.RLIMIT_FSIZE, (end + 1000, resource.RLIM_INFINITY))
 for _ in range(3):
     try:
         log.append([a_record(1), a_record(2, "x" * 2000), a_record(3)])
     except OSError as error:
-        print(error.errno, error.filename, log.last_index, log._pen.path.stat().st_size - end)
+        print(error.errno, error.filename, log.last_index, log._writer.path.stat().st_size - end)
 log.append([a_record(1)])
 resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 log.append([a_record(2), a_record(3)])
 print([record.index for record in log.read(0)])
 """
         with a_process(tmp_path, script) as process:
-            told = process.stdout.read().splitlines()
-        assert told == [f"27 {tmp_path / FIRST} 0 0"] * 3 + ["[0, 1, 2, 3]"]
+            output = process.stdout.read().splitlines()
+        assert output == [f"27 {tmp_path / FIRST} 0 0"] * 3 + ["[0, 1, 2, 3]"]
         assert indexes(list(scan_log(tmp_path))) == [0, 1, 2, 3]
 
     @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
     def test_what_cannot_be_cut_back_is_not_written_to_again(self, tmp_path):
         log = reopen(tmp_path)
         log.append([a_record(0)])
-        good = os.dup(log._writer._fd)
+        saved_fd = os.dup(log._writer._fd)
         full = os.open("/dev/full", os.O_RDWR)
-        os.dup2(full, log._writer._fd)  # its writes fail, and it cannot be cut
+        os.dup2(full, log._writer._fd)  # Both writes and truncation now fail.
         with pytest.raises(OSError, match="No space left"):
             log.append([a_record(1)])
-        os.dup2(good, log._writer._fd)
-        with pytest.raises(OSError, match="until it is opened again"):
+        os.dup2(saved_fd, log._writer._fd)
+        with pytest.raises(OSError, match="until it is reopened"):
             log.append([a_record(1)])
-        os.close(good)
+        os.close(saved_fd)
         os.close(full)
         assert [record.index for record in log.read(0)] == [0]
         log.close(SegmentFooter(index=0, term=1, state_hash="0" * 64))
@@ -541,11 +541,11 @@ print([record.index for record in log.read(0)])
     def test_reading_takes_no_memory_with_the_length(self, tmp_path):
         script = """
 import resource
-from exo_cli.engine.log.reader import scan
+from exo_cli.engine.log.reader import scan_log
 for round in range(40):
     log.append([a_record(log.last_index + 1 + n, "x" * 100) for n in range(500)])
     if round in (3, 39):
-        for _ in scan(Path({folder!r})): pass
+        for _ in scan_log(Path({folder!r})): pass
         log.read(log.last_index // 2, limit_bytes=1000)
         print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
 """.replace("{folder!r}", repr(str(tmp_path)))

@@ -1,4 +1,4 @@
-"""The journal: lines that can be read, within their limit, and never a trouble for the node."""
+"""The journal: size-limited JSON lines whose write failures never reach the node."""
 
 import json
 import time
@@ -11,12 +11,12 @@ from exo_cli.engine.log.journal import MAX_FIELD_CHARS, Journal
 
 
 def a_clock():
-    at = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
+    now = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
     def tell() -> datetime:
-        nonlocal at
-        at += timedelta(milliseconds=1)
-        return at
+        nonlocal now
+        now += timedelta(milliseconds=1)
+        return now
 
     return tell
 
@@ -25,9 +25,9 @@ def lines(path: Path) -> list[dict]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_a_note_is_a_line_of_json(tmp_path):
+def test_entry_is_written_as_json_line(tmp_path):
     journal = Journal(tmp_path / "journal", clock=a_clock())
-    journal.record("refused", code="stale", reason="the instance is gone", index=7, ids=("a", "b"), at_all=None)
+    journal.record("refused", code="stale", reason="the instance is gone", index=7, ids=("a", "b"), optional=None)
     journal.close()
     assert lines(journal.path) == [
         {
@@ -37,20 +37,20 @@ def test_a_note_is_a_line_of_json(tmp_path):
             "reason": "the instance is gone",
             "index": 7,
             "ids": ["a", "b"],
-            "at_all": None,
+            "optional": None,
         }
     ]
 
 
-def test_the_time_is_the_machines_unless_told(tmp_path):
+def test_timestamp_defaults_to_system_clock(tmp_path):
     journal = Journal(tmp_path)
     journal.record("started")
     journal.close()
-    at = datetime.fromisoformat(lines(journal.path)[0]["at"])
-    assert abs(at.timestamp() - time.clock_gettime(time.CLOCK_REALTIME)) < 60
+    timestamp = datetime.fromisoformat(lines(journal.path)[0]["at"])
+    assert abs(timestamp.timestamp() - time.clock_gettime(time.CLOCK_REALTIME)) < 60
 
 
-def test_fields_are_cut(tmp_path):
+def test_long_fields_are_truncated(tmp_path):
     journal = Journal(tmp_path)
     journal.record(
         "long", text="ß" * 5000, inner={"text": ["x" * 5000]}, path=Path("/tmp"), odd=b"\xff", bad="\udc80\n\0"
@@ -61,7 +61,7 @@ def test_fields_are_cut(tmp_path):
     assert (line["path"], line["bad"]) == ("/tmp", "\udc80\n\0")
 
 
-def test_the_ring_keeps_its_limit_and_the_newest(tmp_path):
+def test_rotation_keeps_newest_entries_within_size_limit(tmp_path):
     limit = 20_000
     journal = Journal(tmp_path, limit)
     for number in range(2000):
@@ -76,7 +76,7 @@ def test_the_ring_keeps_its_limit_and_the_newest(tmp_path):
     assert len(numbers) > limit // 2 // 130
 
 
-def test_it_goes_on_where_it_was_and_after_a_cut_line(tmp_path):
+def test_reopened_journal_appends_after_torn_line(tmp_path):
     first = Journal(tmp_path)
     first.record("one")
     first.close()
@@ -85,11 +85,11 @@ def test_it_goes_on_where_it_was_and_after_a_cut_line(tmp_path):
     second = Journal(tmp_path)
     second.record("two")
     second.close()
-    one, cut, two = first.path.read_text().splitlines()
-    assert (json.loads(one)["kind"], cut, json.loads(two)["kind"]) == ("one", '{"at":"2026', "two")
+    first_line, torn_line, last_line = first.path.read_text().splitlines()
+    assert (json.loads(first_line)["kind"], torn_line, json.loads(last_line)["kind"]) == ("one", '{"at":"2026', "two")
 
 
-def test_counts_come_once_a_minute(tmp_path):
+def test_counters_are_flushed_once_per_minute(tmp_path):
     journal = Journal(tmp_path)
     for second in range(130):
         journal.increment("heartbeat")
@@ -105,7 +105,7 @@ def test_counts_come_once_a_minute(tmp_path):
     assert lines(journal.path)[-1]["n_heartbeat"] == 9
 
 
-def test_keys_have_an_end(tmp_path):
+def test_counter_keys_are_bounded(tmp_path):
     journal = Journal(tmp_path)
     for number in range(10_000):
         journal.increment(f"key {number}")
@@ -115,7 +115,7 @@ def test_keys_have_an_end(tmp_path):
     assert line["n_other"] > 9000
 
 
-def test_lines_wait_for_a_second_at_most(tmp_path):
+def test_entries_are_buffered_for_at_most_one_second(tmp_path):
     journal = Journal(tmp_path)
     journal.record("one")
     assert not journal.path.exists()
@@ -124,13 +124,13 @@ def test_lines_wait_for_a_second_at_most(tmp_path):
     assert len(lines(journal.path)) == 1
     for number in range(2000):
         journal.record("many", number=number)
-    assert len(lines(journal.path)) > 500, "much is not kept in memory"
+    assert len(lines(journal.path)) > 500, "a large buffer is flushed early"
     journal.close()
     assert len(lines(journal.path)) == 2001
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
-def test_a_full_disk_costs_lines_and_nothing_else(tmp_path):
+def test_full_disk_only_drops_entries(tmp_path):
     (tmp_path / "journal.jsonl").symlink_to("/dev/full")
     journal = Journal(tmp_path)
     for _ in range(3):
@@ -143,7 +143,7 @@ def test_a_full_disk_costs_lines_and_nothing_else(tmp_path):
     assert [line["kind"] for line in lines(journal.path)] == ["two"]
 
 
-def test_no_folder_costs_lines_and_nothing_else(tmp_path):
+def test_unusable_directory_only_drops_entries(tmp_path):
     (tmp_path / "file").write_text("")
     journal = Journal(tmp_path / "file" / "journal")
     journal.record("one")
@@ -151,7 +151,7 @@ def test_no_folder_costs_lines_and_nothing_else(tmp_path):
     assert journal.dropped_lines == 1
 
 
-def test_a_field_that_cannot_be_written_costs_its_line(tmp_path):
+def test_unserializable_field_drops_only_its_entry(tmp_path):
     loop: list = []
     loop.append(loop)
     journal = Journal(tmp_path)
@@ -163,7 +163,7 @@ def test_a_field_that_cannot_be_written_costs_its_line(tmp_path):
     assert lines(journal.path)[-1]["kind"] == "fine"
 
 
-def test_it_leaves_no_file_open(tmp_path):
+def test_journal_leaks_no_file_descriptors(tmp_path):
     before = len(list(Path("/dev/fd").iterdir()))
     for _ in range(20):
         journal = Journal(tmp_path, 1000)

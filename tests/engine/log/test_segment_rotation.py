@@ -1,4 +1,4 @@
-"""Rotation: segments are closed, packed and dropped, whatever a crash leaves; and any suffix of them replays alone."""
+"""Segment rotation, compression and pruning, including crash recovery."""
 
 import errno
 import shutil
@@ -44,7 +44,7 @@ def events():
 
 
 def written(folder, limits=LIMITS):
-    """A log of some segments, and the state after each record, as a node writes them."""
+    """Write a log of several segments and return the state hash after each record."""
     state = State()
     log = DiskLog.open_or_create(folder, lambda: header(State()), sync=False, limits=limits)
     hashes = []
@@ -65,45 +65,47 @@ def folder(tmp_path):
     return tmp_path / "log"
 
 
-def test_closed_segments_are_packed_but_for_the_newest(folder):
+def test_closed_segments_are_compressed_except_newest(folder):
     hashes = written(folder)
     names = [path.name for path in list_segments(folder)]
     assert len(names) > 5
     assert [name.endswith(".zst") for name in names] == [True] * (len(names) - 2) + [False] * 2
-    answer = replay(str(folder), check=True, strict=True)
-    assert (answer["revision"], answer["exit_code"]) == (len(hashes) - 1, 0)
-    assert (answer["item"]["first_index"], answer["item"]["findings"]) == (0, [])
-    assert answer["item"]["state_hash"] == hashes[-1]
+    result = replay(str(folder), check=True, strict=True)
+    assert (result["revision"], result["exit_code"]) == (len(hashes) - 1, 0)
+    assert (result["item"]["first_index"], result["item"]["findings"]) == (0, [])
+    assert result["item"]["state_hash"] == hashes[-1]
 
 
 def test_any_suffix_of_the_segments_replays_alone(folder):
     hashes = written(folder)
     while len(paths := list_segments(folder)) > 1:
         paths[0].unlink()
-        answer = replay(str(folder), check=True)
-        assert (answer["item"]["state_hash"], answer["exit_code"]) == (hashes[-1], 0)
-        inside = min(int(list_segments(folder)[0].name[:20]) + 3, len(hashes) - 1)
-        assert replay(str(folder), at=inside)["item"]["state_hash"] == hashes[inside]
+        result = replay(str(folder), check=True)
+        assert (result["item"]["state_hash"], result["exit_code"]) == (hashes[-1], 0)
+        index = min(int(list_segments(folder)[0].name[:20]) + 3, len(hashes) - 1)
+        assert replay(str(folder), at=index)["item"]["state_hash"] == hashes[index]
 
 
-def test_one_packed_segment_replays_alone(folder):
+def test_single_compressed_segment_replays_alone(folder):
     hashes = written(folder)
     first, second = list_segments(folder)[:2]
     last = int(second.name[:20]) - 1
     assert replay(str(first), strict=True)["item"]["state_hash"] == hashes[last]
 
 
-def test_what_is_too_much_goes_from_the_old_end(folder):
+def test_oldest_segments_are_pruned_at_size_limit(folder):
     hashes = written(folder, LogLimits(segment_bytes=4000, total_bytes=12_000))
     assert sum(path.stat().st_size for path in list_segments(folder)) < 12_000 + 4500
     assert int(list_segments(folder)[0].name[:20]) > 0
     assert replay(str(folder), check=True)["item"]["state_hash"] == hashes[-1]
 
 
-def test_a_node_goes_on_behind_packed_segments(folder):
+def test_log_with_compressed_segments_reopens_and_restarts(folder):
     hashes = written(folder)
-    seen = []
-    log = DiskLog.open_or_create(folder, lambda: pytest.fail("there is one"), visit=seen.append, limits=LIMITS)
+    entries = []
+    log = DiskLog.open_or_create(
+        folder, lambda: pytest.fail("the log already exists"), visit=entries.append, limits=LIMITS
+    )
     assert (log.last_index, log.first_index) == (len(hashes) - 1, int(list_segments(folder)[-2].name[:20]))
     state = State()
     log.restart(header(state))
@@ -113,25 +115,25 @@ def test_a_node_goes_on_behind_packed_segments(folder):
     assert len(list_segments(folder)) == 1
 
 
-@pytest.mark.parametrize("left", ["draft", "both"])
-def test_what_a_crash_in_the_middle_of_packing_left(folder, left):
+@pytest.mark.parametrize("leftover", ["temp-file", "both"])
+def test_interrupted_compression_is_cleaned_up_on_open(folder, leftover):
     hashes = written(folder)
-    packed = list_segments(folder)[2]
-    plain = packed.with_suffix("")
-    if left == "draft":
-        (folder / f"{packed.name}.tmp").write_bytes(packed.read_bytes()[:100])
+    compressed = list_segments(folder)[2]
+    plain = compressed.with_suffix("")
+    if leftover == "temp-file":
+        (folder / f"{compressed.name}.tmp").write_bytes(compressed.read_bytes()[:100])
     else:
-        with packed.open("rb") as file, plain.open("wb") as unpacked:
-            zstandard.ZstdDecompressor().copy_stream(file, unpacked)
+        with compressed.open("rb") as file, plain.open("wb") as output:
+            zstandard.ZstdDecompressor().copy_stream(file, output)
     before = replay(str(folder))["item"]["state_hash"]
     assert before == hashes[-1]
-    DiskLog.open_or_create(folder, lambda: pytest.fail("there is one"), limits=LIMITS).close()
+    DiskLog.open_or_create(folder, lambda: pytest.fail("the log already exists"), limits=LIMITS).close()
     assert not list(folder.glob("*.tmp"))
-    assert plain.exists() != packed.exists()
+    assert plain.exists() != compressed.exists()
     assert replay(str(folder))["item"]["state_hash"] == hashes[-1]
 
 
-def test_a_disk_that_does_not_take_the_new_segment_costs_nothing(folder, monkeypatch):
+def test_failed_rotation_leaves_log_writable(folder, monkeypatch):
     state = State()
     log = DiskLog.open_or_create(folder, lambda: header(state), limits=LIMITS)
     record = a_record(next(events()), 0)
@@ -150,7 +152,7 @@ def test_a_disk_that_does_not_take_the_new_segment_costs_nothing(folder, monkeyp
     assert replay(str(folder))["revision"] == 1
 
 
-def test_what_cannot_be_packed_stays_plain_and_is_warned_of(folder, monkeypatch):
+def test_compression_failure_yields_warning(folder, monkeypatch):
     written(folder)
     shutil.copy(list_segments(folder)[-1], folder / f"{10**6:020}.log")
 
@@ -159,5 +161,5 @@ def test_what_cannot_be_packed_stays_plain_and_is_warned_of(folder, monkeypatch)
 
     monkeypatch.setattr(segment, "compress_segment", broken)
     assert list(segment.compact_segments(folder, LIMITS)) == [
-        f"segments in {folder} could not be packed or dropped: Input/output error"
+        f"cannot compress or prune segments in {folder}: Input/output error"
     ]

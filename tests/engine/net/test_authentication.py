@@ -1,4 +1,4 @@
-"""With a secret: who has it talks, and everybody else is turned away, counted, and disturbs nobody."""
+"""Cluster secret authentication: unauthenticated peers are rejected and counted without affecting members."""
 
 import itertools
 import os
@@ -33,7 +33,7 @@ OURS, THEIRS = Secret(bytes(range(32))), Secret(bytes(range(1, 33)))
 _FIRST = 21001 + os.getpid() % 2500 * 3
 _starts = itertools.cycle(range(_FIRST, _FIRST + 1200, 3))
 
-# A certificate that nobody has any reason to believe, and its key: what somebody in between could show.
+# A self-signed certificate and key, such as a man in the middle could present.
 CERTIFICATE = """\
 -----BEGIN PRIVATE KEY-----
 MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgs+/cQG9UpuWi77Lr
@@ -76,62 +76,64 @@ async def serving(secret: Secret | None, **options: TransportLimits) -> AsyncIte
 
 
 async def until(is_so: Callable[[], bool]) -> None:
-    """With patience for nng, which gives silent connections ten seconds."""
+    """Poll `condition` for long enough to outlast nng's 10 s handshake timeout."""
     with trio.fail_after(20):
-        while not is_so():  # noqa: ASYNC110 - what nng counts sets no event
+        while not is_so():  # noqa: ASYNC110 - nng counters have no event
             await trio.sleep(0.02)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("theirs", "ours", "why"),
+    ("client_secret", "node_secret", "message"),
     [
-        (THEIRS, OURS, "does not have the secret"),
-        (None, OURS, "asks for a secret"),
-        (OURS, None, "does not have the secret"),
+        (THEIRS, OURS, "cluster secret mismatch"),
+        (None, OURS, "requires a cluster secret"),
+        (OURS, None, "cluster secret mismatch"),
     ],
 )
-async def test_nodes_without_the_same_secret_stay_apart(
-    theirs: Secret | None, ours: Secret | None, why: str, caplog: pytest.LogCaptureFixture
+async def test_nodes_with_different_secrets_cannot_communicate(
+    client_secret: Secret | None, node_secret: Secret | None, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving(ours) as node, serving(ours) as friend, serving(theirs) as stranger:
-        stranger.subscribe(node.address, "events")
+    async with serving(node_secret) as node, serving(node_secret) as member, serving(client_secret) as outsider:
+        outsider.subscribe(node.address, "events")
         for data in (False, True):
-            with pytest.raises(trio.BrokenResourceError, match=why):
-                await stranger.request(node.address, b"x", timeout_seconds=0.5, data=data)
-            assert await friend.request(node.address, b"x", timeout_seconds=1, data=data) == b"x"
+            with pytest.raises(trio.BrokenResourceError, match=message):
+                await outsider.request(node.address, b"x", timeout_seconds=0.5, data=data)
+            assert await member.request(node.address, b"x", timeout_seconds=1, data=data) == b"x"
         for _ in range(20):
-            node.publish("events", b"for friends")
+            node.publish("events", b"members only")
             with trio.move_on_after(0.01):
-                pytest.fail(f"heard {await stranger.receive()}")
+                pytest.fail(f"received {await outsider.receive()}")
         assert sum(node.rejection_counts.values()) > 1
-        assert (ours is None) == ("wrong_secret" not in node.rejection_counts)
-        assert friend.rejection_counts == {}
+        assert (node_secret is None) == ("wrong_secret" not in node.rejection_counts)
+        assert member.rejection_counts == {}
     for secret in (OURS, THEIRS):
         assert secret.key.hex() not in caplog.text
         assert secret.text not in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("theirs", "ours", "why"),
-    [(THEIRS, OURS, "has another one"), (None, OURS, "there is none here"), (OURS, None, "has none")],
+    ("client_secret", "node_secret", "message"),
+    [(THEIRS, OURS, "has a different secret"), (None, OURS, "this machine has none"), (OURS, None, "has no secret")],
 )
-async def test_a_command_is_told_that_the_secret_is_wrong(theirs: Secret | None, ours: Secret | None, why: str) -> None:
-    async with serving(ours) as node:
-        for secret in (ours, theirs):
-            asker = BlockingRequester(node.address, secret)
-            ask = partial(trio.to_thread.run_sync, asker.request, b"x", 5.0)
-            if secret == ours:
-                assert await ask() == b"x"
+async def test_blocking_requester_reports_secret_mismatch(
+    client_secret: Secret | None, node_secret: Secret | None, message: str
+) -> None:
+    async with serving(node_secret) as node:
+        for secret in (node_secret, client_secret):
+            client = BlockingRequester(node.address, secret)
+            send_request = partial(trio.to_thread.run_sync, client.request, b"x", 5.0)
+            if secret == node_secret:
+                assert await send_request() == b"x"
             else:
-                with pytest.raises(WrongSecretError, match=why):
-                    await ask()
-            asker.close()
+                with pytest.raises(WrongSecretError, match=message):
+                    await send_request()
+            client.close()
 
 
 @pytest.fixture
 def in_between(tmp_path: Path) -> Iterator[socket.socket]:
-    """Listens with a certificate, and would read whatever it is told."""
+    """A TLS listener that uses a certificate instead of the cluster secret."""
     file = tmp_path / "certificate"
     file.write_text(CERTIFICATE)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -141,7 +143,7 @@ def in_between(tmp_path: Path) -> Iterator[socket.socket]:
         yield listener
 
 
-async def test_a_certificate_does_not_stand_in_for_the_secret(in_between: socket.socket) -> None:
+async def test_certificate_cannot_replace_secret(in_between: socket.socket) -> None:
     in_between.settimeout(5)
 
     def accept() -> None:
@@ -170,35 +172,35 @@ async def test_a_certificate_does_not_stand_in_for_the_secret(in_between: socket
 
 @pytest.mark.long
 @pytest.mark.parametrize("secret", [None, OURS])
-async def test_three_hundred_silent_connections_disturb_nobody(secret: Secret | None) -> None:
-    async with serving(secret) as node, serving(secret) as friend, serving(secret) as late:
-        assert await friend.request(node.address, b"x", timeout_seconds=5) == b"x"
+async def test_idle_connections_do_not_block_requests(secret: Secret | None) -> None:
+    async with serving(secret) as node, serving(secret) as member, serving(secret) as new_member:
+        assert await member.request(node.address, b"x", timeout_seconds=5) == b"x"
         host, port = split_address(node.address)
         before = open_files()
-        with ExitStack() as silent:
+        with ExitStack() as idle_connections:
             for number in range(300):
-                silent.enter_context(socket.create_connection((host, port + number % 3), timeout=5))
-            for asker in (friend, late):
+                idle_connections.enter_context(socket.create_connection((host, port + number % 3), timeout=5))
+            for client in (member, new_member):
                 for _ in range(50):
-                    assert await asker.request(node.address, b"x", timeout_seconds=1) == b"x"
-            # The 300 of this side are left, and none of the node's.
+                    assert await client.request(node.address, b"x", timeout_seconds=1) == b"x"
+            # Only the 300 client-side sockets remain open.
             await until(lambda: open_files() < before + 350)
             assert node.rejection_counts["silent"] > 0
-            assert await late.request(node.address, b"x", timeout_seconds=1) == b"x"
+            assert await new_member.request(node.address, b"x", timeout_seconds=1) == b"x"
 
 
 @pytest.mark.parametrize("secret", [None, OURS])
-async def test_a_request_over_the_limit_is_refused_and_counted(secret: Secret | None) -> None:
-    async with serving(secret, limits=TransportLimits(message_bytes=1000)) as node, serving(secret) as asker:
+async def test_oversized_request_is_rejected_and_counted(secret: Secret | None) -> None:
+    async with serving(secret, limits=TransportLimits(message_bytes=1000)) as node, serving(secret) as client:
         with pytest.raises(trio.BrokenResourceError):
-            await asker.request(node.address, bytes(1001), timeout_seconds=5)
+            await client.request(node.address, bytes(1001), timeout_seconds=5)
         assert node.rejection_counts == {"too_large": 1}
-        with pytest.raises(trio.BrokenResourceError):  # so much is not even read
-            await asker.request(node.address, bytes(2_000_000), timeout_seconds=5)
-        assert await asker.request(node.address, bytes(1000), timeout_seconds=5) == bytes(1000)
+        with pytest.raises(trio.BrokenResourceError):  # Dropped without being read.
+            await client.request(node.address, bytes(2_000_000), timeout_seconds=5)
+        assert await client.request(node.address, bytes(1000), timeout_seconds=5) == bytes(1000)
 
 
-async def test_on_all_interfaces_others_are_told_one_address() -> None:
+async def test_wildcard_bind_advertises_single_address() -> None:
     port = free_port()
     node = await NngTransport.listen("0.0.0.0", port, secret=OURS)
     assert node.warning is None
@@ -210,34 +212,35 @@ async def test_on_all_interfaces_others_are_told_one_address() -> None:
     await node.aclose()
 
 
-async def test_what_was_said_stays_secret_when_the_secret_is_told_later(nursery: trio.Nursery) -> None:
-    """Both ends agree on keys that they forget."""
-    hellos = []
+async def test_cipher_suite_provides_forward_secrecy(nursery: trio.Nursery) -> None:
+    server_chunks = []
 
     async def between(ours: trio.SocketStream) -> None:
-        async with await trio.open_tcp_stream("127.0.0.1", port) as theirs, trio.open_nursery() as both:
-            both.start_soon(passed_on, ours, theirs, [])
-            both.start_soon(passed_on, theirs, ours, hellos)
+        async with await trio.open_tcp_stream("127.0.0.1", port) as upstream, trio.open_nursery() as relays:
+            relays.start_soon(passed_on, ours, upstream, [])
+            relays.start_soon(passed_on, upstream, ours, server_chunks)
 
     async def passed_on(source: trio.SocketStream, target: trio.SocketStream, seen: list[bytes]) -> None:
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            async for some in source:
-                seen.append(some)
-                await target.send_all(some)
+            async for chunk in source:
+                seen.append(chunk)
+                await target.send_all(chunk)
 
-    port, middle = free_port(), free_port()
+    port, proxy_port = free_port(), free_port()
     node = await NngTransport.listen("127.0.0.1", port, secret=OURS)
     await nursery.start(node.serve, echo, echo)
-    await nursery.start(trio.serve_tcp, between, middle)
-    assert await node.request(f"127.0.0.1:{middle}", b"x", timeout_seconds=5) == b"x"
-    hello = b"".join(hellos)[9:]  # behind the headers of the record and the message: version, nonce, session, suite
+    await nursery.start(trio.serve_tcp, between, proxy_port)
+    assert await node.request(f"127.0.0.1:{proxy_port}", b"x", timeout_seconds=5) == b"x"
+    hello = b"".join(server_chunks)[
+        9:
+    ]  # Skip the record and handshake headers; version, nonce, session and suite follow.
     after_session = 35 + hello[34]
     assert (hello[:2], hello[after_session:][:2]) == (b"\x03\x03", ECDHE_PSK_WITH_CHACHA20_POLY1305_SHA256)
     nursery.cancel_scope.cancel()
     await node.aclose()
 
 
-async def test_another_pynng_is_refused_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incompatible_pynng_fails_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     class Rewritten(pynng.TLSConfig):
         def __getattribute__(self, name: str) -> object:
             if name == "_tls_config":
@@ -249,32 +252,32 @@ async def test_another_pynng_is_refused_at_the_start(monkeypatch: pytest.MonkeyP
                 super().__del__()
 
     monkeypatch.setattr(pynng, "TLSConfig", Rewritten)
-    with pytest.raises(FailedError, match=r"pynng .* is not as it should be") as caught:
+    with pytest.raises(FailedError, match=r"pynng .* is incompatible") as caught:
         await NngTransport.listen("127.0.0.1", free_port(), secret=Secret(bytes(32)))
     assert caught.value.hints
 
 
-def test_what_others_are_told() -> None:
-    told = {
+def test_advertised_address_is_parsed_and_validated() -> None:
+    expected = {
         "desk": "desk:7101",
         "desk.local:7201": "desk.local:7201",
         "192.0.2.1": "192.0.2.1:7101",
         "[::1]": "[::1]:7101",
         "[::1]:7201": "[::1]:7201",
     }
-    assert {given: parse_advertised_address(given, 7101) for given in told} == told
+    assert {text: parse_advertised_address(text, 7101) for text in expected} == expected
     for bad in ("", "a b", "desk:0", "desk:x", "tcp://desk", "::1"):
         with pytest.raises(UsageError, match="--advertise"):
             parse_advertised_address(bad, 7101)
 
 
-def test_only_an_address_of_this_machine_is_bound() -> None:
-    every = {"127.0.0.1": "127.0.0.1", "203.0.113.7": "0.0.0.0", "desk.local": "0.0.0.0", "2001:db8::7": "::"}
-    assert {host: choose_bind_host(host) for host in every} == every
+def test_bind_host_falls_back_to_wildcard_for_non_local_address() -> None:
+    expected = {"127.0.0.1": "127.0.0.1", "203.0.113.7": "0.0.0.0", "desk.local": "0.0.0.0", "2001:db8::7": "::"}
+    assert {host: choose_bind_host(host) for host in expected} == expected
     assert choose_bind_host(default_route_ip()) == default_route_ip()
     assert not is_loopback(default_route_ip()) or default_route_ip() == "127.0.0.1"
 
 
-def test_what_says_nothing_wants_no_secret() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert not peer_requires_tls("127.0.0.1", silent.getsockname()[1], 0.1)
+def test_unresponsive_peer_is_not_detected_as_tls() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert not peer_requires_tls("127.0.0.1", listener.getsockname()[1], 0.1)

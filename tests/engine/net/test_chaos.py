@@ -1,4 +1,4 @@
-"""Faults on a transport that has none: seeded dice, and a clock that jumps."""
+"""Fault injection with `--chaos`, using a seeded RNG and a mock clock."""
 
 import pytest
 import trio
@@ -10,7 +10,7 @@ from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 
 
 @pytest.mark.parametrize(
-    ("words", "faults", "seed"),
+    ("spec", "faults", "seed"),
     [
         ("drop=5%,delay=50ms", NetworkFaults(drop=0.05, delay_seconds=(0.05, 0.05)), 0),
         ("delay=10ms-2s,seed=7", NetworkFaults(delay_seconds=(0.01, 2.0)), 7),
@@ -19,12 +19,12 @@ from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
         ("drop=100%", NetworkFaults(drop=1.0), 0),
     ],
 )
-def test_the_words_of_the_option(words: str, faults: NetworkFaults, seed: int) -> None:
-    assert parse_chaos_spec(words) == (faults, seed)
+def test_chaos_spec_is_parsed(spec: str, faults: NetworkFaults, seed: int) -> None:
+    assert parse_chaos_spec(spec) == (faults, seed)
 
 
 class Asked:
-    """A node that answers, on a good network, and one with faults that asks and hears it."""
+    """A healthy echo node and a node with a faulty transport that subscribes to it."""
 
     def __init__(self, faults: NetworkFaults, seed: int = 0) -> None:
         network = MemoryNetwork()
@@ -58,56 +58,58 @@ async def dropped(seed: int) -> list[int]:
     return await nodes.heard()
 
 
-async def test_what_is_dropped_hangs_on_the_seed_and_the_rest_keeps_its_order(autojump_clock: MockClock) -> None:
-    once = await dropped(1)
-    assert 600 < len(once) < 800
-    assert once == sorted(once)
-    assert once == await dropped(1)
-    assert once != await dropped(2)
+async def test_drops_are_determined_by_seed_and_preserve_order(autojump_clock: MockClock) -> None:
+    received = await dropped(1)
+    assert 600 < len(received) < 800
+    assert received == sorted(received)
+    assert received == await dropped(1)
+    assert received != await dropped(2)
 
 
-async def test_a_delay_is_there_both_ways_and_part_of_the_deadline(
+async def test_delay_applies_both_ways_and_counts_toward_timeout(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     nodes = Asked(NetworkFaults(delay_seconds=(1.0, 1.0)))
     await nodes.serve(nursery)
-    before = trio.current_time()
+    start = trio.current_time()
     assert await nodes.ask() == b"x"
-    assert trio.current_time() - before == pytest.approx(2.0)
-    for timeout_seconds, reached in ((0.5, 1), (1.5, 2)):
-        before = trio.current_time()
+    assert trio.current_time() - start == pytest.approx(2.0)
+    for timeout_seconds, n_delivered in ((0.5, 1), (1.5, 2)):
+        start = trio.current_time()
         with pytest.raises(trio.TooSlowError):
             await nodes.ask(timeout_seconds)
-        assert trio.current_time() - before == pytest.approx(timeout_seconds)
-        assert len(nodes.questions) == reached
+        assert trio.current_time() - start == pytest.approx(timeout_seconds)
+        assert len(nodes.questions) == n_delivered
 
 
-async def test_a_lost_answer_is_not_a_lost_request(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+async def test_handler_runs_for_lost_response_but_not_lost_request(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
     nodes = Asked(NetworkFaults(lose_request=1.0))
     await nodes.serve(nursery)
-    with pytest.raises(trio.BrokenResourceError, match="lost a request"):
+    with pytest.raises(trio.BrokenResourceError, match="dropped a request"):
         await nodes.ask()
     assert nodes.questions == []
     nodes.own.faults = NetworkFaults(lose_response=1.0)
-    with pytest.raises(trio.BrokenResourceError, match="lost an answer"):
+    with pytest.raises(trio.BrokenResourceError, match="dropped a response"):
         await nodes.ask()
     assert nodes.questions == [b"x"]
 
 
-async def test_what_is_late_is_not_lost_by_who_stops_waiting(autojump_clock: MockClock) -> None:
+async def test_cancelled_receive_loses_no_delayed_messages(autojump_clock: MockClock) -> None:
     nodes = Asked(NetworkFaults(delay_seconds=(1.0, 1.0)))
-    heard: list[bytes] = []
+    received: list[bytes] = []
     for number in range(20):
         nodes.other.publish("events", b"%d" % number)
         with trio.move_on_after(0.3):
-            heard += [payload for _, payload in await nodes.own.receive()]
-    assert 0 < len(heard) < 20
-    assert [int(each) for each in heard] + await nodes.heard() == list(range(20))
+            received += [payload for _, payload in await nodes.own.receive()]
+    assert 0 < len(received) < 20
+    assert [int(message) for message in received] + await nodes.heard() == list(range(20))
 
 
-async def test_what_others_ask_it_is_left_alone(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+async def test_inbound_requests_are_unaffected(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     nodes = Asked(NetworkFaults(drop=1.0, lose_request=1.0, delay_seconds=(9.0, 9.0)))
     await nursery.start(nodes.own.serve, nodes.answer, nodes.answer)
-    before = trio.current_time()
+    start = trio.current_time()
     assert await nodes.other.request("own", b"x", timeout_seconds=5) == b"x"
-    assert trio.current_time() == before
+    assert trio.current_time() == start

@@ -1,4 +1,4 @@
-"""A machine that loses its power ends no connection: nothing comes from there any more, and nobody says so."""
+"""Recovering from half-open connections, as left by a peer that loses power."""
 
 from contextlib import suppress
 
@@ -9,17 +9,17 @@ from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, find_free_base_por
 from tests.engine.net.test_nng import _STARTS, echo
 
 HELLO = b"\x00SP\x00\x00\x20\x00\x00"
-PULSE = b"gossip|pulse"
+PULSE = b"gossip|heartbeat"
 
 
-async def test_who_is_there_again_is_heard_again(nursery, monkeypatch):
+async def test_idle_subscription_reconnects(nursery, monkeypatch):
     monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 0.2)
-    port, calls = find_free_base_port(candidates=_STARTS), []
+    port, connections = find_free_base_port(candidates=_STARTS), []
 
     async def publish(stream):
-        calls.append(stream)
+        connections.append(stream)
         await stream.send_all(HELLO)
-        if len(calls) == 1:
+        if len(connections) == 1:
             await trio.sleep_forever()
         with suppress(trio.BrokenResourceError):
             while True:
@@ -33,8 +33,8 @@ async def test_who_is_there_again_is_heard_again(nursery, monkeypatch):
     await nursery.start(node.serve, echo, echo)
     node.subscribe(join_address("127.0.0.1", port), "gossip")
     with trio.fail_after(10):
-        assert ("gossip", b"pulse") in await node.receive()
+        assert ("gossip", b"heartbeat") in await node.receive()
     await trio.sleep(1)
-    assert len(calls) == 2, "who says something is left in peace"
-    nursery.cancel_scope.cancel()  # first: who serves is told that the node was closed
+    assert len(connections) == 2, "an active connection must not be reopened"
+    nursery.cancel_scope.cancel()  # Cancel first: closing the node would make `serve` raise.
     await node.aclose()

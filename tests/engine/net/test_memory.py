@@ -1,4 +1,4 @@
-"""What only the network in memory has: faults that are asked for, and can be asked for again."""
+"""Deterministic fault injection in the in-memory network."""
 
 import pytest
 import trio
@@ -10,7 +10,7 @@ from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 
 
 class Nodes:
-    """Some transports on one network, all of which serve and count what they were asked."""
+    """Transports on one network that echo and record requests."""
 
     def __init__(self, network: MemoryNetwork, nursery: trio.Nursery) -> None:
         self.network, self.nursery = network, nursery
@@ -48,33 +48,33 @@ async def lossy(seed: int) -> list[int]:
     return await heard(b)
 
 
-async def test_drops_are_rolled_from_the_seed(autojump_clock: MockClock) -> None:
-    once = await lossy(1)
-    assert 600 < len(once) < 800
-    assert once == sorted(once)
-    assert once == await lossy(1)
-    assert once != await lossy(2)
+async def test_drops_are_determined_by_seed(autojump_clock: MockClock) -> None:
+    received = await lossy(1)
+    assert 600 < len(received) < 800
+    assert received == sorted(received)
+    assert received == await lossy(1)
+    assert received != await lossy(2)
 
 
-async def test_delays_take_the_time_they_take_and_keep_the_order(nodes: Nodes, autojump_clock: MockClock) -> None:
+async def test_delays_stay_in_range_and_preserve_order(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
     nodes.network.faults = NetworkFaults(delay_seconds=(1.0, 3.0))
     b.subscribe("a", "events")
     for number in range(50):
         a.publish("events", b"%d" % number)
-    before = trio.current_time()
+    start = trio.current_time()
     first = await b.receive()
-    assert 1 <= trio.current_time() - before <= 3
+    assert 1 <= trio.current_time() - start <= 3
     assert [int(payload) for _, payload in first] + await heard(b) == list(range(50))
 
-    before = trio.current_time()
+    start = trio.current_time()
     assert await b.request("a", b"x", timeout_seconds=10) == b"x"
-    assert 2 <= trio.current_time() - before <= 6
+    assert 2 <= trio.current_time() - start <= 6
     with pytest.raises(trio.TooSlowError):
         await b.request("a", b"x", timeout_seconds=1.5)
 
 
-async def test_a_partition_is_silence_until_it_heals(nodes: Nodes, autojump_clock: MockClock) -> None:
+async def test_partition_blocks_traffic_until_healed(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b, c = await nodes.add("a"), await nodes.add("b"), await nodes.add("c")
     for follower in (b, c):
         follower.subscribe("a", "gossip")
@@ -83,9 +83,9 @@ async def test_a_partition_is_silence_until_it_heals(nodes: Nodes, autojump_cloc
     assert await heard(b) == [1]
     assert await heard(c) == []
     assert await a.request("b", b"x", timeout_seconds=5) == b"x"
-    for one, other in ((a, "c"), (c, "b")):
+    for sender, address in ((a, "c"), (c, "b")):
         with pytest.raises(trio.TooSlowError):
-            await one.request(other, b"y", timeout_seconds=5)
+            await sender.request(address, b"y", timeout_seconds=5)
     assert nodes.asked == [b"x"]
 
     nodes.network.heal()
@@ -94,7 +94,7 @@ async def test_a_partition_is_silence_until_it_heals(nodes: Nodes, autojump_cloc
     assert await c.request("b", b"z", timeout_seconds=5) == b"z"
 
 
-async def test_a_cut_goes_one_way(nodes: Nodes, autojump_clock: MockClock) -> None:
+async def test_cut_link_is_unidirectional(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
     a.subscribe("b", "events")
     b.subscribe("a", "events")
@@ -104,13 +104,13 @@ async def test_a_cut_goes_one_way(nodes: Nodes, autojump_clock: MockClock) -> No
     assert await heard(a) == [2]
     assert await heard(b) == []
     with pytest.raises(trio.TooSlowError):
-        await b.request("a", b"heard, but not answered", timeout_seconds=5)
+        await b.request("a", b"response dropped", timeout_seconds=5)
     with pytest.raises(trio.TooSlowError):
-        await a.request("b", b"not heard", timeout_seconds=5)
-    assert nodes.asked == [b"heard, but not answered"]
+        await a.request("b", b"request dropped", timeout_seconds=5)
+    assert nodes.asked == [b"response dropped"]
 
 
-async def test_a_lost_answer_is_not_a_lost_request(nodes: Nodes, autojump_clock: MockClock) -> None:
+async def test_handler_runs_for_lost_response_but_not_lost_request(nodes: Nodes, autojump_clock: MockClock) -> None:
     a = await nodes.add("a")
     await nodes.add("b")
     nodes.network.faults = NetworkFaults(lose_request=1.0)
@@ -122,7 +122,7 @@ async def test_a_lost_answer_is_not_a_lost_request(nodes: Nodes, autojump_clock:
     assert nodes.asked == [b"2"]
 
 
-async def test_a_full_inbox_loses_the_oldest(nodes: Nodes, autojump_clock: MockClock) -> None:
+async def test_full_inbox_drops_oldest_messages(nodes: Nodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
     b.subscribe("a", "events")
     for number in range(9000):
@@ -130,7 +130,7 @@ async def test_a_full_inbox_loses_the_oldest(nodes: Nodes, autojump_clock: MockC
     assert await heard(b) == list(range(9000 - 8192, 9000))
 
 
-async def test_an_address_is_taken_once() -> None:
+async def test_address_cannot_be_bound_twice() -> None:
     network = MemoryNetwork()
     first = MemoryTransport(network, "a")
     with pytest.raises(ConflictError):

@@ -1,4 +1,4 @@
-"""The beacon on real sockets, on this machine alone."""
+"""Multicast discovery over real loopback sockets."""
 
 import psutil
 import trio
@@ -9,39 +9,39 @@ from tests.e2e.cluster import free_port
 
 
 def own():
-    return [each for each in list_interfaces() if each.is_loopback]
+    return [interface for interface in list_interfaces() if interface.is_loopback]
 
 
-def test_all_who_listen_hear_one_that_calls():
+def test_all_listeners_receive_beacon():
     async def main():
         port = free_port()
         beacons = [await Beacon.open(port) for _ in range(3)]
-        heard = [trio.Event() for _ in beacons]
+        received = [trio.Event() for _ in beacons]
 
         def hears(place):
-            return lambda datagram: heard[place].set() if datagram == b"hello" else None
+            return lambda datagram: received[place].set() if datagram == b"hello" else None
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
-                for place, each in enumerate(beacons):
-                    nursery.start_soon(each.listen, hears(place))
-                    await each.send(b"I listen", own())
+                for index, beacon in enumerate(beacons):
+                    nursery.start_soon(beacon.listen, hears(index))
+                    await beacon.send(b"join", own())
                 await beacons[0].send(b"hello", own())
-                for event in heard:
+                for event in received:
                     await event.wait()
                 nursery.cancel_scope.cancel()
-        for each in beacons:
-            each.close()
+        for beacon in beacons:
+            beacon.close()
 
     trio.run(main)
 
 
-def test_its_echo_is_heard_where_it_works():
+def test_multicast_echo_check_passes_on_loopback():
     async def main():
         beacon = await Beacon.open(free_port())
-        faults = await check_multicast_echo(own(), beacon)
+        errors = await check_multicast_echo(own(), beacon)
         beacon.close()
-        assert list(faults.values()) == [""]
+        assert list(errors.values()) == [""]
 
     trio.run(main)
 
@@ -52,8 +52,7 @@ def test_interfaces_are_chosen_by_name_or_address():
     assert list_interfaces(["192.0.2.77"]) == []
 
 
-def test_where_interfaces_are_a_secret_there_are_none(monkeypatch):
-    """A node goes on without them."""
+def test_interface_list_is_empty_when_permission_is_denied(monkeypatch):
 
     def refuse():
         raise PermissionError(1, "Operation not permitted")
@@ -62,7 +61,6 @@ def test_where_interfaces_are_a_secret_there_are_none(monkeypatch):
     assert list_interfaces() == []
 
 
-def test_which_addresses_lead_nowhere_else():
-    assert [is_loopback_address(each) for each in ("127.0.0.1:1", "[::1]:1", "localhost:1", "10.0.0.1:1", "desk:1")] == [
-        True, True, True, False, False,
-    ]  # fmt: skip
+def test_loopback_addresses_are_detected():
+    addresses = ("127.0.0.1:1", "[::1]:1", "localhost:1", "10.0.0.1:1", "desk:1")
+    assert [is_loopback_address(address) for address in addresses] == [True, True, True, False, False]

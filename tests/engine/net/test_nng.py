@@ -1,4 +1,4 @@
-"""What only nng has: ports and their holders, a failed self-test, loopback only, limits, the blocking requester."""
+"""The nng transport: addresses, ports, self-test, size limits and the blocking requester."""
 
 import os
 import re
@@ -28,7 +28,7 @@ from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.node.node import RING_PORTS
 
-# Test runs side by side begin elsewhere.
+# Offset by PID so that concurrent test runs use different ports.
 _FIRST = 20001 + os.getpid() % 3000 * 3
 _STARTS = tuple(range(_FIRST, _FIRST + 1200, 3))
 
@@ -43,15 +43,15 @@ async def fail(question: bytes) -> bytes:
 
 @contextmanager
 def listener(port: int = 0) -> Iterator[socket.socket]:
-    with socket.create_server(("127.0.0.1", port)) as opened:
-        yield opened
+    with socket.create_server(("127.0.0.1", port)) as server:
+        yield server
 
 
 def is_a_holder(text: str | None) -> bool:
     return text == f"pid {os.getpid()} ({psutil.Process().name()})"
 
 
-def test_addresses_come_apart_and_together() -> None:
+def test_address_split_and_join_round_trip() -> None:
     for address, parts in {
         "127.0.0.1:7101": ("127.0.0.1", 7101),
         "[::1]:7101": ("::1", 7101),
@@ -62,8 +62,8 @@ def test_addresses_come_apart_and_together() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a", ":1", "a:", "a:0", "a:65534", "a:-1", "a:1x", "a:²", "::1:7101", "[x]:1"])
-def test_what_is_no_address_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="not a"):
+def test_invalid_address_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match=r"invalid (address|host)|port must be"):
         split_address(text)
 
 
@@ -81,12 +81,12 @@ def test_what_is_no_address_is_refused(text: str) -> None:
         "b." + "a" * 64 + ":1",
     ],
 )
-def test_hostile_addresses_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="not a"):
+def test_malicious_address_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match=r"invalid (address|host)"):
         split_address(text)
 
 
-def test_the_first_free_block_steps_over_taken_ports() -> None:
+def test_free_port_search_skips_ports_in_use() -> None:
     assert DEFAULT_BASE_PORTS[:4] == (7101, 7104, 7107, 7130)
     assert DEFAULT_BASE_PORTS[-1] == 7187
     assert not {first + offset for first in DEFAULT_BASE_PORTS for offset in range(3)} & set(RING_PORTS)
@@ -94,34 +94,34 @@ def test_the_first_free_block_steps_over_taken_ports() -> None:
     with listener(start + 2):
         after = find_free_base_port(candidates=tuple(range(start, start + 300, 3)))
         assert after > start
-        with pytest.raises(ConflictError, match="no three ports") as caught:
+        with pytest.raises(ConflictError, match="no three consecutive ports") as caught:
             find_free_base_port(candidates=(start,))
         assert caught.value.hints
     assert find_free_base_port("::1", candidates=_STARTS) in _STARTS
 
 
-def test_a_port_is_held_for_one_also_when_it_was_used_just_now() -> None:
-    with listener() as opened:
-        port = opened.getsockname()[1]
-        assert reserve_port("127.0.0.1", [port]) is None, "somebody listens there"
-        with socket.create_connection(opened.getsockname()) as near:
-            opened.accept()[0].close()  # who ends it keeps the port in TIME_WAIT
-            near.recv(1)
-    with reserve_port("127.0.0.1", [port]) as held, listener(port):
-        assert held.getsockname()[1] == port
+def test_port_reservation_is_exclusive_and_ignores_time_wait() -> None:
+    with listener() as server:
+        port = server.getsockname()[1]
+        assert reserve_port("127.0.0.1", [port]) is None, "the port has a listener"
+        with socket.create_connection(server.getsockname()) as client:
+            server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+            client.recv(1)
+    with reserve_port("127.0.0.1", [port]) as reservation, listener(port):
+        assert reservation.getsockname()[1] == port
         assert reserve_port("127.0.0.1", [port]) is None
     with reserve_port("127.0.0.1", [port]):
         pass
 
 
-def test_the_holder_of_a_port_is_named() -> None:
-    with listener() as opened:
-        assert is_a_holder(port_holder(opened.getsockname()[1]))
+def test_port_holder_names_listening_process() -> None:
+    with listener() as server:
+        assert is_a_holder(port_holder(server.getsockname()[1]))
     assert port_holder(find_free_base_port(candidates=_STARTS)) is None
 
 
 @pytest.mark.parametrize("offset", [0, 1, 2])
-async def test_a_taken_port_is_an_error_that_names_it_and_nothing_stays_open(offset: int) -> None:
+async def test_port_conflict_names_holder_and_leaks_no_sockets(offset: int) -> None:
     port = find_free_base_port(candidates=_STARTS)
     with listener(port + offset):
         with pytest.raises(ConflictError) as caught:
@@ -141,13 +141,13 @@ async def test_without_a_secret_only_loopback_is_bound(host: str) -> None:
 
 
 @pytest.mark.parametrize("port", [0, -1, 65534])
-async def test_ports_without_room_for_three_are_refused(port: int) -> None:
+async def test_out_of_range_base_port_is_rejected(port: int) -> None:
     with pytest.raises(UsageError):
         await NngTransport.listen("127.0.0.1", port)
 
 
 @pytest.mark.parametrize("host", ["::1", "localhost"])
-async def test_other_ways_to_name_this_machine(host: str) -> None:
+async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
     port = find_free_base_port("::1", tuple(p for p in _STARTS if p >= find_free_base_port(candidates=_STARTS)))
     node = await NngTransport.listen(host, port)
     async with trio.open_nursery() as nursery:
@@ -167,13 +167,13 @@ async def test_other_ways_to_name_this_machine(host: str) -> None:
 
 
 async def hears(publisher: NngTransport, follower: NngTransport) -> list[tuple[str, bytes]]:
-    heard: list[tuple[str, bytes]] = []
+    received: list[tuple[str, bytes]] = []
     with trio.fail_after(10):
-        while not heard:
+        while not received:
             publisher.publish("events", b"1")
             with trio.move_on_after(0.05):
-                heard += await follower.receive()
-    return heard
+                received += await follower.receive()
+    return received
 
 
 async def sleeps_for_ever(descriptor: int) -> None:
@@ -185,7 +185,7 @@ async def is_not_able(descriptor: int) -> None:
 
 
 @pytest.mark.parametrize("wait_readable", [sleeps_for_ever, is_not_able])
-async def test_where_descriptors_do_not_work_it_hears_all_the_same(
+async def test_receive_works_when_descriptor_polling_is_broken(
     wait_readable: Callable[[int], object], nursery: trio.Nursery
 ) -> None:
     node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS), wait_readable=wait_readable)
@@ -194,7 +194,7 @@ async def test_where_descriptors_do_not_work_it_hears_all_the_same(
     node.subscribe(node.address, "gossip")
     assert set(await hears(node, node)) == {("events", b"1")}
 
-    heard: list[int] = []
+    received: list[int] = []
 
     async def publish() -> None:
         for number in range(300):
@@ -203,10 +203,10 @@ async def test_where_descriptors_do_not_work_it_hears_all_the_same(
 
     nursery.start_soon(publish)
     with trio.fail_after(10):
-        while len(heard) < 300:
+        while len(received) < 300:
             with trio.move_on_after(0.0005):
-                heard += [int(payload[:-1]) for _, payload in await node.receive() if payload.endswith(b"!")]
-    assert sorted(heard) == list(range(300))
+                received += [int(payload[:-1]) for _, payload in await node.receive() if payload.endswith(b"!")]
+    assert sorted(received) == list(range(300))
 
     async def hear() -> None:
         while True:
@@ -223,7 +223,7 @@ async def test_where_descriptors_do_not_work_it_hears_all_the_same(
             await node.aclose()
 
 
-async def test_the_self_test_passes_here_and_is_quick() -> None:
+async def test_self_test_passes_quickly() -> None:
     before = trio.current_time()
     node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS))
     assert node.warning is None
@@ -231,7 +231,7 @@ async def test_the_self_test_passes_here_and_is_quick() -> None:
     await node.aclose()
 
 
-async def test_what_is_over_the_limit_is_refused_at_home(caplog: pytest.LogCaptureFixture) -> None:
+async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixture) -> None:
     limits = TransportLimits(message_bytes=1000, published_bytes=1000)
     node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS), limits=limits)
 
@@ -254,7 +254,7 @@ async def test_what_is_over_the_limit_is_refused_at_home(caplog: pytest.LogCaptu
     with trio.fail_after(5):
         while ("events", bytes(980)) not in await node.receive():
             pass
-    assert caplog.text.count("over the limit") == 2
+    assert caplog.text.count("size limit exceeded") == 2
     await node.aclose()
 
 
@@ -263,7 +263,7 @@ def resident_megabytes() -> float:
 
 
 async def frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> None:
-    """Shakes hands as a REP socket does, and reads nothing more."""
+    """Complete the REP handshake and then stop reading."""
 
     async def shake(stream: trio.SocketStream) -> None:
         await stream.send_all(b"\x00SP\x00\x00\x31\x00\x00")
@@ -274,7 +274,7 @@ async def frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> None:
         task_status.started()
 
 
-async def test_requests_to_a_frozen_node_end_in_time_and_leak_nothing(nursery: trio.Nursery) -> None:
+async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery) -> None:
     port = find_free_base_port(candidates=_STARTS)
     await nursery.start(frozen_node, port)
     node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=tuple(p for p in _STARTS if p > port)))
@@ -284,23 +284,23 @@ async def test_requests_to_a_frozen_node_end_in_time_and_leak_nothing(nursery: t
         with pytest.raises(trio.TooSlowError):
             await node.request(f"127.0.0.1:{port}", payload, timeout_seconds=timeout_seconds)
 
-    async with trio.open_nursery() as asking:
+    async with trio.open_nursery() as requests:
         for _ in range(10):
-            asking.start_soon(ask, 0.2)
+            requests.start_soon(ask, 0.2)
     before = resident_megabytes()
     for _ in range(100):
         await ask(0.005)
-    assert resident_megabytes() - before < 60  # of 200 that were sent
+    assert resident_megabytes() - before < 60  # 200 MB were sent.
     nursery.cancel_scope.cancel()
     await node.aclose()
 
 
-async def test_children_can_be_started_while_sockets_are_open() -> None:
+async def test_subprocess_can_start_while_sockets_are_open() -> None:
     node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS))
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
-        done = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
-        assert done.stdout == b"child\n"
+        process = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
+        assert process.stdout == b"child\n"
         assert await node.request(node.address, b"x", timeout_seconds=5) == b"x"
         nursery.cancel_scope.cancel()
     await node.aclose()
@@ -346,17 +346,17 @@ class Served:
 
 @pytest.fixture
 def asker() -> Iterator[BlockingRequester]:
-    made = BlockingRequester(f"127.0.0.1:{find_free_base_port(candidates=_STARTS)}")
-    yield made
-    made.close()
+    client = BlockingRequester(f"127.0.0.1:{find_free_base_port(candidates=_STARTS)}")
+    yield client
+    client.close()
 
 
-def test_the_blocking_requester_asks_and_survives_a_restart(asker: BlockingRequester) -> None:
+def test_blocking_requester_survives_node_restart(asker: BlockingRequester) -> None:
     for _ in range(2):
         with Served(asker.address):
             assert asker.request(b"a", 5) == b"A"
             assert asker.request(b"a", 5, data=True) == b"a"
-            with pytest.raises(ConnectionError, match="could not answer"):
+            with pytest.raises(ConnectionError, match="failed to handle the request"):
                 asker.request(b"bad", 5)
             before = time.monotonic()
             with pytest.raises(TimeoutError):
@@ -367,7 +367,7 @@ def test_the_blocking_requester_asks_and_survives_a_restart(asker: BlockingReque
             asker.request(b"a", 5)
 
 
-def test_the_blocking_requester_knows_at_once_that_nobody_is_there(asker: BlockingRequester) -> None:
+def test_blocking_requester_fails_fast_without_listener(asker: BlockingRequester) -> None:
     before = time.monotonic()
     with pytest.raises(ConnectionError):
         asker.request(b"a", 30)
@@ -376,14 +376,14 @@ def test_the_blocking_requester_knows_at_once_that_nobody_is_there(asker: Blocki
     asker.close()
 
 
-def test_the_blocking_requester_tells_a_stranger_from_a_node() -> None:
-    with listener() as stranger:
-        asker = BlockingRequester(join_address("127.0.0.1", stranger.getsockname()[1]))
-        with pytest.raises(ConnectionError, match="not a node"):
-            asker.request(b"a", 0.3)
-        asker.close()
+def test_blocking_requester_detects_non_exo_service() -> None:
+    with listener() as server:
+        client = BlockingRequester(join_address("127.0.0.1", server.getsockname()[1]))
+        with pytest.raises(ConnectionError, match="not an exo node"):
+            client.request(b"a", 0.3)
+        client.close()
 
 
-def test_the_blocking_requester_needs_no_event_loop() -> None:
+def test_blocking_requester_imports_neither_trio_nor_psutil() -> None:
     program = "import sys, exo_cli.engine.net.blocking; sys.exit('trio' in sys.modules or 'psutil' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -1,4 +1,4 @@
-"""The door, with real connections on loopback: who gets in, who does not, and whom nobody waits for."""
+"""The pairing server, over real loopback connections."""
 
 import json
 import socket
@@ -26,68 +26,72 @@ def dropped():
 
 @pytest.fixture
 async def door(nursery, dropped):
-    door = PairingServer(nursery, lambda: GIVEN, lambda why: dropped.update([why]))
-    await door.invite(HOST, lambda: CODE)
-    return door
+    server = PairingServer(nursery, lambda: GIVEN, lambda reason: dropped.update([reason]))
+    await server.invite(HOST, lambda: CODE)
+    return server
 
 
 async def come(door, code):
-    """As a machine that is to join does it."""
+    """Redeem a join code as a joining machine does."""
     return await trio.to_thread.run_sync(redeem_join_code, HOST, door.port, code)
 
 
 async def refused(door, code, says):
-    with pytest.raises(AuthError, match=says) as raised:
+    with pytest.raises(AuthError, match=says) as caught:
         await come(door, code)
-    assert raised.value.exit_code == 4
-    assert raised.value.hints[0].startswith("exo cluster invite")
-    assert code.text[2:] not in str(raised.value)
+    assert caught.value.exit_code == 4
+    assert caught.value.hints[0].startswith("exo cluster invite")
+    assert code.text[2:] not in str(caught.value)
 
 
 def lines_to(door, *lines):
-    """Send lines, each after an answer to the one before; all answers, until the door ends the connection."""
-    answers = []
+    """Send each line and collect its response until the server closes the connection."""
+    responses = []
     with closing(socket.create_connection((HOST, door.port), 5)) as connection, suppress(ConnectionError):
         for line in lines:
             connection.sendall(line)
-            if not (answer := connection.recv(4096)):
+            if not (response := connection.recv(4096)):
                 break
-            answers.append(json.loads(answer))
-    return answers
+            responses.append(json.loads(response))
+    return responses
 
 
-async def test_the_right_code_gets_what_a_node_needs_and_only_once(door, dropped, caplog):
+async def test_correct_code_returns_credentials_only_once(door, dropped, caplog):
     caplog.set_level("INFO")
     assert await come(door, CODE) == GIVEN
     assert door.invitation is None
-    await refused(door, CODE, "was used already")
+    await refused(door, CODE, "was already used")
     assert (door.rejection_count, dropped) == (1, {"used code at the door": 1})
-    told = [record.getMessage() for record in caplog.records]
-    assert told == [
-        "the machine at 127.0.0.1 was let into the cluster",
-        "the machine at 127.0.0.1 was not let into the cluster: it came with a used code",
+    messages = [record.getMessage() for record in caplog.records]
+    assert messages == [
+        "admitted the machine at 127.0.0.1 to the cluster",
+        "rejected a join request from 127.0.0.1: used code",
     ]
 
 
-async def test_three_wrong_tries_close_the_door_for_the_right_code_too(door, dropped, caplog):
-    for left in (2, 1, 0):
-        await refused(door, WRONG, rf"the code is wrong \(tries left: {left}\)" if left else "the code is wrong$")
-    await refused(door, CODE, "too many wrong codes")
+async def test_three_failed_attempts_revoke_code(door, dropped, caplog):
+    for attempts_left in (2, 1, 0):
+        await refused(
+            door,
+            WRONG,
+            rf"incorrect join code \(attempts left: {attempts_left}\)" if attempts_left else "incorrect join code$",
+        )
+    await refused(door, CODE, "too many failed attempts")
     assert dropped == {"wrong code at the door": 3, "code after too many wrong ones at the door": 1}
-    assert len(caplog.records) == 2, "who tries again and again is told of once"
+    assert len(caplog.records) == 2, "repeated rejections are logged once"
     assert CODE.text[2:] not in caplog.text
 
 
-async def test_an_older_code_is_told_from_a_wrong_one_and_costs_no_try(door):
+async def test_superseded_code_is_reported_as_expired_and_costs_no_attempt(door):
     invitation = await door.invite(HOST, lambda: NEXT)
-    await refused(door, CODE, "too old")
+    await refused(door, CODE, "has expired")
     assert (invitation.attempts_left, door.invitation) == (3, invitation)
     assert await come(door, NEXT) == GIVEN
 
 
-async def test_who_drops_the_connection_after_the_answer_has_tried(door):
-    (answer,) = await trio.to_thread.run_sync(lines_to, door, knocking(KeyExchange(WRONG, is_server=False)))
-    assert list(answer) == ["half"]
+async def test_disconnect_after_key_exchange_counts_as_attempt(door):
+    (response,) = await trio.to_thread.run_sync(lines_to, door, knocking(KeyExchange(WRONG, is_server=False)))
+    assert list(response) == ["half"]
     with trio.fail_after(5):
         while door.rejection_count == 0:  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
@@ -98,42 +102,42 @@ def knocking(exchange, code=CODE):
     return PairingRequest(invitation=code.invitation_id, half=exchange.message).model_dump_json().encode() + b"\n"
 
 
-async def test_a_recorded_exchange_is_of_no_use(door, nursery):
+async def test_replayed_exchange_is_rejected(door, nursery):
     exchange = KeyExchange(CODE, is_server=False)
-    said = [knocking(exchange)]
+    transcript = [knocking(exchange)]
 
     def join():
         with closing(socket.create_connection((HOST, door.port), 5)) as connection:
-            connection.sendall(said[0])
+            connection.sendall(transcript[0])
             key = exchange.finish(json.loads(connection.recv(4096))["half"])
-            said.append(KeyConfirmation(proof=key.proof).model_dump_json().encode() + b"\n")
-            connection.sendall(said[1])
+            transcript.append(KeyConfirmation(proof=key.proof).model_dump_json().encode() + b"\n")
+            connection.sendall(transcript[1])
             return key.decrypt(json.loads(connection.recv(4096))["sealed"])
 
     assert ClusterCredentials.model_validate_json(await trio.to_thread.run_sync(join)) == GIVEN
-    assert await trio.to_thread.run_sync(lines_to, door, *said) == [{"closed": "used", "tries": 0}]
-    # Not even where the same code is drawn again.
-    anew = PairingServer(nursery, lambda: GIVEN, lambda _why: None)
-    await anew.invite(HOST, lambda: CODE)
-    half, closed = await trio.to_thread.run_sync(lines_to, anew, *said)
-    assert (list(half), closed) == (["half"], {"closed": "wrong", "tries": 2})
+    assert await trio.to_thread.run_sync(lines_to, door, *transcript) == [{"closed": "used", "tries": 0}]
+    # The replay also fails on a server that generates the same code.
+    new_server = PairingServer(nursery, lambda: GIVEN, lambda _reason: None)
+    await new_server.invite(HOST, lambda: CODE)
+    key_share, rejection = await trio.to_thread.run_sync(lines_to, new_server, *transcript)
+    assert (list(key_share), rejection) == (["half"], {"closed": "wrong", "tries": 2})
 
 
-async def test_silent_connections_hold_up_nobody(door, dropped):
-    silent = [await trio.open_tcp_stream(HOST, door.port) for _ in range(3 * MAX_IDLE_CONNECTIONS)]
+async def test_idle_connections_do_not_block_pairing(door, dropped):
+    idle_streams = [await trio.open_tcp_stream(HOST, door.port) for _ in range(3 * MAX_IDLE_CONNECTIONS)]
     try:
         with trio.fail_after(8):
             assert await come(door, CODE) == GIVEN
     finally:
-        for stream in silent:
+        for stream in idle_streams:
             await stream.aclose()
     with trio.fail_after(5):
-        while dropped["nonsense at the door"] < len(silent):  # noqa: ASYNC110 - a counter has no event
+        while dropped["nonsense at the door"] < len(idle_streams):  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "payload",
     [
         b"GET / HTTP/1.1\r\n\r\n",
         b"[" * 1000 + b"\n",
@@ -143,31 +147,31 @@ async def test_silent_connections_hold_up_nobody(door, dropped):
         b'{"exo":1,"invitation":"k7","half":"' + b"A" * 64 + b'","more":1}\n',
         b'{"exo":2,"invitation":"k7","half":"QUFB"}\n',
     ],
-    ids=["http", "nested", "endless", "bytes", "empty", "more", "newer"],
+    ids=["http", "nested", "oversized", "binary", "empty", "extra-field", "newer-version"],
 )
-async def test_whoever_speaks_of_something_else_is_let_go_of(door, dropped, said):
-    assert await trio.to_thread.run_sync(lines_to, door, said) == []
+async def test_malformed_request_closes_connection_and_costs_no_attempt(door, dropped, payload):
+    assert await trio.to_thread.run_sync(lines_to, door, payload) == []
     assert (door.invitation.attempts_left, dropped) == (3, {"nonsense at the door": 1})
     assert await come(door, CODE) == GIVEN
 
 
-async def test_a_half_that_is_none_is_a_try_and_no_more(door):
-    for half in ("QUFB", "QQ==", "Qv" + "/" * 41 + "="):
-        line = json.dumps({"exo": 1, "invitation": CODE.invitation_id, "half": half}).encode() + b"\n"
+async def test_invalid_key_share_counts_as_failed_attempt(door):
+    for key_share in ("QUFB", "QQ==", "Qv" + "/" * 41 + "="):
+        line = json.dumps({"exo": 1, "invitation": CODE.invitation_id, "half": key_share}).encode() + b"\n"
         await trio.to_thread.run_sync(lines_to, door, line)
-    await refused(door, CODE, "too many wrong codes")
+    await refused(door, CODE, "too many failed attempts")
 
 
-async def test_nobody_there_is_something_else_than_a_wrong_code():
-    with closing(socket.socket()) as taken:
-        taken.bind((HOST, 0))
-        with pytest.raises(UnavailableError, match="nobody lets machines in at") as raised:
-            redeem_join_code(HOST, taken.getsockname()[1], CODE)
-    assert raised.value.exit_code == 5
+async def test_unreachable_server_raises_unavailable_error():
+    with closing(socket.socket()) as sock:
+        sock.bind((HOST, 0))
+        with pytest.raises(UnavailableError, match="cannot reach a pairing server at") as caught:
+            redeem_join_code(HOST, sock.getsockname()[1], CODE)
+    assert caught.value.exit_code == 5
 
 
-async def test_a_false_door_that_takes_any_code_joins_nobody(nursery):
-    """It can seal what it likes, but not with the key that the code gives."""
+async def test_client_rejects_impostor_server(nursery):
+    """An impostor cannot encrypt credentials with the key derived from the code."""
 
     async def pretend(stream):
         await stream.receive_some(4096)
@@ -179,5 +183,5 @@ async def test_a_false_door_that_takes_any_code_joins_nobody(nursery):
     (listener,) = await trio.open_tcp_listeners(0, host=HOST)
     nursery.start_soon(trio.serve_listeners, pretend, [listener])
     port = listener.socket.getsockname()[1]
-    with pytest.raises(AuthError, match="does not know the code"):
+    with pytest.raises(AuthError, match="does not know the join code"):
         await trio.to_thread.run_sync(redeem_join_code, HOST, port, CODE)

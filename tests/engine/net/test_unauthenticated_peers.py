@@ -1,4 +1,4 @@
-"""Strangers: a node parts from them also when they have taken all the files that it may open."""
+"""Disconnecting unauthenticated peers that have exhausted the node's file descriptors."""
 
 import os
 import resource
@@ -13,30 +13,30 @@ from exo_cli.engine.net.transport import HANDSHAKE_TIMEOUT_SECONDS, HandshakeRea
 
 @contextmanager
 def no_file_left(above: int) -> Iterator[None]:
-    """This process may open no more; every number up to one above is taken."""
-    taken = [os.dup(0)]
-    while taken[-1] < above:
-        taken.append(os.dup(0))
+    """Occupy every descriptor through `highest_fd` and lower the limit so that no more can be opened."""
+    fds = [os.dup(0)]
+    while fds[-1] < above:
+        fds.append(os.dup(0))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (taken[-1] + 1, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (fds[-1] + 1, hard))
     try:
         with pytest.raises(OSError, match="Too many open files"):
             os.dup(0)
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        for each in taken:
-            os.close(each)
+        for fd in fds:
+            os.close(fd)
 
 
-def test_who_takes_all_files_is_parted_from_too() -> None:
+def test_reaper_closes_connections_without_free_descriptors() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()) as caller,
+        socket.create_connection(listener.getsockname()) as client,
         listener.accept()[0] as accepted,
         no_file_left(accepted.fileno()),
     ):
-        strangers = HandshakeReaper([listener.getsockname()[1]])
-        assert strangers.reap((), 0.0) == 0
-        assert strangers.reap((), HANDSHAKE_TIMEOUT_SECONDS) == 1
-        assert caller.recv(1) == b""
+        reaper = HandshakeReaper([listener.getsockname()[1]])
+        assert reaper.reap((), 0.0) == 0
+        assert reaper.reap((), HANDSHAKE_TIMEOUT_SECONDS) == 1
+        assert client.recv(1) == b""

@@ -1,4 +1,4 @@
-"""Downloads: what goes wrong in one ends it and nothing else; and a hub process that says odd things."""
+"""The download manager and hub subprocess client: progress, resumption and failure isolation."""
 
 import os
 import sys
@@ -19,7 +19,7 @@ from tests.support.fake_hub import CARD, CUT, CUT_CARD, LARGE, NEEDED, WEIGHTS, 
 
 
 class Odd:
-    """A store with a fault."""
+    """A store that raises `error` from the named method."""
 
     def __init__(self, fault, at):
         self.fault, self.at = fault, at
@@ -42,14 +42,14 @@ class Odd:
 
 
 async def bring(downloads, instance):
-    """A download from its begin to its end."""
+    """Start a download and wait for it to finish."""
     async with trio.open_nursery() as nursery:
         downloads.start(instance, nursery)
 
 
-@pytest.mark.parametrize("at", ["find", "fetch"])
+@pytest.mark.parametrize("failing_method", ["find", "fetch"])
 @pytest.mark.parametrize(
-    ("fault", "told", "permanent"),
+    ("error", "message", "permanent"),
     [
         (FailedError("no", details={"permanent": True}), "no", True),
         (FailedError("no", "df -h", "ls", details={"permanent": True}), "no (df -h)", True),
@@ -58,75 +58,77 @@ async def bring(downloads, instance):
         (KeyError("surprise"), "KeyError: 'surprise'", False),
     ],
 )
-async def test_no_surprise_leaves_a_download(at, fault, told, permanent):
-    heard = []
+async def test_store_exception_is_reported_as_failed_download(failing_method, error, message, permanent):
+    updates = []
 
     async def feed(said):
-        heard.append(said.progress)
+        updates.append(said.progress)
 
-    await bring(DownloadManager(Odd(fault, at), "n-a", feed), an_instance())
-    last = heard[-1]
-    assert (last.kind, last.error_message, last.permanent) == (DownloadKind.FAILED, told, permanent)
+    await bring(DownloadManager(Odd(error, failing_method), "n-a", feed), an_instance())
+    last = updates[-1]
+    assert (last.kind, last.error_message, last.permanent) == (DownloadKind.FAILED, message, permanent)
 
 
-async def test_no_surprise_leaves_a_second_look(nursery):
+async def test_store_exception_does_not_escape_ensure_downloaded(nursery):
     downloads = DownloadManager(Odd(PermissionError(13, "Permission denied"), "find"), "n-a", None)
     assert await downloads.ensure_downloaded(an_instance(), nursery) is None
 
 
 class Steady(Odd):
-    """A store that moves ten times a second, rests, and moves again."""
+    """A store that reports progress every 0.1 s, except during a 2 s pause."""
 
     async def fetch(self, card, on_progress, layers):
-        for at in range(55):
-            if not 15 <= at < 35:
-                on_progress(at + 1, 55)
+        for step in range(55):
+            if not 15 <= step < 35:
+                on_progress(step + 1, 55)
             await trio.sleep(0.1)
         return Path("/m")
 
 
-async def test_progress_is_told_once_a_second_and_only_when_there_is_some(autojump_clock):
-    heard = []
+async def test_progress_is_reported_once_per_second_and_only_on_change(autojump_clock):
+    updates = []
 
     async def feed(said):
-        heard.append((trio.current_time(), said.progress.kind, said.progress.downloaded_bytes))
+        updates.append((trio.current_time(), said.progress.kind, said.progress.downloaded_bytes))
 
-    begun = trio.current_time()
+    start = trio.current_time()
     await bring(DownloadManager(Steady(None, None), "n-a", feed), an_instance())
-    *moving, last = [(round(at - begun), kind, here) for at, kind, here in heard]
-    assert [kind for _, kind, _ in moving] == [DownloadKind.ONGOING] * len(moving)
-    assert [at for at, _, _ in moving] == [0, 1, 2, 4, 5]
-    assert [here for _, _, here in moving] == sorted({here for _, _, here in moving})
+    *ongoing, last = [(round(seconds - start), kind, n_bytes) for seconds, kind, n_bytes in updates]
+    assert [kind for _, kind, _ in ongoing] == [DownloadKind.ONGOING] * len(ongoing)
+    assert [seconds for seconds, _, _ in ongoing] == [0, 1, 2, 4, 5]
+    assert [n_bytes for _, _, n_bytes in ongoing] == sorted({n_bytes for _, _, n_bytes in ongoing})
     assert last[1:] == (DownloadKind.COMPLETED, 55)
 
 
 def a_hub(monkeypatch, *lines):
     program = "import sys; sys.stdout.buffer.write(bytes.fromhex(sys.argv[1]))"
-    said = b"".join(line + b"\n" for line in lines)
-    monkeypatch.setattr(client, "HUB_COMMAND", (sys.executable, "-S", "-c", program, said.hex()))
+    output = b"".join(line + b"\n" for line in lines)
+    monkeypatch.setattr(client, "HUB_COMMAND", (sys.executable, "-S", "-c", program, output.hex()))
 
 
-async def test_what_a_library_prints_is_passed_over(monkeypatch):
-    moved = []
+async def test_hub_client_ignores_non_json_output(monkeypatch):
+    progress = []
     noise = (b"Fetching: 10%", b"\xff\xfe", b"")
     a_hub(monkeypatch, *noise, b'{"progress": [1, 2]}', *noise, b'{"answer": {"folder": "/m"}}', *noise)
-    said = await client.call_hub("files", "org/m", {}, Path("/m"), on_progress=lambda *at: moved.append(at))
-    assert (said, moved) == ({"folder": "/m"}, [(1, 2)])
+    result = await client.call_hub(
+        "files", "org/m", {}, Path("/m"), on_progress=lambda *counts: progress.append(counts)
+    )
+    assert (result, progress) == ({"folder": "/m"}, [(1, 2)])
 
 
 @pytest.mark.parametrize("lines", [(), (b"Killed",), (b'{"progress": [1, 2]}',), (b"[1]",), (b'{"error": 1}',)])
-async def test_no_answer_is_an_error_of_ours(monkeypatch, lines):
+async def test_hub_process_exit_without_result_is_retryable_error(monkeypatch, lines):
     a_hub(monkeypatch, *lines)
-    with pytest.raises(FailedError, match="ended with code 0") as caught:
+    with pytest.raises(FailedError, match="exited with code 0") as caught:
         await client.call_hub("files", "org/m", {}, Path("/m"))
     assert caught.value.details == {"permanent": False}
 
 
 class Heard:
-    """What a node hears of its downloads."""
+    """A download manager with a real store that records progress updates."""
 
-    def __init__(self, hub, home, **more):
-        environment = {"HOME": str(home), "PATH": os.environ["PATH"], "HF_ENDPOINT": hub.url} | more
+    def __init__(self, hub, home, **extra_env):
+        environment = {"HOME": str(home), "PATH": os.environ["PATH"], "HF_ENDPOINT": hub.url} | extra_env
         self.progress = []
         self.store = ModelStore(home / "models", environment)
         self.downloads = DownloadManager(self.store, "n-a", self._feed)
@@ -137,7 +139,7 @@ class Heard:
 
     @property
     def kinds(self):
-        return [each.kind.removeprefix("Download") for each in self.progress]
+        return [progress.kind.removeprefix("Download") for progress in self.progress]
 
 
 @pytest.fixture
@@ -146,64 +148,67 @@ def hub():
         yield hub
 
 
-async def test_a_cancelled_download_keeps_what_has_come_and_the_next_goes_on(hub, tmp_path):
+async def test_cancelled_download_resumes_from_partial_file(hub, tmp_path):
     hub.stalls = 500_000
-    heard = Heard(hub, tmp_path)
+    harness = Heard(hub, tmp_path)
     instance = an_instance("i", ("n-a",), CARD)
     async with trio.open_nursery() as nursery:
-        heard.downloads.start(instance, nursery)
+        harness.downloads.start(instance, nursery)
         while hub.served_bytes < 500_000:  # noqa: ASYNC110 - a thread's count
             await trio.sleep(0.01)
-        heard.downloads.cancel("org/tiny")
-    assert heard.kinds[-1] == "Pending"
-    assert heard.partial.read_bytes() == WEIGHTS[: heard.partial.stat().st_size]
-    heard.downloads.cancel("org/tiny")
+        harness.downloads.cancel("org/tiny")
+    assert harness.kinds[-1] == "Pending"
+    assert harness.partial.read_bytes() == WEIGHTS[: harness.partial.stat().st_size]
+    harness.downloads.cancel("org/tiny")
 
-    # Another life of the node: it begins with what is on the disk.
-    kept, hub.stalls, again = heard.partial.stat().st_size, None, Heard(hub, tmp_path)
+    # A restarted node resumes from the bytes on disk.
+    partial_bytes, hub.stalls, restarted = harness.partial.stat().st_size, None, Heard(hub, tmp_path)
     hub.asked.clear()
-    await bring(again.downloads, instance)
-    assert again.kinds[-1] == "Completed"
-    assert hub.spans() == [f"bytes={kept}-" if kept else None]
-    assert all(each.downloaded_bytes >= kept and each.total_bytes for each in again.progress)
-    assert await again.downloads.find(instance) == tmp_path / "models" / "org--tiny"
+    await bring(restarted.downloads, instance)
+    assert restarted.kinds[-1] == "Completed"
+    assert hub.spans() == [f"bytes={partial_bytes}-" if partial_bytes else None]
+    assert all(progress.downloaded_bytes >= partial_bytes and progress.total_bytes for progress in restarted.progress)
+    assert await restarted.downloads.find(instance) == tmp_path / "models" / "org--tiny"
 
 
-async def test_one_that_has_had_no_turn_yet_can_be_cancelled(hub, tmp_path):
-    heard = Heard(hub, tmp_path)
+async def test_download_can_be_cancelled_before_starting(hub, tmp_path):
+    harness = Heard(hub, tmp_path)
     async with trio.open_nursery() as nursery:
-        heard.downloads.start(an_instance("i", ("n-a",), CARD), nursery)
-        heard.downloads.cancel("org/tiny")
-    assert (heard.kinds, hub.asked) == (["Pending"], [])
+        harness.downloads.start(an_instance("i", ("n-a",), CARD), nursery)
+        harness.downloads.cancel("org/tiny")
+    assert (harness.kinds, hub.asked) == (["Pending"], [])
 
 
-async def test_who_needs_a_model_that_is_on_its_way_waits_for_it(hub, tmp_path):
-    heard = Heard(hub, tmp_path)
+async def test_concurrent_downloads_of_model_are_deduplicated(hub, tmp_path):
+    harness = Heard(hub, tmp_path)
     instance = an_instance("i", ("n-a",), CARD)
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            heard.downloads.start(instance, nursery)
-    assert heard.kinds.count("Completed") == 1
+            harness.downloads.start(instance, nursery)
+    assert harness.kinds.count("Completed") == 1
     assert hub.served_bytes == len(WEIGHTS)
 
 
-async def test_of_files_that_are_gone_those_left_count(hub, tmp_path):
-    heard = Heard(hub, tmp_path)
+async def test_progress_counts_files_already_on_disk(hub, tmp_path):
+    harness = Heard(hub, tmp_path)
     instance = an_instance("i", ("n-a",), CARD)
-    await bring(heard.downloads, instance)
-    (heard.partial.parent / LARGE).unlink()
-    heard.progress.clear()
-    await bring(heard.downloads, instance)
-    left = sum(len(text) for name, text in NEEDED.items() if name != LARGE)
-    assert (heard.progress[0].downloaded_bytes, heard.progress[0].total_bytes) == (left, left + len(WEIGHTS))
+    await bring(harness.downloads, instance)
+    (harness.partial.parent / LARGE).unlink()
+    harness.progress.clear()
+    await bring(harness.downloads, instance)
+    local_bytes = sum(len(text) for name, text in NEEDED.items() if name != LARGE)
+    assert (harness.progress[0].downloaded_bytes, harness.progress[0].total_bytes) == (
+        local_bytes,
+        local_bytes + len(WEIGHTS),
+    )
 
 
-async def test_a_failure_after_a_restart_tells_what_is_here(hub, tmp_path):
-    heard = Heard(hub, tmp_path)
+async def test_failure_after_restart_reports_downloaded_bytes(hub, tmp_path):
+    harness = Heard(hub, tmp_path)
     instance = an_instance("i", ("n-a",), CARD)
-    heard.partial.parent.mkdir(parents=True)
-    fetch_manifest(HubEndpoint(hub.url, None, RetryPolicy(), print), "org/tiny").write(heard.partial.parent)
-    heard.partial.write_bytes(WEIGHTS[:1000])
+    harness.partial.parent.mkdir(parents=True)
+    fetch_manifest(HubEndpoint(hub.url, None, RetryPolicy(), print), "org/tiny").write(harness.partial.parent)
+    harness.partial.write_bytes(WEIGHTS[:1000])
     offline = Heard(hub, tmp_path, HF_HUB_OFFLINE="1")
     hub.asked.clear()
     await bring(offline.downloads, instance)
@@ -212,21 +217,21 @@ async def test_a_failure_after_a_restart_tells_what_is_here(hub, tmp_path):
     assert hub.asked == []
 
 
-async def test_a_name_that_another_machine_gave_is_not_looked_for_on_the_hub(hub, tmp_path):
-    heard = Heard(hub, tmp_path)
+async def test_model_imported_on_peer_is_not_requested_from_hub(hub, tmp_path):
+    harness = Heard(hub, tmp_path)
     card = CARD.model_copy(update={"model_id": "mine", "commit": None})
-    await bring(heard.downloads, an_instance("i", ("n-a",), card))
-    last = heard.progress[-1]
+    await bring(harness.downloads, an_instance("i", ("n-a",), card))
+    last = harness.progress[-1]
     assert (last.kind, last.permanent, hub.asked) == (DownloadKind.FAILED, True, [])
     assert "exo models import PATH mine" in last.error_message
 
 
-async def test_a_node_tells_which_layers_it_has_and_brings_the_rest_when_it_needs_more(hub, tmp_path):
+async def test_node_reports_local_layers_and_downloads_rest_on_demand(hub, tmp_path):
     hub.files = CUT
-    heard = Heard(hub, tmp_path)
-    split = an_instance("i", ("n-b", "n-a"), CUT_CARD)
-    await bring(heard.downloads, split)
-    last = heard.progress[-1]
+    harness = Heard(hub, tmp_path)
+    sharded = an_instance("i", ("n-b", "n-a"), CUT_CARD)
+    await bring(harness.downloads, sharded)
+    last = harness.progress[-1]
     assert (last.kind, last.layers) == (DownloadKind.COMPLETED, ((2, 4),))
     assert last.downloaded_bytes == last.total_bytes == sum(map(len, cut_files(2, 3).values()))
     assert [last.has_layers(layers) for layers in (range(2, 4), range(3, 4), range(2), None)] == [
@@ -236,23 +241,23 @@ async def test_a_node_tells_which_layers_it_has_and_brings_the_rest_when_it_need
         False,
     ]
 
-    alone = an_instance("j", ("n-a",), CUT_CARD)
-    assert await heard.downloads.find(alone) is None
-    assert await heard.downloads.find(split) == tmp_path / "models" / "org--tiny"
-    heard.progress.clear()
-    await bring(heard.downloads, alone)
-    assert heard.progress[0].has_layers(range(2, 4)), "what was here still is, while more comes"
-    assert heard.progress[-1].layers is None
-    assert heard.progress[-1].has_layers(None)
+    unsharded = an_instance("j", ("n-a",), CUT_CARD)
+    assert await harness.downloads.find(unsharded) is None
+    assert await harness.downloads.find(sharded) == tmp_path / "models" / "org--tiny"
+    harness.progress.clear()
+    await bring(harness.downloads, unsharded)
+    assert harness.progress[0].has_layers(range(2, 4)), "existing layers stay available during the download"
+    assert harness.progress[-1].layers is None
+    assert harness.progress[-1].has_layers(None)
 
 
-async def test_what_is_here_in_part_can_be_placed_in_parts_without_a_network(hub, tmp_path):
+async def test_partial_model_resolves_offline_and_keeps_its_layers(hub, tmp_path):
     hub.files = CUT
-    heard = Heard(hub, tmp_path)
-    await bring(heard.downloads, an_instance("i", ("n-b", "n-a"), CUT_CARD))
+    harness = Heard(hub, tmp_path)
+    await bring(harness.downloads, an_instance("i", ("n-b", "n-a"), CUT_CARD))
     offline = Heard(hub, tmp_path, HF_HUB_OFFLINE="1")
     assert await offline.store.resolve("org/tiny") == CUT_CARD
     await bring(offline.downloads, an_instance("j", ("n-a",), CUT_CARD))
     last = offline.progress[-1]
-    assert (last.kind, "lacks model-1.safetensors" in last.error_message) == (DownloadKind.FAILED, True)
+    assert (last.kind, "is missing model-1.safetensors" in last.error_message) == (DownloadKind.FAILED, True)
     assert last.has_layers(range(2, 4))

@@ -1,4 +1,4 @@
-"""The pump: what of a step is still done when the disk does not take its vote."""
+"""The event loop when the disk is full."""
 
 from types import SimpleNamespace
 
@@ -33,7 +33,7 @@ def a_header(index):
 
 
 class Door:
-    """A replica whose first step is given; the others ask for nothing, and are kept."""
+    """Return fixed effects from `start` and record all later inputs."""
 
     def __init__(self, first):
         self._first, self.state, self.given = first, SimpleNamespace(index=-1), []
@@ -50,10 +50,10 @@ def no_room(_vote):
     raise OSError(28, "No space left on device")
 
 
-async def test_of_a_vote_that_is_not_on_the_disk_no_other_node_hears(nursery):
-    client, other, ended = ResponseFuture(), ResponseFuture(), []
-    end, answer = EndTask("t", "runner_failed", "it failed"), CommandResult(command_id="x", status="unknown")
-    door = Door(
+async def test_unpersisted_vote_is_not_sent_to_peers(nursery):
+    client, peer, actions = ResponseFuture(), ResponseFuture(), []
+    end_task, result = EndTask("t", "runner_failed", "it failed"), CommandResult(command_id="x", status="unknown")
+    replica = Door(
         Effects(
             vote=Vote(term=2, candidate="a"),
             reset_log=a_header(7),
@@ -61,28 +61,28 @@ async def test_of_a_vote_that_is_not_on_the_disk_no_other_node_hears(nursery):
             messages=[
                 Publish("gossip", Ack()),
                 SendRequest(1, "b:1", Ack(), 5.0),
-                SendResponse(other, Ack()),
+                SendResponse(peer, Ack()),
                 Subscribe("b:1", "events"),
             ],
-            actions=[end],
-            responses=[ClientResponse(client, answer)],
+            actions=[end_task],
+            responses=[ClientResponse(client, result)],
         )
     )
     log, transport = MemoryLog(a_header(-1)), MemoryTransport(MemoryNetwork(), "a:1")
-    pump = EventLoop(door, log, None, transport, nursery, ended.append, None, no_room, writes_to_disk=False)
-    await pump.start()
-    nursery.start_soon(pump.run)
+    event_loop = EventLoop(replica, log, None, transport, nursery, actions.append, None, no_room, writes_to_disk=False)
+    await event_loop.start()
+    nursery.start_soon(event_loop.run)
     await trio.testing.wait_all_tasks_blocked()
     assert (log.last_index, transport.is_subscribed("b:1", "events")) == (7, True)
-    assert (ended, client.result, other.result) == ([end], answer, None)
-    failed, replied = door.given
-    assert isinstance(failed, AppendFailed)
-    assert (replied.request_id, replied.envelope) == (1, None)
-    assert isinstance(replied, ResponseReceived)
+    assert (actions, client.result, peer.result) == ([end_task], result, None)
+    failure, response = replica.given
+    assert isinstance(failure, AppendFailed)
+    assert (response.request_id, response.envelope) == (1, None)
+    assert isinstance(response, ResponseReceived)
 
 
 class FullLog(MemoryLog):
-    """One whose disk has room for records, and for no new segment."""
+    """A log that accepts records but has no space for a new segment."""
 
     tries = 0
 
@@ -91,13 +91,13 @@ class FullLog(MemoryLog):
         raise OSError(28, "No space left on device")
 
 
-async def test_a_disk_without_room_for_a_segment_is_left_alone_for_a_while(nursery, autojump_clock):
+async def test_segment_rotation_backs_off_when_disk_is_full(nursery, autojump_clock):
     log = FullLog(a_header(-1), limits=LogLimits(segment_bytes=0))
-    door = Door(Effects())
-    door.header = lambda: a_header(-1)
-    pump = EventLoop(door, log, None, None, nursery, None, None, None, writes_to_disk=False)
-    nursery.start_soon(pump.run)
+    replica = Door(Effects())
+    replica.build_header = lambda: a_header(-1)
+    event_loop = EventLoop(replica, log, None, None, nursery, None, None, None, writes_to_disk=False)
+    nursery.start_soon(event_loop.run)
     for _ in range(100):
-        await pump.enqueue(Tick())
+        await event_loop.enqueue(Tick())
         await trio.sleep(ROTATE_RETRY_SECONDS / 50)
     assert log.tries == 2

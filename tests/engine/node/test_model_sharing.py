@@ -1,4 +1,4 @@
-"""Model files from node to node: stores, hub and messages are real, and some of the nodes lie."""
+"""Peer-to-peer model transfer with real stores and messages, including faulty peers."""
 
 import os
 from dataclasses import asdict, replace
@@ -46,7 +46,7 @@ MANIFEST = Manifest("org/tiny", COMMIT, {name: len(text) for name, text in NEEDE
 
 
 class Cluster:
-    """Nodes in one process. A message goes through its written form; `answers` has what stands for a node's own."""
+    """In-process nodes that exchange serialized messages. `handlers` overrides a node's request handler."""
 
     def __init__(self, hub, home):
         self.hub, self.home, self.state = hub, home, State()
@@ -58,12 +58,14 @@ class Cluster:
 
         async def ask(address, message, _seconds):
             self.asked.append((node_id, address, message))
-            answer = self.answers.get(address) or self.nodes[address].handle_request
-            said = await answer(node_id, decode_envelope(encode_envelope(Envelope(source=node_id, body=message))).body)
-            return decode_envelope(encode_envelope(Envelope(source=address, body=said))).body
+            handler = self.answers.get(address) or self.nodes[address].handle_request
+            response = await handler(
+                node_id, decode_envelope(encode_envelope(Envelope(source=node_id, body=message))).body
+            )
+            return decode_envelope(encode_envelope(Envelope(source=address, body=response))).body
 
-        more = (ask, lambda: self.state, variables | environment)
-        self.nodes[node_id] = SharingStore(models, node_id, *more, trusts_code=trusts_code)
+        args = (ask, lambda: self.state, variables | environment)
+        self.nodes[node_id] = SharingStore(models, node_id, *args, trusts_code=trusts_code)
         self.state.nodes[node_id] = Node(facts=a_node(node_id, addresses=(node_id,)))
         return self.folder(node_id)
 
@@ -79,10 +81,10 @@ class Cluster:
         return folder
 
     async def fetch(self, node_id):
-        """The folder of a node once it has the model; progress is told as it has to be."""
-        told = []
-        folder = await self.nodes[node_id].fetch(CARD, lambda *moved: told.append(moved))
-        assert told == sorted(told)
+        """Fetch the model on a node, check its files and monotonic progress, and return its directory."""
+        progress = []
+        folder = await self.nodes[node_id].fetch(CARD, lambda *counts: progress.append(counts))
+        assert progress == sorted(progress)
         assert files_in(folder) == NEEDED
         return folder
 
@@ -103,7 +105,7 @@ def cluster(hub, tmp_path, monkeypatch):
     return Cluster(hub, tmp_path)
 
 
-async def test_what_a_node_has_is_not_asked_of_the_hub(cluster, hub):
+async def test_model_on_peer_is_not_requested_from_hub(cluster, hub):
     cluster.fill("a")
     cluster.join("b", HF_HUB_OFFLINE="1")
     folder = await cluster.fetch("b")
@@ -111,7 +113,7 @@ async def test_what_a_node_has_is_not_asked_of_the_hub(cluster, hub):
     assert read_manifest(folder) == MANIFEST
 
 
-async def test_of_many_at_once_one_asks_the_hub(cluster, hub):
+async def test_concurrent_nodes_download_from_hub_once(cluster, hub):
     for node_id in "abcd":
         cluster.join(node_id)
     async with trio.open_nursery() as nursery:
@@ -121,7 +123,7 @@ async def test_of_many_at_once_one_asks_the_hub(cluster, hub):
     assert len(hub.asked) == 1 + len(NEEDED)
 
 
-async def test_who_needs_a_model_that_this_node_brings_already_waits_for_it(cluster, hub):
+async def test_concurrent_fetches_on_same_node_are_deduplicated(cluster, hub):
     cluster.join("a")
     cluster.join("b")
     async with trio.open_nursery() as nursery:
@@ -130,60 +132,60 @@ async def test_who_needs_a_model_that_this_node_brings_already_waits_for_it(clus
     assert len(hub.asked) == 1 + len(NEEDED)
 
 
-async def test_parts_that_lie_about_are_put_together(cluster, hub):
-    """One node has the end of it, another one only its beginning: the hub is asked for what nobody has."""
+async def test_partial_downloads_are_combined_across_peers(cluster, hub):
+    """The hub serves only the bytes that no node has."""
     small = {name: text for name, text in NEEDED.items() if name != LARGE}
     partial_path(cluster.fill("a", small), LARGE).write_bytes(WEIGHTS[:700_000])
     partial_path(cluster.fill("b", {}), LARGE).write_bytes(WEIGHTS[:300_000])
     await cluster.fetch("b")
-    assert [each.span for each in hub.asked] == ["bytes=700000-"]
+    assert [request.span for request in hub.asked] == ["bytes=700000-"]
 
 
-async def test_code_is_taken_from_nobody_but_the_hub(cluster, hub):
-    """Which hash it has is another node's word."""
+async def test_remote_code_is_downloaded_only_from_hub(cluster, hub):
+    """A hash supplied by a peer cannot be trusted for executable code."""
     code = FILES["modeling_evil.py"]
     files, hashes = {"modeling_evil.py": len(code)}, {"modeling_evil.py": git_blob(code)}
-    listed = replace(MANIFEST, files=MANIFEST.files | files, hashes=MANIFEST.hashes | hashes)
+    manifest = replace(MANIFEST, files=MANIFEST.files | files, hashes=MANIFEST.hashes | hashes)
     folder = cluster.fill("a", {**NEEDED, "modeling_evil.py": code})
-    listed.write(folder)
+    manifest.write(folder)
     cluster.join("b", trusts_code=True)
     await cluster.nodes["b"].fetch(CARD.model_copy(update={"own_code": True}), lambda *_: None)
     assert files_in(cluster.folder("b")) == files_in(folder)
-    assert [each.file for each in hub.asked] == ["modeling_evil.py"]
+    assert [request.file for request in hub.asked] == ["modeling_evil.py"]
 
 
-async def test_shards_come_from_outside_once_and_the_rest_from_each_other(cluster, hub):
-    """The last file is needed by both of the first two: one has it from the hub, the other from there."""
+async def test_shard_files_are_downloaded_once_and_shared_between_peers(cluster, hub):
+    """Nodes a and b both need the last file, but only one downloads it from the hub."""
     hub.files = CUT
-    parts = {"a": (range(1), (1, 3)), "b": (range(3, 4), (3,)), "c": (range(2, 3), (2,))}
-    for node_id in parts:
+    shards = {"a": (range(1), (1, 3)), "b": (range(3, 4), (3,)), "c": (range(2, 3), (2,))}
+    for node_id in shards:
         cluster.join(node_id)
 
     async def fetch(node_id, layers=None):
         await cluster.nodes[node_id].fetch(CUT_CARD, lambda *_: None, layers)
 
     async with trio.open_nursery() as nursery:
-        for node_id, (layers, _) in parts.items():
+        for node_id, (layers, _) in shards.items():
             nursery.start_soon(fetch, node_id, layers)
-    for node_id, (_, files) in parts.items():
+    for node_id, (_, files) in shards.items():
         assert files_in(cluster.folder(node_id)) == cut_files(*files)
-    asked = [each.file for each in hub.asked if each.file.endswith(".safetensors")]
-    assert sorted(asked) == ["model-1.safetensors", "model-2.safetensors", "model-3.safetensors"]
+    hub_files = [request.file for request in hub.asked if request.file.endswith(".safetensors")]
+    assert sorted(hub_files) == ["model-1.safetensors", "model-2.safetensors", "model-3.safetensors"]
 
     hub.asked.clear()
     await fetch("c")
     assert (files_in(cluster.folder("c")), hub.asked) == (CUT, [])
 
 
-async def test_who_fetches_other_layers_is_not_waited_for(cluster, hub):
-    """It fetches for ever. That it has the small files, which all need, is why it is in nobody's way."""
+async def test_fetch_does_not_wait_for_peer_downloading_other_layers(cluster, hub):
+    """The peer never finishes, but it already has the small files that all shards need."""
     hub.files = CUT
-    listed = fetch_manifest(HubEndpoint(hub.url, None, RetryPolicy(), print), "org/tiny")
-    here = {name: len(text) for name, text in cut_files().items()}
+    manifest = fetch_manifest(HubEndpoint(hub.url, None, RetryPolicy(), print), "org/tiny")
+    file_sizes = {name: len(text) for name, text in cut_files().items()}
 
     async def answer(_source, body):
         if isinstance(body, GetModelInventory):
-            return ModelInventory(doing="fetching", layers=(0, 1), manifest=asdict(listed), here=here)
+            return ModelInventory(doing="fetching", layers=(0, 1), manifest=asdict(manifest), here=file_sizes)
         return FileChunk(content=CUT[body.file][body.start :])
 
     cluster.join("b")
@@ -195,12 +197,12 @@ async def test_who_fetches_other_layers_is_not_waited_for(cluster, hub):
 
 
 def gives(content):
-    """A node that has everything, and sends this instead."""
+    """Return a peer handler that advertises all files and serves chunks from `make_chunk`."""
 
     async def answer(_source, body):
-        here = {name: len(text) for name, text in NEEDED.items()}
+        file_sizes = {name: len(text) for name, text in NEEDED.items()}
         return (
-            ModelInventory(manifest=asdict(MANIFEST), here=here)
+            ModelInventory(manifest=asdict(MANIFEST), here=file_sizes)
             if isinstance(body, GetModelInventory)
             else content(body)
         )
@@ -208,11 +210,11 @@ def gives(content):
     return answer
 
 
-def says(**said):
-    """A node that says this of what it has."""
+def says(**fields):
+    """Return a peer handler that always responds with this inventory."""
 
     async def answer(_source, _body):
-        return ModelInventory(**said)
+        return ModelInventory(**fields)
 
     return answer
 
@@ -225,7 +227,7 @@ HERE = {**dict.fromkeys(NEEDED, 1 << 40), "../../../outside": 9, "": 9}
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "handler",
     [
         gives(lambda _: FileChunk()),
         gives(lambda _: FileChunk(content=b"x")),
@@ -244,17 +246,17 @@ HERE = {**dict.fromkeys(NEEDED, 1 << 40), "../../../outside": 9, "": 9}
         breaks,
     ],
 )
-async def test_who_gives_nothing_good_only_costs_time(cluster, hub, answer):
+async def test_fetch_falls_back_to_hub_when_peer_is_faulty(cluster, hub, handler):
     folder = cluster.join("b")
     cluster.join("a")
-    cluster.answers["a"] = answer
+    cluster.answers["a"] = handler
     assert await cluster.fetch("b") == folder
     assert hub.served_bytes == len(WEIGHTS)
     assert [path.name for path in cluster.home.rglob("*outside*")] == []
     assert len(cluster.asked) < 30
 
 
-async def test_a_node_that_fetches_and_gets_no_further_is_left(cluster, hub, monkeypatch):
+async def test_fetch_abandons_stalled_peer(cluster, hub, monkeypatch):
     monkeypatch.setattr(rules, "PEER_STALL_SECONDS", 0.1)
     cluster.join("b")
     cluster.join("a")
@@ -262,49 +264,49 @@ async def test_a_node_that_fetches_and_gets_no_further_is_left(cluster, hub, mon
     await cluster.fetch("b")
 
 
-async def test_only_what_the_manifest_names_is_given(cluster, tmp_path):
+async def test_only_manifest_files_are_served(cluster, tmp_path):
     folder = cluster.fill("a")
-    (tmp_path / "secret").write_text("12")  # as long as the file that links to it
+    (tmp_path / "secret").write_text("12")  # Same size as the file that the symlink replaces.
     (folder / ".secret").write_text("secret")
     (folder / "tokenizer.json").unlink()
     (folder / "tokenizer.json").symlink_to(tmp_path / "secret")
 
-    async def ask(file, start=0, **more):
-        asked = {"model_id": "org/tiny", "commit": COMMIT} | more
-        return (await cluster.nodes["a"].handle_request("b", GetFileChunk(file=file, start=start, **asked))).content
+    async def ask(file, start=0, **overrides):
+        fields = {"model_id": "org/tiny", "commit": COMMIT} | overrides
+        return (await cluster.nodes["a"].handle_request("b", GetFileChunk(file=file, start=start, **fields))).content
 
     assert await ask("config.json") == NEEDED["config.json"]
     assert await ask("config.json", 5) == NEEDED["config.json"][5:]
     for file in ("../../../../secret", str(tmp_path / "secret"), ".secret", ".exo-files.json", "", "."):
         assert await ask(file) == b""
-    assert await ask("tokenizer.json") == b"", "it is a link"
+    assert await ask("tokenizer.json") == b"", "symlinks must not be served"
     assert await ask("config.json", 1 << 60) == b""
     assert await ask("config.json", commit="d" * 40) == b""
     assert await ask("config.json", model_id="org/other") == b""
 
 
-async def test_the_last_byte_is_given_when_the_hash_is_proved(cluster):
+async def test_last_byte_is_withheld_until_checksum_is_verified(cluster):
     folder = cluster.fill("a")
     (folder / LARGE).rename(partial_path(folder, LARGE))
-    question = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
-    assert (await cluster.nodes["a"].handle_request("b", question)).content == WEIGHTS[:-1]
-    said = await cluster.nodes["a"].handle_request("b", GetModelInventory(model_id="org/tiny", commit=COMMIT))
-    assert said.here[LARGE] == len(WEIGHTS) - 1
+    request = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
+    assert (await cluster.nodes["a"].handle_request("b", request)).content == WEIGHTS[:-1]
+    response = await cluster.nodes["a"].handle_request("b", GetModelInventory(model_id="org/tiny", commit=COMMIT))
+    assert response.here[LARGE] == len(WEIGHTS) - 1
 
 
-@pytest.mark.parametrize(("megabits", "least"), [(None, 0.1), (8, 2 * 4 / 3)])
-async def test_who_asks_for_more_rests_as_long_as_all_together_have_taken(cluster, monkeypatch, megabits, least):
+@pytest.mark.parametrize(("megabits", "min_seconds"), [(None, 0.1), (8, 2 * 4 / 3)])
+async def test_upload_rate_limit_is_shared_across_peers(cluster, monkeypatch, megabits, min_seconds):
     monkeypatch.setattr(model_sharing, "MAX_UPLOAD_BYTES_PER_SECOND", 20 * len(WEIGHTS))
     cluster.fill("a")
     cluster.state.nodes["a"] = Node(facts=a_node("a", link_megabits=megabits))
-    question = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
-    begun = trio.current_time()
+    request = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=LARGE, start=0)
+    start = trio.current_time()
     for number, node_id in enumerate("bc", 1):
-        said = await cluster.nodes["a"].handle_request(node_id, question)
-        assert trio.current_time() + said.wait_seconds >= begun + number * least / 2
+        response = await cluster.nodes["a"].handle_request(node_id, request)
+        assert trio.current_time() + response.wait_seconds >= start + number * min_seconds / 2
 
 
-async def test_a_folder_that_somebody_else_fills_is_left_to_them(cluster, hub):
+async def test_fetch_waits_for_locked_model_directory(cluster, hub):
     cluster.fill("a")
     folder = cluster.join("b")
     folder.mkdir(parents=True)
@@ -316,8 +318,8 @@ async def test_a_folder_that_somebody_else_fills_is_left_to_them(cluster, hub):
                 assert files_in(folder) == {}
 
 
-async def test_reading_what_is_there_can_be_cancelled(cluster):
-    """A terabyte of zeros, which takes no room but an hour to read."""
+async def test_hashing_partial_file_can_be_cancelled(cluster):
+    """The sparse 1 TiB file uses no disk space but would take an hour to read."""
     size = 1 << 40
     large = replace(MANIFEST, files=MANIFEST.files | {LARGE: size})
     folder = cluster.fill("b", {})

@@ -1,4 +1,4 @@
-"""The recorder: a file for one user alone, in which nothing is lost that the node did, and which costs it nothing."""
+"""The recorder writes every replica step to a private file, and its failures never stop the node."""
 
 import json
 import logging
@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[3]
 
 
 class Waits:
-    """A client that waits."""
+    """A placeholder reply target."""
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def file(tmp_path):
 
 @contextmanager
 def recorded(file, **options):
-    """A node of its own, recorded; what it appends is durable at once."""
+    """Yield a recorder that wraps a single-node replica."""
     recorder = Recorder(file, Replica("a", 1, "a:7101", a_node("a"), State(), "1"), **options)
     try:
         yield recorder
@@ -47,7 +47,7 @@ def recorded(file, **options):
 
 
 def live(recorder, ticks=20):
-    """It begins its term, somebody places a model, and time passes."""
+    """Start the replica, place a model and advance time. Appends are acknowledged immediately."""
     seconds = 0.0
 
     def step(given=None):
@@ -70,30 +70,30 @@ def lines_of(file):
     return [json.loads(line) for line in file.read_bytes().splitlines()]
 
 
-def test_every_step_is_a_line_and_has_the_same_effects_again(file):
+def test_recording_has_line_per_step_and_reruns_identically(file):
     with recorded(file) as recorder:
         live(recorder)
-    first, *steps = lines_of(file)
-    assert (first["kind"], first["format"], first["node_id"]) == ("exo-record", 1, "a")
-    assert [each["input"]["type"] for each in steps[:3]] == ["Start", "Appended", "Submitted"]
-    assert [each["open_streams"] for each in steps if "open_streams" in each] == [1, 2, 3, 4]
-    assert any(each["effects"].get("answer", [{}])[0].get("reply_to") == 0 for each in steps)
-    told = rerun_recording(str(file))
-    assert told["exit_code"] == ExitCode.OK
-    assert told["item"]["inputs"] == len(steps)
-    assert told["item"]["difference"] is None
+    header, *steps = lines_of(file)
+    assert (header["kind"], header["format"], header["node_id"]) == ("exo-record", 1, "a")
+    assert [step["input"]["type"] for step in steps[:3]] == ["Start", "Appended", "Submitted"]
+    assert [step["open_streams"] for step in steps if "open_streams" in step] == [1, 2, 3, 4]
+    assert any(step["effects"].get("answer", [{}])[0].get("reply_to") == 0 for step in steps)
+    result = rerun_recording(str(file))
+    assert result["exit_code"] == ExitCode.OK
+    assert result["item"]["inputs"] == len(steps)
+    assert result["item"]["difference"] is None
 
 
-def test_it_is_for_this_user_alone(file):
-    before = os.umask(0)
+def test_recording_is_accessible_only_to_owner(file):
+    old_umask = os.umask(0)
     try:
         with recorded(file):
             assert stat.S_IMODE(file.stat().st_mode) == 0o600
     finally:
-        os.umask(before)
+        os.umask(old_umask)
 
 
-def test_nothing_is_written_over(file, tmp_path):
+def test_recorder_never_overwrites_existing_path(file, tmp_path):
     file.write_text("precious")
     (tmp_path / "link").symlink_to(tmp_path / "elsewhere")
     for path in (file, tmp_path / "link", tmp_path / "no such folder" / "r", tmp_path):
@@ -104,38 +104,38 @@ def test_nothing_is_written_over(file, tmp_path):
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_it_ends_at_its_limit_and_says_so_once(file, caplog):
+def test_recording_stops_at_size_limit_with_single_warning(file, caplog):
     with recorded(file, limit_bytes=6000) as recorder:
         live(recorder)
     assert file.stat().st_size <= 6000
-    assert [each.levelno for each in caplog.records] == [logging.WARNING]
-    assert "ends here, the node goes on" in caplog.text
-    told = rerun_recording(str(file))
-    assert told["exit_code"] == ExitCode.OK
-    assert 0 < told["item"]["inputs"] == len(lines_of(file)) - 1
-    assert told["item"]["torn_tail"] is None
+    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+    assert f"stopped recording to {file} (the node keeps running)" in caplog.text
+    result = rerun_recording(str(file))
+    assert result["exit_code"] == ExitCode.OK
+    assert 0 < result["item"]["inputs"] == len(lines_of(file)) - 1
+    assert result["item"]["torn_tail"] is None
 
 
-def test_a_disk_that_takes_no_more_ends_the_recording_only(file, caplog):
-    """The first refusal is of a part of a line: what is there before it is still of use."""
+def test_short_write_stops_only_recording(file, caplog):
+    """The lines before the torn write remain usable."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    before = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    old_handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     try:
         with recorded(file) as recorder:
             resource.setrlimit(resource.RLIMIT_FSIZE, (6000, hard))
             live(recorder)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-        signal.signal(signal.SIGXFSZ, before)
+        signal.signal(signal.SIGXFSZ, old_handler)
     assert len(caplog.records) == 1
     assert file.stat().st_size == 6000
-    told = rerun_recording(str(file))
-    assert told["exit_code"] == ExitCode.OK
-    assert told["item"]["torn_tail"].startswith("line ")
+    result = rerun_recording(str(file))
+    assert result["exit_code"] == ExitCode.OK
+    assert result["item"]["torn_tail"].startswith("line ")
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
-def test_a_full_disk_ends_the_recording_only(file, caplog):
+def test_full_disk_stops_only_recording(file, caplog):
     with recorded(file) as recorder, Path("/dev/full").open("wb") as full:
         os.dup2(full.fileno(), recorder._file.fileno())
         live(recorder, ticks=3)
@@ -143,7 +143,7 @@ def test_a_full_disk_ends_the_recording_only(file, caplog):
     assert "No space left" in caplog.text
 
 
-def test_a_step_that_raises_is_the_last_line(file, monkeypatch):
+def test_step_exception_is_recorded_as_last_line(file, monkeypatch):
     def broken(view):
         raise AssertionError("a rule is broken")
         yield
@@ -158,12 +158,12 @@ def test_a_step_that_raises_is_the_last_line(file, monkeypatch):
     difference = rerun_recording(str(file))["item"]["difference"]
     assert difference["input"] == len(steps)
     assert ("raised", "AssertionError: a rule is broken", None) in [
-        (each["path"], each["recorded"], each["now"]) for each in difference["changes"]
+        (change["path"], change["recorded"], change["now"]) for change in difference["changes"]
     ]
 
 
-def test_a_kill_costs_no_line_that_was_carried_out(file):
-    """Each line is with the system before its effects are: a kill -9 between two steps loses nothing."""
+def test_sigkill_loses_no_executed_step(file):
+    """Each line is written to the OS before its effects are executed."""
     script = f"""
 import os, signal, sys
 from pathlib import Path
@@ -172,7 +172,7 @@ with recorded(Path({str(file)!r})) as recorder:
     live(recorder)
     os.kill(os.getpid(), signal.SIGKILL)
 """
-    done = subprocess.run([sys.executable, "-c", script], check=False, cwd=ROOT)
-    assert done.returncode == -signal.SIGKILL
+    process = subprocess.run([sys.executable, "-c", script], check=False, cwd=ROOT)
+    assert process.returncode == -signal.SIGKILL
     assert lines_of(file)[-1]["input"]["type"] in {"FactsChanged", "Appended"}
     assert rerun_recording(str(file))["exit_code"] == ExitCode.OK

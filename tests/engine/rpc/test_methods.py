@@ -1,4 +1,4 @@
-"""The control surface: which methods tell events, who is asked for images, and a runner's log as it grows."""
+"""RPC methods: the streaming table, routing, placement errors and runner logs."""
 
 import inspect
 from pathlib import Path
@@ -22,46 +22,50 @@ from exo_cli.engine.store import ModelStore
 from tests.support.builders import a_card, a_node, a_state, an_instance
 
 
-def test_every_method_that_tells_is_marked_and_says_what_it_is():
+def test_streaming_methods_match_handlers_that_emit():
     table = build_method_table(SimpleNamespace(secret=None), None)
-    last = {name: list(inspect.signature(method).parameters)[-1] for name, method in table.items()}
-    assert set(last.values()) == {"tell", "_tell"}
-    assert {name for name, parameter in last.items() if parameter == "tell"} == STREAMING_METHODS
+    last_parameters = {name: list(inspect.signature(method).parameters)[-1] for name, method in table.items()}
+    assert set(last_parameters.values()) == {"emit", "_emit"}
+    assert {name for name, parameter in last_parameters.items() if parameter == "emit"} == STREAMING_METHODS
 
 
 @pytest.mark.parametrize(
-    ("engines", "code", "says"),
+    ("engines", "code", "message"),
     [
         ({"writer": "mlx"}, "no_image_engine", "no image engine on this cluster"),
-        ({"writer": "mlx", "painter": "scripted:x"}, "no_instance", "no instance of 'writer' makes images"),
+        (
+            {"writer": "mlx", "painter": "scripted:x"},
+            "no_instance",
+            "no instance of 'writer' supports image generation",
+        ),
     ],
 )
-async def test_an_instance_whose_engine_makes_no_images_is_not_asked_for_one(engines, code, says, tmp_path):
-    placed = [an_instance(name, card=a_card(name), engine=engine) for name, engine in engines.items()]
-    state = a_state(instances=placed, runners={f"{name}-0": "Ready" for name in engines})
+async def test_image_request_is_not_routed_to_text_engine(engines, code, message, tmp_path):
+    instances = [an_instance(name, card=a_card(name), engine=engine) for name, engine in engines.items()]
+    state = a_state(instances=instances, runners={f"{name}-0": "Ready" for name in engines})
     replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
-    talks = GenerationHandlers(SimpleNamespace(state=state, replica=replica, store=ModelStore(tmp_path)))
-    with pytest.raises(NotFoundError, match=says) as caught:
-        await talks.image({"model": "writer", "prompt": "a cat"}, None)
+    handlers = GenerationHandlers(SimpleNamespace(state=state, replica=replica, store=ModelStore(tmp_path)))
+    with pytest.raises(NotFoundError, match=message) as caught:
+        await handlers.image({"model": "writer", "prompt": "a cat"}, None)
     assert caught.value.code == code
 
 
-async def test_a_placed_model_is_found_by_its_short_name_too():
-    placed = an_instance("i", card=a_card("mlx-community/Qwen3-4B-4bit"))
-    node = SimpleNamespace(state=a_state(instances=[placed], runners={"i-0": "Ready"}), node_id="a")
+async def test_router_resolves_short_model_name():
+    instance = an_instance("i", card=a_card("mlx-community/Qwen3-4B-4bit"))
+    node = SimpleNamespace(state=a_state(instances=[instance], runners={"i-0": "Ready"}), node_id="a")
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
         rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
-        assert rank_0.instance == placed
+        assert rank_0.instance == instance
 
 
 @pytest.mark.parametrize(
-    ("index", "error", "says"),
+    ("index", "error", "message"),
     [
-        (999, UnavailableError, r"i-1 was placed, but this node has not heard of it yet: .* \(disk full\)"),
-        (0, BadStateError, "i-1 was placed, and is gone again"),
+        (999, UnavailableError, r"i-1 was placed, but this node has not replicated it yet: .* \(disk full\)"),
+        (0, BadStateError, "i-1 was placed but has already been deleted"),
     ],
 )
-async def test_who_does_not_see_what_was_placed_says_why(autojump_clock, index, error, says):
+async def test_place_explains_why_committed_instance_is_missing(autojump_clock, index, error, message):
     async def submit(_submission):
         return CommandResult(command_id="x", status="committed", index=index, subject="i-1", changed="created")
 
@@ -72,16 +76,16 @@ async def test_who_does_not_see_what_was_placed_says_why(autojump_clock, index, 
         wait_changed=trio.sleep,
         engine_name=lambda engine: engine,
         options=SimpleNamespace(keep_alive_seconds=None),
-        replica=SimpleNamespace(membership=FailureDetector(), waits_for=lambda _now: []),
+        replica=SimpleNamespace(membership=FailureDetector(), blocking_voters=lambda _now: []),
         log_write_error="disk full",
     )
     node.store = ModelStore(Path("nowhere"))
-    with pytest.raises(error, match=says):
+    with pytest.raises(error, match=message):
         await InstanceHandlers(node).place({"model": "m", "engine": "scripted:x"}, None)
 
 
 class Log:
-    """`exo runners logs` of a file that a test writes."""
+    """Write a runner log file and read it through the `runner_logs` method."""
 
     def __init__(self, folder: Path):
         self.path = folder / "i-a-0.log"
@@ -109,14 +113,14 @@ def log(tmp_path):
     return Log(tmp_path)
 
 
-@pytest.mark.parametrize(("lines", "told"), [(2, ["b", "c"]), (9, ["", "a", "b", "c"]), (0, []), (-1, [])])
-async def test_the_last_lines_are_told_also_one_without_its_end(log, lines, told):
+@pytest.mark.parametrize(("lines", "expected"), [(2, ["b", "c"]), (9, ["", "a", "b", "c"]), (0, []), (-1, [])])
+async def test_tail_includes_unterminated_last_line(log, lines, expected):
     log.add(b"\na\nb\nc")
     await log.run(lines=lines)
-    assert log.told == told
+    assert log.told == expected
 
 
-async def test_following_tells_whole_lines_whatever_way_they_come(log):
+async def test_follow_emits_whole_lines_across_partial_writes_and_rotation(log):
     log.add(b"old\nhal")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: log.run(follow=True))

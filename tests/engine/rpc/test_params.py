@@ -1,4 +1,4 @@
-"""What a name, an id or the beginning of one means to the control surface."""
+"""Resolving names, IDs and prefixes in RPC parameters."""
 
 import pytest
 
@@ -28,36 +28,36 @@ def a_restart(wanted):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "node_id"),
+    ("query", "node_id"),
     [("n-aa1", "n-aa1"), ("big", "n-aa1"), ("n-b", "n-bb3"), ("bi", "n-aa1"), ("odd", "laptop-9")],
 )
-def test_an_id_counts_before_a_name_and_both_before_their_beginnings(wanted, node_id):
-    assert a_node(wanted) == node_id
+def test_resolution_prefers_id_then_name_then_prefix(query, node_id):
+    assert a_node(query) == node_id
 
 
 @pytest.mark.parametrize(
-    ("wanted", "candidates"),
+    ("query", "candidates"),
     [("laptop", ["n-aa2", "n-bb3"]), ("n-aa", ["n-aa1", "n-aa2", "n-cc4"]), ("lap", ["n-aa2", "n-bb3", "laptop-9"])],
 )
-def test_what_several_are_called_is_nobody_in_particular(wanted, candidates):
+def test_ambiguous_node_lists_candidates(query, candidates):
     with pytest.raises(UsageError) as caught:
-        a_node(wanted)
+        a_node(query)
     assert (caught.value.code, caught.value.exit_code) == ("ambiguous", 2)
-    assert caught.value.message.splitlines()[1:] == [f"  {each}" for each in candidates]
+    assert caught.value.message.splitlines()[1:] == [f"  {candidate}" for candidate in candidates]
 
 
-@pytest.mark.parametrize("wanted", ["", "n-x", "BIG"])
-def test_what_nobody_is_called_is_not_found(wanted):
+@pytest.mark.parametrize("query", ["", "n-x", "BIG"])
+def test_unknown_node_is_not_found(query):
     with pytest.raises(NotFoundError):
-        a_node(wanted)
+        a_node(query)
 
 
-@pytest.mark.parametrize("wanted", ["i-a", "i-a-1", "i-a-"])
-def test_runners_of_one_instance_are_one_thing_to_restart(wanted):
-    assert a_restart(wanted)["instance_id"] == "i-a"
+@pytest.mark.parametrize("query", ["i-a", "i-a-1", "i-a-"])
+def test_runners_of_same_instance_resolve_to_single_target(query):
+    assert a_restart(query)["instance_id"] == "i-a"
 
 
-def test_runners_of_two_are_not():
+def test_runners_of_different_instances_are_ambiguous():
     with pytest.raises(UsageError, match="ambiguous"):
         a_restart("i-")
 
@@ -70,17 +70,17 @@ INSTANCES = [
 ]
 
 
-@pytest.mark.parametrize("wanted", ["i-a", "qwen3-4b", "mlx-community/Qwen3-4B-4bit"])
-def test_an_instance_is_called_as_its_model_too(wanted):
-    assert resolve_instance(wanted, INSTANCES) == INSTANCES[0]
+@pytest.mark.parametrize("query", ["i-a", "qwen3-4b", "mlx-community/Qwen3-4B-4bit"])
+def test_instance_resolves_by_model_name(query):
+    assert resolve_instance(query, INSTANCES) == INSTANCES[0]
 
 
-def test_a_model_that_several_run_is_ambiguous():
+def test_model_with_multiple_instances_is_ambiguous():
     with pytest.raises(UsageError, match="instance 'smollm2' is ambiguous\n  i-b\n  i-c"):
         resolve_instance("smollm2", INSTANCES)
 
 
-@pytest.mark.parametrize("wanted", ["smol", "qwen3-4b-8bit", "Qwen3-4B-4bit", ""])
-def test_of_a_models_name_no_part_is_enough(wanted):
+@pytest.mark.parametrize("query", ["smol", "qwen3-4b-8bit", "Qwen3-4B-4bit", ""])
+def test_partial_model_name_does_not_match(query):
     with pytest.raises(NotFoundError):
-        resolve_instance(wanted, INSTANCES)
+        resolve_instance(query, INSTANCES)

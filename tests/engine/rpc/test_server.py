@@ -1,4 +1,4 @@
-"""The control socket: what clients do to it that leave without a word, or change their mind at once."""
+"""The control server under disconnects, cancellations and invalid requests."""
 
 import json
 import socket
@@ -30,8 +30,8 @@ async def connected(server):
     return stream
 
 
-def asked(number, method, **more):
-    return json.dumps({"id": number, "method": method, **more}).encode() + b"\n"
+def asked(number, method, **fields):
+    return json.dumps({"id": number, "method": method, **fields}).encode() + b"\n"
 
 
 async def until(condition):
@@ -45,27 +45,27 @@ async def flood(_params, tell):
         await tell({"type": "line", "text": "x" * 1000})
 
 
-async def test_a_client_that_goes_with_unread_events_takes_nobody_along(tmp_path):
+async def test_server_survives_client_reset_with_unread_events(tmp_path):
     async with a_server(tmp_path, flood=flood) as server:
         stream = await connected(server)
         await stream.send_all(asked(1, "flood"))
         await stream.receive_some(10)
-        # As the kernel does for a process that is killed: what is unread is answered by a reset.
+        # Send a reset, as the kernel does when a process is killed with unread data.
         stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         stream.socket.close()
         await until(lambda: server.connections == 0)
         await (await connected(server)).aclose()
 
 
-async def test_a_cancel_in_the_same_chunk_as_its_request_counts(tmp_path):
-    begun, ended = [], trio.Event()
+async def test_cancel_in_same_chunk_as_request_is_honored(tmp_path):
+    calls, handler_exited = [], trio.Event()
 
     async def wait(_params, _tell):
-        begun.append(1)
+        calls.append(1)
         try:
             await trio.sleep_forever()
         finally:
-            ended.set()
+            handler_exited.set()
 
     async def quick(_params, _tell):
         return {"quick": True}
@@ -75,24 +75,24 @@ async def test_a_cancel_in_the_same_chunk_as_its_request_counts(tmp_path):
         await stream.send_all(asked(1, "wait") + b'{"id":1,"cancel":true}\n' + asked(2, "quick"))
         with trio.fail_after(5):
             assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {"quick": True}}
-            if begun:
-                await ended.wait()
+            if calls:
+                await handler_exited.wait()
         await stream.aclose()
 
 
-async def test_who_is_out_of_time_while_it_tells_can_still_say_so(tmp_path):
+async def test_timeout_during_emit_still_delivers_error_frame(tmp_path):
     async def late(_params, tell):
         with trio.move_on_after(0.05):
             await flood(_params, tell)
-        with trio.CancelScope() as over:
-            over.cancel()
-            await tell({"type": "line", "text": "nobody waits for this one"})
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await tell({"type": "line", "text": "emitted after cancellation"})
         raise WaitTimeoutError("out of time")
 
     async with a_server(tmp_path, late=late) as server:
         stream = await connected(server)
         await stream.send_all(asked(1, "late"))
-        await trio.sleep(0.1)  # nobody reads: the time ends in the middle of a line
+        await trio.sleep(0.1)  # Do not read, so the timeout expires mid-frame.
         buffer = bytearray()
         with trio.fail_after(5):
             while b'"error"' not in buffer or not buffer.endswith(b"\n"):
@@ -102,15 +102,15 @@ async def test_who_is_out_of_time_while_it_tells_can_still_say_so(tmp_path):
         await stream.aclose()
 
 
-async def test_closing_cancels_what_was_asked(tmp_path):
-    ended = trio.Event()
+async def test_disconnect_cancels_running_request(tmp_path):
+    handler_exited = trio.Event()
 
     async def wait(_params, tell):
         try:
             await tell({"type": "begun"})
             await trio.sleep_forever()
         finally:
-            ended.set()
+            handler_exited.set()
 
     async with a_server(tmp_path, wait=wait) as server:
         stream = await connected(server)
@@ -118,38 +118,38 @@ async def test_closing_cancels_what_was_asked(tmp_path):
         await stream.receive_some(4096)
         await stream.aclose()
         with trio.fail_after(5):
-            await ended.wait()
+            await handler_exited.wait()
 
 
-async def test_a_value_that_does_not_fit_is_named(tmp_path):
+async def test_validation_error_names_field(tmp_path):
     async def chat(params, _tell):
         return ChatParams.model_validate(params).model_dump()
 
     async with a_server(tmp_path, chat=chat) as server:
         stream = await connected(server)
-        wrong = {"messages": [{"role": "user", "content": "hi"}], "stop": [""]}
-        await stream.send_all(asked(1, "chat", params=wrong))
+        invalid_params = {"messages": [{"role": "user", "content": "hi"}], "stop": [""]}
+        await stream.send_all(asked(1, "chat", params=invalid_params))
         error = json.loads(await stream.receive_some(4096))["error"]
         assert (error["exit"], error["message"]) == (2, "stop.0: string should have at least 1 character")
         await stream.aclose()
 
 
-async def test_what_a_client_says_can_be_written_again(tmp_path):
-    heard = []
+async def test_lone_surrogates_in_params_are_replaced(tmp_path):
+    texts = []
 
     async def hear(params, _tell):
-        heard.append(params["text"])
+        texts.append(params["text"])
         return {}
 
-    async with a_server(tmp_path, hear=hear) as server:
+    async with a_server(tmp_path, record=hear) as server:
         stream = await connected(server)
-        await stream.send_all(asked(1, "hear", params={"text": "na\udce9me \U0001f600 \ud83d"}))
+        await stream.send_all(asked(1, "record", params={"text": "na\udce9me \U0001f600 \ud83d"}))
         await stream.receive_some(4096)
-        assert heard == ["na\ufffdme \U0001f600 \ufffd"]
+        assert texts == ["na\ufffdme \U0001f600 \ufffd"]
         await stream.aclose()
 
 
-async def test_what_others_make_while_it_opens_is_not_closed_to_them(tmp_path):
+async def test_binding_socket_does_not_affect_permissions_of_other_files(tmp_path):
     modes = set()
     async with trio.open_nursery() as nursery:
 
@@ -167,7 +167,7 @@ async def test_what_others_make_while_it_opens_is_not_closed_to_them(tmp_path):
     assert modes == {0o700}
 
 
-async def test_what_a_method_fails_with_is_told_and_nobody_is_cut_off(tmp_path):
+async def test_handler_exception_is_reported_without_closing_connection(tmp_path):
     def failing(error):
         async def method(_params, _tell):
             raise error
@@ -176,18 +176,18 @@ async def test_what_a_method_fails_with_is_told_and_nobody_is_cut_off(tmp_path):
 
     methods = {
         "empty": failing(ValueError()),
-        "endless": failing(OverflowError("cannot convert infinity")),
+        "overflow": failing(OverflowError("cannot convert infinity")),
         "lost": failing(trio.BrokenResourceError("another node is gone")),
     }
     async with a_server(tmp_path, **methods) as server:
         stream = await connected(server)
-        told = []
+        messages = []
         for name in methods:
             await stream.send_all(asked(1, name))
-            told.append(json.loads(await stream.receive_some(4096))["error"]["message"])
-        assert told == [
-            "the request cannot be used: ValueError",
-            "the request cannot be used: cannot convert infinity",
+            messages.append(json.loads(await stream.receive_some(4096))["error"]["message"])
+        assert messages == [
+            "invalid request: ValueError",
+            "invalid request: cannot convert infinity",
             "BrokenResourceError: another node is gone",
         ]
         await stream.aclose()

@@ -1,4 +1,4 @@
-"""Streams of a command line on another machine, which asks for each part of them."""
+"""RPC streams that remote clients read by polling."""
 
 import trio
 
@@ -6,7 +6,7 @@ from exo_cli.engine.core.protocol.messages import ControlRequest
 from exo_cli.engine.rpc.server import CLIENT_STALL_SECONDS, RpcRelay
 
 
-async def test_whose_terminal_is_stopped_for_a_while_gets_the_rest(autojump_clock, nursery):
+async def test_stream_survives_paused_client_until_stall_timeout(autojump_clock, nursery):
     async def chat(_params, tell):
         await tell({"type": "chunk", "text": "so"})
         await trio.sleep_forever()

@@ -1,4 +1,4 @@
-"""Promoting a node, as who asked for it sees it."""
+"""Leadership transfer through the `promote` method."""
 
 from types import SimpleNamespace
 
@@ -12,11 +12,11 @@ from tests.support.builders import a_node, a_state
 
 
 @pytest.mark.parametrize(
-    ("is_lost", "error", "says"),
-    [(True, UnavailableError, "node b was lost"), (False, WaitTimeoutError, "b takes over as soon as it can")],
+    ("is_lost", "error", "message"),
+    [(True, UnavailableError, "node b was lost"), (False, WaitTimeoutError, "the transfer to b remains pending")],
 )
-async def test_nobody_waits_for_ever(autojump_clock, is_lost, error, says):
-    """Who cannot write its log is alive, and does not read there that it is to be master."""
+async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is_lost, error, message):
+    """A target that cannot write its log stays alive but never sees the transfer record."""
     state = a_state(nodes={"a": a_node("a"), "b": a_node("b")})
 
     async def wait_changed(seconds):
@@ -32,5 +32,5 @@ async def test_nobody_waits_for_ever(autojump_clock, is_lost, error, says):
 
     replica = SimpleNamespace(membership=FailureDetector())
     node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
-    with pytest.raises(error, match=says):
+    with pytest.raises(error, match=message):
         await LeadershipHandlers(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, tell)

@@ -1,4 +1,4 @@
-"""The models of all nodes: what each tells, what is on its way there, and who tells nothing."""
+"""Listing models and downloads across the cluster."""
 
 from types import SimpleNamespace
 
@@ -17,29 +17,29 @@ PART = {"model": "org/part", "status": "partial", "here_bytes": 50, "total_bytes
 WHOLE = {"model": "org/whole", "status": "whole", "here_bytes": 9, "total_bytes": 9, "path": "/w"}
 
 
-def a_download(model_id, kind=DownloadKind.ONGOING, node_id="b", **more):
-    return DownloadProgress(node_id=node_id, model_id=model_id, kind=kind, **more)
+def a_download(model_id, kind=DownloadKind.ONGOING, node_id="b", **fields):
+    return DownloadProgress(node_id=node_id, model_id=model_id, kind=kind, **fields)
 
 
-def test_what_comes_is_told_once_with_the_newer_figure():
+def test_downloads_merge_with_local_models_using_latest_progress():
     downloads = [
         a_download("org/part", downloaded_bytes=40, total_bytes=200),
         a_download("org/new", DownloadKind.PENDING),
         a_download("org/lost", DownloadKind.FAILED, error_message="gated"),
-        a_download("org/whole", DownloadKind.FAILED, error_message="of yesterday"),
+        a_download("org/whole", DownloadKind.FAILED, error_message="stale error"),
         a_download("org/done", DownloadKind.COMPLETED),
     ]
-    whole, *coming = merge_downloads([PART, WHOLE], {each.model_id: each for each in downloads})
-    assert whole == WHOLE
+    complete, *incomplete = merge_downloads([PART, WHOLE], {download.model_id: download for download in downloads})
+    assert complete == WHOLE
     keys = ("model", "status", "here_bytes", "total_bytes", "progress", "error", "path")
-    assert [tuple(item[key] for key in keys) for item in coming] == [
+    assert [tuple(item[key] for key in keys) for item in incomplete] == [
         ("org/part", "downloading", 50, 200, "25 %", None, "/p"),
         ("org/new", "waiting", 0, None, None, None, None),
         ("org/lost", "failed", 0, None, None, "gated", None),
     ]
 
 
-def test_what_is_not_of_its_kind_is_not_taken():
+def test_sanitize_drops_unknown_and_mistyped_fields():
     item = sanitize_item(
         {"model": "m", "status": 7, "here_bytes": "many", "missing": {}, "evil": 1}, _MODEL_FIELD_TYPES
     )
@@ -47,21 +47,21 @@ def test_what_is_not_of_its_kind_is_not_taken():
 
 
 class Others:
-    """The sockets of the other nodes, by address."""
+    """Peers that return a fixed response per address."""
 
-    def __init__(self, **answers):
-        self._answers = answers
+    def __init__(self, **responses):
+        self._answers = responses
 
     async def request(self, address, message, _seconds):
         assert (message.method, message.params) == ("models", {"presets": False})
-        answer = self._answers[address]
-        if isinstance(answer, Exception):
-            raise answer
-        return SimpleNamespace(body=answer)
+        response = self._answers[address]
+        if isinstance(response, Exception):
+            raise response
+        return SimpleNamespace(body=response)
 
 
 @pytest.mark.parametrize(
-    "silence",
+    "failure",
     [
         trio.TooSlowError(),
         trio.BrokenResourceError(),
@@ -69,16 +69,16 @@ class Others:
         ControlResponse(result={}),
     ],
 )
-async def test_a_node_that_tells_nothing_is_named(tmp_path, silence):
+async def test_unresponsive_node_is_reported(tmp_path, failure):
     a_model(tmp_path / "models/org--tiny")
     state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "abc"})
     state.downloads = {"c": {"org/part": a_download("org/part", downloaded_bytes=1, total_bytes=4)}}
-    others = Others(at_b=ControlResponse(result={"items": [WHOLE, "x", {}]}), at_c=silence)
+    peers = Others(at_b=ControlResponse(result={"items": [WHOLE, "x", {}]}), at_c=failure)
     replica = SimpleNamespace(membership=FailureDetector())
     node = SimpleNamespace(
-        node_id="a", state=state, store=a_store(tmp_path), request_peer=others.request, replica=replica
+        node_id="a", state=state, store=a_store(tmp_path), request_peer=peers.request, replica=replica
     )
-    answer = await ClusterModelHandlers(node).cluster_models({}, None)
-    told = [(item["node"], item["model"], item["status"]) for item in answer["items"] if item["model"] != "smollm2"]
-    assert told == [("a", "org/tiny", "whole"), ("b", "org/whole", "whole"), ("c", "org/part", "downloading")]
-    assert answer["silent"] == ["c"]
+    response = await ClusterModelHandlers(node).cluster_models({}, None)
+    rows = [(item["node"], item["model"], item["status"]) for item in response["items"] if item["model"] != "smollm2"]
+    assert rows == [("a", "org/tiny", "whole"), ("b", "org/whole", "whole"), ("c", "org/part", "downloading")]
+    assert response["silent"] == ["c"]

@@ -1,4 +1,4 @@
-"""What is committed, as clients follow it: from any record on, without a gap, and not a record before it counts."""
+"""Streaming committed records to clients, from any index and without gaps."""
 
 from types import SimpleNamespace
 
@@ -19,7 +19,7 @@ BASE = 4
 
 
 class Node:
-    """A node whose log goes on when something waits for a change; the last record of each batch is not applied yet."""
+    """Append a batch of records on each `wait_changed` call, leaving the last record unapplied."""
 
     def __init__(self, log):
         self.state, self.log, self.batches = State(index=BASE), log, []
@@ -31,14 +31,13 @@ class Node:
         self.write(3)
 
     def write(self, count):
-        """So many more records."""
         first = self.log.last_index + 1
-        self.log.append([a_record(TaskDeleted(task_id=f"t-{at}"), at) for at in range(first, first + count)])
+        self.log.append([a_record(TaskDeleted(task_id=f"t-{index}"), index) for index in range(first, first + count)])
         self.state.index = self.log.last_index - 1
 
     async def wait_changed(self, _seconds):
         if not self.batches:
-            self.following.cancel()
+            self.cancel_scope.cancel()
             await trio.sleep_forever()
         self.write(self.batches.pop(0))
 
@@ -54,41 +53,41 @@ def node(request, tmp_path):
 
 
 async def told(node, **params):
-    """What is told until nothing more comes."""
+    """Run the `events` method until idle; return its start index and the emitted record indexes."""
     events = []
 
     async def tell(event):
         events.append(event)
 
-    with trio.CancelScope() as node.following:
+    with trio.CancelScope() as node.cancel_scope:
         await EventLogHandlers(node).events(params, tell)
-    begun, *records = events
-    assert begun["type"] == "begun"
-    assert [each["record"]["event"]["task_id"] for each in records] == [
-        f"t-{each['record']['index']}" for each in records
+    start, *records = events
+    assert start["type"] == "begun"
+    assert [item["record"]["event"]["task_id"] for item in records] == [
+        f"t-{item['record']['index']}" for item in records
     ]
-    return begun["after"], [each["record"]["index"] for each in records]
+    return start["after"], [item["record"]["index"] for item in records]
 
 
-async def test_all_that_counts_is_told_once(node):
+async def test_committed_records_are_emitted_once(node):
     assert await told(node, after=BASE) == (4, [5, 6])
     assert await told(node) == (6, [])
 
 
-async def test_what_comes_is_told_too(node):
+async def test_follow_emits_new_records(node):
     node.batches = [1, 1000, 1]
     assert await told(node, after=5, follow=True) == (5, list(range(6, 1009)))
 
 
-async def test_what_the_log_has_not_any_more(node):
-    with pytest.raises(NotFoundError, match="record 4 is not here any more: the log of this node begins at 5"):
+async def test_pruned_or_invalid_start_index_is_rejected(node):
+    with pytest.raises(NotFoundError, match="record 4 is no longer retained: this node's log starts at 5"):
         await told(node, after=3)
     with pytest.raises(UsageError):
         await told(node, after="3")
 
 
-async def test_the_state_is_told_whole():
+async def test_state_method_returns_full_state():
     state = a_state(nodes="ab")
-    said = await EventLogHandlers(SimpleNamespace(state=state)).state({}, None)
-    assert (said["revision"], [*said["item"]["nodes"]]) == (100, ["a", "b"])
-    assert load(said["item"]).hash() == state.hash()
+    response = await EventLogHandlers(SimpleNamespace(state=state)).state({}, None)
+    assert (response["revision"], [*response["item"]["nodes"]]) == (100, ["a", "b"])
+    assert load(response["item"]).hash() == state.hash()

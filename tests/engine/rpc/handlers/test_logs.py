@@ -1,4 +1,4 @@
-"""What nodes and runners have printed: read while it grows and is rotated, here and on other nodes."""
+"""Tailing and rotating log files, locally and on peers."""
 
 import logging
 import os
@@ -15,30 +15,30 @@ from exo_cli.engine.system.log_files import NodeLogFile, read_lines_after, rotat
 from tests.support.builders import a_node, a_state
 
 
-def test_a_file_that_is_rotated_between_two_looks_loses_nothing(tmp_path):
+def test_rotation_between_reads_loses_no_lines(tmp_path):
     path = tmp_path / "node.log"
     assert read_lines_after(path, None) == ([], None)
     path.write_text("a\nb\nc")
-    lines, place = read_lines_after(path, None)
+    lines, cursor = read_lines_after(path, None)
     assert lines == ["a", "b"]
     with path.open("a") as file:
         file.write("c\nd")
     path.replace(rotated_path(path))
     path.write_text("e\n")
-    lines, place = read_lines_after(path, place)
+    lines, cursor = read_lines_after(path, cursor)
     assert lines == ["cc", "d"]
-    assert read_lines_after(path, place)[0] == ["e"]
+    assert read_lines_after(path, cursor)[0] == ["e"]
 
 
-def test_a_line_without_an_end_is_held_back_only_so_long(tmp_path):
+def test_long_unterminated_line_is_returned(tmp_path):
     path = tmp_path / "node.log"
     path.write_text("x" * 70_000)
-    lines, place = read_lines_after(path, None)
+    lines, cursor = read_lines_after(path, None)
     assert [len(line) for line in lines] == [70_000]
-    assert read_lines_after(path, place)[0] == []
+    assert read_lines_after(path, cursor)[0] == []
 
 
-def test_a_node_in_a_terminal_logs_into_its_file_too(tmp_path):
+def test_foreground_node_also_logs_to_file(tmp_path):
     output = NodeLogFile(tmp_path / "node.log", limit_bytes=200)
     try:
         for number in range(3):
@@ -46,16 +46,16 @@ def test_a_node_in_a_terminal_logs_into_its_file_too(tmp_path):
             output.rotate_if_full()
     finally:
         output.close()
-    logging.getLogger("exo").warning("unheard")
+    logging.getLogger("exo").warning("after close")
     assert [text.split()[1:3] for text in rotated_path(output.path).read_text().splitlines()] == [
         ["WARNING", "exo:"]
     ] * 2
     assert output.path.read_text().endswith("x2\n")
 
 
-def test_what_the_process_prints_goes_on_in_the_new_file(tmp_path):
+def test_stderr_is_redirected_to_new_file_after_rotation(tmp_path):
     path = tmp_path / "node.log"
-    kept = os.dup(2)
+    saved_stderr = os.dup(2)
     try:
         with path.open("w") as file:
             os.dup2(file.fileno(), 2)
@@ -65,23 +65,23 @@ def test_what_the_process_prints_goes_on_in_the_new_file(tmp_path):
         os.write(2, b"after\n")
         output.close()
     finally:
-        os.dup2(kept, 2)
-        os.close(kept)
+        os.dup2(saved_stderr, 2)
+        os.close(saved_stderr)
     assert (rotated_path(path).read_text(), path.read_text()) == ("before\n", "after\n")
 
 
 class Other:
-    """Another node's socket: gives these answers one after another."""
+    """A peer that returns the responses in order and then repeats the last."""
 
-    def __init__(self, *answers):
-        self.answers, self.asked = list(answers), []
+    def __init__(self, *responses):
+        self.answers, self.asked = list(responses), []
 
     async def request(self, _address, message, _seconds):
         self.asked.append(message.params)
-        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return SimpleNamespace(body=answer)
+        response = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if isinstance(response, Exception):
+            raise response
+        return SimpleNamespace(body=response)
 
 
 def logs_of(other):
@@ -97,29 +97,29 @@ def told(place, *lines):
     return ControlResponse(result={"lines": list(lines), "place": place})
 
 
-async def test_another_node_that_is_away_for_a_moment_is_followed_on(autojump_clock):
-    other = Other(told([7, 4], "old", "new"), trio.TooSlowError(), told([7, 8], "newer", 5), told([7, 8]))
-    heard = []
+async def test_follow_resumes_after_peer_timeout(autojump_clock):
+    peer = Other(told([7, 4], "old", "new"), trio.TooSlowError(), told([7, 8], "newer", 5), told([7, 8]))
+    lines = []
 
     async def tell(event):
-        heard.append(event["text"])
+        lines.append(event["text"])
 
     with trio.move_on_after(10):
-        await logs_of(other).node_logs({"node_id": "b", "lines": 1, "follow": True}, tell)
-    assert heard == ["new", "newer"]
-    assert [each.get("place") for each in other.asked[:4]] == [None, [7, 4], [7, 4], [7, 8]]
+        await logs_of(peer).node_logs({"node_id": "b", "lines": 1, "follow": True}, tell)
+    assert lines == ["new", "newer"]
+    assert [params.get("place") for params in peer.asked[:4]] == [None, [7, 4], [7, 4], [7, 8]]
 
 
 @pytest.mark.parametrize("follow", [False, True])
-async def test_another_node_that_is_gone_is_named(autojump_clock, follow):
-    other = Other(*[told(None)] * follow, trio.BrokenResourceError())
-    began = trio.current_time()
+async def test_unreachable_peer_is_named_in_error(autojump_clock, follow):
+    peer = Other(*[told(None)] * follow, trio.BrokenResourceError())
+    start = trio.current_time()
     with pytest.raises(UnavailableError, match="node b"):
-        await logs_of(other).node_logs({"node_id": "b", "follow": follow}, None)
-    assert (trio.current_time() - began > UNREACHABLE_TIMEOUT_SECONDS) is follow
+        await logs_of(peer).node_logs({"node_id": "b", "follow": follow}, None)
+    assert (trio.current_time() - start > UNREACHABLE_TIMEOUT_SECONDS) is follow
 
 
-async def test_what_another_node_refuses_is_said():
-    other = Other(ErrorResponse(code="conflict", reason="no", exit_code=11))
+async def test_peer_error_is_propagated():
+    peer = Other(ErrorResponse(code="conflict", reason="no", exit_code=11))
     with pytest.raises(ConflictError, match="no"):
-        await logs_of(other).node_logs({"node_id": "b"}, None)
+        await logs_of(peer).node_logs({"node_id": "b"}, None)

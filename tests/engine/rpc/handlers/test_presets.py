@@ -1,4 +1,4 @@
-"""Names of one's own for models: what is kept, which settings count, and what answers under such a name."""
+"""Model presets: storage, setting precedence and routing."""
 
 from types import SimpleNamespace
 
@@ -9,8 +9,7 @@ from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundErro
 from exo_cli.engine.core.tasks import ChatParams, Sampling
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers, ModelImportHandlers
-from exo_cli.engine.rpc.handlers.presets import PresetHandlers as Surface
-from exo_cli.engine.rpc.handlers.presets import serves_model
+from exo_cli.engine.rpc.handlers.presets import PresetHandlers, serves_model
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.store.presets import Preset, PresetStore
@@ -28,7 +27,7 @@ def a_chat(*roles, **sampling):
 
 @pytest.fixture
 def node(tmp_path):
-    """A machine with one model and two instances of it, one of them with little room."""
+    """A node with two instances of a model, one limited to a 32-token context."""
     a_model(tmp_path / "models/org--tiny")
     card = a_card("org/tiny")
     small = an_instance("small", card=card).model_copy(update={"context_tokens": 32})
@@ -39,10 +38,10 @@ def node(tmp_path):
 
 
 async def add(node, **params):
-    return (await Surface(node).add_preset(params, None))["item"]
+    return (await PresetHandlers(node).add_preset(params, None))["item"]
 
 
-async def test_a_preset_is_told_as_the_model_and_the_settings(node, tmp_path):
+async def test_preset_is_listed_with_base_model_and_settings(node, tmp_path):
     item = await add(node, **ASKED, system="Be brief.")
     assert item == {
         **(await LocalModelHandlers(node).models({"model": "org/tiny"}, None))["items"][0],
@@ -50,54 +49,54 @@ async def test_a_preset_is_told_as_the_model_and_the_settings(node, tmp_path):
         "sampling": {"temperature": 0.2}, "logit_bias": None, "system": "Be brief.",
     }  # fmt: skip
     assert (await LocalModelHandlers(node).models({"model": "brief"}, None))["items"] == [item]
-    listed = [each["model"] for each in (await LocalModelHandlers(node).models({}, None))["items"]]
-    assert [name for name in listed if name != "smollm2"] == ["brief", "org/tiny"]
+    names = [entry["model"] for entry in (await LocalModelHandlers(node).models({}, None))["items"]]
+    assert [name for name in names if name != "smollm2"] == ["brief", "org/tiny"]
     assert "brief" in node.store.names()
     assert (await node.store.resolve("brief")).model_id == "org/tiny"
     assert (await LocalModelHandlers(node).pull_model({"model": "brief"}, None))["item"]["path"] == item["path"]
 
 
-async def test_what_is_not_said_is_as_the_parent_has_it(node):
+async def test_preset_inherits_unset_fields_from_parent(node):
     await add(node, **ASKED, system="Be brief.")
     item = await add(node, name="free", **{"from": "brief"}, sampling={"temperature": 1.0, "top_k": 5})
     assert (item["from"], item["context_tokens"], item["system"]) == ("org/tiny", 64, "Be brief.")
     assert item["sampling"] == {"temperature": 1.0, "top_k": 5}
-    changed = await add(node, name="free", **{"from": "free"}, sampling={"top_k": 6}, replace=True)
-    assert changed["sampling"] == {"temperature": 1.0, "top_k": 6}
+    updated = await add(node, name="free", **{"from": "free"}, sampling={"top_k": 6}, replace=True)
+    assert updated["sampling"] == {"temperature": 1.0, "top_k": 6}
 
 
 @pytest.mark.parametrize(
-    ("changed", "kind", "says"),
+    ("overrides", "error_type", "message"),
     [
         *(({"name": name}, UsageError, "model name") for name in NO_MODEL_NAMES),
-        ({"name": "me/brief"}, UsageError, "has a / or an @"),
+        ({"name": "me/brief"}, UsageError, "must not contain / or @"),
         ({"name": "qwen3-4b"}, UsageError, "is the short name of"),
         ({"name": "smollm2"}, UsageError, "is the short name of"),
-        ({"name": "own"}, ConflictError, "own is there already"),
-        ({"name": "taken"}, ConflictError, "taken is a name for org/tiny already"),
-        ({"context_tokens": LONGEST + 1}, UsageError, f"takes {LONGEST} tokens at most"),
+        ({"name": "own"}, ConflictError, "own already exists"),
+        ({"name": "taken"}, ConflictError, r"preset taken already exists \(for org/tiny\)"),
+        ({"context_tokens": LONGEST + 1}, UsageError, f"supports at most {LONGEST} tokens"),
         ({"sampling": {"temperature": 11}}, UsageError, "sampling.temperature"),
         ({"sampling": {"heat": 1}}, UsageError, "sampling.heat"),
-        ({"from": ""}, UsageError, "a model name is empty"),
+        ({"from": ""}, UsageError, "model name is empty"),
     ],
 )
-async def test_what_makes_no_preset(node, tmp_path, changed, kind, says):
+async def test_invalid_preset_is_rejected(node, tmp_path, overrides, error_type, message):
     a_model(tmp_path / "models/own")
     await add(node, **ASKED | {"name": "taken"})
-    with pytest.raises(kind, match=says):
-        await add(node, **ASKED | changed)
+    with pytest.raises(error_type, match=message):
+        await add(node, **ASKED | overrides)
     assert node.store.presets.names() == ["taken"]
 
 
-async def test_a_name_is_given_once(node, tmp_path):
+async def test_import_rejects_name_of_existing_preset(node, tmp_path):
     await add(node, **ASKED)
-    with pytest.raises(ConflictError, match="brief is a name for org/tiny"):
+    with pytest.raises(ConflictError, match="brief is a preset for org/tiny"):
         await ModelImportHandlers(node).import_model(
             {"path": str(tmp_path / "models/org--tiny"), "model": "brief"}, None
         )
 
 
-async def test_only_the_name_is_deleted(node, tmp_path):
+async def test_removing_preset_keeps_model_files(node, tmp_path):
     file = tmp_path / "models/.presets/brief.json"
     await add(node, **ASKED)
     assert file.is_file()
@@ -108,7 +107,7 @@ async def test_only_the_name_is_deleted(node, tmp_path):
         await LocalModelHandlers(node).remove_model({"model": "brief"}, None)
 
 
-async def test_a_model_at_a_path_can_have_a_name(node, tmp_path):
+async def test_preset_can_refer_to_model_path(node, tmp_path):
     folder = a_model(tmp_path / "elsewhere/some")
     item = await add(node, **ASKED | {"from": str(folder)})
     assert (item["from"], item["path"], item["status"]) == (str(folder), str(folder), "whole")
@@ -119,11 +118,11 @@ async def test_a_model_at_a_path_can_have_a_name(node, tmp_path):
     assert (item["status"], item["path"]) == ("absent", None)
 
 
-def test_a_chat_counts_before_a_preset():
+def test_request_settings_override_preset():
     preset = Preset(name="a", model="m", sampling=Sampling(temperature=0.2, top_k=5), system="Be brief.")
     chat = preset.apply_defaults(a_chat("user", temperature=0.9, max_tokens=3))
     assert chat.sampling == Sampling(temperature=0.9, top_k=5, max_tokens=3)
-    assert [each.content for each in chat.messages] == ["Be brief.", "user"]
+    assert [message.content for message in chat.messages] == ["Be brief.", "user"]
     biased = preset.model_copy(update={"logit_bias": ((1, 2.0),)})
     assert biased.apply_defaults(chat).logit_bias == ((1, 2.0),)
     assert biased.apply_defaults(chat.model_copy(update={"logit_bias": ((3, 4.0),)})).logit_bias == ((3, 4.0),)
@@ -131,7 +130,7 @@ def test_a_chat_counts_before_a_preset():
         assert preset.apply_defaults(a_chat(role, "user")).messages == a_chat(role, "user").messages
 
 
-def test_a_damaged_one_is_named_and_in_nobody_s_way(tmp_path):
+def test_corrupt_preset_is_skipped_in_listing_and_named_in_error(tmp_path):
     presets = PresetStore(tmp_path)
     presets.save(Preset(name="good", model="m"))
     (tmp_path / "bad.json").write_text("{")
@@ -142,7 +141,7 @@ def test_a_damaged_one_is_named_and_in_nobody_s_way(tmp_path):
     assert presets.get("../models/x") is None
 
 
-async def test_an_instance_with_too_little_room_is_not_asked(node):
+async def test_router_skips_instance_with_smaller_context_than_preset(node):
     await add(node, **ASKED)
     preset = node.store.presets.get("brief")
     assert (await RequestRouter(node).route("org/tiny", a_chat("user"), None)).instance.instance_id == "small"
@@ -151,7 +150,7 @@ async def test_an_instance_with_too_little_room_is_not_asked(node):
     assert {item["instance_id"]: item["presets"] for item in items} == {"small": [], "large": ["brief"]}
 
 
-async def test_a_plan_has_the_room_and_names_the_model(node):
+async def test_placement_plan_uses_preset_context_and_base_model(node):
     await add(node, **ASKED)
     node.options = SimpleNamespace(keep_alive_seconds=None)
     node.engine_name = lambda _: "mlx"
@@ -161,6 +160,6 @@ async def test_a_plan_has_the_room_and_names_the_model(node):
         assert (plan["item"]["wish"]["model"], plan["item"]["context_tokens"]) == ("org/tiny", tokens)
 
 
-def test_a_path_is_another_name_of_a_model():
-    placed = an_instance("i", card=a_card("mine", source="folder", path="/a/mine"))
-    assert [serves_model(placed, name) for name in (None, "mine", "/a/mine", "/b/mine")] == [True, True, True, False]
+def test_instance_matches_its_model_path():
+    instance = an_instance("i", card=a_card("mine", source="folder", path="/a/mine"))
+    assert [serves_model(instance, name) for name in (None, "mine", "/a/mine", "/b/mine")] == [True, True, True, False]

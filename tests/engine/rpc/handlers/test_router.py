@@ -1,4 +1,4 @@
-"""Who answers a request: the replica that knows it, and a model that is placed because it was asked for."""
+"""Request routing: load balancing, prefix affinity and on-demand placement."""
 
 from types import SimpleNamespace
 
@@ -16,17 +16,17 @@ from exo_cli.engine.rpc.handlers import router
 from exo_cli.engine.rpc.handlers.router import MAX_LOAD_IMBALANCE, LoadBalancer, RequestRouter
 from tests.support.builders import a_card, a_record, a_state, a_task, an_instance
 
-BIG = 600  # of this many MiB a layer the machine has room for one model
+BIG = 600  # At this layer size, only one model fits on the node.
 
 
 def asking(*turns, **params):
-    """A conversation, the user's turn first."""
+    """Build a chat request from alternating user and assistant turns."""
     roles = ("user", "assistant") * len(turns)
     messages = tuple(ChatMessage(role=role, content=turn) for role, turn in zip(roles, turns, strict=False))
     return ChatParams(messages=messages, **params)
 
 
-# -- several instances of a model -------------------------------------------------------------------------------------
+# Load balancing
 
 
 @pytest.fixture
@@ -36,63 +36,63 @@ def state():
 
 @pytest.fixture
 def choose(state):
-    """The instance that a request goes to."""
-    chosen = LoadBalancer()
-    return lambda wanted: chosen.choose([*state.instances.values()], wanted, state).instance_id
+    """A function that returns the ID of the instance selected for a request."""
+    balancer = LoadBalancer()
+    return lambda request: balancer.choose([*state.instances.values()], request, state).instance_id
 
 
 def work(state, instance_id, count):
-    """So many requests begin there, from wherever."""
+    """Add `count` tasks for the instance to the cluster state."""
     for _ in range(count):
         task = a_task(f"t{state.index}", instance_id)
         apply(state, a_record(TaskCreated(task_id=task.task_id, task=task), state.index + 1))
 
 
-def test_who_has_least_to_do_is_asked(state, choose):
+def test_least_loaded_instance_is_selected(state, choose):
     work(state, "i", 1)
     assert [choose(asking("hi")), choose(asking("hello")), choose(ImageParams(prompt="a cat"))] == ["j"] * 3
 
 
-def test_a_conversation_goes_where_it_was(state, choose):
+def test_conversation_sticks_to_its_instance(state, choose):
     work(state, "i", 1)
     assert choose(asking("hi")) == "j"
     work(state, "j", 1 + MAX_LOAD_IMBALANCE)
     assert choose(asking("hi", "hello", "and?")) == "j"
-    # The same words with other tools are another prompt.
+    # Different tools change the prompt prefix.
     assert choose(asking("hi", "hello", "and?", tools=({"name": "weather"},))) == "i"
 
 
-def test_it_moves_away_from_who_is_clearly_busier(state, choose):
+def test_load_imbalance_overrides_affinity(state, choose):
     assert choose(asking("hi")) == "i"
     work(state, "i", 1 + MAX_LOAD_IMBALANCE)
     assert choose(asking("hi", "hello", "and?")) == "j"
     work(state, "j", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(asking("hi", "hello", "and?", "yes", "so?")) == "j", "the longer beginning counts"
+    assert choose(asking("hi", "hello", "and?", "yes", "so?")) == "j", "the longest prefix wins"
 
 
-def test_what_begins_here_counts_at_once(state):
-    chosen, placed = LoadBalancer(), [*state.instances.values()]
-    with chosen.track_request("t-1", "i"):
+def test_in_flight_requests_count_toward_load(state):
+    balancer, instances = LoadBalancer(), [*state.instances.values()]
+    with balancer.track_request("t-1", "i"):
         work(state, "i", 1)
         apply(state, a_record(TaskCreated(task_id="t-1", task=a_task("t-1", "i")), state.index + 1))
-        with chosen.track_request("t-2", "j"):
-            assert chosen.choose(placed, asking("hi"), state).instance_id == "j"
-    assert chosen._in_flight == {}
+        with balancer.track_request("t-2", "j"):
+            assert balancer.choose(instances, asking("hi"), state).instance_id == "j"
+    assert balancer._in_flight == {}
 
 
-def test_what_is_kept_has_an_end_and_no_words(state, choose, monkeypatch):
+def test_affinity_table_is_bounded_and_stores_only_hashes(state, choose, monkeypatch):
     monkeypatch.setattr(router, "MAX_AFFINITY_ENTRIES", 2)
-    chosen, placed = LoadBalancer(), [*state.instances.values()]
+    balancer, instances = LoadBalancer(), [*state.instances.values()]
     for number in range(5):
-        chosen.choose(placed, asking(f"secret {number}"), state)
-    assert [len(each) for each in chosen._affinity] == [16, 16]
+        balancer.choose(instances, asking(f"secret {number}"), state)
+    assert [len(digest) for digest in balancer._affinity] == [16, 16]
 
 
-# -- a model that is placed for who asks ------------------------------------------------------------------------------
+# On-demand placement
 
 
 class Node:
-    """The master of a cluster of one; what is placed is ready when something waits for a change."""
+    """A single-node master whose instances become ready on `wait_changed`."""
 
     node_id = "a"
     options = SimpleNamespace(keep_alive_seconds=None)
@@ -131,21 +131,21 @@ class Node:
                 self.state.runners |= a_state(runners={instance.runner_ids[0]: "Ready"}).runners
 
 
-async def found(node, wanted=None, **more):
-    """The model of the instance that answers, or the code of a refusal; and what is said meanwhile."""
-    told = []
+async def found(node, wanted=None, **options):
+    """Return the selected model ID (or the error code) and the emitted progress messages."""
+    messages = []
 
     async def tell(event):
-        told.append(event["text"])
+        messages.append(event["text"])
 
     try:
-        rank_0 = await RequestRouter(node).route("m", wanted or asking("hi"), tell, **more)
+        rank_0 = await RequestRouter(node).route("m", wanted or asking("hi"), tell, **options)
     except ExoError as error:
-        return error.code, told
-    return rank_0.instance.model_card.model_id, told
+        return error.code, messages
+    return rank_0.instance.model_card.model_id, messages
 
 
-async def test_a_missing_model_is_placed_for_who_may():
+async def test_missing_model_is_placed_only_when_allowed():
     node = Node()
     assert await found(node) == ("no_instance", [])
     assert (await found(node, ImageParams(prompt="a cat"), places_for="me"))[0] == "no_image_engine"
@@ -157,27 +157,26 @@ async def test_a_missing_model_is_placed_for_who_may():
 
 
 @pytest.mark.parametrize(
-    ("reason", "end"), [(DeleteReason.REQUESTED, "instance_deleted"), (DeleteReason.IDLE, "org/m")]
+    ("reason", "expected"), [(DeleteReason.REQUESTED, "instance_deleted"), (DeleteReason.IDLE, "org/m")]
 )
-async def test_it_is_placed_again_unless_somebody_deleted_it(reason, end):
+async def test_model_is_placed_again_unless_user_deleted_instance(reason, expected):
     node = Node(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
-    assert (await found(node, places_for="me"))[0] == end
+    assert (await found(node, places_for="me"))[0] == expected
 
 
-async def test_one_that_does_not_fit_waits_its_turn():
-    """Until the other one has no work any more."""
+async def test_placement_is_queued_while_busy_instance_holds_memory():
     node = Node()
     other = an_instance("other", card=a_card("org/other", layer_bytes=BIG << 20))
     node.state.instances["other"] = other
     node.state.runners |= a_state(runners={"other-0": "Ready"}).runners
     work(node.state, "other", 1)
     node.events["org/other"] = lambda _: InstanceDeleted(instance_id="other", reason=DeleteReason.IDLE)
-    model, told = await found(node, places_for="me")
+    model, messages = await found(node, places_for="me")
     assert model == "org/m"
-    assert told[0] == "m waits its turn: other is in use, and in the way"
+    assert messages[0] == "m is queued: waiting for other to become idle"
 
 
-async def test_one_that_never_fits_is_refused():
+async def test_oversized_model_is_rejected():
     node = Node()
     node.resolve = node.store.resolve = lambda _name: huge()
     assert (await found(node, places_for="me"))[0] == "infeasible"

@@ -1,4 +1,4 @@
-"""Rotating: when the secret of the cluster stays as it is. How it changes, real nodes show (`e2e/test_rotating.py`)."""
+"""Failure cases of secret rotation. `e2e/test_secret_rotation.py` covers rotation on real nodes."""
 
 from types import SimpleNamespace
 
@@ -18,7 +18,7 @@ FINE = ControlResponse(result={})
 
 
 class Others:
-    """The control sockets of the other nodes: what each answers, from one of the `steps` on."""
+    """Peers that succeed until the step `since`, then return their configured response (None hangs)."""
 
     def __init__(self, answers, since):
         self._answers, self._since, self.asked = answers, since, []
@@ -26,16 +26,16 @@ class Others:
     async def request(self, address, message, _seconds):
         self.asked.append((address, message.method, "secret" in message.params))
         steps = ["node", "keep_secret", "take_secret"]
-        answer = self._answers[address] if steps.index(message.method) >= steps.index(self._since) else FINE
-        if answer is None:
+        response = self._answers[address] if steps.index(message.method) >= steps.index(self._since) else FINE
+        if response is None:
             await trio.sleep_forever()
-        if isinstance(answer, Exception):
-            raise answer
-        return SimpleNamespace(body=answer)
+        if isinstance(response, Exception):
+            raise response
+        return SimpleNamespace(body=response)
 
 
 class Lost:
-    """Who is remembered, and in no list of nodes any more."""
+    """Known peers that are no longer cluster members."""
 
     def __init__(self):
         self.names = {}
@@ -49,14 +49,14 @@ class Lost:
 
 @pytest.fixture
 def rotating(nursery):
-    """A function that makes a node `a` beside others, with what they answer."""
+    """A factory for node `a` and its rotation handlers, given each peer's response."""
 
-    def make(version=__version__, since="keep_secret", **answers):
-        heard = FailureDetector()
-        for name in answers:
-            heard.record_contact(name, 1, f"at_{name}", trio.current_time())
-        nodes = {name: a_node(name, addresses=(f"at_{name}",), version=version) for name in ("a", *answers)}
-        peers, lost = Others({f"at_{name}": answer for name, answer in answers.items()}, since), Lost()
+    def make(version=__version__, since="keep_secret", **responses):
+        membership = FailureDetector()
+        for name in responses:
+            membership.record_contact(name, 1, f"at_{name}", trio.current_time())
+        nodes = {name: a_node(name, addresses=(f"at_{name}",), version=version) for name in ("a", *responses)}
+        peers, lost = Others({f"at_{name}": response for name, response in responses.items()}, since), Lost()
         node = SimpleNamespace(
             node_id="a",
             name="a",
@@ -65,7 +65,7 @@ def rotating(nursery):
             state=a_state(nodes=nodes),
             peers=peers,
             request_peer=peers.request,
-            replica=SimpleNamespace(membership=heard),
+            replica=SimpleNamespace(membership=membership),
             lost=lost,
             lost_peers=lost.lost,
             forget_lost_peers=lost.forget_lost,
@@ -77,48 +77,48 @@ def rotating(nursery):
 
 
 async def tell(_event):
-    raise AssertionError("it tells nothing")
+    raise AssertionError("rotation must not emit events")
 
 
 @pytest.mark.parametrize(
-    "silence", [trio.TooSlowError(), trio.BrokenResourceError("gone"), ErrorResponse(code="x", reason="?")]
+    "failure", [trio.TooSlowError(), trio.BrokenResourceError("gone"), ErrorResponse(code="x", reason="?")]
 )
-async def test_nothing_changes_unless_all_keep_the_new_one(rotating, silence):
-    rotation, node = rotating(b=FINE, c=silence)
-    before = node.secret
-    with pytest.raises(UnavailableError, match=r"the one before.*\n  c \(c\): "):
+async def test_secret_is_unchanged_unless_all_peers_prepare(rotating, failure):
+    rotation, node = rotating(b=FINE, c=failure)
+    old_secret = node.secret
+    with pytest.raises(UnavailableError, match=r"the secret was not rotated.*\n  c \(c\): "):
         await rotation.rotate({}, tell)
-    assert (node.secret, read_secret(node.paths.next_secret)) == (before, None)
+    assert (node.secret, read_secret(node.paths.next_secret)) == (old_secret, None)
     assert "take_secret" not in {method for _, method, _ in node.peers.asked}
-    assert node.peers.asked[-1][2] is False, "who has it is told to forget it"
+    assert node.peers.asked[-1][2] is False, "prepared peers must discard the new secret"
 
 
-async def test_what_was_kept_stays_while_somebody_may_have_taken_it(rotating):
-    rotation, node = rotating(since="node", b=trio.BrokenResourceError("it has another secret"), c=FINE)
-    kept = generate_secret()
-    await rotation.prepare({"secret": kept.text, "by": "a"}, tell)  # cut short when b had taken it
-    with pytest.raises(UnavailableError, match=r"b \(b\): it has another"):
+async def test_prepared_secret_is_retained_while_peer_may_have_committed(rotating):
+    rotation, node = rotating(since="node", b=trio.BrokenResourceError("secret mismatch"), c=FINE)
+    prepared_secret = generate_secret()
+    await rotation.prepare({"secret": prepared_secret.text, "by": "a"}, tell)  # Interrupted after b committed.
+    with pytest.raises(UnavailableError, match=r"b \(b\): secret mismatch"):
         await rotation.rotate({}, tell)
-    assert read_secret(node.paths.next_secret) == kept
+    assert read_secret(node.paths.next_secret) == prepared_secret
     assert {method for _, method, _ in node.peers.asked} == {"node"}
 
 
-async def test_nobody_keeps_what_was_cut_short(rotating, autojump_clock):
+async def test_cancelled_prepare_is_rolled_back(rotating, autojump_clock):
     rotation, node = rotating(b=None, c=FINE)
-    before = node.secret
+    old_secret = node.secret
     with trio.move_on_after(0.1):
         await rotation.rotate({}, tell)
-    assert (node.secret, read_secret(node.paths.next_secret)) == (before, None)
+    assert (node.secret, read_secret(node.paths.next_secret)) == (old_secret, None)
     assert ("at_c", "keep_secret", False) in node.peers.asked
-    await rotation.prepare({"secret": before.text, "by": "c"}, tell)
+    await rotation.prepare({"secret": old_secret.text, "by": "c"}, tell)
 
 
-@pytest.mark.parametrize("gone", ["silent", "anew"])
-async def test_who_dies_while_it_gives_one_stops_nobody_else(rotating, autojump_clock, gone):
+@pytest.mark.parametrize("failure", ["silent", "restarted"])
+async def test_failed_coordinator_does_not_block_next_rotation(rotating, autojump_clock, failure):
     rotation, node = rotating(b=FINE, c=FINE)
     first, second = generate_secret(), generate_secret()
     await rotation.prepare({"secret": first.text, "by": "b"}, tell)
-    if gone == "anew":
+    if failure == "restarted":
         node.replica.membership.record_contact("b", 2, "at_b", trio.current_time())
     else:
         await trio.sleep(SUSPECT_SECONDS + 1)
@@ -126,24 +126,24 @@ async def test_who_dies_while_it_gives_one_stops_nobody_else(rotating, autojump_
     assert read_secret(node.paths.next_secret) == second
 
 
-async def test_who_asked_may_go_once_others_take_it(rotating, autojump_clock):
+async def test_commit_phase_completes_despite_client_cancellation(rotating, autojump_clock):
     rotation, node = rotating(since="take_secret", b=None)
-    before = node.secret
+    old_secret = node.secret
     with trio.move_on_after(0.1):
         await rotation.rotate({}, tell)
-    assert node.secret == read_secret(node.paths.secret) != before
+    assert node.secret == read_secret(node.paths.secret) != old_secret
 
 
-async def test_who_was_never_heard_is_away(rotating, autojump_clock):
+async def test_peer_without_heartbeat_counts_as_unreachable(rotating, autojump_clock):
     rotation, node = rotating(b=FINE)
     node.replica.membership.remove("b")
-    with pytest.raises(ConflictError, match=r"left outside.*: b") as caught:
+    with pytest.raises(ConflictError, match=r"locked out.*: b") as caught:
         await rotation.rotate({}, tell)
     assert caught.value.code == "away"
 
 
-async def test_who_is_only_late_is_not_away(rotating, nursery, autojump_clock):
-    """As all others are for a node that slept itself and is asked as soon as it wakes."""
+async def test_peer_with_late_heartbeat_counts_as_reachable(rotating, nursery, autojump_clock):
+    """All heartbeats look overdue to a node that has just resumed from sleep."""
     rotation, node = rotating(b=FINE)
     await trio.sleep(20)
 
@@ -156,40 +156,40 @@ async def test_who_is_only_late_is_not_away(rotating, nursery, autojump_clock):
     assert (item["nodes"], item["outside"]) == (["a (a)", "b (b)"], [])
 
 
-async def test_who_was_lost_long_ago_is_away_too_and_asked_about_once(rotating):
+async def test_lost_peer_requires_confirmation_once(rotating):
     rotation, node = rotating(b=FINE)
     node.lost.names = {"n-z": "laptop"}
-    with pytest.raises(ConflictError, match=r"left outside.*: laptop \(n-z\)"):
+    with pytest.raises(ConflictError, match=r"locked out.*: laptop \(n-z\)"):
         await rotation.rotate({}, tell)
     assert (await rotation.rotate({"yes": True}, tell))["item"]["outside"] == ["laptop (n-z)"]
     assert (await rotation.rotate({}, tell))["item"]["outside"] == []
 
 
-async def test_a_newcomer_gives_no_secret_to_itself_alone(rotating):
+async def test_rotation_is_rejected_before_node_joins(rotating):
     rotation, node = rotating()
     node.state = a_state(nodes={})
     node.replica.facts, node.replica.follower = a_node(), SimpleNamespace(link=SimpleNamespace(phase="seeking"))
-    before = node.secret
+    old_secret = node.secret
     with pytest.raises(UnavailableError, match="not joined"):
         await rotation.rotate({}, tell)
-    assert node.secret == before
+    assert node.secret == old_secret
 
 
-async def test_a_node_without_a_secret_is_given_none(rotating):
+async def test_node_without_secret_exposes_no_prepare_or_commit_method(rotating):
     rotation, node = rotating()
     assert {"keep_secret", "take_secret"} < rotation.methods().keys()
     node.secret = None
     assert rotation.methods().keys() == {"rotate"}
 
 
-async def test_nodes_of_another_version_are_left_in_peace(rotating):
+async def test_version_mismatch_aborts_before_contacting_peers(rotating):
     rotation, node = rotating(version="0.0.9", b=FINE)
     with pytest.raises(ConflictError, match=r"b \(b\) has 0.0.9"):
         await rotation.rotate({}, tell)
     assert node.peers.asked == []
 
 
-async def test_one_node_at_a_time_gives_a_new_one(rotating, autojump_clock):
+async def test_only_one_coordinator_holds_prepare_lease(rotating, autojump_clock):
     rotation, node = rotating(b=FINE, c=FINE)
     first, second = generate_secret(), generate_secret()
     await rotation.prepare({"secret": first.text, "by": "b"}, tell)
@@ -197,7 +197,7 @@ async def test_one_node_at_a_time_gives_a_new_one(rotating, autojump_clock):
         with pytest.raises(ConflictError, match="another node"):
             await rotation.prepare(params, tell)
     assert read_secret(node.paths.next_secret) == first
-    with pytest.raises(ConflictError, match="not given"):
+    with pytest.raises(ConflictError, match="did not receive"):
         await rotation.commit({"fingerprint": second.fingerprint}, tell)
     await rotation.prepare({"by": "b"}, tell)
     assert read_secret(node.paths.next_secret) is None

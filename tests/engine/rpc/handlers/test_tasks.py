@@ -1,4 +1,4 @@
-"""Calling off a task that another node works on: who hears that it did not work."""
+"""Cancelling a task that runs on another node."""
 
 from types import SimpleNamespace
 
@@ -14,13 +14,13 @@ from tests.support.builders import a_node, a_state
 
 
 class Other:
-    """The sockets of node `b`, which works on one task, and answers a cancellation with `said`."""
+    """Node `b`, which runs one task and replies to a cancellation with `response`."""
 
     def __init__(self, state, said):
         self._state, self._said = state, said
 
     async def request(self, _address, _message, _seconds):
-        if self._said is None:  # it is lost before it is told
+        if self._said is None:  # The node is lost before the cancellation is sent.
             del self._state.nodes["b"]
         return SimpleNamespace(body=ControlResponse(result={"items": [{"task_id": "t-1"}]}))
 
@@ -32,26 +32,29 @@ class Other:
 
 def tasks_beside(said):
     state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "ab"})
-    other = Other(state, said)
-    chats = SimpleNamespace(open=[], elsewhere=RemoteRequests(other.ask, nursery=None))
+    peer = Other(state, said)
+    requests = SimpleNamespace(running=[], remote=RemoteRequests(peer.ask, nursery=None))
     replica = SimpleNamespace(membership=FailureDetector())
     return TaskHandlers(
-        SimpleNamespace(node_id="a", state=state, request_peer=other.request, requests=chats, replica=replica)
+        SimpleNamespace(node_id="a", state=state, request_peer=peer.request, requests=requests, replica=replica)
     )
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("response", "message"),
     [
         (None, "node b has no known address"),
         (trio.TooSlowError(), "cannot be reached"),
-        (ErrorResponse(code="other_cluster", reason="this node belongs to another"), "refused: this node belongs"),
+        (
+            ErrorResponse(code="other_cluster", reason="this node belongs to another"),
+            "rejected the request: this node belongs",
+        ),
     ],
 )
-async def test_a_task_that_may_go_on_is_not_called_cancelled(said, why):
-    with pytest.raises(UnavailableError, match=why):
-        await tasks_beside(said).cancel({"task_id": "t"}, None)
+async def test_cancel_fails_without_peer_acknowledgement(response, message):
+    with pytest.raises(UnavailableError, match=message):
+        await tasks_beside(response).cancel({"task_id": "t"}, None)
 
 
-async def test_a_task_is_called_off_where_it_is():
+async def test_cancel_is_forwarded_to_node_running_task():
     assert (await tasks_beside(Ack()).cancel({"task_id": "t"}, None))["item"]["node_id"] == "b"

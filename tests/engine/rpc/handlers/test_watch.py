@@ -1,4 +1,4 @@
-"""Watching and waiting: every state that passes counts, and who comes back goes on where he was."""
+"""The `watch` and `wait` methods: observing transient states and resuming from a revision."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,15 +36,15 @@ def status(name, runner_id="i-0", **fields):
 
 
 class Node:
-    """A node to which each batch of events happens at once, when something waits for one; then the watch ends."""
+    """Apply one batch of events per `wait_changed` call, then cancel the watch."""
 
-    watch = trio.CancelScope()
+    cancel_scope = trio.CancelScope()
     node_id, runner_log_dir = "a", Path("/logs")
     store = SimpleNamespace(presets=PresetStore(Path("/nowhere")))
 
-    def __init__(self, *batches, **parts):
+    def __init__(self, *batches, **state_fields):
         self.replica = SimpleNamespace(
-            state=a_state(**parts), membership=SimpleNamespace(heard={}, is_suspect=lambda *_: False)
+            state=a_state(**state_fields), membership=SimpleNamespace(peers={}, is_suspect=lambda *_: False)
         )
         self.pump = EventLoop(self.replica, self._log(), *[None] * 6, writes_to_disk=False)
         self.event_log, self.read_records = self.pump.log, self.pump.read_records
@@ -69,7 +69,7 @@ class Node:
             apply(self.state, record)
 
     def adopt(self, state):
-        """Go on from another history."""
+        """Replace the state and log with a divergent history."""
         self.replica.state = state
         self.pump.log.restart(self.header())
 
@@ -80,90 +80,90 @@ class Node:
         if self.batches:
             self.happen(*self.batches.pop(0))
         else:
-            self.watch.cancel()
+            self.cancel_scope.cancel()
             await trio.sleep(seconds)
 
 
 async def watched(node, what="runners", **params):
-    """What is told until nothing has happened for a while."""
-    told = []
+    """Return the events that `watch` emits until the node runs out of batches."""
+    events = []
 
     async def tell(event):
-        told.append(event)
+        events.append(event)
 
-    with trio.CancelScope() as node.watch:
+    with trio.CancelScope() as node.cancel_scope:
         await WatchHandlers(node, tasks_of(node)).watch({"what": what, **params}, tell)
-    return told
+    return events
 
 
 def tasks_of(node):
     async def tasks(_params, _tell):
         await node.wait_changed(0)
-        return {"items": [{"task_id": each} for each in node.state.tasks]}
+        return {"items": [{"task_id": task_id} for task_id in node.state.tasks]}
 
     return tasks
 
 
 def statuses(told):
-    return [(each["revision"], [item["status"] for item in each["items"]]) for each in told]
+    return [(event["revision"], [item["status"] for item in event["items"]]) for event in told]
 
 
-async def test_each_state_is_told_however_fast_it_passes():
+async def test_watch_emits_every_transient_state():
     node = Node([CREATED, status("Idle"), status("Loading"), status("Ready")], [NodeTimedOut(node_id="b")])
-    told = await watched(node)
-    assert statuses(told) == [
+    events = await watched(node)
+    assert statuses(events) == [
         (100, []),
         (101, [None]),
         (102, ["RunnerIdle"]),
         (103, ["RunnerLoading"]),
         (104, ["RunnerReady"]),
     ]
-    assert [each["gap"] for each in told] == [False] * 5
+    assert [event["gap"] for event in events] == [False] * 5
 
 
-async def test_who_comes_back_goes_on_where_he_was():
+async def test_watch_resumes_from_revision():
     node = Node(instances=[PLACED])
     node.happen(status("Idle"), status("Loading"), status("Loaded"))
-    told = await watched(node, after=102, term=1)
-    assert statuses(told) == [(102, ["RunnerLoading"]), (103, ["RunnerLoaded"])]
-    assert not any(each["gap"] for each in told)
+    events = await watched(node, after=102, term=1)
+    assert statuses(events) == [(102, ["RunnerLoading"]), (103, ["RunnerLoaded"])]
+    assert not any(event["gap"] for event in events)
 
 
 @pytest.mark.parametrize(("after", "term"), [(102, 2), (99, 1), (500, 1)])
-async def test_what_the_log_cannot_say_is_a_gap(after, term):
+async def test_watch_reports_gap_for_revision_not_in_log(after, term):
     node = Node(instances=[PLACED])
     node.happen(status("Idle"), status("Loading"), status("Loaded"))
-    (told,) = await watched(node, after=after, term=term)
-    assert (told["gap"], told["revision"]) == (True, 103)
+    (event,) = await watched(node, after=after, term=term)
+    assert (event["gap"], event["revision"]) == (True, 103)
 
 
-async def test_another_history_is_a_gap():
+async def test_watch_reports_gap_after_history_is_replaced():
     node = Node([status("Ready")], instances=[PLACED], runners={"i-0": "Loading"})
     other = a_state(instances=[an_instance("j")], runners={"j-0": "Ready"})
 
     def tasks():
         raise AssertionError
 
-    told = []
+    events = []
 
     async def tell(event):
-        told.append((event["gap"], [item["runner_id"] for item in event["items"]]))
-        if len(told) == 2:
+        events.append((event["gap"], [item["runner_id"] for item in event["items"]]))
+        if len(events) == 2:
             node.adopt(other)
             node.batches = [[status("Failed", "j-0")]]
 
-    with trio.CancelScope() as node.watch:
+    with trio.CancelScope() as node.cancel_scope:
         await WatchHandlers(node, tasks).watch({"what": "runners"}, tell)
-    assert told == [(False, ["i-0"]), (False, ["i-0"]), (True, ["j-0"]), (False, ["j-0"])]
+    assert events == [(False, ["i-0"]), (False, ["i-0"]), (True, ["j-0"]), (False, ["j-0"])]
 
 
-async def test_nodes_instances_and_tasks_are_watched_too():
+async def test_watch_supports_nodes_instances_and_tasks():
     joined = NodeJoined(node_id="b", incarnation=1, facts=a_node("b"))
-    told = await watched(Node([joined], nodes="a"), "nodes")
-    assert [[item["name"] for item in each["items"]] for each in told] == [["a"], ["a", "b"]]
+    events = await watched(Node([joined], nodes="a"), "nodes")
+    assert [[item["name"] for item in event["items"]] for event in events] == [["a"], ["a", "b"]]
     assert len(await watched(Node([CREATED], [InstanceDeleted(instance_id="i")]), "instances")) == 3
-    told = await watched(Node([], [TaskCreated(task_id="t", task=a_task("t"))]), "tasks")
-    assert [each["items"] for each in told] == [[], [{"task_id": "t"}]]
+    events = await watched(Node([], [TaskCreated(task_id="t", task=a_task("t"))]), "tasks")
+    assert [event["items"] for event in events] == [[], [{"task_id": "t"}]]
     with pytest.raises(UsageError, match="cannot watch 'x'"):
         await watched(Node(), "x")
 
@@ -172,14 +172,14 @@ async def test_nodes_instances_and_tasks_are_watched_too():
 
 
 async def waited(node, *targets, goal="ready", within=300.0, **params):
-    """The names of those that are as they should be."""
+    """Run `wait` and return the targets that reached the goal."""
     progress = []
 
     async def tell(event):
         progress.append(event)
 
-    asked = {"targets": list(targets), "for": goal, "timeout_seconds": within, **params}
-    reply = await WatchHandlers(node, None).wait(asked, tell)
+    request = {"targets": list(targets), "for": goal, "timeout_seconds": within, **params}
+    reply = await WatchHandlers(node, None).wait(request, tell)
     assert progress[0]["type"] == "begun"
     return [item["target"] for item in reply["items"]]
 
@@ -196,21 +196,21 @@ async def waited(node, *targets, goal="ready", within=300.0, **params):
         ("deleted", [CREATED, InstanceDeleted(instance_id="i")]),
     ],
 )
-async def test_what_is_not_there_is_waited_for_and_a_moment_counts(goal, batch):
+async def test_wait_matches_transient_state_of_future_instance(goal, batch):
     node = Node([], batch)
     assert await waited(node, "instance/i", goal=goal) == ["instance/i"]
 
 
-async def test_a_failure_ends_it_at_once_with_the_reason():
+async def test_wait_fails_immediately_with_runner_error():
     failures = [status("Failed", error_message="out of memory")] * 5
-    node = Node([CREATED, status("Idle")], *[[each] for each in failures])
+    node = Node([CREATED, status("Idle")], *[[event] for event in failures])
     for target in ("i", "instance/i", "runner/i-0"):
         with pytest.raises(BadStateError, match="out of memory"):
             await waited(node, target)
     assert await waited(node, "i", goal="status=failed") == ["instance/i"]
 
 
-async def test_what_is_deleted_meanwhile_never_becomes_ready():
+async def test_wait_fails_when_instance_is_deleted():
     node = Node([InstanceDeleted(instance_id="i")], instances=[PLACED])
     with pytest.raises(BadStateError, match="instance i was deleted"):
         await waited(node, "i")
@@ -218,14 +218,14 @@ async def test_what_is_deleted_meanwhile_never_becomes_ready():
         await waited(node, "i")
 
 
-async def test_a_timeout_says_where_each_of_them_stands(autojump_clock):
+async def test_wait_timeout_reports_status_of_pending_targets(autojump_clock):
     node = Node(instances=[PLACED], runners={"i-0": a_status("Loading", layers_loaded=3, total_layers=12)})
-    began = trio.current_time()
+    start = trio.current_time()
     with pytest.raises(WaitTimeoutError) as caught:
         await waited(node, "i", "instance/j", "node/a", within=300)
-    assert trio.current_time() - began == pytest.approx(300)
+    assert trio.current_time() - start == pytest.approx(300)
     assert caught.value.message == (
-        "not ready after 300 s\n  instance/i is loading: loading layer 3/12\n  instance/j is not there"
+        "not ready after 300 s\n  instance/i is loading: loading layer 3/12\n  instance/j does not exist"
     )
     with pytest.raises(Exception, match="not ready yet") as caught:
         await waited(node, "i", within=0)
@@ -233,16 +233,16 @@ async def test_a_timeout_says_where_each_of_them_stands(autojump_clock):
     assert await waited(node, "node/a", within=0) == ["node/a"]
 
 
-async def test_an_instance_is_called_by_its_model_too():
+async def test_wait_resolves_instance_by_model():
     model, file = a_card("org/tiny"), a_card("tiny", source="gguf", path="/models/tiny.gguf")
     node = Node(instances=[an_instance("i-ab", card=model), an_instance("i-ac", card=file)], runners=READY)
-    for target, found in (("org/tiny", "i-ab"), ("/models/tiny.gguf", "i-ac")):
-        assert await waited(node, target) == [f"instance/{found}"]
+    for target, instance_id in (("org/tiny", "i-ab"), ("/models/tiny.gguf", "i-ac")):
+        assert await waited(node, target) == [f"instance/{instance_id}"]
     assert await waited(node, "org/gone", "/models/gone.gguf", goal="deleted") == ["org/gone", "/models/gone.gguf"]
 
 
-async def test_all_that_run_a_model_are_waited_for(autojump_clock):
-    replicas = [an_instance(each, card=a_card("org/tiny")) for each in ("i-ab", "i-ac")]
+async def test_wait_covers_all_instances_of_model(autojump_clock):
+    replicas = [an_instance(instance_id, card=a_card("org/tiny")) for instance_id in ("i-ab", "i-ac")]
     node = Node([status("Ready", "i-ac-0")], instances=replicas, runners={"i-ab-0": "Ready", "i-ac-0": "Loading"})
     assert await waited(node, "org/tiny") == ["instance/i-ab", "instance/i-ac"]
     node = Node([InstanceDeleted(instance_id="i-ab")], instances=replicas)
@@ -250,7 +250,7 @@ async def test_all_that_run_a_model_are_waited_for(autojump_clock):
         await waited(node, "org/tiny", goal="deleted")
 
 
-async def test_one_is_enough_of_any():
+async def test_wait_any_returns_first_ready_target():
     node = Node([status("Ready", "j-0")], instances=[PLACED, an_instance("j")])
     assert await waited(node, "i", "j", any=True) == ["instance/j"]
     node = Node([InstanceDeleted(instance_id="i")], [status("Ready", "j-0")], instances=[PLACED, an_instance("j")])
@@ -259,9 +259,9 @@ async def test_one_is_enough_of_any():
         await waited(node, "i", "j")
 
 
-async def test_what_must_exist_and_what_is_not_clear():
+async def test_wait_rejects_missing_ambiguous_or_invalid_arguments():
     node = Node(instances=[an_instance("i-ab"), an_instance("i-ac")])
-    with pytest.raises(NotFoundError, match="there is no 'instance/x'"):
+    with pytest.raises(NotFoundError, match="'instance/x' not found"):
         await waited(node, "instance/x", must_exist=True)
     with pytest.raises(UsageError, match="instance 'i-a' is ambiguous"):
         await waited(node, "i-a")
@@ -275,13 +275,13 @@ async def test_what_must_exist_and_what_is_not_clear():
         await waited(node)
 
 
-async def test_a_node_that_has_the_name_of_another_is_another():
-    again = NodeJoined(node_id="n-2", incarnation=1, facts=a_node("desk"))
-    node = Node([NodeTimedOut(node_id="n-1"), again], nodes={"a": a_node("a"), "n-1": a_node("desk")})
+async def test_wait_distinguishes_nodes_with_same_name():
+    replacement = NodeJoined(node_id="n-2", incarnation=1, facts=a_node("desk"))
+    node = Node([NodeTimedOut(node_id="n-1"), replacement], nodes={"a": a_node("a"), "n-1": a_node("desk")})
     assert await waited(node, "node/desk", goal="deleted") == ["node/n-1"]
 
 
-async def test_an_instance_is_gone_when_its_processes_are(autojump_clock):
+async def test_wait_for_deletion_includes_runner_process_exit(autojump_clock):
     node = Node([status("Shutdown")], [InstanceDeleted(instance_id="i")], instances=[PLACED], runners={"i-0": "Ready"})
     node.processes = {"i"}
     with pytest.raises(WaitTimeoutError, match="instance/i is deleting"):
@@ -290,20 +290,20 @@ async def test_an_instance_is_gone_when_its_processes_are(autojump_clock):
     assert await waited(node, "i", goal="deleted", within=0) == ["instance/i"]
 
 
-async def test_a_task_is_over_in_a_moment():
-    begun = TaskCreated(task_id="t-1", task=a_task("t-1", status=TaskStatus.RUNNING))
-    done = TaskStatusUpdated(task_id="t-1", task_status=TaskStatus.COMPLETE, tokens=3)
+async def test_wait_observes_short_lived_task():
+    created = TaskCreated(task_id="t-1", task=a_task("t-1", status=TaskStatus.RUNNING))
+    completed = TaskStatusUpdated(task_id="t-1", task_status=TaskStatus.COMPLETE, tokens=3)
     failed = TaskStatusUpdated(task_id="t-1", task_status=TaskStatus.FAILED, error_message="no memory")
-    over = TaskDeleted(task_id="t-1")
-    assert await waited(Node([begun, done, over]), "task/t-1", goal="status=Complete") == ["task/t-1"]
-    assert await waited(Node([begun, failed, over]), "t-1", goal="running") == ["task/t-1"]
+    deleted = TaskDeleted(task_id="t-1")
+    assert await waited(Node([created, completed, deleted]), "task/t-1", goal="status=Complete") == ["task/t-1"]
+    assert await waited(Node([created, failed, deleted]), "t-1", goal="running") == ["task/t-1"]
     with pytest.raises(BadStateError, match="task t-1 is Failed: no memory"):
-        await waited(Node([begun, failed, over]), "t-1", goal="status=Complete")
-    with pytest.raises(BadStateError, match="task t-1 is over"):
-        await waited(Node([begun, done, over]), "t-1", goal="status=Failed")
+        await waited(Node([created, failed, deleted]), "t-1", goal="status=Complete")
+    with pytest.raises(BadStateError, match="task t-1 has already ended"):
+        await waited(Node([created, completed, deleted]), "t-1", goal="status=Failed")
 
 
-async def test_a_wait_that_is_put_again_is_judged_from_where_it_began():
+async def test_resumed_wait_is_evaluated_from_original_revision():
     node = Node(instances=[PLACED])
     node.happen(status("Ready"), status("Failed"))
     assert await waited(node, "i", within=0, after=100, term=1) == ["instance/i"]
@@ -311,12 +311,12 @@ async def test_a_wait_that_is_put_again_is_judged_from_where_it_began():
         await waited(node, "i", within=0)
 
 
-async def test_one_that_was_placed_is_followed_by_its_id_alone():
+async def test_wait_accepts_instance_id_parameter():
     async def tell(_event):
         pass
 
-    asked = {"instance_id": "i", "for": "ready"}
-    reply = await WatchHandlers(Node([status("Ready")], instances=[PLACED]), None).wait(asked, tell)
+    request = {"instance_id": "i", "for": "ready"}
+    reply = await WatchHandlers(Node([status("Ready")], instances=[PLACED]), None).wait(request, tell)
     assert (reply["item"]["instance_id"], reply["item"]["status"]) == ("i", "ready")
     with pytest.raises(BadStateError, match="instance i was deleted"):
-        await WatchHandlers(Node(), None).wait(asked, tell)
+        await WatchHandlers(Node(), None).wait(request, tell)
