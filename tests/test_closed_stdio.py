@@ -1,4 +1,4 @@
-"""Standard streams that are closed: an answer that nobody can get is a failure, what needs none goes on."""
+"""Closed standard streams: a command fails only if it needs the closed stream."""
 
 import os
 import subprocess
@@ -11,11 +11,11 @@ from tests.support.cli_fixtures import PROGRAM
 from tests.support.fake_rpc_server import result
 
 
-def without(closed: str, *words: str) -> "subprocess.CompletedProcess[str]":
-    """Run a command line in a shell that closes these descriptors."""
-    line = 'exec "$0" "$@" ' + " ".join(f"{number}>&-" for number in closed)
+def without(closed: str, *argv: str) -> "subprocess.CompletedProcess[str]":
+    """Run the CLI with the file descriptors in `closed` (one digit each) closed."""
+    line = 'exec "$0" "$@" ' + " ".join(f"{fd}>&-" for fd in closed)
     return subprocess.run(
-        ["sh", "-c", line, str(PROGRAM), *words],
+        ["sh", "-c", line, str(PROGRAM), *argv],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -24,64 +24,64 @@ def without(closed: str, *words: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
-@pytest.mark.parametrize("words", [("runners",), ("--version",), ("chat", "--help"), ("completion", "bash")])
-def test_an_answer_without_a_stdout_is_an_error_of_one_line(node, words):
+@pytest.mark.parametrize("argv", [("runners",), ("--version",), ("chat", "--help"), ("completion", "bash")])
+def test_closed_stdout_prints_error_and_hint(node, argv):
     node(runners=result({"revision": 1, "items": []}))
-    ended = without("1", *words)
-    assert ended.returncode == 1
-    assert ended.stderr.splitlines() == [
-        "error: the answer cannot be written: Bad file descriptor",
-        f"hint: exo {' '.join(words)} > answer.txt",
+    process = without("1", *argv)
+    assert process.returncode == 1
+    assert process.stderr.splitlines() == [
+        "error: cannot write output: Bad file descriptor",
+        f"hint: exo {' '.join(argv)} > output.txt",
     ]
     for closed in ("12", "012"):
-        ended = without(closed, *words)
-        assert (ended.returncode, ended.stdout, ended.stderr) == (1, "", "")
+        process = without(closed, *argv)
+        assert (process.returncode, process.stdout, process.stderr) == (1, "", "")
 
 
-def test_a_full_disk_is_said_of_the_version_too():
+def test_version_reports_full_disk():
     with Path("/dev/full").open("wb") as full:
-        ended = subprocess.run([PROGRAM, "--version"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
-    assert (ended.returncode, ended.stderr.splitlines()[1]) == (1, "hint: df -h")
+        process = subprocess.run([PROGRAM, "--version"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+    assert (process.returncode, process.stderr.splitlines()[1]) == (1, "hint: df -h")
 
 
-def test_an_error_is_still_said_without_a_stdout():
-    ended = without("01", "runners")
-    assert ended.returncode == 5
-    assert ended.stderr.startswith("error: no node is running")
+def test_errors_reach_stderr_when_stdout_is_closed():
+    process = without("01", "runners")
+    assert process.returncode == 5
+    assert process.stderr.startswith("error: no node is running")
 
 
-def test_talk_without_a_stderr_goes_nowhere():
-    ended = without("2", "--version")
-    assert (ended.returncode, ended.stderr) == (0, "")
-    assert ended.stdout.startswith("exo ")
-    ended = without("2", "runners")
-    assert (ended.returncode, ended.stdout, ended.stderr) == (5, "", "")
+def test_closed_stderr_discards_diagnostics():
+    process = without("2", "--version")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert process.stdout.startswith("exo ")
+    process = without("2", "runners")
+    assert (process.returncode, process.stdout, process.stderr) == (5, "", "")
 
 
 @pytest.mark.parametrize("closed", ["1", "12"])
-def test_a_tab_without_a_stdout_is_quiet(closed):
-    ended = without(closed, "__complete", "bash", "exo ru")
-    assert (ended.returncode, ended.stderr) == (1, "")
+def test_completion_with_closed_stdout_is_silent(closed):
+    process = without(closed, "__complete", "bash", "exo ru")
+    assert (process.returncode, process.stderr) == (1, "")
 
 
-def test_no_socket_and_no_file_gets_the_number_of_a_closed_stream():
+def test_sockets_do_not_reuse_closed_stdio_descriptors():
     code = (
-        "import os, socket\nfrom exo_cli.__main__ import _fill_missing\n_fill_missing()\n"
-        "with socket.socket() as made: assert made.fileno() > 2, made\n"
+        "import os, socket\nfrom exo_cli.__main__ import _open_missing_stdio\n_open_missing_stdio()\n"
+        "with socket.socket() as sock: assert sock.fileno() > 2, sock\n"
         "assert all(os.get_inheritable(number) for number in (0, 1, 2))"
     )
-    ended = subprocess.run(
+    process = subprocess.run(
         ["sh", "-c", 'exec "$0" -c "$1" 0>&- 1>&- 2>&-', sys.executable, code],
         cwd=Path(__file__).parents[1],
         env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1"},
         timeout=30,
         check=False,
     )
-    assert ended.returncode == 0
+    assert process.returncode == 0
 
 
-def test_a_stdin_that_cannot_be_read_is_bad_data(program_path, tmp_path):
+def test_unreadable_stdin_exits_12(program_path, tmp_path):
     with (tmp_path / "for-writing").open("wb") as file:
-        ended = subprocess.run([program_path, "chat"], stdin=file, capture_output=True, text=True, check=False)
-    assert ended.returncode == 12
-    assert ended.stderr.startswith("error: stdin cannot be read")
+        process = subprocess.run([program_path, "chat"], stdin=file, capture_output=True, text=True, check=False)
+    assert process.returncode == 12
+    assert process.stderr.startswith("error: cannot read stdin")

@@ -1,4 +1,4 @@
-"""A TAB: the right words, in the shells themselves, from a node that is there, hangs, is gone, or lies."""
+"""Tab completion: static candidates, names fetched from the node, and the shell scripts."""
 
 import subprocess
 import time
@@ -28,17 +28,17 @@ EVIL = [
 
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch):
-    """A fake node on a busy machine may take longer than a person would wait."""
+    """On a loaded machine, the fake node can exceed the interactive completion timeout."""
     monkeypatch.setattr(complete, "TIMEOUT_SECONDS", 2.0)
 
 
-def _offers(*words: str) -> list[str] | None:
-    found, prefix = find_candidates(list(words[:-1]), words[-1], list)
-    return None if found is None else [prefix + value for value, _ in found]
+def _offers(*argv: str) -> list[str] | None:
+    candidates, prefix = find_candidates(list(argv[:-1]), argv[-1], list)
+    return None if candidates is None else [prefix + value for value, _ in candidates]
 
 
 @pytest.mark.parametrize(
-    ("words", "expected"),
+    ("argv", "expected"),
     [
         (["pl"], ["place", "plugin"]),
         (["node", "s"], ["start", "stop", "show", "service"]),
@@ -60,22 +60,22 @@ def _offers(*words: str) -> list[str] | None:
         (["runners", "--fields=status,ra"], ["--fields=status,rank"]),
     ],
 )
-def test_words_of_the_table(words, expected):
-    assert _offers(*words) == expected
+def test_static_candidates_come_from_command_table(argv, expected):
+    assert _offers(*argv) == expected
 
 
-@pytest.mark.parametrize("words", [["replay", ""], ["replay", "x"], ["replay", "--check", "x"]])
-def test_files_are_the_shells_to_list(words):
-    assert _offers(*words) is None
+@pytest.mark.parametrize("argv", [["replay", ""], ["replay", "x"], ["replay", "--check", "x"]])
+def test_file_completion_is_delegated_to_shell(argv):
+    assert _offers(*argv) is None
 
 
-def test_short_options_come_only_for_a_single_dash():
+def test_short_options_are_offered_only_after_single_dash():
     assert "-o" in (_offers("runners", "-") or ())
     assert "-o" not in (_offers("runners", "--") or ())
 
 
 @pytest.mark.parametrize(
-    ("line", "words", "current"),
+    ("line", "argv", "current"),
     [
         ("exo pl", ["exo"], "pl"),
         ("exo place ", ["exo", "place"], ""),
@@ -86,19 +86,19 @@ def test_short_options_come_only_for_a_single_dash():
         ("", [], ""),
     ],
 )
-def test_a_line_is_split_as_a_shell_would(line, words, current):
-    assert split_partial_line(line) == (words, current)
+def test_partial_line_is_split_with_shell_quoting(line, argv, current):
+    assert split_partial_line(line) == (argv, current)
 
 
-def test_the_table_has_every_command_and_option():
+def test_command_table_covers_every_command_and_option():
     def check(entry, command, context):
-        shown = [each for each in command.get_params(context) if not getattr(each, "hidden", False)]
-        names = {name for each in shown for name in (*each.opts, *each.secondary_opts) if name.startswith("-")}
+        visible = [param for param in command.get_params(context) if not getattr(param, "hidden", False)]
+        names = {name for param in visible for name in (*param.opts, *param.secondary_opts) if name.startswith("-")}
         assert entry["options"].keys() == names
-        below = list(iter_subcommands(command, context))
-        assert list(entry["commands"]) == [name for name, _, _ in below]
-        for name, child, inner in below:
-            check(entry["commands"][name], child, inner)
+        subcommands = list(iter_subcommands(command, context))
+        assert list(entry["commands"]) == [name for name, _, _ in subcommands]
+        for name, child, child_context in subcommands:
+            check(entry["commands"][name], child, child_context)
 
     from exo_cli._command_table import TABLE
 
@@ -109,7 +109,7 @@ def test_the_table_has_every_command_and_option():
 
 
 @pytest.mark.parametrize(
-    ("words", "kind"),
+    ("argv", "kind"),
     [
         (["delete", ""], "instance"),
         (["delete", "i-a", ""], "instance"),
@@ -119,38 +119,38 @@ def test_the_table_has_every_command_and_option():
         (["chat", "-m", ""], "model"),
     ],
 )
-def test_names_are_asked_of_the_node(node, words, kind):
+def test_resource_names_are_fetched_from_node(node, argv, kind):
     fake = node(complete=result({"lines": ["one\tfirst", "two\tsecond"]}))
-    assert _offers(*words) == ["one", "two"]
+    assert _offers(*argv) == ["one", "two"]
     assert fake.asked[0]["params"] == {"kind": kind}
 
 
-def test_the_last_answer_counts_when_the_node_is_gone(node):
+def test_cached_names_are_used_when_node_is_down(node):
     fake = node(complete=result({"lines": ["i-a\tsmollm2"]}))
     assert _offers("delete", "") == ["i-a"]
     fake.close()
     assert _offers("delete", "") == ["i-a"]
 
 
-def test_a_node_that_hangs_costs_its_budget_and_no_more(node):
+def test_completion_times_out_on_hung_node(node):
     node().hello = None
-    began = time.monotonic()
+    start = time.monotonic()
     assert _offers("delete", "") == []
-    assert time.monotonic() - began < complete.TIMEOUT_SECONDS + 0.5
+    assert time.monotonic() - start < complete.TIMEOUT_SECONDS + 0.5
 
 
 @pytest.mark.parametrize("lines", [["x" * 300] * 500, "no list", None, [1, None, {}]])
-def test_a_node_that_lies_breaks_nothing(node, lines):
+def test_completion_tolerates_malformed_node_response(node, lines):
     node(complete=result({"lines": lines}))
     assert len(_offers("delete", "") or []) <= complete.MAX_CANDIDATES
 
 
-def test_no_node_no_names(home):
+def test_completion_without_node_is_empty_and_creates_no_home(home):
     assert _offers("delete", "") == []
     assert not home.exists()
 
 
-def test_models_have_short_names_without_any_node(home):
+def test_model_aliases_complete_without_node(home):
     assert "qwen3-4b" in _offers("models", "pull", "qwen")
 
 
@@ -159,7 +159,7 @@ def test_hostile_names_are_not_offered(node):
     assert _offers("node", "show", "") == ["n-good"]
 
 
-def test_it_never_fails(capsys):
+def test_invalid_completion_arguments_exit_1_silently(capsys):
     assert complete.run_completion([]) == 1
     assert complete.run_completion(["bash"]) == 1
     assert capsys.readouterr() == ("", "")
@@ -169,19 +169,19 @@ def test_it_never_fails(capsys):
 
 
 def _bash(line: str, program_path: Path, breaks: str = " \t\n\"'><=;|&(:") -> list[str]:
-    """What bash's own machinery would be given for this line."""
-    ask = (
+    """Return the COMPREPLY entries that the bash completion script produces for `line`."""
+    script = (
         f'source "{COMPLETIONS}/exo.bash"\n'
         'COMP_LINE=$1 COMP_POINT=${#1} COMP_WORDBREAKS=$2\n_exo "$3"\n'
         'for each in "${COMPREPLY[@]}"; do printf "%s|\\n" "$each"; done'
     )
-    done = subprocess.run(
-        ["bash", "--norc", "-c", ask, "bash", line, breaks, str(program_path)],
+    process = subprocess.run(
+        ["bash", "--norc", "-c", script, "bash", line, breaks, str(program_path)],
         capture_output=True,
         text=True,
         check=True,
     )
-    return done.stdout.splitlines()
+    return process.stdout.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def _bash(line: str, program_path: Path, breaks: str = " \t\n\"'><=;|&(:") -> li
         ("exo runners -o ", ["table |", "plain |", "wide |", "json |", "jsonl |", "name |", "value=|"]),
     ],
 )
-def test_bash(line, expected, program_path):
+def test_bash_completes_commands_and_option_values(line, expected, program_path):
     assert _bash(line, program_path) == expected
 
 
@@ -202,35 +202,37 @@ def test_bash_completes_names_with_colons_and_slashes(node, program_path):
     assert _bash("exo place mlx-community/Q", program_path) == ["mlx-community/Qwen3 |"]
 
 
-def test_a_bash_without_compopt_lists_files_too(program_path, tmp_path, monkeypatch):
+def test_bash_without_compopt_completes_files(program_path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "logs").mkdir()
     (tmp_path / "log of today").touch()
-    ask = (
+    script = (
         f'source "{COMPLETIONS}/exo.bash"; enable -n compopt; COMP_LINE="exo replay lo" COMP_POINT=13 COMP_CWORD=2\n'
         'COMP_WORDS=(exo replay lo); _exo "$1"; printf "%s|" "${COMPREPLY[@]}"'
     )
-    done = subprocess.run(
-        ["bash", "--norc", "-c", ask, "bash", program_path], capture_output=True, text=True, check=True
+    process = subprocess.run(
+        ["bash", "--norc", "-c", script, "bash", program_path], capture_output=True, text=True, check=True
     )
-    assert sorted(done.stdout.split("|")) == ["", "log\\ of\\ today ", "logs/"]
+    assert sorted(process.stdout.split("|")) == ["", "log\\ of\\ today ", "logs/"]
 
 
-def test_bash_runs_nothing_that_a_node_says(node, program_path, tmp_path):
-    trap = tmp_path / "ran"
-    node(complete=result({"lines": [line.format(trap) for line in EVIL]}))
+def test_bash_does_not_execute_candidates(node, program_path, tmp_path):
+    canary = tmp_path / "ran"
+    node(complete=result({"lines": [line.format(canary) for line in EVIL]}))
     assert _bash("exo delete ", program_path) == []
-    assert not trap.exists()
+    assert not canary.exists()
 
 
 @pytest.mark.parametrize("name", ["exo", "exo-cli"])
-def test_both_names_of_the_program_are_completed(name):
-    ask = f'source "{COMPLETIONS}/exo.bash"; complete -p {name}'
-    assert "-F _exo" in subprocess.run(["bash", "--norc", "-c", ask], capture_output=True, text=True, check=True).stdout
+def test_bash_registers_both_executable_names(name):
+    script = f'source "{COMPLETIONS}/exo.bash"; complete -p {name}'
+    assert (
+        "-F _exo" in subprocess.run(["bash", "--norc", "-c", script], capture_output=True, text=True, check=True).stdout
+    )
 
 
 @pytest.mark.parametrize(("shell", "file"), [("bash", "exo.bash"), ("zsh", "_exo"), ("fish", "exo.fish")])
-def test_the_scripts_are_printed(exo, shell, file):
+def test_completion_command_prints_script(exo, shell, file):
     assert exo("completion", shell).out == (COMPLETIONS / file).read_text()
 
 
@@ -239,12 +241,12 @@ def test_the_scripts_are_printed(exo, shell, file):
     ("check", "file"),
     [(["zsh", "-n"], "_exo"), (["fish", "-n"], "exo.fish"), (["shellcheck", "-s", "bash"], "exo.bash")],
 )
-def test_the_scripts_are_sound(check, file):
+def test_completion_scripts_pass_syntax_check(check, file):
     needs(check[0])
-    done = subprocess.run([*check, COMPLETIONS / file], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = subprocess.run([*check, COMPLETIONS / file], capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_the_fake_is_reached_at_the_homes_socket(node, home):
+def test_fake_node_listens_on_default_control_socket(node, home):
     assert isinstance(node(), FakeNode)
     assert (home / "run" / "control.sock").is_socket()

@@ -1,4 +1,4 @@
-"""TAB in bash, zsh and fish themselves, on a terminal: names, files, and a node that hangs or lies."""
+"""Tab completion in interactive bash, zsh and fish."""
 
 import pytest
 
@@ -17,7 +17,6 @@ EVIL = ["$(touch {})", "`touch {}`", "\\$(touch {})", ";touch {};", "'\"; touch 
 
 @pytest.fixture(params=["bash", "zsh", "fish"])
 def shell(request, program_path, tmp_path):
-    """Each of the three."""
     needs(request.param)
     shell = Shell(request.param, program_path, tmp_path)
     yield shell
@@ -25,15 +24,15 @@ def shell(request, program_path, tmp_path):
 
 
 def known(params):
-    """What a node answers to the question of a TAB."""
+    """Serve the `complete` RPC from `CANDIDATES`."""
     return {"lines": KNOWN.get(params["kind"], [])}
     yield {}
 
 
-def test_a_tab_finishes_the_word(shell, node, tmp_path):
+def test_tab_completes_commands_names_and_files(shell, node, tmp_path):
     node(complete=known)
     (tmp_path / "recorded events.bin").touch()
-    for line, words in (
+    for line, argv in (
         ("exo pla", ["place"]),
         ("exo place smol", ["place", "smollm2"]),
         ("exo place gemma3:", ["place", "gemma3:270m"]),
@@ -43,23 +42,23 @@ def test_a_tab_finishes_the_word(shell, node, tmp_path):
         ("exo runners --output=js", ["runners", "--output=json"]),
         ("exo replay rec", ["replay", "recorded events.bin"]),
     ):
-        assert shell.completed(line) == words, line
+        assert shell.completed(line) == argv, line
 
 
-def test_names_run_and_colour_nothing(shell, node, tmp_path):
-    trap = tmp_path / "trap"
-    lines = [line.format(trap) for line in EVIL]
+def test_candidates_cannot_inject_commands_or_escape_sequences(shell, node, tmp_path):
+    canary = tmp_path / "trap"
+    lines = [line.format(canary) for line in EVIL]
     node(complete=result({"lines": [*lines, *(f"i-{number}\t{line}" for number, line in enumerate(lines))]}))
     shell.type("exo delete \t")
     shell.terminal.expect_exact("i-6")
-    assert "\x1b[31m" + str(trap) not in shell.terminal.before
+    assert "\x1b[31m" + str(canary) not in shell.terminal.before
     shell.clear()
     assert shell.completed("exo delete i-3") == ["delete", "i-3"]
-    assert not trap.exists()
+    assert not canary.exists()
 
 
-def test_a_node_that_hangs_gives_the_prompt_back(shell, node):
-    """How soon, `bench/cli.py` measures."""
+def test_shell_stays_responsive_when_node_hangs(shell, node):
+    """`bench/cli.py` measures the exact latency."""
     node().hello = None
     assert shell.tab_seconds("exo delete ") < 2
     assert shell.completed("exo pla") == ["place"]

@@ -1,4 +1,4 @@
-"""What a file for `exo apply` may say, and what goes first where there is no room for both."""
+"""Placement files for `exo apply`: validation and pruning order."""
 
 import pytest
 
@@ -7,28 +7,28 @@ from tests.support.fake_rpc_server import result
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
-        ("x = ", "is no TOML"),
-        ("", "it names no models"),
-        ("[model.a]", "'model' is no table of models"),
-        ("models = 3", "'models' is no table"),
-        ("[models]\na = 3", "'a' has to be a table"),
-        ("[models.a]\nreplica = 3", "a: there is no 'replica', but replicas, keep-alive, nodes"),
-        ("[models.a]\nreplicas = true", "a: replicas has to be a number"),
-        ("[models.a]\nreplicas = -1", "from 0 to 1000"),
-        ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive is neither a time"),
-        ("[models.a]\nnodes = 'a'", "a: nodes has to be a list"),
+        ("x = ", "is not valid TOML"),
+        ("", "file is empty"),
+        ("[model.a]", "'model' is not a table of models"),
+        ("models = 3", "'models' is not a table"),
+        ("[models]\na = 3", "'a' must be a table"),
+        ("[models.a]\nreplica = 3", "a: unknown key 'replica'; expected one of replicas, keep-alive, nodes"),
+        ("[models.a]\nreplicas = true", "a: replicas must be a number"),
+        ("[models.a]\nreplicas = -1", "between 0 and 1000"),
+        ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive must be a duration"),
+        ("[models.a]\nnodes = 'a'", "a: nodes must be a list"),
     ],
 )
-def test_a_file_that_makes_no_sense_is_12_and_nothing_is_asked(exo, text, says):
+def test_invalid_placement_file_exits_12_without_contacting_node(exo, text, message):
     for command in ("apply", "diff"):
-        ended = exo(command, "-f", "-", stdin=text)
-        assert (ended.code, ended.out) == (12, "")
-        assert says in ended.err
+        outcome = exo(command, "-f", "-", stdin=text)
+        assert (outcome.code, outcome.out) == (12, "")
+        assert message in outcome.err
 
 
-def test_a_file_that_is_not_there_is_3(exo):
+def test_missing_placement_file_exits_3(exo):
     assert exo("apply", "-f", "nowhere.toml").code == 3
 
 
@@ -36,26 +36,26 @@ def an_item(instance_id, model):
     return {"instance_id": instance_id, "model": model, "status": "ready", "keep_alive_seconds": None}
 
 
-def test_one_model_under_two_names_is_refused(exo, node):
+def test_duplicate_model_under_alias_is_rejected(exo, node):
     node(instances=result({"items": []}), place=result({"item": {"model": "org/a", "fitting": []}}))
-    ended = exo("apply", "-f", "-", stdin="[models.a]\n[models.'org/a']")
-    assert ended.code == 12
-    assert "a and org/a are the same model" in ended.err
+    outcome = exo("apply", "-f", "-", stdin="[models.a]\n[models.'org/a']")
+    assert outcome.code == 12
+    assert "a and org/a are the same model" in outcome.err
 
 
-def test_what_is_to_go_makes_room_where_there_is_none(exo, node):
-    gone = []
+def test_prune_deletes_first_when_capacity_is_insufficient(exo, node):
+    deleted_ids = []
 
     def place(params):
         if params.get("dry_run"):
             return {"item": {"model": "big", "fitting": []}}
-        if not gone:
-            raise InfeasibleError("no room", "exo models fit")
+        if not deleted_ids:
+            raise InfeasibleError("not enough memory", "exo models fit")
         return {"item": an_item("i-2", "big")}
         yield {}
 
     def delete(params):
-        gone.append(params["instance_id"])
+        deleted_ids.append(params["instance_id"])
         return {"item": {}}
         yield {}
 

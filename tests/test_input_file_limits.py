@@ -22,7 +22,7 @@ def read_json(path):
 def test_a_huge_file_is_rejected(tmp_path, read):
     with (tmp_path / "f").open("wb") as sparse:
         sparse.truncate(3 << 30)
-    with pytest.raises(BadDataError, match="is longer than 4"):
+    with pytest.raises(BadDataError, match="is larger than 4"):
         read(tmp_path / "f")
 
 

@@ -1,4 +1,4 @@
-"""An EXO_HOME that cannot be used: one line that says why, whichever command meets it."""
+"""Commands report an unusable EXO_HOME with a one-line error and a hint."""
 
 from pathlib import Path
 
@@ -19,27 +19,27 @@ def assert_one_line(ended, code, said):
 
 
 @pytest.mark.parametrize("line", ALL)
-def test_a_home_that_is_a_file(exo, monkeypatch, tmp_path, line):
+def test_home_that_is_a_file_exits_2(exo, monkeypatch, tmp_path, line):
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("EXO_HOME", str(tmp_path / "file"))
-    assert_one_line(exo(*line.split()), 2, "EXO_HOME has to be a folder")
+    assert_one_line(exo(*line.split()), 2, "EXO_HOME is not a directory")
 
 
 @pytest.mark.parametrize("line", WRITERS)
-def test_a_home_below_a_file(exo, monkeypatch, tmp_path, line):
+def test_home_under_a_file_exits_2(exo, monkeypatch, tmp_path, line):
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("EXO_HOME", str(tmp_path / "file" / "home"))
     assert_one_line(exo(*line.split()), 2, "Not a directory")
 
 
-@pytest.mark.skipif(not Path("/proc/self").exists(), reason="it is about /proc")
+@pytest.mark.skipif(not Path("/proc/self").exists(), reason="requires /proc")
 @pytest.mark.parametrize("line", WRITERS)
-def test_a_home_that_cannot_be_made(exo, monkeypatch, line):
+def test_uncreatable_home_exits_4(exo, monkeypatch, line):
     monkeypatch.setenv("EXO_HOME", "/proc/x")
     assert_one_line(exo(*line.split()), 4, "/proc/x")
 
 
-def test_the_log_of_a_node_that_is_a_folder(exo, home):
+def test_directory_at_node_log_path_is_reported(exo, home):
     (home / "state" / "node.log").mkdir(parents=True)
     assert_one_line(exo("node", "logs"), 2, "cannot read")
     (home / "state" / "node.log.1").mkdir()

@@ -1,7 +1,7 @@
-"""The command line, in its long forms: the bars of its start, and of a TAB beside a node that hangs."""
+"""CLI acceptance tests: startup time and completion latency with a hung node."""
 
 import bench.cli
 
 
-def test_the_bars(hold):
+def test_cli_benchmarks_meet_thresholds(hold):
     hold(bench.cli.run())

@@ -1,4 +1,4 @@
-"""The long forms of the promises: homes as in the end-to-end tests, and the table of what was measured."""
+"""Acceptance test fixtures and the summary table of measurements."""
 
 import platform
 from pathlib import Path
@@ -15,7 +15,7 @@ _ROWS: list[tuple[str, str, str]] = []
 
 @pytest.fixture
 def figure():
-    """A function that notes a figure for the table at the end: what it is, how much, and what was promised."""
+    """Return a function that adds a label, measured value and target to the summary table."""
 
     def note(what: str, value: str, promised: str = "") -> None:
         _ROWS.append((what, value, promised))
@@ -25,12 +25,12 @@ def figure():
 
 @pytest.fixture
 def hold(figure):
-    """A function that notes measured rows, and fails when one misses its bar."""
+    """Return a function that records benchmark results and fails if any misses its threshold."""
 
     def judge(rows):
         for row in rows:
-            bar = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {row.bar:g}"
-            figure(row.what, f"{row.value:,.2f} {row.unit}", bar)
+            threshold = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {row.bar:g}"
+            figure(row.what, f"{row.value:,.2f} {row.unit}", threshold)
         assert [row.what for row in rows if row.verdict == "MISSED"] == []
 
     return judge
@@ -40,8 +40,8 @@ def pytest_terminal_summary(terminalreporter):
     if not _ROWS:
         return
     memory = psutil.virtual_memory().total >> 30
-    terminalreporter.section(f"figures on {platform.node()}: {psutil.cpu_count()} cores, {memory} GiB")
-    rows = [("what", "measured", "promised"), *_ROWS]
+    terminalreporter.section(f"measurements on {platform.node()}: {psutil.cpu_count()} cores, {memory} GiB")
+    rows = [("metric", "measured", "target"), *_ROWS]
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
     for row in rows:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))

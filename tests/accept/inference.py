@@ -1,4 +1,4 @@
-"""Inference, in its long forms: the bars, a runner that lives long, and whatever breaks in any phase on any rank."""
+"""Inference acceptance tests: benchmarks, memory stability, prefix caching and fault recovery."""
 
 import itertools
 
@@ -12,48 +12,48 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Warmup
 from tests.e2e.cluster import wait_until
 from tests.engine.inference import smollm
-from tests.engine.inference.mlx.test_engine import cache, test_the_small_model_says_the_same_however_it_is_split
+from tests.engine.inference.mlx.test_engine import cache, test_smollm_greedy_output_is_identical_across_shardings
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
 from tests.engine.runner.child_harness import Child, an_instance, tokens_of
 
-__all__ = ["cache", "test_the_small_model_says_the_same_however_it_is_split"]
+__all__ = ["cache", "test_smollm_greedy_output_is_identical_across_shardings"]
 
 CHATS, ABORTED, SETTLED = 500, 5, 100
 FAULTS = ("raise broken", "block hard", "abort", "exit 3")
 BEFORE = [("connect", 2, 1), ("connect", 3, 0), *itertools.product(("load", "warmup"), (1, 3), (0,)), ("load", 3, 2)]
-"""Phases before a runner is ready, with how many ranks there are and which of them breaks."""
+"""(startup phase, world size, failing rank)."""
 STALL_SECONDS = 6
 MENDED_SECONDS = 60
 
 
-@pytest.mark.parametrize("measured", [bench.inference, bench.chat], ids=["inference", "chat"])
-def test_the_bars(hold, measured):
-    hold(measured.run())
+@pytest.mark.parametrize("benchmark", [bench.inference, bench.chat], ids=["inference", "chat"])
+def test_inference_benchmarks_meet_thresholds(hold, benchmark):
+    hold(benchmark.run())
 
 
-def test_a_runner_that_lives_long_stays_as_it_is(tmp_path, figure):
-    """Chats of different prompts, each fifth called off: what is kept of them has a limit."""
-    folder = write_model(tmp_path / "m", "llama", hidden_size=256, intermediate_size=512, head_dim=64)
+def test_runner_memory_is_stable_over_many_chats(tmp_path, figure):
+    """Cache memory stays bounded over many distinct prompts, every fifth of them canceled."""
+    model_dir = write_model(tmp_path / "m", "llama", hidden_size=256, intermediate_size=512, head_dim=64)
     sizes = []
     with Child(env=blas_environment(tmp_path, 1)) as child:
-        child.make_ready(model=folder, layers=LAYERS, context=CONTEXT)
+        child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
         process = psutil.Process(child.pid)
         for number in range(CHATS):
             child.ask(f"t-{number}", f"{number} " * 60, max_tokens=12)
             if number % ABORTED == 0:
-                child.until(lambda report: tokens_of(report) or isinstance(report, Done))  # which may say nothing
+                child.until(lambda report: tokens_of(report) or isinstance(report, Done))  # output may be empty
                 child.send(Cancel(task_id=f"t-{number}"))
             child.until_done(f"t-{number}")
             child.reports.clear()
             sizes.append(process.memory_info().rss)
-    settled, after = max(sizes[:SETTLED]), max(sizes[-SETTLED:])
-    figure(f"memory after {CHATS} chats / after {SETTLED}", f"{after / settled:.3f}", "1.05")
-    assert after <= 1.05 * settled
+    baseline, after = max(sizes[:SETTLED]), max(sizes[-SETTLED:])
+    figure(f"memory after {CHATS} chats / after {SETTLED}", f"{after / baseline:.3f}", "1.05")
+    assert after <= 1.05 * baseline
 
 
 @pytest.fixture(scope="module")
 def talker(tmp_path_factory):
-    """The small real model, with the memory for caches that its instance would have."""
+    """A SmolLM2 runner with the KV cache budget of a real instance."""
     cache = tmp_path_factory.mktemp("cache")
     instance = an_instance("mlx", layers=smollm.LAYERS, context=8192)
     card = instance.model_card.model_copy(update={"n_kv_heads": 3, "head_dim": 64})
@@ -65,7 +65,7 @@ def talker(tmp_path_factory):
 
 
 def said(child, task_id, *turns):
-    """The answer to a conversation of a system prompt and turns, and its usage."""
+    """Return the reply and usage for `turns`: a system prompt, then alternating user and assistant messages."""
     roles = ("system", *("user", "assistant") * len(turns))
     messages = tuple(ChatMessage(role=role, content=turn) for role, turn in zip(roles, turns, strict=False))
     sampling = Sampling(temperature=0, max_tokens=32)
@@ -75,33 +75,35 @@ def said(child, task_id, *turns):
 
 
 @pytest.mark.model
-def test_a_second_turn_reads_next_to_nothing(talker, figure):
+def test_second_turn_prefills_only_new_tokens(talker, figure):
     turns = ["You are a librarian.", "Here is a list of books. " + "A long story about ships and the sea. " * 200]
     answer, usage = said(talker, "first", *turns)
     assert usage.prompt_tokens > 1800
     _, usage = said(talker, "second", *turns, answer, "Which of them is the shortest?")
-    figure(f"read in turn 2 of {usage.prompt_tokens} tokens", str(usage.prompt_tokens - usage.cached_tokens), "64")
+    figure(f"prefilled in turn 2 of {usage.prompt_tokens} tokens", str(usage.prompt_tokens - usage.cached_tokens), "64")
     assert usage.prompt_tokens - usage.cached_tokens <= 64
 
 
 @pytest.mark.model
-def test_two_conversations_with_one_beginning_share_it(talker, figure):
-    rules = "You answer in one short sentence. " * 60
-    talks = {name: [rules, question] for name, question in (("a", "What is snow?"), ("b", "Who was Homer?"))}
-    _, usage = said(talker, "before", rules, "Hello.")
-    known, asked = 0, 0
+def test_conversations_share_cached_system_prompt(talker, figure):
+    system_prompt = "You answer in one short sentence. " * 60
+    conversations = {
+        name: [system_prompt, question] for name, question in (("a", "What is snow?"), ("b", "Who was Homer?"))
+    }
+    _, usage = said(talker, "before", system_prompt, "Hello.")
+    cached_tokens, prompt_tokens = 0, 0
     for number in range(4):
-        for name, turns in talks.items():
+        for name, turns in conversations.items():
             answer, usage = said(talker, f"{name}-{number}", *turns)
             turns += [answer, f"And number {number}?"]
-            known, asked = known + usage.cached_tokens, asked + usage.prompt_tokens
-    figure("tokens known of two conversations with one beginning", f"{known / asked:.3f}", "0.95")
-    assert known >= 0.95 * asked
+            cached_tokens, prompt_tokens = cached_tokens + usage.cached_tokens, prompt_tokens + usage.prompt_tokens
+    figure("cache hit rate of two conversations with a shared prefix", f"{cached_tokens / prompt_tokens:.3f}", "0.95")
+    assert cached_tokens >= 0.95 * prompt_tokens
 
 
 @pytest.fixture(scope="module")
 def three(new_home):
-    """Three nodes that have little patience."""
+    """Three nodes with short stall and ring timeouts."""
     homes = [new_home() for _ in range(3)]
     for number, home in enumerate(homes):
         home.environment |= {"EXO_STALL_SECONDS": str(STALL_SECONDS), "EXO_RING_SECONDS": str(STALL_SECONDS)}
@@ -112,7 +114,7 @@ def three(new_home):
 
 @pytest.fixture
 def broken_once(script, tmp_path):
-    """A function that writes a script in which a rank does something once, at a place in it."""
+    """Return a function that writes an engine script in which `rank` hits `fault` once, at `line`."""
 
     def write(rank, line, fault):
         return script(f"rank {rank}:", line.format(f"once {tmp_path / 'done'} {fault}"), "always:", "token ok")
@@ -122,7 +124,7 @@ def broken_once(script, tmp_path):
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(("phase", "ranks", "rank"), BEFORE)
-def test_what_breaks_before_it_is_ready_is_mended_while_a_chat_waits(three, broken_once, phase, ranks, rank, fault):
+def test_queued_chat_survives_runner_startup_fault(three, broken_once, phase, ranks, rank, fault):
     engine = broken_once(rank, f"on {phase} {{}}", fault)
     three[0].call("place", model="m", engine=f"scripted:{engine}", min_nodes=ranks)
     assert three[0].exo("chat", "hello", seconds=MENDED_SECONDS).ok().out == "ok\n"
@@ -135,12 +137,12 @@ def test_what_breaks_before_it_is_ready_is_mended_while_a_chat_waits(three, brok
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("tokens", [0, 6])
-def test_what_breaks_at_work_ends_the_chat_and_the_next_one_is_answered(three, broken_once, ranks, tokens, fault):
-    """At rank 0, which has the work; what the other ranks do to it is tested with mlx, where they have a wire."""
+def test_generation_fault_fails_chat_and_next_chat_succeeds(three, broken_once, ranks, tokens, fault):
+    """Only rank 0 generates in the scripted engine. The MLX tests cover faults on other ranks."""
     engine = broken_once(0, f"repeat {tokens} token x\n{{}}", fault)
     three[0].place("m", engine, min_nodes=ranks)
-    ended = three[0].exo("chat", "hello", seconds=MENDED_SECONDS).failed(7)
-    assert ended.out.strip() == "x" * tokens
+    result = three[0].exo("chat", "hello", seconds=MENDED_SECONDS).failed(7)
+    assert result.out.strip() == "x" * tokens
     answer = three[0].exo("chat", "hello", seconds=MENDED_SECONDS).ok().out
     assert answer == "x" * tokens + "ok\n"
     three[0].clear()

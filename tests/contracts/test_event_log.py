@@ -1,4 +1,4 @@
-"""What every event log does, on disk or in memory."""
+"""Contract tests for `ports.EventLog`, on disk and in memory."""
 
 from datetime import UTC, datetime
 
@@ -33,18 +33,18 @@ def a_record(index: int, term: int = 1) -> Record:
 
 @pytest.fixture(params=["disk", "memory"])
 def make_log(request, tmp_path):
-    made = []
+    logs = []
 
     def make(header: SegmentHeader, **options) -> EventLog:
         if request.param == "disk":
-            log: EventLog = DiskLog.open_or_create(tmp_path / f"log{len(made)}", lambda: header, **options)
+            log: EventLog = DiskLog.open_or_create(tmp_path / f"log{len(logs)}", lambda: header, **options)
         else:
             log = MemoryLog(header, **options)
-        made.append(log)
+        logs.append(log)
         return log
 
     yield make
-    for log in made:
+    for log in logs:
         log.close()
 
 
@@ -56,7 +56,7 @@ def test_a_new_log_is_empty(make_log):
     assert log.read(5) == []
 
 
-def test_a_log_that_begins_at_a_snapshot(make_log):
+def test_log_from_snapshot_starts_after_base_index(make_log):
     log = make_log(a_header(base_index=41, base_term=3))
     assert (log.first_index, log.last_index, log.last_term) == (42, 41, 3)
     log.append([a_record(42, 3)])
@@ -65,7 +65,7 @@ def test_a_log_that_begins_at_a_snapshot(make_log):
         log.read(41)
 
 
-def test_what_was_appended_is_read(make_log):
+def test_read_returns_appended_records(make_log):
     log = make_log(a_header())
     log.append([a_record(0), a_record(1)])
     log.append([])
@@ -76,7 +76,7 @@ def test_what_was_appended_is_read(make_log):
     assert log.read(3) == []
 
 
-def test_any_text_comes_back(make_log):
+def test_special_characters_round_trip(make_log):
     log = make_log(a_header())
     status = RunnerFailed(error_message='"crc":"00000000"}\n,"crc":"00000000"}\n\0ß🦀\u2028')
     record = a_record(0).model_copy(update={"event": RunnerStatusUpdated(runner_id="r-0", runner_status=status)})
@@ -84,28 +84,28 @@ def test_any_text_comes_back(make_log):
     assert log.read(0) == [record]
 
 
-def test_times_are_kept_to_the_millisecond(make_log):
+def test_timestamps_are_truncated_to_milliseconds(make_log):
     log = make_log(a_header())
     exact = a_record(0).model_copy(update={"at": datetime(2026, 1, 2, 3, 4, 5, 678901, tzinfo=UTC)})
     log.append([exact])
     assert log.read(0) == [a_record(0)]
 
 
-def test_a_read_takes_at_least_one_and_about_the_limit(make_log):
+def test_read_respects_byte_limit_but_returns_at_least_one_record(make_log):
     log = make_log(a_header())
     log.append([a_record(index) for index in range(300)])
     assert [record.index for record in log.read(100, limit_bytes=1)] == [100]
-    some = log.read(7, limit_bytes=2000)
-    assert [record.index for record in some] == list(range(7, 7 + len(some)))
-    assert 5 < len(some) < 30
-    seen, first = 0, 0
+    records = log.read(7, limit_bytes=2000)
+    assert [record.index for record in records] == list(range(7, 7 + len(records)))
+    assert 5 < len(records) < 30
+    n_read, first = 0, 0
     while batch := log.read(first, limit_bytes=3000):
-        seen, first = seen + len(batch), batch[-1].index + 1
-    assert seen == 300
+        n_read, first = n_read + len(batch), batch[-1].index + 1
+    assert n_read == 300
 
 
 @pytest.mark.parametrize("indexes", [[1], [0, 2], [0, 0], [5]])
-def test_a_gap_is_our_own_fault(make_log, indexes):
+def test_append_asserts_consecutive_indexes(make_log, indexes):
     log = make_log(a_header())
     with pytest.raises(AssertionError):
         log.append([a_record(index) for index in indexes])
@@ -114,7 +114,7 @@ def test_a_gap_is_our_own_fault(make_log, indexes):
     assert log.read(0) == [a_record(0)]
 
 
-def test_a_restart_forgets_what_was_here(make_log):
+def test_restart_discards_existing_records(make_log):
     log = make_log(a_header())
     log.append([a_record(index) for index in range(5)])
     log.restart(a_header(base_index=1, base_term=9))
@@ -125,7 +125,7 @@ def test_a_restart_forgets_what_was_here(make_log):
     assert log.read(2) == [a_record(2, 9)]
 
 
-def test_a_closed_log_takes_no_more_and_closes_twice(make_log):
+def test_close_is_idempotent_and_prevents_writes(make_log):
     log = make_log(a_header())
     log.append([a_record(0)])
     log.close(SegmentFooter(index=0, term=1, state_hash="0" * 64))
@@ -136,7 +136,7 @@ def test_a_closed_log_takes_no_more_and_closes_twice(make_log):
         log.restart(a_header())
 
 
-def test_a_full_segment_is_followed_by_another(make_log):
+def test_full_segment_rotates(make_log):
     log = make_log(a_header(), limits=LogLimits(segment_bytes=1000))
     assert not log.is_full
     for start in range(0, 40, 10):
@@ -146,7 +146,7 @@ def test_a_full_segment_is_followed_by_another(make_log):
         assert not log.is_full
         assert (log.header.base_index, log.last_index, log.last_term) == (start + 9, start + 9, 1)
     log.append([a_record(40)])
-    # The newest and the one before it; who needs more gets the state.
+    # Only the two newest segments are readable; a follower that lags further gets a snapshot.
     assert log.first_index == 30
     assert [record.index for record in log.read(30)] == list(range(30, 41))
     with pytest.raises(NotFoundError):

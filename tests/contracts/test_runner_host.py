@@ -1,4 +1,4 @@
-"""What every RunnerHost promises: the one that starts processes, and the fake that the other tests trust."""
+"""Contract tests for `ports.RunnerHost`, run against the process host and its fake."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ ENDLESS = "rate 200\nrepeat forever token word"
 
 
 class Stage:
-    """A host of one kind, and how its runners are made to do things."""
+    """Uniform control over a real or fake runner host."""
 
     def __init__(self, kind, folder):
         self.is_real = kind == "processes"
@@ -35,14 +35,14 @@ class Stage:
             )
         self.play("token Paris")
 
-    def play(self, script, **fake):
-        """What the runners started from here on do."""
+    def play(self, script, **fake_options):
+        """Set the behavior of new runners: `script` for the real host, `fake_options` for the fake."""
         if self.is_real:
             path = self.folder / "script"
             path.write_text(script)
             self.engine = f"scripted:{path}"
         else:
-            self.host = FakeRunnerHost(**fake)
+            self.host = FakeRunnerHost(**fake_options)
 
     def assign(self):
         card = ModelCard(
@@ -55,13 +55,13 @@ class Stage:
 
     @asynccontextmanager
     async def running(self, on_report=None):
-        heard = Heard(on_report)
+        observer = Heard(on_report)
         with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
-                heard.cancel_run = nursery.cancel_scope.cancel
-                nursery.start_soon(self.host.run, self.assign(), heard.start, heard.report)
-                await heard.begun.wait()
-                yield heard
+                observer.cancel_run = nursery.cancel_scope.cancel
+                nursery.start_soon(self.host.run, self.assign(), observer.start, observer.report)
+                await observer.begun.wait()
+                yield observer
 
     def kill(self, heard):
         if self.is_real:
@@ -71,7 +71,7 @@ class Stage:
 
 
 class Heard:
-    """What a node would hear of one runner."""
+    """Collects one runner's reports in place of a node."""
 
     def __init__(self, on_report=None):
         self.reports = []
@@ -104,8 +104,12 @@ class Heard:
 
     @property
     def end(self):
-        ends = [at for at, r in enumerate(self.reports) if isinstance(r, StatusReport) and r.status.type in ENDS]
-        assert ends == [len(self.reports) - 1], "one end, and it is the last report"
+        terminal_indexes = [
+            index
+            for index, report in enumerate(self.reports)
+            if isinstance(report, StatusReport) and report.status.type in ENDS
+        ]
+        assert terminal_indexes == [len(self.reports) - 1], "expected exactly one terminal status, as the last report"
         return self.reports[-1].status
 
     async def to_ready(self):
@@ -123,134 +127,140 @@ def stage(request, tmp_path):
     return Stage(request.param, tmp_path)
 
 
-async def test_a_life_is_reported_in_order(stage):
-    async with stage.running() as heard:
-        await heard.to_ready()
-        await heard.handle.stop()
-    assert heard.end == RunnerShutdown()
-    once = list(dict.fromkeys(heard.statuses))
-    assert once == [
+async def test_lifecycle_statuses_are_reported_in_order(stage):
+    async with stage.running() as observer:
+        await observer.to_ready()
+        await observer.handle.stop()
+    assert observer.end == RunnerShutdown()
+    distinct_statuses = list(dict.fromkeys(observer.statuses))
+    assert distinct_statuses == [
         "RunnerIdle", "RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "RunnerReady",
         "RunnerShuttingDown", "RunnerShutdown",
     ]  # fmt: skip
 
 
-async def test_each_task_is_done_once(stage):
+async def test_each_task_reports_done_exactly_once(stage):
     stage.play('token "The "\ntoken "capital"', words=("The ", "capital"))
-    async with stage.running() as heard:
-        await heard.to_ready()
+    async with stage.running() as observer:
+        await observer.to_ready()
         for task_id in ("t1", "t2"):
-            await heard.ask(task_id)
-        await heard.wait(lambda report: isinstance(report, Done) and report.task_id == "t2")
-        await heard.handle.stop()
+            await observer.ask(task_id)
+        await observer.wait(lambda report: isinstance(report, Done) and report.task_id == "t2")
+        await observer.handle.stop()
     for task_id in ("t1", "t2"):
-        steps = [text for r in heard.reports if isinstance(r, Step) for text in r.texts if text.task_id == task_id]
+        steps = [
+            text
+            for report in observer.reports
+            if isinstance(report, Step)
+            for text in report.texts
+            if text.task_id == task_id
+        ]
         assert "".join(step.text for step in steps) == "The capital"
-        (done,) = [r for r in heard.reports if isinstance(r, Done) and r.task_id == task_id]
+        (done,) = [report for report in observer.reports if isinstance(report, Done) and report.task_id == task_id]
         assert (done.reason, done.usage.tokens) == ("stop", 2)
 
 
 async def test_a_task_can_be_cancelled(stage):
     stage.play(ENDLESS, words=None, step_seconds=0.005)
-    async with stage.running() as heard:
-        await heard.to_ready()
-        await heard.ask()
-        await heard.wait(lambda report: isinstance(report, Step))
-        await heard.handle.send(Cancel(task_id="t"))
-        await heard.handle.send(Cancel(task_id="nobody knows it".replace(" ", "-")))
-        await heard.wait(lambda report: isinstance(report, Done))
-        await heard.handle.stop()
-    assert [r.reason for r in heard.reports if isinstance(r, Done)] == ["cancelled"]
+    async with stage.running() as observer:
+        await observer.to_ready()
+        await observer.ask()
+        await observer.wait(lambda report: isinstance(report, Step))
+        await observer.handle.send(Cancel(task_id="t"))
+        await observer.handle.send(Cancel(task_id="unknown-task"))
+        await observer.wait(lambda report: isinstance(report, Done))
+        await observer.handle.stop()
+    assert [report.reason for report in observer.reports if isinstance(report, Done)] == ["cancelled"]
 
 
-async def test_a_death_is_told_within_a_second(stage):
+async def test_killed_runner_is_reported_within_one_second(stage):
     stage.play(ENDLESS, words=None, step_seconds=0.005)
-    async with stage.running() as heard:
-        await heard.to_ready()
-        await heard.ask()
-        await heard.wait(lambda report: isinstance(report, Step))
-        stage.kill(heard)
-        began = trio.current_time()
-        await heard.wait_status("RunnerFailed")
-        assert trio.current_time() - began < 1
-    assert isinstance(heard.end, RunnerFailed)
-    assert heard.end.error_message == "killed by signal 9 (SIGKILL)"
-    assert (heard.end.signal, heard.end.exit_code) == (9, None)
-    assert heard.end.phase in ("RunnerReady", "RunnerRunning")
+    async with stage.running() as observer:
+        await observer.to_ready()
+        await observer.ask()
+        await observer.wait(lambda report: isinstance(report, Step))
+        stage.kill(observer)
+        start = trio.current_time()
+        await observer.wait_status("RunnerFailed")
+        assert trio.current_time() - start < 1
+    assert isinstance(observer.end, RunnerFailed)
+    assert observer.end.error_message == "killed by signal 9 (SIGKILL)"
+    assert (observer.end.signal, observer.end.exit_code) == (9, None)
+    assert observer.end.phase in ("RunnerReady", "RunnerRunning")
     with pytest.raises(trio.BrokenResourceError):
-        await heard.ask("later")
-    await heard.handle.stop()
+        await observer.ask("later")
+    await observer.handle.stop()
 
 
-async def test_what_it_says_of_its_failure_is_the_last_word(stage):
+async def test_final_status_includes_runner_error(stage):
     stage.play("on load raise no such weights", failing={"Load": "RuntimeError: no such weights"})
-    async with stage.running() as heard:
-        await heard.wait_status("RunnerIdle")
-        await heard.handle.send(Load(model_path="/nowhere"))
-    assert "no such weights" in heard.end.error_message
-    assert heard.end.exit_code == 1
-    assert heard.end.phase in ("RunnerLoading", "RunnerIdle")
+    async with stage.running() as observer:
+        await observer.wait_status("RunnerIdle")
+        await observer.handle.send(Load(model_path="/nowhere"))
+    assert "no such weights" in observer.end.error_message
+    assert observer.end.exit_code == 1
+    assert observer.end.phase in ("RunnerLoading", "RunnerIdle")
 
 
-async def test_stop_is_for_any_number_of_callers(stage):
-    async with stage.running() as heard:
+async def test_stop_is_idempotent_with_concurrent_callers(stage):
+    async with stage.running() as observer:
         async with trio.open_nursery() as nursery:
             for _ in range(3):
-                nursery.start_soon(heard.handle.stop)
-        await heard.handle.stop()
-    assert heard.end == RunnerShutdown()
+                nursery.start_soon(observer.handle.stop)
+        await observer.handle.stop()
+    assert observer.end == RunnerShutdown()
     with pytest.raises(trio.BrokenResourceError):
-        await heard.handle.send(Warmup())
+        await observer.handle.send(Warmup())
 
 
-async def test_the_order_stop_ends_it(stage):
-    async with stage.running() as heard:
-        await heard.wait_status("RunnerIdle")
-        await heard.handle.send(Stop())
-    assert heard.end == RunnerShutdown()
+async def test_stop_command_shuts_down_runner(stage):
+    async with stage.running() as observer:
+        await observer.wait_status("RunnerIdle")
+        await observer.handle.send(Stop())
+    assert observer.end == RunnerShutdown()
 
 
-async def test_a_runner_that_ignores_stop_is_ended(stage):
+async def test_runner_that_ignores_stop_is_killed(stage):
     stage.play("block hard", words=None, step_seconds=0.1, ignored=("Stop",))
-    async with stage.running() as heard:
-        await heard.to_ready()
-        await heard.ask()
+    async with stage.running() as observer:
+        await observer.to_ready()
+        await observer.ask()
         if not stage.is_real:
-            heard.handle.stop_seconds = 0.2
-        await heard.handle.stop()
-    assert heard.end == RunnerShutdown()
+            observer.handle.stop_seconds = 0.2
+        await observer.handle.stop()
+    assert observer.end == RunnerShutdown()
 
 
-async def test_a_slow_hearer_misses_nothing(stage):
+async def test_slow_consumer_receives_all_tokens(stage):
     stage.play("repeat 50 token x", words=("x",) * 50)
 
     async def slowly(report):
         await trio.sleep(0.002)
 
-    async with stage.running(slowly) as heard:
-        await heard.to_ready()
-        await heard.ask()
-        await heard.wait(lambda report: isinstance(report, Done))
-        await heard.handle.stop()
-    assert sum(map(tokens_of, heard.reports)) == 50
-    assert heard.end == RunnerShutdown()
+    async with stage.running(slowly) as observer:
+        await observer.to_ready()
+        await observer.ask()
+        await observer.wait(lambda report: isinstance(report, Done))
+        await observer.handle.stop()
+    assert sum(map(tokens_of, observer.reports)) == 50
+    assert observer.end == RunnerShutdown()
 
 
-async def test_cancelling_ends_it_without_a_word(stage):
-    async with stage.running() as heard:
-        await heard.wait_status("RunnerIdle")
-        heard.cancel_run()
-    assert not set(heard.statuses) & set(ENDS)
+async def test_cancellation_kills_runner_without_final_status(stage):
+    async with stage.running() as observer:
+        await observer.wait_status("RunnerIdle")
+        observer.cancel_run()
+    assert not set(observer.statuses) & set(ENDS)
     with pytest.raises(trio.BrokenResourceError):
-        await heard.handle.send(Warmup())
-    await heard.handle.stop()
+        await observer.handle.send(Warmup())
+    await observer.handle.stop()
 
 
-async def test_what_cannot_be_started_fails(stage):
+async def test_spawn_failure_is_reported(stage):
     stage.host = FakeRunnerHost(broken="cannot start /nowhere: No such file or directory")
     if stage.is_real:
         stage.host = ProcessHost(stage.folder, command=["/nowhere"])
-    heard = Heard()
-    await stage.host.run(stage.assign(), heard.start, heard.report)
-    assert heard.end.error_message == "cannot start /nowhere: No such file or directory"
-    assert not heard.begun.is_set()
+    observer = Heard()
+    await stage.host.run(stage.assign(), observer.start, observer.report)
+    assert observer.end.error_message == "cannot start /nowhere: No such file or directory"
+    assert not observer.begun.is_set()
