@@ -1,4 +1,4 @@
-"""A server in this process for each test, and the fake node that it asks."""
+"""Fixtures for an in-process API server backed by a fake node."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,31 +15,31 @@ from tests.support.fake_rpc_server import FakeNode, Method
 
 @pytest.fixture
 def socket_path(tmp_path: Path) -> Path:
-    """Where the fake node is."""
+    """The fake node's control socket."""
     return tmp_path / "control.sock"
 
 
 @pytest.fixture
 def node(socket_path: Path) -> Iterator[Callable[..., FakeNode]]:
     """Start a fake node."""
-    begun: list[FakeNode] = []
+    nodes: list[FakeNode] = []
 
     def start(**methods: Method) -> FakeNode:
-        begun.append(FakeNode(socket_path, methods))
-        return begun[-1]
+        nodes.append(FakeNode(socket_path, methods))
+        return nodes[-1]
 
     yield start
-    for each in begun:
-        each.close()
+    for fake in nodes:
+        fake.close()
 
 
 @pytest.fixture
-def desk(socket_path: Path) -> ServerContext:
-    """What the server of a test has at hand; a test may change it."""
+def context(socket_path: Path) -> ServerContext:
+    """The server context, which tests may modify."""
     return ServerContext(AsyncClient(Endpoint(f"unix:{socket_path}")))
 
 
 @pytest.fixture
-async def served(desk: ServerContext, nursery: trio.Nursery) -> Served:
-    """A server."""
-    return await Served.begin(desk, nursery)
+async def api(context: ServerContext, nursery: trio.Nursery) -> Served:
+    """A running API server."""
+    return await Served.start(context, nursery)

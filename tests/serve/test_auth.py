@@ -1,4 +1,4 @@
-"""Who may ask: keys, pages of a browser, and names that somebody pointed at this machine."""
+"""Access control: API keys, CORS and DNS rebinding protection."""
 
 import json
 import socket
@@ -11,7 +11,7 @@ from tests.serve.client import CHAT
 from tests.support.fake_rpc_server import result
 
 PAGE = "https://page.example"
-NO_KEY, DENIED = "an API key is needed", "authentication_error"
+NO_KEY, DENIED = "an API key is required", "authentication_error"
 
 
 @pytest.fixture(autouse=True)
@@ -19,18 +19,18 @@ def _node(node):
     node(instances=result({"items": []}))
 
 
-async def test_only_names_of_this_machine_without_a_key(served):
+async def test_keyless_server_accepts_only_loopback_host_headers(api):
     for host in ("localhost", "LOCALHOST:80", "127.0.0.1:8000", "127.8.8.8", "[::1]:8000"):
-        assert (await served.ask("GET", "/v1/models", host=host)).status == 200, host
+        assert (await api.request("GET", "/v1/models", host=host)).status == 200, host
     for host in ("page.example", "127.0.0.1.page.example:80", "192.168.0.7", "[::2]:80", ":80", ""):
-        answer = await served.ask("GET", "/v1/models", host=host)
-        assert (answer.status, answer.error["code"]) == (403, "foreign_page"), host
+        response = await api.request("GET", "/v1/models", host=host)
+        assert (response.status, response.error["code"]) == (403, "foreign_page"), host
 
 
-async def test_keys(desk, served):
-    desk.access_policy = AccessPolicy(keys=("one", "two"))
+async def test_valid_api_key_is_required(context, api):
+    context.access_policy = AccessPolicy(keys=("one", "two"))
     for headers in ({"authorization": "Bearer two"}, {"authorization": "bearer one"}, {"x_api_key": "one"}):
-        assert (await served.ask("GET", "/v1/models", host="anywhere", **headers)).status == 200
+        assert (await api.request("GET", "/v1/models", host="anywhere", **headers)).status == 200
     for headers, code in (
         ({}, "no_key"),
         ({"authorization": "Basic one"}, "no_key"),
@@ -38,56 +38,58 @@ async def test_keys(desk, served):
         ({"authorization": "Bearer three"}, "invalid_api_key"),
         ({"authorization": "Bearer \xfc"}, "invalid_api_key"),
     ):
-        answer = await served.ask("GET", "/v1/models", **headers)
-        assert (answer.status, answer.error["code"]) == (401, code)
-        assert answer.error["type"] == "authentication_error"
+        response = await api.request("GET", "/v1/models", **headers)
+        assert (response.status, response.error["code"]) == (401, code)
+        assert response.error["type"] == "authentication_error"
 
 
-async def test_a_key_may_have_any_letters(desk, served):
-    """A header has the bytes of the file; the client of these tests writes each as a letter."""
-    desk.access_policy = AccessPolicy(keys=("voil\xe0",))
+async def test_api_key_may_be_non_ascii(context, api):
+    """The header carries UTF-8 bytes, and the test client encodes headers as Latin-1."""
+    context.access_policy = AccessPolicy(keys=("voil\xe0",))
     sent = "voil\xe0".encode().decode("latin-1")
-    assert (await served.ask("GET", "/v1/models", x_api_key=sent)).status == 200
+    assert (await api.request("GET", "/v1/models", x_api_key=sent)).status == 200
 
 
 @pytest.mark.parametrize(
-    ("path", "shape"),
+    ("path", "expected"),
     [
         (CHAT, {"error": {"message": NO_KEY, "type": DENIED, "param": None, "code": "no_key"}}),
         ("/v1/messages", {"type": "error", "error": {"type": DENIED, "message": NO_KEY}}),
         ("/api/chat", {"error": NO_KEY}),
     ],
 )
-async def test_who_has_no_key_is_told_in_the_words_of_the_api(desk, served, path, shape):
-    desk.access_policy = AccessPolicy(keys=("one",))
-    answer = await served.ask("POST", path, {})
-    assert (answer.status, answer.body) == (401, shape)
+async def test_missing_key_error_uses_api_format(context, api, path, expected):
+    context.access_policy = AccessPolicy(keys=("one",))
+    response = await api.request("POST", path, {})
+    assert (response.status, response.body) == (401, expected)
 
 
 @pytest.mark.parametrize("keys", [(), ("k",)])
-async def test_pages_ask_only_where_they_are_allowed(desk, served, keys):
-    desk.access_policy = AccessPolicy(keys=keys)
-    assert (await served.ask("GET", "/v1/models", origin=PAGE, authorization="Bearer k")).error[
+async def test_cors_accepts_only_allowed_origins(context, api, keys):
+    context.access_policy = AccessPolicy(keys=keys)
+    assert (await api.request("GET", "/v1/models", origin=PAGE, authorization="Bearer k")).error[
         "code"
     ] == "foreign_page"
-    assert (await served.ask("OPTIONS", "/v1/models", origin=PAGE)).status == 403
-    desk.access_policy = AccessPolicy(keys=keys, origins=frozenset("*"))
-    assert (await served.ask("OPTIONS", "/v1/models", origin="http://b\xfccher.example")).status == 204
+    assert (await api.request("OPTIONS", "/v1/models", origin=PAGE)).status == 403
+    context.access_policy = AccessPolicy(keys=keys, origins=frozenset("*"))
+    assert (await api.request("OPTIONS", "/v1/models", origin="http://b\xfccher.example")).status == 204
     for origins in (PAGE, "*"):
-        desk.access_policy = AccessPolicy(keys=keys, origins=frozenset({origins}))
-        # A browser asks first, and never with a key.
-        before = await served.ask("OPTIONS", "/v1/models", origin=PAGE, access_control_request_headers="x-one,x-two")
-        assert (before.status, before.data) == (204, b"")
-        assert before.headers["access-control-allow-headers"] == "x-one,x-two"
-        answer = await served.ask("GET", "/v1/models", origin=PAGE, authorization="Bearer k")
-        assert (answer.status, answer.headers["access-control-allow-origin"]) == (200, PAGE)
-        refused = await served.ask("GET", "/nowhere", origin=PAGE)
-        assert refused.status in {401, 404}
-        assert refused.headers["access-control-allow-origin"] == PAGE, "the page has to see what is wrong"
+        context.access_policy = AccessPolicy(keys=keys, origins=frozenset({origins}))
+        # Browsers send preflight requests without credentials.
+        preflight = await api.request(
+            "OPTIONS", "/v1/models", origin=PAGE, access_control_request_headers="x-one,x-two"
+        )
+        assert (preflight.status, preflight.data) == (204, b"")
+        assert preflight.headers["access-control-allow-headers"] == "x-one,x-two"
+        response = await api.request("GET", "/v1/models", origin=PAGE, authorization="Bearer k")
+        assert (response.status, response.headers["access-control-allow-origin"]) == (200, PAGE)
+        rejected = await api.request("GET", "/nowhere", origin=PAGE)
+        assert rejected.status in {401, 404}
+        assert rejected.headers["access-control-allow-origin"] == PAGE, "errors need CORS headers too"
 
 
 @pytest.mark.parametrize(
-    ("path", "asked"),
+    ("path", "body"),
     [
         (CHAT, {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "URL"}}]}]}),
         ("/v1/responses", {"input": [{"role": "user", "content": [{"type": "input_image", "image_url": "URL"}]}]}),
@@ -101,36 +103,36 @@ async def test_pages_ask_only_where_they_are_allowed(desk, served, keys):
         ("/v1/images/generations", {"prompt": "a cat", "response_format": "url"}),
     ],
 )  # fmt: skip
-async def test_no_url_in_a_request_is_fetched(served, path, asked):
-    with socket.create_server(("127.0.0.1", 0)) as elsewhere:
-        elsewhere.setblocking(False)
-        url = f"http://127.0.0.1:{elsewhere.getsockname()[1]}/cat.png"
-        answer = await served.ask("POST", path, json.loads(json.dumps({"model": "m", **asked}).replace("URL", url)))
-        assert answer.status == 400
+async def test_no_url_in_a_request_is_fetched(api, path, body):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/cat.png"
+        response = await api.request("POST", path, json.loads(json.dumps({"model": "m", **body}).replace("URL", url)))
+        assert response.status == 400
         with pytest.raises(BlockingIOError):
-            elsewhere.accept()
+            listener.accept()
 
 
 @pytest.mark.parametrize(
-    ("text", "mode", "says"),
+    ("text", "mode", "message"),
     [
         (None, 0o600, "cannot read"),
-        ("", 0o600, "holds no key"),
-        ("# none\n\n", 0o600, "holds no key"),
-        ("key\n", 0o640, "others can read"),
-        ("key\n", 0o604, "others can read"),
+        ("", 0o600, "contains no API keys"),
+        ("# none\n\n", 0o600, "contains no API keys"),
+        ("key\n", 0o640, "accessible to other users"),
+        ("key\n", 0o604, "accessible to other users"),
     ],
 )
-def test_a_file_without_keys(tmp_path, text, mode, says):
+def test_missing_empty_or_exposed_key_file_is_rejected(tmp_path, text, mode, message):
     path = tmp_path / "keys"
     if text is not None:
         path.write_text(text)
         path.chmod(mode)
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=message):
         read_keys(path)
 
 
-def test_a_file_with_keys(tmp_path):
+def test_key_file_ignores_comments_and_whitespace(tmp_path):
     path = tmp_path / "keys"
     path.write_text("# mine\n one \n\ntwo\n")
     path.chmod(0o600)
@@ -138,7 +140,7 @@ def test_a_file_with_keys(tmp_path):
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:0", "[::1]:8000", "::1", "localhost:1"])
-def test_loopback(address):
+def test_is_loopback_accepts_loopback_and_rejects_wildcards(address):
     assert is_loopback(address)
     assert not is_loopback("0.0.0.0:8000")
     assert not is_loopback("[::]:8000")

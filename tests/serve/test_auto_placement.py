@@ -1,4 +1,4 @@
-"""Models that are placed because somebody asks for them, where `exo serve` was told to do that."""
+"""On-demand model placement by `exo serve`."""
 
 import json
 
@@ -21,30 +21,30 @@ ASKED = {
 
 
 @pytest.mark.parametrize("path", ASKED)
-async def test_only_where_it_was_told_to(node, desk, served, path):
+async def test_auto_placement_is_opt_in(node, context, api, path):
     fake = node(chat=error(NotFoundError("no instance of 'm'", "exo place m", code="no_instance")))
-    refused = await served.ask("POST", path, {"model": "m", **ASKED[path]})
-    assert refused.status == 404
-    assert "no instance of 'm'\\ntry: exo place m" in refused.data.decode()
-    desk.auto_place = True
-    await served.ask("POST", path, {"model": "m", **ASKED[path]})
-    assert [each["params"].get("place") for each in fake.asked] == [None, True]
+    response = await api.request("POST", path, {"model": "m", **ASKED[path]})
+    assert response.status == 404
+    assert "no instance of 'm'\\ntry: exo place m" in response.data.decode()
+    context.auto_place = True
+    await api.request("POST", path, {"model": "m", **ASKED[path]})
+    assert [request["params"].get("place") for request in fake.asked] == [None, True]
 
 
-async def test_a_path_of_this_machine_only_by_an_alias(node, desk, served):
+async def test_local_path_is_auto_placed_only_through_alias(node, context, api):
     fake = node(chat=answers("x"))
-    desk.auto_place, desk.aliases = True, {"mine": "/models/mine"}
+    context.auto_place, context.aliases = True, {"mine": "/models/mine"}
     for model in ("/models/other", "./other", "../other", "mine"):
-        await served.chat(model=model)
-    assert [each["params"].get("place") for each in fake.asked] == [None, None, None, True]
+        await api.chat(model=model)
+    assert [request["params"].get("place") for request in fake.asked] == [None, None, None, True]
 
 
-async def test_one_that_cannot_be_placed_is_an_error(node, desk, served):
-    desk.auto_place = True
-    node(chat=error(InfeasibleError("m needs 900 GB, and there are 8", "exo models fit")))
-    answer = await served.chat(stream=True)
-    assert answer.status == 400, "no client tries that again by itself"
-    assert answer.error["message"] == "m needs 900 GB, and there are 8\ntry: exo models fit"
+async def test_infeasible_placement_returns_400(node, context, api):
+    context.auto_place = True
+    node(chat=error(InfeasibleError("m needs 900 GB, 8 GB available", "exo models fit")))
+    response = await api.chat(stream=True)
+    assert response.status == 400, "clients must not retry automatically"
+    assert response.error["message"] == "m needs 900 GB, 8 GB available\ntry: exo models fit"
 
 
 @pytest.fixture(scope="module")
@@ -59,42 +59,41 @@ def home(homes):
 
 
 @pytest.mark.long
-async def test_whoever_asks_first_has_it_placed_and_all_are_answered(home, desk, served, monkeypatch):
-    """Also who comes while it loads. One who goes away waits no longer, and takes nothing off."""
+async def test_concurrent_requests_share_one_auto_placement(home, context, api, monkeypatch):
+    """Requests that arrive during loading succeed even if the first client disconnects."""
     monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.05)
-    desk.node, desk.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
-    said = []
+    context.node, context.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
+    texts = []
 
     async def ask(stream):
-        answer = await served.chat(model="late", stream=stream)
-        said.append(text_in(answer.events) if stream else answer.body["choices"][0]["message"]["content"])
+        response = await api.chat(model="late", stream=stream)
+        texts.append(text_in(response.events) if stream else response.body["choices"][0]["message"]["content"])
 
-    async with served.connected() as leaving, trio.open_nursery() as nursery:
-        await leaving.ask("POST", CHAT, {"model": "late", "messages": HI, "stream": True})
-        await leaving.wait_says(": keep-alive")
+    async with api.connect() as leaving, trio.open_nursery() as nursery:
+        await leaving.request("POST", CHAT, {"model": "late", "messages": HI, "stream": True})
+        await leaving.read_until(": keep-alive")
         for stream in (False, True, True):
             nursery.start_soon(ask, stream)
         await leaving.stream.aclose()
-    assert said == ["hi"] * 3
+    assert texts == ["hi"] * 3
     [instance] = home.call("instances")["items"]
     assert instance["model"] == "late"
-    await trio.to_thread.run_sync(wait_until, lambda: not home.call("status")["item"]["open_streams"], "nobody at work")
+    await trio.to_thread.run_sync(wait_until, lambda: not home.call("status")["item"]["open_streams"], "no streams")
 
 
 @pytest.mark.long
-async def test_the_log_is_followed_while_it_grows(home, desk, served):
-    """From a state on, each record once, and again from where somebody left off."""
-    desk.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
-    index = (await served.ask("GET", "/state")).body["index"]
-    async with served.connected() as client:
-        await client.ask("GET", f"/events?after={index}")
-        await client.wait_says(f": after {index}")
+async def test_event_stream_follows_live_log_and_resumes_without_gaps(home, context, api):
+    context.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
+    index = (await api.request("GET", "/state")).body["index"]
+    async with api.connect() as client:
+        await client.request("GET", f"/events?after={index}")
+        await client.read_until(f": after {index}")
         await trio.to_thread.run_sync(lambda: home.call("place", model="seen"))
-        await client.wait_says('"InstanceCreated"')
-    async with served.connected() as client:
-        await client.ask("GET", "/events", last_event_id=str(index))
-        said = b""
-        while b"InstanceCreated" not in said:
-            said += getattr(await client.next(), "data", b"")
-    records = [json.loads(line[6:]) for line in said.decode().splitlines() if line.startswith("data: ")]
-    assert [each["index"] for each in records] == list(range(index + 1, index + 1 + len(records)))
+        await client.read_until('"InstanceCreated"')
+    async with api.connect() as client:
+        await client.request("GET", "/events", last_event_id=str(index))
+        received = b""
+        while b"InstanceCreated" not in received:
+            received += getattr(await client.next(), "data", b"")
+    records = [json.loads(line[6:]) for line in received.decode().splitlines() if line.startswith("data: ")]
+    assert [record["index"] for record in records] == list(range(index + 1, index + 1 + len(records)))

@@ -1,4 +1,4 @@
-"""Two hundred streams at once through `exo serve` and a real node: what happens to some is nothing to the others."""
+"""Isolation between 200 concurrent streams through `exo serve` and a real node."""
 
 import random
 from collections import Counter
@@ -14,22 +14,22 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 ROUNDS, WORDS = 10, 20
 MODELS = ["a", "b", "c", "d"] * 40 + ["doomed"] * 40  # an instance takes 65 at a time
 LEAVING, ANSWERED = 50, 20
-# The doomed instance comes to the end of so many answers.
+# The instance to be deleted completes a fixed number of requests, then blocks.
 ECHO = "rate 500\necho\n"
 DOOMED = ECHO + "block\n" + "".join(f"request {number}:\n{ECHO}" for number in range(1, ANSWERED + 1))
 SEED = 7
-# What Python and its libraries take on the first ways through them.
+# Allow for one-time allocations by Python and its libraries.
 GROWTH_BYTES = 2 << 20
 
 
 @pytest.fixture(scope="module")
 def home(homes):
-    """A node with an instance of each model that stays."""
-    home = Home(homes / "crowd", homes / "crowd-scratch", homes / "cache")
+    """A node with an instance of each model that is never deleted."""
+    home = Home(homes / "load", homes / "load-scratch", homes / "cache")
     home.start()
     home.script = homes / "doomed.txt"
     home.script.write_text(DOOMED)
-    script = homes / "crowd.txt"
+    script = homes / "load.txt"
     script.write_text(ECHO)
     for model in sorted({*MODELS} - {"doomed"}):
         home.place(model, script)
@@ -39,58 +39,58 @@ def home(homes):
 
 @pytest.fixture
 def server(home):
-    """`exo serve` as people run it."""
-    running = home.begin("serve", "--listen", "127.0.0.1:0")
-    url = wait_until(lambda: running.err.partition("http://")[2].partition("\n")[0], "its address", 30)
-    return running, Served(int(url.partition(":")[2].partition("/")[0]), None, None)
+    """An `exo serve` subprocess and a handle to it."""
+    command = home.begin("serve", "--listen", "127.0.0.1:0")
+    url = wait_until(lambda: command.err.partition("http://")[2].partition("\n")[0], "the server URL", 30)
+    return command, Served(int(url.partition(":")[2].partition("/")[0]), None, None)
 
 
 class Crowd:
-    """One round of it."""
+    """One round of concurrent requests."""
 
-    def __init__(self, served):
-        self.served = served
-        self.answers = {}
+    def __init__(self, api):
+        self.api = api
+        self.responses = {}
         self.half = trio.Event()
 
     async def listen(self, number):
-        """Ask, and keep what comes."""
-        async with self.served.connected() as client:
-            said = [{"role": "user", "content": words(number)}]
-            await client.ask("POST", CHAT, {"model": MODELS[number], "messages": said, "stream": True})
-            answer = await client.answer()
-        self.answers[number] = answer
-        if sum(MODELS[each] == "doomed" for each in self.answers) == ANSWERED:
+        """Send a streaming request and store the response."""
+        async with self.api.connect() as client:
+            messages = [{"role": "user", "content": words(number)}]
+            await client.request("POST", CHAT, {"model": MODELS[number], "messages": messages, "stream": True})
+            response = await client.read_response()
+        self.responses[number] = response
+        if sum(MODELS[index] == "doomed" for index in self.responses) == ANSWERED:
             self.half.set()
 
     async def leave(self, number, seconds):
-        """Ask, and go away at some moment."""
+        """Send a request and disconnect after `seconds`."""
         with trio.move_on_after(seconds):
             await self.listen(number)
 
     async def run(self, chance, delete):
-        """All at once; `delete` takes the doomed instance away when it has answered half of those who asked it."""
-        staying = MODELS.index("doomed")
-        leaving = set(chance.sample(range(staying), LEAVING))
+        """Run all clients concurrently. Call `delete` once the doomed instance has served half of its requests."""
+        n_stable = MODELS.index("doomed")
+        disconnecting = set(chance.sample(range(n_stable), LEAVING))
         with trio.fail_after(90):
             async with trio.open_nursery() as nursery:
                 for number in range(len(MODELS)):
-                    if number in leaving:
+                    if number in disconnecting:
                         nursery.start_soon(self.leave, number, chance.uniform(0, 3))
                     else:
                         nursery.start_soon(self.listen, number)
                 await self.half.wait()
                 await trio.to_thread.run_sync(delete)
-        assert self.answers.keys() >= set(range(len(MODELS))) - leaving
+        assert self.responses.keys() >= set(range(len(MODELS))) - disconnecting
 
 
 def words(number):
-    """What a client says and is to hear; no two say the same."""
+    """Return a prompt unique to this client, which the model echoes."""
     return " ".join(f"{number}-{word}" for word in range(WORDS))
 
 
 def end_of(answer, number):
-    """How an answer ended; what it said is checked."""
+    """Check the response text and return its finish reason or error code."""
     if answer.status != 200:
         return answer.error["code"]
     *events, last = answer.events
@@ -102,22 +102,22 @@ def end_of(answer, number):
 
 
 def tasks_left(home):
-    """How many are in the state."""
+    """Return the number of tasks in the cluster state."""
     counts = home.record_counts()
     return counts["TaskCreated"] - counts["TaskDeleted"]
 
 
-async def test_what_happens_to_some_is_nothing_to_the_others(home, server):
-    running, served = server
-    chance, process, taken = random.Random(SEED), psutil.Process(running.process.pid), []
+async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(home, server):
+    command, api = server
+    rng, process, rss_samples = random.Random(SEED), psutil.Process(command.process.pid), []
     for _ in range(ROUNDS):
         doomed = await trio.to_thread.run_sync(home.place, "doomed", home.script)
-        crowd = Crowd(served)
-        await crowd.run(chance, lambda doomed=doomed: home.call("delete", instance_id=doomed))
-        ends = {number: end_of(answer, number) for number, answer in crowd.answers.items()}
-        assert {end for number, end in ends.items() if MODELS[number] != "doomed"} == {"stop"}
-        of_doomed = Counter(end for number, end in ends.items() if MODELS[number] == "doomed")
-        assert of_doomed == {"stop": ANSWERED, "instance_deleted": MODELS.count("doomed") - ANSWERED}
+        load_round = Crowd(api)
+        await load_round.run(rng, lambda doomed=doomed: home.call("delete", instance_id=doomed))
+        outcomes = {number: end_of(response, number) for number, response in load_round.responses.items()}
+        assert {outcome for number, outcome in outcomes.items() if MODELS[number] != "doomed"} == {"stop"}
+        doomed_outcomes = Counter(outcome for number, outcome in outcomes.items() if MODELS[number] == "doomed")
+        assert doomed_outcomes == {"stop": ANSWERED, "instance_deleted": MODELS.count("doomed") - ANSWERED}
         await trio.to_thread.run_sync(wait_until, lambda: not tasks_left(home), "no task in the state", 5)
-        taken.append(process.memory_info().rss)
-    assert max(taken[3:]) - taken[2] < GROWTH_BYTES, taken
+        rss_samples.append(process.memory_info().rss)
+    assert max(rss_samples[3:]) - rss_samples[2] < GROWTH_BYTES, rss_samples

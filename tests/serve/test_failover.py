@@ -1,4 +1,4 @@
-"""The master is gone while answers are open: what another node works on goes on, what it worked on itself ends."""
+"""Master failure while responses are streaming."""
 
 import pytest
 import trio
@@ -12,15 +12,15 @@ WORDS = 160
 
 @pytest.fixture(scope="module")
 def pair(homes):
-    """The master, and a node that is asked."""
+    """A master and a follower, each running one model."""
     pair = [Home(homes / f"master-{name}", homes / f"master-{name}-scratch", homes / "cache") for name in "ab"]
-    master, asked = pair
+    master, follower = pair
     master.start()
-    asked.start(peer=master)
-    wait_until(lambda: len(master.nodes()) == len(asked.nodes()) == 2, "two nodes that see each other")
+    follower.start(peer=master)
+    wait_until(lambda: len(master.nodes()) == len(follower.nodes()) == 2, "two nodes that see each other")
     script = homes / "master.txt"
     script.write_text(f'rate 40\nrepeat {WORDS} token "w{{n}} "\n')
-    for model, home in (("goes", master), ("stays", asked)):
+    for model, home in (("on-master", master), ("on-follower", follower)):
         master.place(model, script, nodes=[home.show()["node_id"]])
     yield pair
     for home in reversed(pair):
@@ -29,24 +29,24 @@ def pair(homes):
 
 @pytest.fixture
 def socket_path(pair):
-    """The node that is asked."""
+    """The follower's control socket."""
     return pair[1].paths.control_socket
 
 
-async def test_the_master_is_killed(pair, served):
-    async with served.connected() as goes, served.connected() as stays:
-        for model, client in (("goes", goes), ("stays", stays)):
-            await client.ask("POST", CHAT, {"model": model, "messages": HI, "stream": True})
-            await client.wait_says('"w0 ')
+async def test_master_failure_interrupts_only_streams_running_on_master(pair, api):
+    async with api.connect() as master_client, api.connect() as follower_client:
+        for model, client in (("on-master", master_client), ("on-follower", follower_client)):
+            await client.request("POST", CHAT, {"model": model, "messages": HI, "stream": True})
+            await client.read_until('"w0 ')
         pair[0].kill()
-        assert (await served.chat(model="stays", max_tokens=1)).status == 200
+        assert (await api.chat(model="on-follower", max_tokens=1)).status == 200
         with trio.fail_after(30):
-            broken = (await goes.answer()).events
-            whole = (await stays.answer()).events
-            refused = await served.chat(model="goes")
-    assert broken[-1]["error"]["code"] == "node_lost"
-    assert (refused.status, refused.error["code"]) == (503, "unavailable")
-    said = text_in(whole)
-    assert said
-    assert "".join(f"w{number} " for number in range(WORDS)).endswith(said)
-    assert whole[-1]["choices"][0]["finish_reason"] == "stop"
+            interrupted = (await master_client.read_response()).events
+            complete = (await follower_client.read_response()).events
+            rejected = await api.chat(model="on-master")
+    assert interrupted[-1]["error"]["code"] == "node_lost"
+    assert (rejected.status, rejected.error["code"]) == (503, "unavailable")
+    text = text_in(complete)
+    assert text
+    assert "".join(f"w{number} " for number in range(WORDS)).endswith(text)
+    assert complete[-1]["choices"][0]["finish_reason"] == "stop"

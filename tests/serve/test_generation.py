@@ -1,4 +1,4 @@
-"""The answers of one request as a sequence of events that ends once."""
+"""Generation merges a request's choices into one event stream that terminates once."""
 
 import threading
 
@@ -11,55 +11,55 @@ from tests.support.fake_rpc_server import ANSWER, chunks, script
 
 
 @pytest.fixture
-def generation(desk, nursery):
-    """Begun, with as many answers as asked for."""
+def generation(context, nursery):
+    """Return a function that starts a Generation with a given number of choices."""
 
     def begin(choices=1):
-        generation = Generation("g", desk.node, NodeRequest("chat", [{}] * choices))
+        generation = Generation("g", context.node, NodeRequest("chat", [{}] * choices))
         generation.start(nursery)
         return generation
 
     return begin
 
 
-async def test_what_waits_is_taken_at_once(node, generation):
-    said = threading.Event()
+async def test_buffered_events_are_received_in_one_batch(node, generation):
+    sent = threading.Event()
 
     def chat(_params):
         yield from chunks(*"abcdefgh")
-        said.set()
+        sent.set()
         threading.Event().wait()
 
     node(chat=chat)
-    begun = generation()
-    await trio.to_thread.run_sync(said.wait, 5)
+    active = generation()
+    await trio.to_thread.run_sync(sent.wait, 5)
     await trio.testing.wait_all_tasks_blocked()
-    events = await begun.receive_events()
+    events = await active.receive_events()
     assert [event.event["text"] for event in events] == [*"abcdefgh"]
-    assert await begun.receive_events(0.01) == []
+    assert await active.receive_events(0.01) == []
 
 
-async def test_an_end_comes_after_all_that_was_said(node, generation):
-    pieces = [str(number) for number in range(3 * MAX_BUFFERED_EVENTS)]
-    node(chat=script(*chunks(*pieces), ends={"item": ANSWER}))
-    begun, said = generation(choices=2), []
-    while (events := await begun.receive_events()) is not None:
-        said += events
+async def test_choice_result_follows_all_deltas(node, generation):
+    texts = [str(number) for number in range(3 * MAX_BUFFERED_EVENTS)]
+    node(chat=script(*chunks(*texts), ends={"item": ANSWER}))
+    active, received = generation(choices=2), []
+    while (events := await active.receive_events()) is not None:
+        received += events
     for choice in range(2):
-        *mine, end = [event for event in said if event.choice == choice]
-        assert [piece.event["text"] for piece in mine if isinstance(piece, ChoiceDelta)] == pieces
+        *deltas, end = [event for event in received if event.choice == choice]
+        assert [delta.event["text"] for delta in deltas if isinstance(delta, ChoiceDelta)] == texts
         assert isinstance(end, ChoiceResult)
 
 
-async def test_the_first_error_ends_all(node, generation):
+async def test_first_error_aborts_all_choices(node, generation):
     fake = node(chat=script(*chunks("a"), ends=None))
-    begun = generation(choices=3)
-    seen = 0
-    while seen < 3:
-        seen += len(await begun.receive_events())
+    active = generation(choices=3)
+    n_events = 0
+    while n_events < 3:
+        n_events += len(await active.receive_events())
     for code in ("first", "second"):
-        begun.abort(BadStateError("it ends", code=code))
+        active.abort(BadStateError("aborted", code=code))
     with pytest.raises(BadStateError) as caught:
-        await begun.receive_events()
+        await active.receive_events()
     assert caught.value.code == "first"
     await trio.to_thread.run_sync(fake.wait_left)

@@ -1,4 +1,4 @@
-"""The state and the log of the cluster, behind the same gate as all the rest."""
+"""The /state and /events endpoints."""
 
 import json
 
@@ -12,20 +12,20 @@ BEGUN = {"type": "begun", "after": 6}
 RECORDS = [{"type": "record", "record": {"index": index, "event": {"type": "TaskDeleted"}}} for index in (7, 8)]
 
 
-async def test_the_state(node, served):
+async def test_state_endpoint_returns_cluster_state(node, api):
     node(state=result({"revision": 3, "item": {"index": 3, "nodes": {}}}))
-    assert (await served.ask("GET", "/state")).body == {"index": 3, "nodes": {}}
+    assert (await api.request("GET", "/state")).body == {"index": 3, "nodes": {}}
 
 
-async def test_the_log_is_followed(node, desk, served):
-    """A stream that goes on for ever: nobody counts it as a model's work, and who leaves is gone."""
+async def test_event_stream_follows_log_until_server_stops(node, context, api):
+    """An event stream does not count as a running inference request."""
     fake = node(events=script(BEGUN, *RECORDS, ends=None), status=result({"item": {}}))
-    async with served.connected() as client:
-        await client.ask("GET", "/events?after=6")
-        await client.wait_says('id: 8\ndata: {"index":8,"event":{"type":"TaskDeleted"}}\n\n')
-        assert b"exo_running_requests 0.0" in (await served.ask("GET", "/metrics")).data
-        desk.stop()
-        last = (await client.answer()).data.decode()
+    async with api.connect() as client:
+        await client.request("GET", "/events?after=6")
+        await client.read_until('id: 8\ndata: {"index":8,"event":{"type":"TaskDeleted"}}\n\n')
+        assert b"exo_running_requests 0.0" in (await api.request("GET", "/metrics")).data
+        context.stop()
+        last = (await client.read_response()).data.decode()
     assert '"code":"stopping"' in last
     assert fake.asked[0]["params"] == {"client": "exo serve", "follow": True, "after": 6}
 
@@ -38,33 +38,33 @@ async def test_the_log_is_followed(node, desk, served):
         ("/events?after=3", {"last_event_id": "8"}, 8),
     ],
 )
-async def test_who_comes_back_goes_on_where_it_was(node, served, path, headers, after):
+async def test_event_stream_resumes_from_query_or_last_event_id(node, api, path, headers, after):
     fake = node(events=script(BEGUN, *RECORDS, ends={"item": {}}))
-    answer = await served.ask("GET", path, **headers)
-    assert answer.headers["content-type"] == "text/event-stream"
-    assert answer.data.startswith(b": after 6\n\nid: 7\ndata: ")
+    response = await api.request("GET", path, **headers)
+    assert response.headers["content-type"] == "text/event-stream"
+    assert response.data.startswith(b": after 6\n\nid: 7\ndata: ")
     assert fake.asked[0]["params"].get("after") == after
 
 
 @pytest.mark.parametrize("query", ["after=x", "after=", "after=-2", "after=1.5", "before=3"])
-async def test_a_query_that_cannot_be_used(served, query):
-    answer = await served.ask("GET", f"/events?{query}")
-    assert (answer.status, answer.error["param"]) == (400, query.partition("=")[0])
+async def test_invalid_events_query_returns_400(api, query):
+    response = await api.request("GET", f"/events?{query}")
+    assert (response.status, response.error["param"]) == (400, query.partition("=")[0])
 
 
-async def test_its_head_alone_has_an_end(served):
-    answer = await served.ask("HEAD", "/events")
-    assert (answer.status, answer.headers["content-type"], answer.data) == (200, "text/event-stream", b"")
+async def test_head_events_returns_without_streaming(api):
+    response = await api.request("HEAD", "/events")
+    assert (response.status, response.headers["content-type"], response.data) == (200, "text/event-stream", b"")
 
 
-async def test_what_is_gone_has_a_status(node, served):
-    node(events=error(NotFoundError("record 4 is not here any more")))
-    assert (await served.ask("GET", "/events?after=3")).status == 404
+async def test_unavailable_record_returns_404(node, api):
+    node(events=error(NotFoundError("record 4 was compacted")))
+    assert (await api.request("GET", "/events?after=3")).status == 404
 
 
 @pytest.mark.parametrize("path", ["/events", "/state"])
-async def test_not_without_a_key(node, desk, served, path):
+async def test_state_and_events_require_api_key(node, context, api, path):
     fake = node()
-    desk.access_policy = AccessPolicy(keys=("one",))
-    assert (await served.ask("GET", path)).status == 401
+    context.access_policy = AccessPolicy(keys=("one",))
+    assert (await api.request("GET", path)).status == 401
     assert json.dumps(fake.asked) == "[]"

@@ -1,4 +1,4 @@
-"""The server below every API: what clients do to a connection, and that none of it touches another one."""
+"""HTTP protocol handling, timeouts and connection isolation."""
 
 import pytest
 import trio
@@ -20,10 +20,10 @@ POST = b"POST / HTTP/1.1\r\nHost: h\r\n"
 
 
 async def echo(exchange: Exchange) -> None:
-    """Say what was asked; `/flood` never stops, `/bug` is one."""
+    """Echo the method, path and body size. `/flood` streams forever and `/bug` raises."""
     request = exchange.request
     if request.path == "/bug":
-        raise RuntimeError("a handler's own fault")
+        raise RuntimeError("handler bug")
     if request.path == "/flood":
         exchange.start_response(200)
         while True:
@@ -37,15 +37,15 @@ async def echo(exchange: Exchange) -> None:
 
 
 class Echo(Server):
-    """A server whose end can be waited for."""
+    """An echo server that sets an event when it stops."""
 
     def __init__(self, port):
         super().__init__(echo)
-        self.port, self.ended = port, trio.Event()
+        self.port, self.stopped = port, trio.Event()
 
     async def run(self, listeners):
         await super().run(listeners)
-        self.ended.set()
+        self.stopped.set()
 
     async def connect(self):
         return await trio.open_tcp_stream("127.0.0.1", self.port)
@@ -66,20 +66,19 @@ async def stream(server):
 
 
 async def rest(stream) -> bytes:
-    """All that comes until the server closes the connection."""
     data = b""
     with trio.fail_after(10):
-        while piece := await stream.receive_some():
-            data += piece
+        while chunk := await stream.receive_some():
+            data += chunk
     return data
 
 
 async def said(stream, data: bytes) -> tuple[int, str]:
-    """The status and the last line of the only answer to these bytes, after which the connection is closed."""
+    """Send bytes and read to EOF. Return the status and last line of the single response."""
     await stream.send_all(data)
-    answer = await rest(stream)
-    assert answer.count(b"HTTP/1.1 ") == 1, answer
-    return int(answer.split()[1]), answer.decode().rpartition("\r\n")[2].partition(": bytearray")[0].strip()
+    response = await rest(stream)
+    assert response.count(b"HTTP/1.1 ") == 1, response
+    return int(response.split()[1]), response.decode().rpartition("\r\n")[2].partition(": bytearray")[0].strip()
 
 
 @pytest.mark.parametrize(
@@ -111,91 +110,90 @@ async def said(stream, data: bytes) -> tuple[int, str]:
         ),
     ],
 )
-async def test_a_single_request(stream, data, status, text):
+async def test_raw_request_gets_expected_status_and_body(stream, data, status, text):
     assert await said(stream, data) == (status, text)
 
 
-async def test_a_body_in_single_bytes(stream):
+async def test_request_sent_byte_by_byte_is_reassembled(stream):
     for byte in POST + b"Connection: close\r\nContent-Length: 20\r\n\r\n" + b"x" * 20:
         await stream.send_all(bytes([byte]))
         await trio.lowlevel.checkpoint()
     assert (await rest(stream)).endswith(b'"POST / 20"')
 
 
-async def test_a_body_in_chunks(stream):
+async def test_chunked_body_is_decoded(stream):
     chunked = (
         b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n3\r\nabc\r\n2;x=y\r\nde\r\n0\r\nTrailer: t\r\n\r\n"
     )
     assert await said(stream, POST + chunked) == (200, '"POST / 5"')
 
 
-async def test_who_asks_whether_to_go_on_is_told(stream):
+async def test_expect_header_gets_100_continue(stream):
     await stream.send_all(POST + b"Connection: close\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n")
     assert await stream.receive_some() == b"HTTP/1.1 100 \r\n\r\n"
     assert await said(stream, b"abc") == (200, '"POST / 3"')
 
 
-async def test_who_is_refused_does_not_send_its_body(stream):
+async def test_oversized_request_is_rejected_before_body_is_sent(stream):
     head = b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % (MAX_BODY_BYTES + 1)
     await stream.send_all(POST + head)
     assert b'"too_large"' in await rest(stream)
 
 
-async def test_requests_ahead_are_answered_in_turn(stream):
+async def test_pipelined_requests_are_served_in_order(stream):
     await stream.send_all(GET * 3 + POST + b"Content-Length: 2\r\n\r\nab" + GET.replace(b"a%20b", b"last"))
     await stream.send_eof()
-    answers = (await rest(stream)).split(b"HTTP/1.1 ")
-    assert [answer.rpartition(b"\r\n")[2] for answer in answers[1:]] == [
+    responses = (await rest(stream)).split(b"HTTP/1.1 ")
+    assert [response.rpartition(b"\r\n")[2] for response in responses[1:]] == [
         *[b'"GET /a b 0"'] * 3, b'"POST / 2"', b'"GET /last 0"'
     ]  # fmt: skip
 
 
-async def test_a_connection_goes_on_after_a_body_that_nobody_read(stream):
+async def test_connection_is_reusable_after_unread_body(stream):
     client = Connection(stream)
-    await client.ask("POST", "/unread", "small")
-    assert (await client.answer()).headers.get("connection") is None
-    await client.ask("GET", "/")
-    assert (await client.answer()).body == "GET / 0"
+    await client.request("POST", "/unread", "small")
+    assert (await client.read_response()).headers.get("connection") is None
+    await client.request("GET", "/")
+    assert (await client.read_response()).body == "GET / 0"
 
 
-async def test_a_bug_ends_its_connection_alone(server, stream, caplog):
+async def test_handler_exception_closes_only_its_connection(server, stream, caplog):
     await stream.send_all(GET.replace(b"a%20b", b"bug"))
     assert await rest(stream) == b""
     await trio.testing.wait_all_tasks_blocked()
-    assert "a handler's own fault" in caplog.text
+    assert "handler bug" in caplog.text
     async with await server.connect() as other:
         await other.send_all(GET)
         assert b" 200 " in await other.receive_some()
 
 
-# -- time, on the test's clock ----------------------------------------------------------------------------------------
+# Timeouts, using a mock clock
 
 
-@pytest.mark.parametrize("begun", [b"", b"GET / HT"])
-async def test_who_asks_nothing_is_let_go(stream, autojump_clock, begun):
-    await stream.send_all(begun)
-    began = trio.current_time()
+@pytest.mark.parametrize("partial_request", [b"", b"GET / HT"])
+async def test_idle_connection_times_out(stream, autojump_clock, partial_request):
+    await stream.send_all(partial_request)
+    start = trio.current_time()
     assert await stream.receive_some() == b""
-    assert trio.current_time() - began == pytest.approx(IDLE_TIMEOUT_SECONDS)
+    assert trio.current_time() - start == pytest.approx(IDLE_TIMEOUT_SECONDS)
 
 
-async def test_a_body_that_does_not_come(stream, autojump_clock):
-    began = trio.current_time()
+async def test_incomplete_body_times_out(stream, autojump_clock):
+    start = trio.current_time()
     await stream.send_all(POST + b"Content-Length: 3\r\n\r\nab")
     assert b'"too_slow"' in await stream.receive_some()
-    assert trio.current_time() - began == pytest.approx(BODY_TIMEOUT_SECONDS)
+    assert trio.current_time() - start == pytest.approx(BODY_TIMEOUT_SECONDS)
 
 
-async def test_who_takes_nothing_is_let_go(server, stream, autojump_clock):
+async def test_write_times_out_when_client_stops_reading(server, stream, autojump_clock):
     await stream.send_all(GET.replace(b"a%20b", b"flood"))
-    began = trio.current_time()
+    start = trio.current_time()
     server.stop()
-    await server.ended.wait()
-    assert trio.current_time() - began == pytest.approx(WRITE_TIMEOUT_SECONDS)
+    await server.stopped.wait()
+    assert trio.current_time() - start == pytest.approx(WRITE_TIMEOUT_SECONDS)
 
 
-async def test_it_ends_when_all_is_answered(server, stream):
-    """Between two requests nobody is waited for; what was begun is."""
+async def test_shutdown_closes_idle_connections_and_drains_active_requests(server, stream):
     async with await server.connect() as busy:
         await busy.send_all(POST + b"Content-Length: 3\r\n\r\na")
         await trio.testing.wait_all_tasks_blocked()
@@ -203,13 +201,13 @@ async def test_it_ends_when_all_is_answered(server, stream):
         assert await stream.receive_some() == b""
         with pytest.raises(OSError, match="failed"):
             await server.connect()
-        assert not server.ended.is_set()
+        assert not server.stopped.is_set()
         assert await said(busy, b"bc") == (200, '"POST / 3"')
-        await server.ended.wait()
+        await server.stopped.wait()
 
 
-def test_the_limits_fit_together():
-    """A request that is taken fits into what a node reads, also when each letter takes three bytes on the way."""
+def test_largest_http_request_fits_rpc_line_limit():
+    """JSON escaping can triple the size of the body."""
     from exo_cli.engine.rpc.server import LINE_LIMIT_BYTES
 
     assert 3 * MAX_BODY_BYTES + MAX_HEADER_BYTES < LINE_LIMIT_BYTES

@@ -1,4 +1,4 @@
-"""What a server counts, as Prometheus reads it."""
+"""Prometheus metrics."""
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -9,21 +9,21 @@ from tests.support.fake_rpc_server import STARTED, answers, chunks, error, resul
 STATUS = {"item": {"index": 41, "log_bytes": 9000, "term": 3, "nodes": 2, "instances": 1, "open_streams": 1}}
 
 
-async def measured(served):
-    """Each value by its name and labels."""
-    answer = await served.ask("GET", "/metrics")
-    assert answer.headers["content-type"].startswith("text/plain")
-    families = text_string_to_metric_families(answer.data.decode())
-    return {(each.name, *each.labels.values()): each.value for family in families for each in family.samples}
+async def measured(api):
+    """Return sample values keyed by metric name and labels."""
+    response = await api.request("GET", "/metrics")
+    assert response.headers["content-type"].startswith("text/plain")
+    families = text_string_to_metric_families(response.data.decode())
+    return {(sample.name, *sample.labels.values()): sample.value for family in families for sample in family.samples}
 
 
-async def test_what_was_asked_is_counted(node, served):
+async def test_metrics_count_requests_and_tokens(node, api):
     node(chat=answers("a"), status=result(STATUS))
-    await served.chat(n=2)
-    await served.chat(stream=True)
-    await served.chat(bogus=1)
-    await served.ask("GET", "/a/secret/of/mine")
-    values = await measured(served)
+    await api.chat(n=2)
+    await api.chat(stream=True)
+    await api.chat(bogus=1)
+    await api.request("GET", "/a/secret/of/mine")
+    values = await measured(api)
     assert values["exo_requests_total", CHAT, "200"] == 2
     assert values["exo_requests_total", CHAT, "400"] == 1
     assert values["exo_requests_total", "other", "404"] == 1
@@ -34,18 +34,17 @@ async def test_what_was_asked_is_counted(node, served):
     assert not any("secret" in str(key) for key in values)
 
 
-async def test_what_runs_and_what_waits(node, served):
-    """One has said something, the other waits for its turn."""
-    said = {"busy": [], "m": chunks("a")}
-    node(chat=lambda params: script(STARTED, *said[params["model"]], ends=None)(params), status=result(STATUS))
-    async with served.connected() as one, served.connected() as other:
-        await one.ask("POST", CHAT, {"model": "busy", "messages": HI, "stream": True})
-        await other.ask("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
-        await other.wait_says('"a"')
-        values = await measured(served)
+async def test_gauges_count_running_and_waiting_requests(node, api):
+    events = {"busy": [], "m": chunks("a")}
+    node(chat=lambda params: script(STARTED, *events[params["model"]], ends=None)(params), status=result(STATUS))
+    async with api.connect() as waiting, api.connect() as decoding:
+        await waiting.request("POST", CHAT, {"model": "busy", "messages": HI, "stream": True})
+        await decoding.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+        await decoding.read_until('"a"')
+        values = await measured(api)
     assert (values["exo_running_requests",], values["exo_waiting_requests",]) == (2, 1)
 
 
-async def test_a_node_that_does_not_answer(node, served):
+async def test_node_up_is_zero_when_status_call_fails(node, api):
     node(status=error(NotFoundError("gone")))
-    assert (await measured(served))["exo_node_up",] == 0
+    assert (await measured(api))["exo_node_up",] == 0

@@ -1,6 +1,6 @@
-"""Every way in which an open answer can end before its time, at every phase, against a fake node.
+"""Every cause of response interruption, in every phase, against a fake node.
 
-There is one error, in OpenAI's words; a stream has its mark after it. The stream of another instance is not touched.
+The client gets one OpenAI-format error, then [DONE] if streaming. Other instances' streams are unaffected.
 """
 
 import threading
@@ -22,71 +22,71 @@ PHASES = {
     "prefill": [WAITING, STARTED],
     "between two tokens": [WAITING, STARTED, *chunks("a")],
 }
-DELETED = BadStateError("i was deleted", code="instance_deleted")
+DELETED = BadStateError("instance deleted", code="instance_deleted")
 
 
 class Held:
-    """A chat that comes to some phase, and ends as it is told."""
+    """A chat handler that emits its events, then blocks until a result or error is put on `end`."""
 
     def __init__(self, events):
         self.events, self.end = events, Queue()
-        self._is_there = threading.Event()
+        self._paused = threading.Event()
 
     def __call__(self, _params):
         yield from self.events
-        self._is_there.set()
+        self._paused.set()
         end = self.end.get()
         if isinstance(end, ExoError):
             raise end
         return end
 
-    async def wait_there(self):
-        """Until it is in its phase."""
-        assert await trio.to_thread.run_sync(self._is_there.wait, 5)
+    async def wait_paused(self):
+        """Wait until the handler has emitted all its events."""
+        assert await trio.to_thread.run_sync(self._paused.wait, 5)
 
 
 @pytest.fixture(params=PHASES)
-def held(request):
-    """An answer; in each phase, if the test does not say in which."""
+def paused(request):
+    """A chat handler paused in each phase in turn."""
     return Held(PHASES[request.param])
 
 
 @pytest.fixture
-def fake(node, held):
-    """A node with it, and with another instance."""
+def fake(node, paused):
+    """A fake node serving the paused chat as model "m", and a second model "other"."""
     other = Held([STARTED, *chunks("x")])
-    fake = node(chat=lambda params: {"m": held, "other": other}[params["model"]](params))
+    fake = node(chat=lambda params: {"m": paused, "other": other}[params["model"]](params))
     fake.other = other
     return fake
 
 
 @asynccontextmanager
-async def begun(served, held, model="m", **fields):
-    """A client whose answer is in its phase."""
-    async with served.connected() as client:
-        await client.ask("POST", CHAT, {"model": model, "messages": HI, **fields})
-        await held.wait_there()
+async def begun(api, paused, model="m", **fields):
+    """Send a request and yield its connection once the handler has paused."""
+    async with api.connect() as client:
+        await client.request("POST", CHAT, {"model": model, "messages": HI, **fields})
+        await paused.wait_paused()
         yield client
 
 
 @asynccontextmanager
-async def beside(fake, served):
-    """A stream of another instance, which has to be whole whatever happens in the block."""
-    async with begun(served, fake.other, "other", stream=True) as client:
+async def beside(fake, api):
+    """Open a stream on another instance and assert that it completes after the block."""
+    async with begun(api, fake.other, "other", stream=True) as client:
         yield
         fake.other.end.put({"item": ANSWER})
-        events = (await client.answer()).events
+        events = (await client.read_response()).events
     assert text_in(events) == "x"
     assert events[-1]["choices"][0]["finish_reason"] == "stop"
 
 
-async def by_the_node(_served, _desk, held, error):
-    held.end.put(error)
+async def by_the_node(_served, _desk, paused, error):
+    paused.end.put(error)
 
 
-async def by_its_id(served, desk, _held, _error):
-    *_, generation_id = desk.running
-    assert (await served.ask("POST", f"/v1/cancel/{generation_id}")).status == 200
+async def by_its_id(api, context, _held, _error):
+    *_, generation_id = context.running
+    assert (await api.request("POST", f"/v1/cancel/{generation_id}")).status == 200
 
 
 ENDINGS = [
@@ -97,101 +97,99 @@ ENDINGS = [
     (by_the_node, WaitTimeoutError("no instance became ready in time"), 504),
     (by_its_id, BadStateError("the request was cancelled", code="cancelled"), 499),
 ]
-each_ending = pytest.mark.parametrize(("end", "error", "status"), ENDINGS, ids=[each[1].code for each in ENDINGS])
+each_ending = pytest.mark.parametrize(("end", "error", "status"), ENDINGS, ids=[case[1].code for case in ENDINGS])
 
 
 @each_ending
-async def test_a_stream_ends_with_one_error_and_its_mark(fake, desk, served, held, monkeypatch, end, error, status):
+async def test_interrupted_stream_ends_with_one_error_and_done(
+    fake, context, api, paused, monkeypatch, end, error, status
+):
     monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.01)
-    async with beside(fake, served), begun(served, held, stream=True) as client:
-        await client.wait_says("data: ")  # its head is out: the status can say nothing any more
-        await end(served, desk, held, error)
-        *events, last = (await client.answer()).events
+    async with beside(fake, api), begun(api, paused, stream=True) as client:
+        await client.read_until("data: ")  # Headers are sent, so the status can no longer change.
+        await end(api, context, paused, error)
+        *events, last = (await client.read_response()).events
     assert (last["error"]["message"], last["error"]["code"]) == (error.message, error.code)
     assert not any("error" in event for event in events)
 
 
-async def test_a_fault_of_our_own_ends_a_stream_too(node, served):
-    """Here it is a piece of which the words are missing."""
+async def test_internal_error_terminates_stream(node, api):
+    """A chunk without a text field triggers the error."""
     node(chat=script(STARTED, *chunks("a"), {"type": "chunk"}, ends={"item": ANSWER}))
-    last = (await served.chat(stream=True)).events[-1]
+    last = (await api.chat(stream=True)).events[-1]
     assert (last["error"]["type"], last["error"]["code"]) == ("server_error", "internal")
 
 
 @each_ending
-@pytest.mark.parametrize("held", ["queued", "prefill"], indirect=True)
-async def test_a_stream_that_said_nothing_ends_with_a_status(fake, desk, served, held, end, error, status):
-    async with beside(fake, served), begun(served, held, stream=True) as client:
-        await end(served, desk, held, error)
-        answer = await client.answer()
-    assert (answer.status, answer.error["code"]) == (status, error.code)
+@pytest.mark.parametrize("paused", ["queued", "prefill"], indirect=True)
+async def test_interruption_before_first_token_sets_http_status(fake, context, api, paused, end, error, status):
+    async with beside(fake, api), begun(api, paused, stream=True) as client:
+        await end(api, context, paused, error)
+        response = await client.read_response()
+    assert (response.status, response.error["code"]) == (status, error.code)
 
 
 @each_ending
-async def test_a_whole_answer_ends_with_a_status(fake, desk, served, held, end, error, status):
-    async with beside(fake, served), begun(served, held) as client:
-        await end(served, desk, held, error)
-        answer = await client.answer()
-    assert (answer.status, answer.error["code"]) == (status, error.code)
+async def test_interrupted_non_streaming_request_sets_http_status(fake, context, api, paused, end, error, status):
+    async with beside(fake, api), begun(api, paused) as client:
+        await end(api, context, paused, error)
+        response = await client.read_response()
+    assert (response.status, response.error["code"]) == (status, error.code)
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_a_client_that_goes_away_cancels_it_in_the_same_step(fake, served, held, stream):
-    """The node says nothing more, and hears of it all the same."""
-    async with beside(fake, served):
-        async with begun(served, held, stream=stream):
+async def test_client_disconnect_cancels_request_immediately(fake, api, paused, stream):
+    """Cancellation must not wait for another event from the node."""
+    async with beside(fake, api):
+        async with begun(api, paused, stream=stream):
             pass
         await trio.to_thread.run_sync(partial(fake.wait_left, but=1))
 
 
-async def test_a_client_that_took_nothing_goes_away(node, served):
-    """So much was said that the server waits for it to read."""
+async def test_disconnect_under_backpressure_cancels_request(node, api):
     fake = node(chat=script(STARTED, *chunks(*["x" * 100_000] * 200), ends=None))
-    async with served.connected() as client:
-        await client.ask("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
-        await client.wait_says("xxx")
+    async with api.connect() as client:
+        await client.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+        await client.read_until("xxx")
     await trio.to_thread.run_sync(fake.wait_left)
 
 
-async def test_who_reads_nothing_holds_up_nobody(node, served):
-    """Its node and the server hold what it does not take; whoever else asks has a whole answer meanwhile."""
-    much = script(STARTED, *chunks(*["x" * 100_000] * 200), ends={"item": ANSWER})
-    node(chat=lambda params: (much if params["model"] == "m" else answers("hi"))(params))
-    async with served.connected() as slow:
-        await slow.ask("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
-        await slow.wait_says("xxx")
+async def test_slow_reader_does_not_block_other_clients(node, api):
+    large_script = script(STARTED, *chunks(*["x" * 100_000] * 200), ends={"item": ANSWER})
+    node(chat=lambda params: (large_script if params["model"] == "m" else answers("hi"))(params))
+    async with api.connect() as slow:
+        await slow.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+        await slow.read_until("xxx")
         for _ in range(3):
-            assert text_in((await served.chat(model="other", stream=True)).events) == "hi"
+            assert text_in((await api.chat(model="other", stream=True)).events) == "hi"
 
 
-async def test_the_node_is_gone(fake, served, held):
-    async with begun(served, held) as client:
+async def test_lost_node_connection_returns_503(fake, api, paused):
+    async with begun(api, paused) as client:
         fake.close()
-        answer = await client.answer()
-    assert (answer.status, answer.error["code"]) == (503, "unavailable")
-    assert "the node ended the connection" in answer.error["message"]
+        response = await client.read_response()
+    assert (response.status, response.error["code"]) == (503, "unavailable")
+    assert "the node closed the connection" in response.error["message"]
 
 
-@pytest.mark.parametrize("held", ["between two tokens"], indirect=True)
-async def test_after_its_last_token_it_is_whole(fake, desk, served, held):
-    """Also for who has read nothing of it yet."""
-    async with begun(served, held, stream=True) as client:
-        [generation_id] = desk.running
-        held.end.put({"item": ANSWER})
+@pytest.mark.parametrize("paused", ["between two tokens"], indirect=True)
+async def test_finished_but_unread_stream_survives_cancel_and_shutdown(fake, context, api, paused):
+    async with begun(api, paused, stream=True) as client:
+        [generation_id] = context.running
+        paused.end.put({"item": ANSWER})
         with trio.fail_after(5):
-            while desk.running:  # noqa: ASYNC110 - nothing tells
+            while context.running:  # noqa: ASYNC110 - no event
                 await trio.sleep(0.001)
-        assert (await served.ask("POST", f"/v1/cancel/{generation_id}")).status == 404
-        served.stop()
-        events = (await client.answer()).events
+        assert (await api.request("POST", f"/v1/cancel/{generation_id}")).status == 404
+        api.stop()
+        events = (await client.read_response()).events
     assert events[-1]["choices"][0]["finish_reason"] == "stop"
 
 
-async def test_what_is_asked_after_the_end_ends_too(node, desk, served):
-    """Whoever was on the way when the instance was deleted, or the server stopped."""
+async def test_request_during_shutdown_is_rejected(node, context, api):
     fake = node(chat=Held([]))
-    async with served.connected() as client:
-        desk.stop()
-        await client.ask("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
-        assert (await client.answer()).error["code"] == "stopping"
+    async with api.connect() as client:
+        context.stop()
+        await client.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+        assert (await client.read_response()).error["code"] == "stopping"
     await trio.to_thread.run_sync(fake.wait_left)

@@ -1,6 +1,6 @@
-"""Every way in which an open answer can end before its time, at every phase, on a real node with the scripted engine.
+"""Every cause of response interruption, in every phase, on a real node with the scripted engine.
 
-A stream of another instance goes on through all of it.
+A stream on another instance must continue throughout.
 """
 
 import os
@@ -21,15 +21,15 @@ from tests.e2e.cluster import Home, wait_until
 from tests.serve.client import CHAT, HI, text_in
 
 pytestmark = pytest.mark.long
-SCRIPTS = {"steady": 'rate 500\nrepeat forever token "w{n} "', "silent": "block", "talks": "token a\nblock"}
+SCRIPTS = {"steady": 'rate 500\nrepeat forever token "w{n} "', "silent": "block", "one-token": "token a\nblock"}
 STREAMED = {"stream": True}
-# One asks after the other, and each instance works on one request at a time.
+# Clients connect in this order, and each instance runs one request at a time.
 PHASES = {
     "before the first token": {"model": "silent", **STREAMED},
     "queued": {"model": "silent", **STREAMED},
-    "queued, whole": {"model": "silent"},
-    "after the last token, unread": {"model": "talks", "max_tokens": 1, **STREAMED},
-    "between two tokens": {"model": "talks", **STREAMED},
+    "queued, non-streaming": {"model": "silent"},
+    "after the last token, unread": {"model": "one-token", "max_tokens": 1, **STREAMED},
+    "between two tokens": {"model": "one-token", **STREAMED},
 }
 
 
@@ -45,157 +45,154 @@ def home(homes):
 
 
 def place(home, homes, name):
-    """An instance that does what its script says."""
+    """Place an instance that runs the named script."""
     script = homes / f"serve-{name}.txt"
     script.write_text(SCRIPTS[name] + "\n")
     home.place(name, script)
 
 
 @pytest.fixture
-def desk(desk, home, monkeypatch):
-    """The real node in place of the fake one. A stream begins soon, so that its end has to be an event."""
+def context(context, home, monkeypatch):
+    """Use the real node. A short keep-alive sends headers early, so errors must arrive as events."""
     monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.05)
-    desk.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
-    return desk
+    context.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
+    return context
 
 
 async def ask_node(home, method, **params):
-    """One question to the node."""
+    """Call an RPC method from a worker thread."""
     return await trio.to_thread.run_sync(partial(home.call, method, **params))
 
 
 def open_streams(home):
-    """How many the node has."""
     return home.call("status")["item"]["open_streams"]
 
 
 def is_idle(home):
-    """Whether no runner is at work: what was cancelled while it waited keeps its place until its turn comes."""
-    return all(each["status"] == "RunnerReady" for each in home.runners())
+    """Return whether all runners are ready. Cancelled requests stay queued until they reach the front."""
+    return all(runner["status"] == "RunnerReady" for runner in home.runners())
 
 
 @pytest.fixture(autouse=True)
 def at_rest(home):
-    """Nothing of the test before is left, or open streams could not be counted."""
-    wait_until(lambda: open_streams(home) == 0 and is_idle(home), "a node at rest", 30)
+    """Wait for the previous test's requests to finish, so that stream counts are exact."""
+    wait_until(lambda: open_streams(home) == 0 and is_idle(home), "an idle node", 30)
 
 
 async def wait_open(home, count):
-    """Until the node has as many open streams."""
-    what = f"{count} open streams"  # a runner may begin anew before
-    await trio.to_thread.run_sync(wait_until, lambda: open_streams(home) == count, what, 30)
+    description = f"{count} open streams"  # A runner may need to restart first.
+    await trio.to_thread.run_sync(wait_until, lambda: open_streams(home) == count, description, 30)
 
 
 async def wait_whole(client):
-    """Until all of a stream is there for its client, who has read nothing of it."""
+    """Wait until the complete stream is in the client's socket buffer, without consuming it."""
     with trio.fail_after(30):
-        while b"[DONE]" not in await client.stream.socket.recv(1 << 16, MSG_PEEK):  # noqa: ASYNC110 - nothing tells
+        while b"[DONE]" not in await client.stream.socket.recv(1 << 16, MSG_PEEK):  # noqa: ASYNC110 - no event
             await trio.sleep(0.01)
 
 
 @asynccontextmanager
-async def steady(served):
-    """A stream that has to go on, whatever happens in the block."""
-    async with served.connected() as client:
-        await client.ask("POST", CHAT, {"model": "steady", "messages": HI, "stream": True})
-        await client.wait_says("w5 ")
+async def steady(api):
+    """Open a stream on another instance and assert that it continues after the block."""
+    async with api.connect() as client:
+        await client.request("POST", CHAT, {"model": "steady", "messages": HI, "stream": True})
+        await client.read_until("w5 ")
         yield
-        said = b""
-        while len(re.findall(rb"w\d", said)) < 50:
-            said += (await client.next()).data
-        assert b"error" not in said
+        received = b""
+        while len(re.findall(rb"w\d", received)) < 50:
+            received += (await client.next()).data
+        assert b"error" not in received
 
 
 @asynccontextmanager
-async def clients_in(home, served, phases=PHASES):
-    """A client in each phase, by its name."""
+async def clients_in(home, api, phases=PHASES):
+    """Yield one connection per request phase, keyed by phase name."""
     before = await trio.to_thread.run_sync(open_streams, home)
     async with AsyncExitStack() as stack:
         clients = {}
         for phase in phases:
-            clients[phase] = client = await stack.enter_async_context(served.connected())
-            await client.ask("POST", CHAT, {"messages": HI, **PHASES[phase]})
+            clients[phase] = client = await stack.enter_async_context(api.connect())
+            await client.request("POST", CHAT, {"messages": HI, **PHASES[phase]})
             if phase == "after the last token, unread":
                 await wait_whole(client)
             await wait_open(home, before + len(clients) - ("after the last token, unread" in clients))
-        await clients["between two tokens"].wait_says('"a"')
+        await clients["between two tokens"].read_until('"a"')
         for phase in ("before the first token", "queued"):
-            await clients[phase].wait_says(": keep-alive")
+            await clients[phase].read_until(": keep-alive")
         yield clients
 
 
 async def all_end(clients, code, status):
-    """Each is told, once, in the way that is left to it; who has a whole answer keeps it."""
+    """Assert that each unfinished request gets exactly one error and the finished response is intact."""
     with trio.fail_after(10):
-        answers = {phase: await client.answer() for phase, client in clients.items()}
-    whole = answers.pop("after the last token, unread").events
-    assert text_in(whole) == "a"
-    assert whole[-1]["choices"][0]["finish_reason"] == "length"
-    if queued := answers.pop("queued, whole", None):
+        responses = {phase: await client.read_response() for phase, client in clients.items()}
+    complete = responses.pop("after the last token, unread").events
+    assert text_in(complete) == "a"
+    assert complete[-1]["choices"][0]["finish_reason"] == "length"
+    if queued := responses.pop("queued, non-streaming", None):
         assert (queued.status, queued.error["code"]) == (status, code)
-    for phase, answer in answers.items():
-        assert answer.events[-1]["error"]["code"] == code, phase
-        assert sum("error" in event for event in answer.events) == 1, phase
+    for phase, response in responses.items():
+        assert response.events[-1]["error"]["code"] == code, phase
+        assert sum("error" in event for event in response.events) == 1, phase
 
 
-async def test_it_is_cancelled_by_its_id(home, desk, served):
-    async with steady(served), clients_in(home, served) as clients:
-        _steady, *others = desk.running
+async def test_cancel_by_id_interrupts_every_phase(home, context, api):
+    async with steady(api), clients_in(home, api) as clients:
+        _steady, *others = context.running
         for generation_id in others:
-            assert (await served.ask("POST", f"/v1/cancel/{generation_id}")).body["status"] == "cancelled"
+            assert (await api.request("POST", f"/v1/cancel/{generation_id}")).body["status"] == "cancelled"
         await all_end(clients, "cancelled", 499)
         await wait_open(home, 1)
 
 
-async def test_its_client_is_gone(home, served):
-    async with steady(served):
-        async with clients_in(home, served):
+async def test_client_disconnect_closes_node_streams(home, api):
+    async with steady(api):
+        async with clients_in(home, api):
             pass
         await wait_open(home, 1)
 
 
-async def test_its_client_reads_nothing_and_is_gone(home, served):
-    async with steady(served):
-        async with served.connected() as client:
-            await client.ask("POST", CHAT, {"model": "steady", "messages": HI, "stream": True, "n": 2})
+async def test_disconnect_without_reading_closes_all_choices(home, api):
+    async with steady(api):
+        async with api.connect() as client:
+            await client.request("POST", CHAT, {"model": "steady", "messages": HI, "stream": True, "n": 2})
             await wait_open(home, 3)
         await wait_open(home, 1)
 
 
-async def test_its_client_has_closed_its_side(home, served):
-    async with clients_in(home, served) as clients:
+async def test_client_half_close_cancels_request(home, api):
+    async with clients_in(home, api) as clients:
         for client in clients.values():
             await client.stream.send_eof()
         await all_end(clients, "cancelled", 499)
         await wait_open(home, 0)
 
 
-async def test_too_many_wait(home, served):
-    """One is worked on, 64 wait, the others are told to come again."""
-    answers = []
+async def test_queue_overflow_returns_429(home, api):
+    responses = []
 
     async def ask():
-        answers.append(await served.chat(model="silent"))
+        responses.append(await api.chat(model="silent"))
 
-    async with steady(served), trio.open_nursery() as nursery:
+    async with steady(api), trio.open_nursery() as nursery:
         for _ in range(1 + MAX_WAITING_TASKS + 3):
             nursery.start_soon(ask)
-        await trio.to_thread.run_sync(wait_until, lambda: len(answers) == 3, "three that are refused")
+        await trio.to_thread.run_sync(wait_until, lambda: len(responses) == 3, "three rejected requests")
         await wait_open(home, 1 + 1 + MAX_WAITING_TASKS)
         nursery.cancel_scope.cancel()
-    assert [(answer.status, answer.headers["retry-after"]) for answer in answers] == [(429, "1")] * 3
-    await trio.to_thread.run_sync(wait_until, partial(is_idle, home), "no runner at work")
+    assert [(response.status, response.headers["retry-after"]) for response in responses] == [(429, "1")] * 3
+    await trio.to_thread.run_sync(wait_until, partial(is_idle, home), "idle runners")
 
 
-async def test_the_server_is_stopped(home, served):
-    async with clients_in(home, served) as clients:
-        served.stop()
+async def test_server_shutdown_interrupts_every_phase(home, api):
+    async with clients_in(home, api) as clients:
+        api.stop()
         await all_end(clients, "stopping", 503)
-        await served.wait_ended()
+        await api.wait_stopped()
 
 
-async def test_its_runner_is_killed(home, served):
-    async with steady(served), clients_in(home, served) as clients:
+async def test_runner_crash_interrupts_every_phase(home, api):
+    async with steady(api), clients_in(home, api) as clients:
         spared, *others = home.runner_processes()
         for process in others:
             process.kill()
@@ -203,50 +200,50 @@ async def test_its_runner_is_killed(home, served):
         assert spared.is_running()
 
 
-async def test_its_instance_is_deleted(home, served):
-    async with steady(served), clients_in(home, served) as clients:
+async def test_instance_deletion_interrupts_every_phase(home, api):
+    async with steady(api), clients_in(home, api) as clients:
         for instance in (await ask_node(home, "instances"))["items"]:
             if instance["model"] != "steady":
                 await ask_node(home, "delete", instance_id=instance["instance_id"])
         await all_end(clients, "instance_deleted", 503)
-    answer = await served.chat(model="silent")
-    assert (answer.status, answer.error["code"]) == (404, "model_not_found")
+    response = await api.chat(model="silent")
+    assert (response.status, response.error["code"]) == (404, "model_not_found")
 
 
 @pytest.mark.parametrize("path", ["/v1/images/generations", "/v1/images/edits"])
-async def test_the_instance_that_makes_an_image_is_deleted(home, homes, served, path):
-    """Between a sketch and the picture."""
+async def test_instance_deletion_interrupts_image_stream(home, homes, api, path):
+    """The instance is deleted between the partial and the final image."""
     script = homes / "serve-painter.txt"
     script.write_text("partial U0tFVENI\nblock\n")
     instance_id = await trio.to_thread.run_sync(home.place, "painter", script)
     fields = {"model": "painter", "prompt": "a cat", "stream": "true", "image": "UElDVFVSRQ=="}
-    async with steady(served), served.connected() as client:
+    async with steady(api), api.connect() as client:
         if path.endswith("edits"):
             await send_form(client, path, fields)
         else:
             del fields["image"]
-            await client.ask("POST", path, {**fields, "stream": True})
-        await client.wait_says("partial_image")
+            await client.request("POST", path, {**fields, "stream": True})
+        await client.read_until("partial_image")
         await ask_node(home, "delete", instance_id=instance_id)
         with trio.fail_after(10):
-            [last] = (await client.answer()).events
+            [last] = (await client.read_response()).events
     assert last["error"]["code"] == "instance_deleted"
 
 
 async def send_form(client, path, fields):
-    """As browsers do."""
+    """Send the fields as multipart/form-data."""
     parts = [f'--x\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{text}\r\n' for name, text in fields.items()]
     await client.send(
         "POST", path, "".join([*parts, "--x--\r\n"]).encode(), content_type="multipart/form-data; boundary=x"
     )
 
 
-async def test_its_node_is_stopped(home, homes, served):
-    for name in ("silent", "talks"):
+async def test_node_shutdown_interrupts_every_phase(home, homes, api):
+    for name in ("silent", "one-token"):
         await trio.to_thread.run_sync(place, home, homes, name)
-    async with clients_in(home, served) as clients:
+    async with clients_in(home, api) as clients:
         os.kill(home.pid, signal.SIGTERM)
         await all_end(clients, "node_stopping", 503)
     assert home.node.wait(10).code == 0
-    answer = await served.chat(model="silent")
-    assert (answer.status, answer.error["code"]) == (503, "unavailable")
+    response = await api.chat(model="silent")
+    assert (response.status, response.error["code"]) == (503, "unavailable")

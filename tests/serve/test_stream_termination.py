@@ -1,4 +1,4 @@
-"""However a stream ends, it ends as its API ends streams; and forms, which no other test sends by hand."""
+"""Stream terminators and error formats for each API, and malformed multipart forms."""
 
 import json
 
@@ -9,7 +9,7 @@ from tests.serve.client import HI
 from tests.support.fake_rpc_server import ANSWER, STARTED, chunks, script
 
 PICTURE = {"type": "image", "sequence": 0, "number": 0, "data": "YQ==", "partial": False}
-DELETED = BadStateError("i was deleted", code="instance_deleted")
+DELETED = BadStateError("instance deleted", code="instance_deleted")
 ASKED = {
     "/v1/chat/completions": {"messages": HI},
     "/v1/completions": {"prompt": "hi"},
@@ -19,43 +19,43 @@ ASKED = {
     "/api/generate": {"prompt": "hi"},
     "/v1/images/generations": {"prompt": "a cat"},
 }
-# The path, what stands in the last piece of a stream that ends well, and of one that does not.
+# Text expected in the last line of a stream: (on success, on error).
 ENDINGS = {
     "/v1/chat/completions": ("data: [DONE]", "data: [DONE]"),
     "/v1/completions": ("data: [DONE]", "data: [DONE]"),
     "/v1/responses": ('"type":"response.completed"', '"type":"error"'),
     "/v1/messages": ('"type":"message_stop"', '"type":"error"'),
-    "/api/chat": ('"done": true', '"error": "i was deleted"'),
-    "/api/generate": ('"done": true', '"error": "i was deleted"'),
+    "/api/chat": ('"done": true', '"error": "instance deleted"'),
+    "/api/generate": ('"done": true', '"error": "instance deleted"'),
     "/v1/images/generations": ("data: [DONE]", "data: [DONE]"),
 }
 
 
 @pytest.mark.parametrize("path", ASKED)
 @pytest.mark.parametrize("is_deleted", [False, True])
-async def test_every_stream_has_its_end(node, served, path, is_deleted):
-    ends = DELETED if is_deleted else {"item": ANSWER}
-    node(chat=script(STARTED, *chunks("a"), ends=ends), image=script(STARTED, PICTURE, ends=ends))
-    answer = await served.ask("POST", path, {"model": "m", "stream": True, **ASKED[path]})
-    assert answer.status == 200
-    said = answer.data.decode()
-    assert ENDINGS[path][is_deleted] in said.strip().splitlines()[-1]
-    assert said.count("i was deleted") == is_deleted
+async def test_stream_ends_with_api_specific_terminator(node, api, path, is_deleted):
+    outcome = DELETED if is_deleted else {"item": ANSWER}
+    node(chat=script(STARTED, *chunks("a"), ends=outcome), image=script(STARTED, PICTURE, ends=outcome))
+    response = await api.request("POST", path, {"model": "m", "stream": True, **ASKED[path]})
+    assert response.status == 200
+    text = response.data.decode()
+    assert ENDINGS[path][is_deleted] in text.strip().splitlines()[-1]
+    assert text.count("instance deleted") == is_deleted
 
 
 @pytest.mark.parametrize("path", ASKED)
-async def test_every_error_is_in_the_words_of_its_api(served, path):
-    answer = await served.ask("POST", path, {"model": "m", **ASKED[path], "bogus": 1})
-    assert answer.status == 400
-    error = json.loads(answer.data)["error"]
-    assert (error if path.startswith("/api") else error["message"]) == "bogus: not known here"
+async def test_validation_error_uses_api_format(api, path):
+    response = await api.request("POST", path, {"model": "m", **ASKED[path], "bogus": 1})
+    assert response.status == 400
+    error = json.loads(response.data)["error"]
+    assert (error if path.startswith("/api") else error["message"]) == "bogus: unknown field"
 
 
 @pytest.mark.parametrize(
     "body", [b"", b"--x\r\n", b"--x\r\n\r\nabc\r\n--x--", b'--x\r\nContent-Disposition: form-data; name="a"\r\n\r\nb']
 )
-async def test_a_form_that_is_none(served, body):
-    async with served.connected() as client:
+async def test_malformed_multipart_form_returns_400(api, body):
+    async with api.connect() as client:
         head = f"POST /v1/images/edits HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n"
         await client.stream.send_all(head.encode() + b"Content-Type: multipart/form-data; boundary=x\r\n\r\n" + body)
         assert b"HTTP/1.1 400 " in await client.stream.receive_some()

@@ -1,4 +1,4 @@
-"""A real runner child over real pipes, as a test drives it. Every wait has a limit."""
+"""Drive a real runner subprocess over pipes. Every wait has a timeout."""
 
 import contextlib
 import os
@@ -30,8 +30,8 @@ PATIENCE_SECONDS = 60
 
 
 def an_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline"):
-    shares = load_strategy(strategy).split(layers, [1] * ranks, [layers] * ranks)
-    shares = [range(*each) for each in pairwise(borders)] if borders else shares
+    layer_ranges = load_strategy(strategy).split(layers, [1] * ranks, [layers] * ranks)
+    layer_ranges = [range(*bounds) for bounds in pairwise(borders)] if borders else layer_ranges
     card = ModelCard(
         model_id="tiny", n_layers=layers, hidden_size=32, n_heads=4, n_kv_heads=2, head_dim=8, vocab_size=256,
         storage_bytes=100_000, embedding_bytes=10_000, context_length=context, family="llama",
@@ -39,7 +39,7 @@ def an_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strateg
     shards = tuple(
         Shard(
             runner_id=f"i-1-{rank}", node_id=f"n-{rank}", rank=rank, world_size=ranks,
-            start_layer=shares[rank].start, end_layer=shares[rank].stop, n_layers=layers,
+            start_layer=layer_ranges[rank].start, end_layer=layer_ranges[rank].stop, n_layers=layers,
         )
         for rank in range(ranks)
     )  # fmt: skip
@@ -53,17 +53,17 @@ def a_chat(text="hello", *, stop=(), **sampling):
 
 
 def tokens_of(report):
-    """How many tokens a step made; none in any other report."""
+    """Return the number of tokens in a Step report, or 0 for other reports."""
     return sum(text.tokens for text in report.texts) if isinstance(report, Step) else 0
 
 
 class Child:
-    """One process. Reports are taken with `next` or `until`; what came is kept in `reports`."""
+    """A runner subprocess. Every report read from it is appended to `reports`."""
 
     def __init__(self, *arguments, env=None, cache=None, module="exo_cli.engine.runner.child"):
-        more = ["--cache", str(cache)] if cache else []
+        cache_args = ["--cache", str(cache)] if cache else []
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", module, *more, *arguments],
+            [sys.executable, "-P", "-m", module, *cache_args, *arguments],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env={**os.environ, **(env or {})},
         )  # fmt: skip
         self.pid = self._process.pid
@@ -81,7 +81,7 @@ class Child:
         self.close()
 
     def close(self):
-        """End it if it lives, and read what it left; may be called again."""
+        """Kill the process if it is running and drain its pipes. Idempotent."""
         if self._process.poll() is None:
             self._process.kill()
         self._process.wait(PATIENCE_SECONDS)
@@ -91,8 +91,8 @@ class Child:
             with contextlib.suppress(BrokenPipeError):
                 pipe.close()
 
-    def send(self, *orders):
-        self._process.stdin.write(b"".join(map(encode, orders)))
+    def send(self, *commands):
+        self._process.stdin.write(b"".join(map(encode, commands)))
         self._process.stdin.flush()
 
     def send_bytes(self, data):
@@ -120,14 +120,14 @@ class Child:
         return report
 
     def until(self, wanted, seconds=PATIENCE_SECONDS):
-        """The first report for which `wanted` holds; all before it are kept in `reports`."""
+        """Read reports until one satisfies the predicate, and return it."""
         deadline = time.monotonic() + seconds
         while not wanted(report := self.next(max(0.001, deadline - time.monotonic()))):
             pass
         return report
 
     def rest(self, seconds=PATIENCE_SECONDS):
-        """All reports up to the end of the pipe."""
+        """Read until EOF and return all reports."""
         with contextlib.suppress(EOFError):
             self.until(lambda _: False, seconds)
         return self.reports
@@ -136,7 +136,7 @@ class Child:
         return self.until(lambda r: isinstance(r, StatusReport) and r.status.type == name, seconds).status
 
     def until_done(self, task_id, seconds=PATIENCE_SECONDS):
-        """How a task ended; of several at once any may end first."""
+        """Return the task's Done report, which may already have been read."""
 
         def is_it(report):
             return isinstance(report, Done) and report.task_id == task_id
@@ -144,18 +144,18 @@ class Child:
         return next(filter(is_it, self.reports), None) or self.until(is_it, seconds)
 
     def until_tokens(self, count, seconds=PATIENCE_SECONDS):
-        seen = 0
+        n_tokens = 0
 
         def enough(report):
-            nonlocal seen
-            seen += tokens_of(report)
-            return seen >= count
+            nonlocal n_tokens
+            n_tokens += tokens_of(report)
+            return n_tokens >= count
 
         return self.until(enough, seconds)
 
     def make_ready(self, engine="mlx", *, model="/none", threads=1, precision="auto", **instance):
-        placed = an_instance(engine, **instance)
-        self.send(Assign(instance=placed, runner_id="i-1-0", threads=threads, precision=precision))
+        assigned_instance = an_instance(engine, **instance)
+        self.send(Assign(instance=assigned_instance, runner_id="i-1-0", threads=threads, precision=precision))
         self.send(Load(model_path=str(model)), Warmup())
         self.until_status("RunnerReady")
         self.until(lambda report: isinstance(report, Memory))
@@ -172,7 +172,7 @@ class Child:
 
     def images_of(self, task_id):
         steps = [report for report in self.reports if isinstance(report, Step)]
-        return [each.image for step in steps for each in step.images if each.task_id == task_id]
+        return [item.image for step in steps for item in step.images if item.task_id == task_id]
 
     def statuses(self):
         return [report.status.type for report in self.reports if isinstance(report, StatusReport)]

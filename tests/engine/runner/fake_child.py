@@ -1,6 +1,6 @@
-"""A child for tests of the supervisor, told by its first argument how to behave. Standard library only: it starts fast.
+"""A fake runner for supervisor tests. The first argument names the behavior to run.
 
-It does what the real child may never do: ignore orders, write rubbish, close its pipes, leave children behind.
+It can ignore commands, write garbage, close its pipes and leave orphans. It uses only the stdlib to start quickly.
 """
 
 import json
@@ -16,23 +16,23 @@ def report(**report):
     os.write(1, json.dumps(report).encode() + b"\n")
 
 
-def status(name, **more):
-    report(type="StatusReport", status={"type": name, **more})
+def status(name, **fields):
+    report(type="StatusReport", status={"type": name, **fields})
 
 
 def generate(order, cancelled):
     words = order["params"]["messages"][-1]["content"].split() if order["params"] else ["0"]
     task_id, count = order["task_id"], float("inf") if words[-1] == "forever" else int(words[-1])
-    done = 0
-    while done < count and task_id not in cancelled:
-        report(type="Step", texts=[{"task_id": task_id, "text": f"{done} ", "tokens": 1}])
-        done += 1
+    n_tokens = 0
+    while n_tokens < count and task_id not in cancelled:
+        report(type="Step", texts=[{"task_id": task_id, "text": f"{n_tokens} ", "tokens": 1}])
+        n_tokens += 1
         time.sleep(0.001)
     reason = "cancelled" if task_id in cancelled else "stop"
-    report(type="Done", task_id=task_id, reason=reason, usage={"tokens": done})
+    report(type="Done", task_id=task_id, reason=reason, usage={"tokens": n_tokens})
 
 
-def obey(order, cancelled, ignore_stop=False):
+def handle_command(order, cancelled, ignore_stop=False):
     match order["type"]:
         case "Assign":
             status("RunnerIdle")
@@ -55,20 +55,20 @@ def obey(order, cancelled, ignore_stop=False):
             os._exit(0)
 
 
-def obedient(ignore_stop=False):
+def healthy(ignore_stop=False):
     cancelled = set()
     for line in sys.stdin:
-        obey(json.loads(line), cancelled, ignore_stop)
+        handle_command(json.loads(line), cancelled, ignore_stop)
     os._exit(0)
 
 
-def stop_deaf():
-    obedient(ignore_stop=True)
+def ignores_stop():
+    healthy(ignore_stop=True)
 
 
-def deaf():
+def ignores_sigterm():
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    obedient(ignore_stop=True)
+    healthy(ignore_stop=True)
 
 
 def never_reads():
@@ -89,25 +89,25 @@ def overlong():
 
 
 def flood():
-    for at in range(20000):
-        report(type="Step", texts=[{"task_id": "t", "text": str(at), "tokens": 1}])
-    obedient()
+    for index in range(20000):
+        report(type="Step", texts=[{"task_id": "t", "text": str(index), "tokens": 1}])
+    healthy()
 
 
-def last_words():
+def crashes_with_stderr():
     status("RunnerIdle")
     status("RunnerLoading", layers_loaded=0, total_layers=1)
-    for at in range(1, 31):
-        print(f"line {at}\x1b[31m", file=sys.stderr)
-    print("MemoryError: no room", file=sys.stderr)
+    for index in range(1, 31):
+        print(f"line {index}\x1b[31m", file=sys.stderr)
+    print("MemoryError: out of memory", file=sys.stderr)
     sys.exit(3)
 
 
-def chatty():
-    for at in range(30000):
-        sys.stderr.write(f"{at:06d} {'.' * 93}\n")
+def floods_stderr():
+    for index in range(30000):
+        sys.stderr.write(f"{index:06d} {'.' * 93}\n")
     sys.stderr.flush()
-    obedient()
+    healthy()
 
 
 def fails():
@@ -117,7 +117,7 @@ def fails():
     sys.exit(1)
 
 
-def fails_and_stays():
+def fails_and_hangs():
     status("RunnerFailed", error_message="no such file", phase="RunnerLoading")
     time.sleep(60)
 
@@ -126,26 +126,26 @@ def quits():
     status("RunnerShutdown")
 
 
-def mute():
+def closes_stdout():
     status("RunnerIdle")
     os.close(1)
     time.sleep(60)
 
 
-def half_a_line():
+def dies_mid_line():
     status("RunnerIdle")
     os.write(1, b'{"type":"Step","tex')
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def leaves_a_child():
+def leaves_orphan():
     status("RunnerIdle")
     subprocess.Popen(["sleep", "3"])
     report(type="Memory", resident_bytes=7)
     os._exit(3)
 
 
-def surroundings():
+def reports_environment():
     open_fds = []
     for fd in range(3, 256):
         try:
@@ -158,10 +158,10 @@ def surroundings():
         "pid": os.getpid(),
         "fds": open_fds,
         "threads": os.environ["OPENBLAS_NUM_THREADS"],
-        "given": os.environ["GIVEN"],
+        "custom": os.environ["CUSTOM"],
     }
     report(type="Memory", resident_bytes=0, note=json.dumps(facts))
-    obedient()
+    healthy()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The OpenBLAS in front of mlx's own, made once from wheels."""
+"""Building and preloading OpenBLAS in place of MLX's bundled BLAS."""
 
 import os
 import subprocess
@@ -8,13 +8,13 @@ import pytest
 
 from exo_cli.engine.runner import blas
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="on macOS mlx has Accelerate")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")
 
 MAKE = """
 import sys
 from pathlib import Path
-from exo_cli.engine.runner.blas import openblas
-print(openblas(Path(sys.argv[1])))
+from exo_cli.engine.runner.blas import find_openblas
+print(find_openblas(Path(sys.argv[1])))
 """
 USE = """
 import ctypes
@@ -33,14 +33,14 @@ def cache(tmp_path_factory):
 
 
 def run(code, *arguments, env=None):
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-P", "-c", code, *arguments],
         capture_output=True, text=True, timeout=60, check=True, env={**os.environ, **(env or {})},
     )  # fmt: skip
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
-def test_two_that_want_it_at_once_get_one_whole_library(cache):
+def test_concurrent_builds_produce_one_complete_library(cache):
     processes = [
         subprocess.Popen([sys.executable, "-P", "-c", MAKE, str(cache)], stdout=subprocess.PIPE, text=True)
         for _ in range(3)
@@ -48,24 +48,24 @@ def test_two_that_want_it_at_once_get_one_whole_library(cache):
     paths = {process.communicate(timeout=60)[0].strip() for process in processes}
     assert [process.returncode for process in processes] == [0, 0, 0]
     assert len(paths) == 1
-    made = [path for path in cache.iterdir() if not path.name.startswith(".")]
-    assert [str(path / "libopenblas.so") for path in made] == list(paths)
+    libraries = [path for path in cache.iterdir() if not path.name.startswith(".")]
+    assert [str(path / "libopenblas.so") for path in libraries] == list(paths)
     assert not list(cache.glob(".*draft*"))
 
 
-def test_the_preloaded_library_is_the_one_that_mlx_uses(cache):
+def test_mlx_uses_preloaded_library(cache):
     environment = blas.blas_environment(cache, 2)
     assert environment["OPENBLAS_NUM_THREADS"] == "2"
     assert environment["LD_PRELOAD"].startswith(str(cache))
     assert run(USE, env=environment) == "True 1"
 
 
-def test_a_preload_of_the_user_is_kept(cache, monkeypatch):
+def test_existing_ld_preload_is_preserved(cache, monkeypatch):
     monkeypatch.setenv("LD_PRELOAD", "/lib/theirs.so")
     assert blas.blas_environment(cache, 1)["LD_PRELOAD"].endswith("libopenblas.so:/lib/theirs.so")
 
 
-def test_without_the_wheel_the_system_serves_or_nothing(cache, monkeypatch):
+def test_missing_wheel_falls_back_to_system_library_if_present(cache, monkeypatch):
     monkeypatch.setattr(blas, "_PACKAGE", "no_such_wheel")
     monkeypatch.setattr(blas.ctypes.util, "find_library", lambda name: f"lib{name}.so.0")
     assert blas.blas_environment(cache, 1)["LD_PRELOAD"] == "libopenblas.so.0"
@@ -73,7 +73,7 @@ def test_without_the_wheel_the_system_serves_or_nothing(cache, monkeypatch):
     assert blas.blas_environment(cache, 1) == {}
 
 
-def test_a_wheel_that_cannot_be_renamed_only_costs_speed(tmp_path, monkeypatch):
+def test_patchelf_failure_disables_preload(tmp_path, monkeypatch):
     broken = tmp_path / "patchelf"
     broken.write_text("#!/bin/sh\nexit 1\n")
     broken.chmod(0o755)
@@ -83,6 +83,6 @@ def test_a_wheel_that_cannot_be_renamed_only_costs_speed(tmp_path, monkeypatch):
     assert not list((tmp_path / "cache").glob("openblas*"))
 
 
-def test_elsewhere_there_is_nothing_to_do(tmp_path, monkeypatch):
+def test_macos_needs_no_preload(tmp_path, monkeypatch):
     monkeypatch.setattr(blas.sys, "platform", "darwin")
     assert blas.blas_environment(tmp_path, 4) == {}

@@ -52,7 +52,7 @@ def dones(child):
     return [(report.task_id, report.reason, report.code) for report in child.reports if isinstance(report, Done)]
 
 
-def test_statuses_come_in_order_and_a_request_is_answered(child, script):
+def test_runner_lifecycle_reports_statuses_in_order(child, script):
     child.send(Assign(instance=an_instance(script("token Hel\ntoken lo"), layers=2), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup(), Generate(task_id="t-1", params=a_chat(seed=7)))
     done = child.until_done("t-1")
@@ -72,7 +72,7 @@ def test_statuses_come_in_order_and_a_request_is_answered(child, script):
     assert all(report.resident_bytes > 1_000_000 for report in child.reports if isinstance(report, Memory))
 
 
-def test_each_step_of_statuses_is_in_the_table(child, script):
+def test_status_changes_follow_transition_table(child, script):
     child.make_ready(script("token a"), ranks=1)
     child.ask("t-1")
     child.ask("t-2")
@@ -83,27 +83,27 @@ def test_each_step_of_statuses_is_in_the_table(child, script):
     assert all(after in TRANSITIONS[before] for before, after in itertools.pairwise(names))
 
 
-def test_a_rank_of_a_group_connects_first_and_the_others_follow(script):
+def test_ranks_connect_before_loading_and_follow_rank0(script):
     engine = script("token a")
     with socket.socket() as first, socket.socket() as second:
-        for held in (first, second):
-            held.bind(("127.0.0.1", 0))
-        ring = tuple(f"127.0.0.1:{held.getsockname()[1]}" for held in (first, second))
-    with Child() as lead, Child() as other:
-        for child, runner in ((lead, "i-1-0"), (other, "i-1-1")):
+        for sock in (first, second):
+            sock.bind(("127.0.0.1", 0))
+        ring = tuple(f"127.0.0.1:{sock.getsockname()[1]}" for sock in (first, second))
+    with Child() as rank0, Child() as rank1:
+        for child, runner in ((rank0, "i-1-0"), (rank1, "i-1-1")):
             child.send(Assign(instance=an_instance(engine, ranks=2), runner_id=runner, threads=1))
             child.send(Connect(ring=ring), Load(model_path="/none"), Warmup())
-        for child in (lead, other):
+        for child in (rank0, rank1):
             child.until_status("RunnerReady")
             assert child.statuses()[:4] == ["RunnerIdle", "RunnerConnecting", "RunnerConnected", "RunnerLoading"]
-        lead.send(Generate(task_id="t-1", params=a_chat()))
-        other.send(Generate(task_id="t-1"))
-        assert lead.until_done("t-1").reason == "stop"
-        assert other.until_done("t-1").reason == "stop"
-        assert other.text_of("t-1") == ""
+        rank0.send(Generate(task_id="t-1", params=a_chat()))
+        rank1.send(Generate(task_id="t-1"))
+        assert rank0.until_done("t-1").reason == "stop"
+        assert rank1.until_done("t-1").reason == "stop"
+        assert rank1.text_of("t-1") == ""
 
 
-def test_what_libraries_print_does_not_damage_reports(child, script):
+def test_library_stdout_does_not_corrupt_reports(child, script):
     child.make_ready(script('print loud\ntoken a\nprint "{\\"type\\":\\"Done\\"}"\ntoken b\non load print early'))
     child.ask("t-1")
     assert child.until_done("t-1").reason == "stop"
@@ -116,7 +116,7 @@ def test_what_libraries_print_does_not_damage_reports(child, script):
     assert b"loud" in child.errors
 
 
-def test_a_request_that_fails_fails_alone(child, script):
+def test_request_failure_does_not_affect_other_requests(child, script):
     child.make_ready(script("token ok\nrequest 1:\nrepeat 6 token x\nraise at token seven"))
     child.ask("t-1")
     child.ask("t-2")
@@ -130,19 +130,19 @@ def test_a_request_that_fails_fails_alone(child, script):
     assert child.alive()
 
 
-def test_what_a_request_fails_with_is_for_its_client_and_for_no_file(child, script):
+def test_request_error_reaches_client_but_is_redacted_in_log(child, script):
     child.make_ready(script("raise the secret words"))
     child.ask("t-1")
     assert child.until_done("t-1").error == "RuntimeError: the secret words"
     child.send(Stop())
     child.rest()
     child.close()
-    assert b"RuntimeError, whose message" in child.errors
-    assert b"in _work" in child.errors
+    assert b"RuntimeError, message redacted" in child.errors
+    assert b"in _generate" in child.errors
     assert b"secret" not in child.errors
 
 
-def test_cancel_ends_a_request_within_a_step(child, script):
+def test_cancel_stops_request_during_decode(child, script):
     child.make_ready(script(ENDLESS))
     child.ask("t-1")
     child.until_tokens(5)
@@ -153,7 +153,7 @@ def test_cancel_ends_a_request_within_a_step(child, script):
     child.until_status("RunnerReady", 2)
 
 
-def test_cancel_ends_one_that_hangs(child, script):
+def test_cancel_stops_blocked_request(child, script):
     child.make_ready(script("repeat 6 token x\nblock"))
     child.ask("t-1")
     child.until_tokens(6)
@@ -161,29 +161,29 @@ def test_cancel_ends_one_that_hangs(child, script):
     assert child.until_done("t-1", 2).reason == "cancelled"
 
 
-def test_a_waiting_request_can_be_cancelled_and_an_unknown_one_is_ignored(child, script):
+def test_cancel_removes_queued_request_and_ignores_unknown_id(child, script):
     child.make_ready(script("token ok\nrequest 1:\nrepeat 3 token x\nblock"))
     child.ask("t-1")
     child.ask("t-2")
     child.ask("t-3")
-    child.send(Cancel(task_id="t-2"), Cancel(task_id="nobody"))
+    child.send(Cancel(task_id="t-2"), Cancel(task_id="unknown"))
     child.until_tokens(3)
     child.send(Cancel(task_id="t-1"))
     child.until_done("t-3")
     assert dones(child) == [("t-2", "cancelled", None), ("t-1", "cancelled", None), ("t-3", "stop", None)]
-    # An id cancelled before it is known is not cancelled later.
-    child.ask("nobody")
-    assert child.until_done("nobody").reason == "stop"
+    # Cancelling an unknown ID does not affect a later request with that ID.
+    child.ask("unknown")
+    assert child.until_done("unknown").reason == "stop"
 
 
-def test_more_than_the_bound_is_busy(child, script):
+def test_full_queue_rejects_requests_as_busy(child, script):
     child.make_ready(script("token ok\nrequest 1:\ntoken x\nblock"))
     child.ask("t-0")
     child.until_tokens(1)
     for number in range(1, MAX_WAITING_TASKS + 4):
         child.ask(f"t-{number}")
     child.until_done(f"t-{MAX_WAITING_TASKS + 3}")
-    assert dones(child) == [(f"t-{MAX_WAITING_TASKS + more}", "error", "busy") for more in (1, 2, 3)]
+    assert dones(child) == [(f"t-{MAX_WAITING_TASKS + excess}", "error", "busy") for excess in (1, 2, 3)]
     child.send(Cancel(task_id="t-0"))
     child.until_done(f"t-{MAX_WAITING_TASKS}")
     assert [done[0] for done in dones(child)[3:]] == [f"t-{number}" for number in range(MAX_WAITING_TASKS + 1)]
@@ -192,7 +192,7 @@ def test_more_than_the_bound_is_busy(child, script):
     assert child.until_done("t-again").reason == "stop"
 
 
-def test_a_request_that_makes_no_sense_fails_alone(child, script):
+def test_invalid_request_does_not_affect_other_requests(child, script):
     child.make_ready(script("token ok"))
     child.send_bytes(b'{"type":"Generate","task_id":"t-1","params":{"messages":[]}}\n')
     child.ask("t-2")
@@ -203,14 +203,14 @@ def test_a_request_that_makes_no_sense_fails_alone(child, script):
 
 
 @pytest.mark.long
-def test_a_request_that_grew_on_its_way_is_heard(child, script):
+def test_runner_accepts_request_larger_than_rpc_line_limit(child, script):
     child.make_ready(script("token x"))
-    # Each turn says here also what its client left out.
+    # Requests grow in transit because serialization adds default fields to each message.
     child.ask("t-1", "x" * 2 * LINE_LIMIT_BYTES)
     assert child.until_done("t-1").reason == "stop"
 
 
-def test_a_request_before_ready_is_answered_at_once(child, script):
+def test_request_before_ready_is_rejected(child, script):
     child.send(Assign(instance=an_instance(script("token ok")), runner_id="i-1-0", threads=1))
     child.ask("t-1")
     assert child.until_done("t-1").code == "not_ready"
@@ -219,24 +219,24 @@ def test_a_request_before_ready_is_answered_at_once(child, script):
 
 
 @pytest.mark.parametrize(
-    ("orders", "words"),
+    ("commands", "message"),
     [
         ([Load(model_path="/none")], "before Assign"),
-        ([b"not json\n"], "cannot be read"),
+        ([b"not json\n"], "malformed command"),
         (["assign", Warmup()], "Warmup in status RunnerIdle"),
-        (["assign", "assign"], "assigned before"),
+        (["assign", "assign"], "already assigned"),
     ],
 )
-def test_an_order_that_makes_no_sense_fails_the_runner(child, script, orders, words):
-    for order in orders:
-        if order == "assign":
+def test_invalid_command_fails_runner(child, script, commands, message):
+    for command in commands:
+        if command == "assign":
             child.send(Assign(instance=an_instance(script("token ok")), runner_id="i-1-0", threads=1))
-        elif isinstance(order, bytes):
-            child.send_bytes(order)
+        elif isinstance(command, bytes):
+            child.send_bytes(command)
         else:
-            child.send(order)
+            child.send(command)
     failed = child.until_status("RunnerFailed")
-    assert words in (failed.error_message or "")
+    assert message in (failed.error_message or "")
     assert child.wait() == 1
 
 
@@ -248,7 +248,7 @@ def test_an_order_that_makes_no_sense_fails_the_runner(child, script, orders, wo
         ("on warmup raise no", "RunnerWarmingUp"),
     ],
 )
-def test_a_failure_on_the_way_up_is_reported_with_its_phase(child, script, text, phase):
+def test_startup_failure_reports_phase(child, script, text, phase):
     child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Connect(ring=("127.0.0.1:1",)), Load(model_path="/none"), Warmup())
     failed = child.until_status("RunnerFailed")
@@ -256,7 +256,7 @@ def test_a_failure_on_the_way_up_is_reported_with_its_phase(child, script, text,
     assert child.wait() == 1
 
 
-def test_a_script_with_an_error_fails_the_runner_with_the_line(child, script):
+def test_script_error_fails_runner_with_line_number(child, script):
     child.send(Assign(instance=an_instance(script("token a\n\nsleep long")), runner_id="i-1-0", threads=1))
     failed = child.until_status("RunnerFailed")
     assert failed.error_message == "script line 3: sleep needs a number, got 'long'"
@@ -266,7 +266,7 @@ def test_a_script_with_an_error_fails_the_runner_with_the_line(child, script):
 @pytest.mark.parametrize(
     ("text", "code"), [("on load abort", -signal.SIGABRT), ("on warmup exit 3", 3), ("token a\nabort", -signal.SIGABRT)]
 )
-def test_a_crash_is_a_real_one(child, script, text, code):
+def test_scripted_crash_terminates_process(child, script, text, code):
     child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
     child.ask("t-1")
@@ -275,7 +275,7 @@ def test_a_crash_is_a_real_one(child, script, text, code):
     assert not dones(child)
 
 
-def test_once_lets_a_restarted_process_get_past_it(script, tmp_path):
+def test_once_directive_is_skipped_after_restart(script, tmp_path):
     engine = script(f"token a\non load once {tmp_path / 'mark'} exit 9")
     with Child() as first:
         first.send(Assign(instance=an_instance(engine), runner_id="i-1-0", threads=1), Load(model_path="/none"))
@@ -288,21 +288,21 @@ def test_once_lets_a_restarted_process_get_past_it(script, tmp_path):
     "text",
     ["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS],
 )
-def test_the_end_of_the_pipe_ends_it_within_a_second(child, script, text):
+def test_runner_exits_within_one_second_of_stdin_eof(child, script, text):
     child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
     child.ask("t-1")
     child.until_status("RunnerLoading")
     if "on" not in text:
         child.until_tokens(1)
-    began = time.monotonic()
+    start = time.monotonic()
     child.end_of_file()
     assert child.wait(5) == 0
-    assert time.monotonic() - began < 1
+    assert time.monotonic() - start < 1
 
 
-def test_a_reader_that_is_gone_ends_it(script):
-    orders = (
+def test_runner_exits_when_report_pipe_closes(script):
+    commands = (
         Assign(instance=an_instance(script(ENDLESS)), runner_id="i-1-0", threads=1),
         Load(model_path="/none"),
         Warmup(),
@@ -312,7 +312,7 @@ def test_a_reader_that_is_gone_ends_it(script):
         [sys.executable, "-P", "-m", "exo_cli.engine.runner.child"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     try:
-        process.stdin.write(b"".join(map(encode, orders)))
+        process.stdin.write(b"".join(map(encode, commands)))
         process.stdin.flush()
         while b"Step" not in process.stdout.readline():
             pass
@@ -325,7 +325,7 @@ def test_a_reader_that_is_gone_ends_it(script):
 
 
 @pytest.mark.parametrize("text", ["on load sleep 60", "on warmup block", "token a\nblock", ENDLESS])
-def test_stop_calls_off_whatever_goes_on(child, script, text):
+def test_stop_cancels_work_in_any_phase(child, script, text):
     child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
     child.until_status("RunnerLoading")
@@ -342,7 +342,7 @@ def test_stop_calls_off_whatever_goes_on(child, script, text):
     assert dones(child) == expected
 
 
-def test_a_stop_can_be_ignored_by_script(child, script):
+def test_script_can_block_shutdown(child, script):
     child.make_ready(script("token a\non stop block hard"))
     child.send(Stop())
     child.until_status("RunnerShuttingDown", 5)
@@ -350,7 +350,7 @@ def test_a_stop_can_be_ignored_by_script(child, script):
     assert child.wait(2) == -signal.SIGTERM
 
 
-def test_an_interrupt_of_the_terminal_does_nothing(child, script):
+def test_runner_ignores_sigint(child, script):
     child.make_ready(script("token a\nrequest 1:\ntoken x\nblock"))
     child.ask("t-1")
     child.until_tokens(1)
@@ -361,7 +361,7 @@ def test_an_interrupt_of_the_terminal_does_nothing(child, script):
     assert child.until_done("t-2").reason == "stop"
 
 
-def test_max_tokens_and_stop_strings_hold_for_scripts_too(child, script):
+def test_scripted_engine_honors_max_tokens_and_stop_strings(child, script):
     child.make_ready(script("repeat forever token ab"))
     child.ask("t-1", max_tokens=3)
     done = child.until_done("t-1")
@@ -371,7 +371,7 @@ def test_max_tokens_and_stop_strings_hold_for_scripts_too(child, script):
     assert (done.reason, child.text_of("t-2")) == ("stop", "a")
 
 
-def test_every_token_is_a_step_also_without_text(child, script):
+def test_each_token_emits_step_even_when_text_is_buffered(child, script):
     child.make_ready(script("token e\ntoken n\ntoken d\ntoken !"))
     child.send(Generate(task_id="t-1", params=a_chat(stop=("end?",))))
     child.until_done("t-1")
@@ -384,7 +384,7 @@ def test_every_token_is_a_step_also_without_text(child, script):
     ]
 
 
-def test_one_script_answers_with_text_or_with_images(child, script):
+def test_script_serves_both_text_and_image_requests(child, script):
     child.make_ready(
         script("token a\npartial YQ==\nrepeat forever image Yg==\nrequest 1:\ntoken a\nimage Yg==\ntoken b")
     )
@@ -402,7 +402,7 @@ def test_one_script_answers_with_text_or_with_images(child, script):
     ]
 
 
-def test_an_image_as_large_as_may_be_comes_back_from_an_edit(child, script):
+def test_maximum_size_image_round_trips_through_edit(child, script):
     child.make_ready(script("echo"))
     data = "A" * MAX_IMAGE_CHARS
     child.send(Generate(task_id="t-1", params=ImageParams(prompt="a cat", image=data)))
@@ -410,12 +410,12 @@ def test_an_image_as_large_as_may_be_comes_back_from_an_edit(child, script):
     assert child.images_of("t-1") == [Image(number=0, data=data)]
 
 
-def test_nothing_heavy_is_imported_before_it_is_needed():
+def test_runner_imports_heavy_modules_lazily():
     """A runner may wait for a download for hours."""
     heavy = ("mlx", "mlx_lm", "transformers", "tokenizers", "trio", "numpy", "psutil")
     code = f"import exo_cli.engine.runner.child, sys; print([m for m in {heavy} if m in sys.modules])"
-    found = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, timeout=30, check=True)
-    assert found.stdout.strip() == "[]"
+    result = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, timeout=30, check=True)
+    assert result.stdout.strip() == "[]"
 
 
 def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
@@ -429,13 +429,13 @@ def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("engine", "words"),
+    ("engine", "message"),
     [
-        ("nonsense", "no engine 'nonsense' (known: mlx, scripted)"),
+        ("nonsense", "unknown engine 'nonsense' (available: mlx, scripted)"),
         ("mlx:x", "takes no argument"),
-        ("scripted:/no", "not there"),
+        ("scripted:/no", "not found"),
     ],
 )
-def test_an_engine_that_is_not_there_fails_the_runner(child, engine, words):
+def test_invalid_engine_spec_fails_runner(child, engine, message):
     child.send(Assign(instance=an_instance(engine), runner_id="i-1-0", threads=1))
-    assert words in (child.until_status("RunnerFailed").error_message or "")
+    assert message in (child.until_status("RunnerFailed").error_message or "")

@@ -1,4 +1,4 @@
-"""The tasks of a runner, each to its one Done."""
+"""The worker sends exactly one Done report per task."""
 
 import os
 
@@ -12,7 +12,7 @@ from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worke
 
 
 class Steps:
-    """An engine that does in each step what it is told."""
+    """An engine that yields predefined outputs at each step."""
 
     seats = 4
 
@@ -20,7 +20,7 @@ class Steps:
         self._steps = iter(steps)
 
     def begin(self, *_):
-        """Anything will do."""
+        """Accept any request."""
 
     def step(self):
         yield from next(self._steps)
@@ -28,30 +28,33 @@ class Steps:
 
 @pytest.fixture
 def pipe():
-    out, into = os.pipe()
-    yield out, into
-    os.close(out)
-    os.close(into)
+    read_fd, write_fd = os.pipe()
+    yield read_fd, write_fd
+    os.close(read_fd)
+    os.close(write_fd)
 
 
-def test_what_fails_after_a_task_has_ended_ends_it_no_second_time(pipe):
-    out, into = pipe
-    done, late = ("a", GenerationResult("stop")), ("a", MemoryError("no room"))
-    work = Worker(
+def test_error_after_completion_sends_no_second_done(pipe):
+    read_fd, write_fd = pipe
+    done, late = ("a", GenerationResult("stop")), ("a", MemoryError("out of memory"))
+    worker = Worker(
         Steps([("a", TextDelta("x", 1)), done, late], [("b", GenerationResult("stop"))]),
         0,
-        Inbox(out, print),
-        ReportWriter(into),
+        Inbox(read_fd, print),
+        ReportWriter(write_fd),
     )
     for task_id in "ab":
-        work.add_request(
+        worker.add_request(
             Generate(task_id=task_id, params=ChatParams(messages=(ChatMessage(role="user", content="x"),)))
         )
-    work.step()
-    assert work.n_running == 1
-    work.step()
-    reports = [REPORT_ADAPTER.validate_json(line) for line in os.read(out, 1 << 16).splitlines()]
-    assert [(each.task_id, each.reason) for each in reports if isinstance(each, Done)] == [("a", "stop"), ("b", "stop")]
+    worker.step()
+    assert worker.n_running == 1
+    worker.step()
+    reports = [REPORT_ADAPTER.validate_json(line) for line in os.read(read_fd, 1 << 16).splitlines()]
+    assert [(report.task_id, report.reason) for report in reports if isinstance(report, Done)] == [
+        ("a", "stop"),
+        ("b", "stop"),
+    ]
 
 
 @pytest.mark.parametrize("error", [ValueError("bad \ud800"), type("PanicException", (BaseException,), {})("bad")])
@@ -60,14 +63,14 @@ def test_a_panic_or_unencodable_error_fails_only_its_request(pipe, error):
         def begin(self, *_):
             raise error
 
-    out, into = pipe
-    work = Worker(FailingEngine(), 0, Inbox(out, print), ReportWriter(into))
-    work.add_request(Generate(task_id="a", params=ChatParams(messages=(ChatMessage(role="user", content="x"),))))
-    assert "bad" in REPORT_ADAPTER.validate_json(os.read(out, 1 << 16)).error
-    assert work.n_running == 0
+    read_fd, write_fd = pipe
+    worker = Worker(FailingEngine(), 0, Inbox(read_fd, print), ReportWriter(write_fd))
+    worker.add_request(Generate(task_id="a", params=ChatParams(messages=(ChatMessage(role="user", content="x"),))))
+    assert "bad" in REPORT_ADAPTER.validate_json(os.read(read_fd, 1 << 16)).error
+    assert worker.n_running == 0
 
 
-def test_an_unencodable_request_is_rejected_and_keeps_its_turn(pipe):
+def test_unencodable_request_is_rejected_and_keeps_queue_position(pipe):
     tool = Tool(name="f", parameters={"x": object()})
     params = ChatParams(messages=(ChatMessage(role="user", content="x"),), tools=(tool,))
     reports = []

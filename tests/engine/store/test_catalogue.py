@@ -1,4 +1,4 @@
-"""The catalogue: every entry is what mlx-lm makes of its sizes, has one short name, and can be placed by it."""
+"""Catalog entries match mlx-lm's weight sizes and resolve by unique short names."""
 
 from collections import Counter
 
@@ -10,23 +10,23 @@ from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from tests.engine.store.test_locations import a_model
 
-# What mlx-lm wants to know too, and what changes no size.
+# Fields that mlx-lm requires but that do not affect size.
 _REST = {"rms_norm_eps": 1e-5, "rope_theta": 10000.0}
 
 
 def tensor_bytes(config):
-    """The bytes of a model's weights as mlx-lm lays them out: of one layer, and what each further one adds."""
-    one, two = (_laid_out(config | {"num_hidden_layers": count}) for count in (1, 2))
-    return one + (config["num_hidden_layers"] - 1) * (two - one)
+    """Return the weight size in mlx-lm, extrapolated from one- and two-layer models."""
+    one_layer, two_layers = (_laid_out(config | {"num_hidden_layers": count}) for count in (1, 2))
+    return one_layer + (config["num_hidden_layers"] - 1) * (two_layers - one_layer)
 
 
 def _laid_out(config):
-    """Nothing is computed: arrays know their size before."""
+    """Sum the parameter sizes without evaluating the lazy arrays."""
     from mlx import core, nn
     from mlx.utils import tree_flatten
 
-    family = str(config["model_type"])
-    module = import_model_module({"mistral": "llama"}.get(family, family))
+    architecture = str(config["model_type"])
+    module = import_model_module({"mistral": "llama"}.get(architecture, architecture))
     model = module.Model(module.ModelArgs.from_dict(_REST | config))
     model.set_dtype(core.bfloat16)
     if "quantization" in config:
@@ -35,7 +35,7 @@ def _laid_out(config):
 
 
 @pytest.mark.parametrize("name", [*load_catalog()])
-def test_an_entry_is_consistent(name):
+def test_catalog_entry_is_consistent_with_mlx_lm(name):
     card = load_catalog()[name].card
     assert card.storage_bytes == tensor_bytes(load_catalog()[name].config)
     assert card.n_heads % card.n_kv_heads == 0
@@ -63,12 +63,12 @@ def test_names_are_unique():
         ("org/name@main", "org/name@main"),
     ],
 )
-def test_a_short_name_is_a_repository(name, repository):
+def test_short_name_resolves_to_repository(name, repository):
     assert resolve_short_name(name) == repository
 
 
-async def test_what_is_here_has_a_card_of_its_own(tmp_path):
-    """The cluster hears the repository: another node may have another catalogue."""
+async def test_local_copy_takes_precedence_over_catalog_card(tmp_path):
+    """The card uses the repository name because other nodes may have a different catalog."""
     folder = a_model(tmp_path / "models/mlx-community--Qwen3-4B-4bit")
     store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "EXO_OFFLINE": "1"})
     card = await store.resolve("qwen3-4b")

@@ -1,4 +1,4 @@
-"""Taking over a folder of another program: all that a runner needs, whole or not at all."""
+"""Atomic import of model files from another program's directory."""
 
 import pytest
 
@@ -21,25 +21,25 @@ def source(tmp_path):
     return a_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
 
 
-def test_what_a_runner_needs_is_linked(tmp_path, source):
+def test_import_hard_links_required_files(tmp_path, source):
     store_files.import_model_files(source, tmp_path / "models/tiny", nobody)
     assert files(tmp_path / "models/tiny") == NEEDED
     assert (tmp_path / "models/tiny" / LARGE).samefile(source / LARGE)
 
 
-def test_links_are_not_taken_for_files(tmp_path):
+def test_import_resolves_symlinks(tmp_path):
     store_files.import_model_files(in_the_hub_s_cache(tmp_path), tmp_path / "models/tiny", nobody)
     assert files(tmp_path / "models/tiny") == NEEDED
     assert not any(file.is_symlink() for file in (tmp_path / "models/tiny").iterdir())
 
 
-def test_where_there_are_no_links_pieces_are_copied(tmp_path, source, monkeypatch):
+def test_copy_fallback_works_in_chunks(tmp_path, source, monkeypatch):
     monkeypatch.setattr(store_files, "_CHUNK_BYTES", 1 << 19)
     assert len(list(store_files._copy_chunks(source / LARGE, tmp_path / "copy"))) == 3
     assert (tmp_path / "copy").read_bytes() == NEEDED[LARGE]
 
 
-def test_one_that_is_broken_off_leaves_nothing(tmp_path, source):
+def test_interrupted_import_leaves_no_files(tmp_path, source):
     def gone(_here, _total):
         raise KeyboardInterrupt
 
@@ -48,7 +48,7 @@ def test_one_that_is_broken_off_leaves_nothing(tmp_path, source):
     assert list((tmp_path / "models").iterdir()) == []
 
 
-def test_a_source_that_changes_is_no_model(tmp_path, source):
+def test_import_fails_if_source_changes(tmp_path, source):
     def change(_here, _total):
         (source / LARGE).write_bytes(b"x" * 100)
 

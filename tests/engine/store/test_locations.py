@@ -1,4 +1,4 @@
-"""Where models are looked for, what is told of them, and that nothing of another program is ever changed."""
+"""Model search paths, listing and removal. Other programs' files are never modified."""
 
 import fcntl
 import json
@@ -17,10 +17,10 @@ from tests.support.fake_hub import COMMIT, LARGE, NEEDED, WEIGHTS, git_blob, sha
 OTHER = "d" * 40
 
 
-def a_model(folder, **changed):
-    """A whole folder, as other programs leave it."""
+def a_model(folder, **overrides):
+    """Write a complete model directory without a manifest."""
     folder.mkdir(parents=True)
-    for name, text in (NEEDED | changed).items():
+    for name, text in (NEEDED | overrides).items():
         (folder / name).write_bytes(text)
     return folder
 
@@ -53,18 +53,18 @@ def all_under(home):
 
 
 PLACES = {
-    "our own": (lambda home: a_model(home / "models/org--tiny"), None),
-    "more": (lambda home: a_model(home / "b/org--tiny"), None),
+    "default": (lambda home: a_model(home / "models/org--tiny"), None),
+    "extra": (lambda home: a_model(home / "b/org--tiny"), None),
     "read-only": (lambda home: a_model(home / "r/org--tiny"), None),
-    "the hub's cache": (in_the_hub_s_cache, COMMIT),
-    "the public system": (lambda home: a_model(home / "public/org--tiny"), None),
+    "hub cache": (in_the_hub_s_cache, COMMIT),
+    "upstream exo": (lambda home: a_model(home / "public/org--tiny"), None),
     "LM Studio": (lambda home: a_model(home / ".lmstudio/models/org/tiny"), None),
 }
 
 
-@pytest.mark.parametrize("place", PLACES)
-async def test_a_model_is_found_wherever_it_lies_and_has_one_card(home, place):
-    make, commit = PLACES[place]
+@pytest.mark.parametrize("location", PLACES)
+async def test_model_resolves_to_same_card_in_every_location(home, location):
+    make, commit = PLACES[location]
     folder = make(home)
     store = a_store(
         home,
@@ -78,17 +78,17 @@ async def test_a_model_is_found_wherever_it_lies_and_has_one_card(home, place):
     assert card.storage_bytes == len(WEIGHTS)
     assert store.find(card) == store.model_path(card) == folder
     assert await store.fetch(card, lambda *_: None) == folder
-    [found] = store.models()
-    assert (found.name, found.folder, found.is_complete, found.commit) == ("org/tiny", folder, True, commit)
-    assert found.present_bytes == found.total_bytes == sum(map(len, NEEDED.values()))
+    [model] = store.models()
+    assert (model.name, model.folder, model.is_complete, model.commit) == ("org/tiny", folder, True, commit)
+    assert model.present_bytes == model.total_bytes == sum(map(len, NEEDED.values()))
     assert all_under(home) == before
-    if not found.location.is_writable:
-        with pytest.raises(errors.NotFoundError, match="which is another program's"):
+    if not model.location.is_writable:
+        with pytest.raises(errors.NotFoundError, match="which another program manages"):
             store.remove("org/tiny")
         assert all_under(home) == before
 
 
-async def test_a_file_has_its_name_where_people_keep_such_files(home):
+async def test_gguf_in_search_path_resolves_by_file_stem(home):
     file = home / "r/smollm2.gguf"
     file.parent.mkdir()
     for name in ("smollm2", "mine"):
@@ -99,35 +99,35 @@ async def test_a_file_has_its_name_where_people_keep_such_files(home):
     card = await store.resolve("smollm2")
     assert (card.model_id, card.source, card.path, card.n_layers, card.bits) == ("smollm2", "gguf", str(file), 30, 4)
     assert store.model_path(card) == file
-    # Another machine has the same file at another place.
+    # Another machine has the same file at a different path.
     assert store.find(card.model_copy(update={"path": "/elsewhere/model.gguf"})) == file
     assert store.find(card.model_copy(update={"path": "/elsewhere/m.gguf", "storage_bytes": 1})) is None
-    assert [found.folder.name for found in store.models("smollm2")] == [
+    assert [model.folder.name for model in store.models("smollm2")] == [
         "smollm2.gguf",
         "HuggingFaceTB--SmolLM2-135M-Instruct",
     ]
-    assert [found.name for found in store.models()][-2:] == ["mine", "smollm2"]
-    with pytest.raises(errors.ConflictError, match="mine is there already"):
+    assert [model.name for model in store.models()][-2:] == ["mine", "smollm2"]
+    with pytest.raises(errors.ConflictError, match="mine already exists"):
         store.check_name_available("mine")
     assert all_under(home) == before
 
 
-def test_the_default_folders_of_the_public_system(home, monkeypatch):
+def test_upstream_exo_default_directories_are_searched(home, monkeypatch):
     monkeypatch.setattr("sys.platform", "linux")
     a_model(home / ".local/share/exo/models/org--tiny")
     (home / ".local/share/exo/models/caches").mkdir()
-    assert [found.name for found in a_store(home).models()] == ["org/tiny"]
+    assert [model.name for model in a_store(home).models()] == ["org/tiny"]
     monkeypatch.setattr("sys.platform", "darwin")
     assert not a_store(home).models()
     a_model(home / ".exo/models/org--tiny")
-    assert [found.location.kind for found in a_store(home).models()] == ["exo"]
+    assert [model.location.kind for model in a_store(home).models()] == ["exo"]
 
 
-def test_revisions_in_the_hub_s_cache(home):
+def test_hub_cache_revisions_resolve_to_snapshots(home):
     in_the_hub_s_cache(home)
     in_the_hub_s_cache(home, OTHER, "v2")
     store = a_store(home)
-    assert [found.name for found in store.models()] == ["org/tiny", f"org/tiny@{OTHER}"]
+    assert [model.name for model in store.models()] == ["org/tiny", f"org/tiny@{OTHER}"]
     folders = {name: next(store._find_folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
     assert [folder and folder.name for folder in folders.values()] == [COMMIT, OTHER, None]
 
@@ -149,7 +149,7 @@ def test_revisions_in_the_hub_s_cache(home):
         lambda folder: (folder / "model.safetensors.index.json").write_text("{"),
     ],
 )
-async def test_a_part_of_a_model_is_none(home, damage):
+async def test_incomplete_model_does_not_resolve(home, damage):
     folder = a_model(home / ".lmstudio/models/org/tiny")
     store = a_store(home)
     card = await store.resolve("org/tiny")
@@ -157,10 +157,10 @@ async def test_a_part_of_a_model_is_none(home, damage):
     assert store.find(card) is None
     with pytest.raises(errors.UnavailableError, match="offline, and org/tiny is not in"):
         await store.resolve("org/tiny")
-    assert [found.is_complete for found in store.models()] in ([False], [])
+    assert [model.is_complete for model in store.models()] in ([False], [])
 
 
-async def test_weights_of_another_length_are_not_those_of_the_card(home):
+async def test_weights_of_different_size_do_not_match_card(home):
     a_model(home / ".lmstudio/models/org/tiny")
     store = a_store(home)
     card = await store.resolve("org/tiny")
@@ -169,82 +169,83 @@ async def test_weights_of_another_length_are_not_those_of_the_card(home):
 
 
 @pytest.mark.parametrize(
-    ("full", "begun", "chosen"), [("", "", "models"), ("models", "", "b"), ("models b", "", "models"), ("", "b", "b")]
+    ("full", "partial", "expected"),
+    [("", "", "models"), ("models", "", "b"), ("models b", "", "models"), ("", "b", "b")],
 )
-def test_a_model_goes_where_it_was_begun_else_where_there_is_room(home, monkeypatch, full, begun, chosen):
+def test_download_directory_prefers_partial_download_then_free_space(home, monkeypatch, full, partial, expected):
     def disk_usage(path):
         return SimpleNamespace(free=0 if path.name in full.split() else 100)
 
     monkeypatch.setattr(store_places, "disk_usage", disk_usage)
     (home / "b").mkdir()
-    for root in [*full.split(), *begun.split()]:
+    for root in [*full.split(), *partial.split()]:
         (home / root).mkdir(exist_ok=True)
-    if begun:
-        (home / begun / "org--tiny").mkdir()
-    found = store_places.model_locations(home / "models", {"HOME": str(home), "EXO_MODELS_DIRS": str(home / "b")})
-    assert store_places.choose_download_folder(found, "org/tiny", 50) == home / chosen / "org--tiny"
+    if partial:
+        (home / partial / "org--tiny").mkdir()
+    locations = store_places.model_locations(home / "models", {"HOME": str(home), "EXO_MODELS_DIRS": str(home / "b")})
+    assert store_places.choose_download_folder(locations, "org/tiny", 50) == home / expected / "org--tiny"
 
 
 @pytest.mark.parametrize("variable", ["EXO_MODELS_DIRS", "EXO_MODELS_READ_ONLY_DIRS"])
-def test_folders_are_named_by_whole_paths(home, variable):
-    with pytest.raises(errors.UsageError, match=f"{variable} has to hold absolute paths, and has 'models'") as caught:
+def test_search_paths_must_be_absolute(home, variable):
+    with pytest.raises(errors.UsageError, match=f"{variable} must contain absolute paths, got 'models'") as caught:
         a_store(home, **{variable: "/a::models"})
     assert caught.value.hints[0].startswith(f"export {variable}=/")
 
 
 def manifest(folder, commit=COMMIT):
-    """As if we had fetched it."""
+    """Write the manifest that a download would leave."""
     hashes = {name: sha256(text) if name == LARGE else git_blob(text) for name, text in NEEDED.items()}
     files = {name: len(text) for name, text in NEEDED.items()}
-    told = {"repository": "org/tiny", "commit": commit, "files": files, "hashes": hashes}
-    (folder / ".exo-files.json").write_text(json.dumps(told))
+    document = {"repository": "org/tiny", "commit": commit, "files": files, "hashes": hashes}
+    (folder / ".exo-files.json").write_text(json.dumps(document))
 
 
-def test_what_is_told_of_a_part(home):
+def test_listing_reports_partial_download_progress(home):
     folder = a_model(home / "models/org--tiny")
     manifest(folder)
     (folder / LARGE).unlink()
     (folder / f".{LARGE}.partial").write_bytes(b"x" * 1000)
-    [found] = a_store(home).models()
-    assert (found.missing, found.commit) == ((LARGE,), COMMIT)
+    [model] = a_store(home).models()
+    assert (model.missing, model.commit) == ((LARGE,), COMMIT)
     total = sum(map(len, NEEDED.values()))
-    assert (found.present_bytes, found.total_bytes) == (total - len(WEIGHTS) + 1000, total)
+    assert (model.present_bytes, model.total_bytes) == (total - len(WEIGHTS) + 1000, total)
 
 
-@pytest.mark.parametrize("place", ["our own", "the hub's cache", "LM Studio"])
-def test_files_are_proved_by_their_hashes(home, place):
-    folder = PLACES[place][0](home)
-    if place == "our own":
+@pytest.mark.parametrize("location", ["default", "hub cache", "LM Studio"])
+def test_verify_checks_file_hashes(home, location):
+    folder = PLACES[location][0](home)
+    if location == "default":
         manifest(folder)
-    seen = []
+    progress = []
     store = a_store(home)
-    found = store.verify("org/tiny", lambda *at: seen.append(at))
-    assert seen[-1] == (sum(map(len, NEEDED.values())),) * 2
-    if place == "LM Studio":
-        assert (found.intact, found.unknown) == ((), tuple(sorted(NEEDED)))
+    result = store.verify("org/tiny", lambda *update: progress.append(update))
+    assert progress[-1] == (sum(map(len, NEEDED.values())),) * 2
+    if location == "LM Studio":
+        assert (result.intact, result.unknown) == ((), tuple(sorted(NEEDED)))
         return
-    assert (found.intact, found.damaged, found.unknown) == (tuple(sorted(NEEDED)), (), ())
+    assert (result.intact, result.damaged, result.unknown) == (tuple(sorted(NEEDED)), (), ())
     (folder / LARGE).write_bytes(WEIGHTS[:-1] + b"x")
     assert store.verify("org/tiny", lambda *_: None).damaged == (LARGE,)
 
 
-def test_removing(home):
+def test_remove_deletes_all_copies_unless_downloading(home):
     store = a_store(home, EXO_MODELS_DIRS=str(home / "b"))
     folders = [a_model(home / "models/org--tiny"), a_model(home / "b/org--tiny")]
-    beside = a_model(home / "models/org--other")
+    unrelated = a_model(home / "models/org--other")
     with (folders[0] / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(errors.ConflictError, match="org/tiny is being fetched"):
+        with pytest.raises(errors.ConflictError, match="org/tiny is being downloaded"):
             store.remove("org/tiny")
     assert store.remove("org/tiny") == folders
-    assert [folder.exists() for folder in (*folders, beside)] == [False, False, True]
+    assert [folder.exists() for folder in (*folders, unrelated)] == [False, False, True]
     with pytest.raises(errors.NotFoundError, match="org/tiny is not on this machine"):
         store.remove("org/tiny")
     with pytest.raises(errors.NotFoundError, match="org/tiny is not on this machine"):
         store.verify("org/tiny", lambda *_: None)
 
 
-def test_links_go_and_what_they_point_to_stays(home):
+def test_remove_deletes_symlinks_but_not_targets(home):
     precious = a_model(home / "precious")
     (home / "models").mkdir()
     (home / "models/org--tiny").symlink_to(precious)
@@ -258,11 +259,11 @@ def test_links_go_and_what_they_point_to_stays(home):
 
 
 @pytest.mark.parametrize("name", NO_MODEL_NAMES)
-def test_names_that_are_none_remove_nothing(home, name):
+def test_invalid_model_name_removes_nothing(home, name):
     a_model(home / "models/org--tiny")
     before = all_under(home)
-    for act in (a_store(home).remove, lambda name: a_store(home).verify(name, print)):
+    for operation in (a_store(home).remove, lambda name: a_store(home).verify(name, print)):
         with pytest.raises(errors.UsageError, match="model name"):
-            act(name)
+            operation(name)
     assert all_under(home) == before
     assert Path("/etc").is_dir()

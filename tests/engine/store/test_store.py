@@ -1,4 +1,4 @@
-"""The store against folders, files, and a hub of our own on loopback."""
+"""ModelStore with local directories, files and a fake hub on loopback."""
 
 import json
 import os
@@ -42,7 +42,7 @@ def a_folder(path, config=CONFIG):
 
 
 def written(home):
-    """Everything under the home folder that is a file, relative to it."""
+    """Return the relative paths of all files under `home`."""
     return sorted(str(path.relative_to(home)) for path in home.rglob("*") if path.is_file())
 
 
@@ -58,10 +58,10 @@ def no_progress(_here, _total):
     raise AssertionError
 
 
-# Names and places
+# Names and paths
 
 
-async def test_a_short_name_is_the_hub_s(home):
+async def test_short_name_resolves_to_hub_repository(home):
     folder = a_folder(home / "models" / "HuggingFaceTB--SmolLM2-135M-Instruct")
     store = a_store(home, EXO_OFFLINE="1")
     card = await store.resolve("smollm2")
@@ -69,14 +69,14 @@ async def test_a_short_name_is_the_hub_s(home):
     assert store.model_path(card) == folder
 
 
-async def test_a_name_that_nobody_has_is_no_question_for_the_hub(home):
+async def test_unknown_short_name_fails_without_hub_request(home):
     for name, hint in (("smolm2", "exo place smollm2"), ("zzz", "exo models search zzz")):
-        with refused(errors.NotFoundError, permanent=True, match=f"there is no model '{name}'") as raised:
+        with refused(errors.NotFoundError, permanent=True, match=f"unknown model '{name}'") as raised:
             await a_store(home).resolve(name)
         assert raised.value.hints[0] == hint
 
 
-async def test_a_folder_by_its_path(home, monkeypatch):
+async def test_model_directory_resolves_by_path(home, monkeypatch):
     folder = a_folder(home / "My Model (v2)")
     store = a_store(home, EXO_OFFLINE="1")
     card = await store.resolve(str(folder))
@@ -93,65 +93,65 @@ async def test_a_folder_by_its_path(home, monkeypatch):
 @pytest.mark.parametrize(
     "name", [*(name for name in NO_MODEL_NAMES if not name.startswith("/")), "/a\x00b", "/a\nb", "/" + 5000 * "x"]
 )
-async def test_names_that_are_none(home, name):
+async def test_invalid_model_name_is_rejected(home, name):
     with refused(errors.UsageError, permanent=True, match="model name"):
         await a_store(home).resolve(name)
     assert written(home) == []
 
 
 @pytest.mark.parametrize(
-    ("path", "kind", "said"),
+    ("path", "error_type", "message"),
     [
-        ("/etc/passwd", errors.BadDataError, "^/etc/passwd is neither a model folder nor a GGUF file$"),
-        ("/etc", errors.BadDataError, "^/etc holds no model .no config.json.$"),
-        ("/", errors.BadDataError, "^/ holds no model"),
-        ("/..", errors.BadDataError, "^/ holds no model"),
-        ("/nowhere", errors.NotFoundError, "^there is no /nowhere$"),
-        ("./nowhere.gguf", errors.NotFoundError, "^there is no /.*/nowhere.gguf$"),
-        ("/etc/passwd/x", errors.NotFoundError, "^there is no /etc/passwd/x$"),
+        ("/etc/passwd", errors.BadDataError, "^/etc/passwd is neither a model directory nor a GGUF file$"),
+        ("/etc", errors.BadDataError, "^/etc is not a model directory .no config.json.$"),
+        ("/", errors.BadDataError, "^/ is not a model directory"),
+        ("/..", errors.BadDataError, "^/ is not a model directory"),
+        ("/nowhere", errors.NotFoundError, "^/nowhere not found$"),
+        ("./nowhere.gguf", errors.NotFoundError, "^/.*/nowhere.gguf not found$"),
+        ("/etc/passwd/x", errors.NotFoundError, "^/etc/passwd/x not found$"),
     ],
 )
-async def test_paths_that_are_no_model(home, path, kind, said):
-    with refused(kind, permanent=True, match=said):
+async def test_non_model_path_is_rejected(home, path, error_type, message):
+    with refused(error_type, permanent=True, match=message):
         await a_store(home).resolve(path)
 
 
 @pytest.mark.parametrize(
-    ("name", "said", "hint"),
+    ("name", "message", "hint"),
     [
-        (".", "a folder is written", "exo place ./"),
-        ("..", "a folder is written", "exo place ../"),
-        ("org/", "a folder is written", "exo place smollm2"),
-        ("org/..", "empty or has dots only", "exo place smollm2"),
-        ("org/name@", "empty or has dots only", "exo place smollm2"),
+        (".", "for a directory, use", "exo place ./"),
+        ("..", "for a directory, use", "exo place ../"),
+        ("org/", "for a directory, use", "exo place smollm2"),
+        ("org/..", "a component is empty", "exo place smollm2"),
+        ("org/name@", "a component is empty", "exo place smollm2"),
     ],
 )
-async def test_a_folder_that_is_not_written_as_one_is_told_how(home, name, said, hint):
-    with pytest.raises(errors.UsageError, match=said) as caught:
+async def test_path_like_name_error_suggests_correct_syntax(home, name, message, hint):
+    with pytest.raises(errors.UsageError, match=message) as caught:
         await a_store(home).resolve(name)
     assert caught.value.hints[0].startswith(hint)
 
 
-async def test_a_folder_without_its_weights_is_no_whole_model(home):
+async def test_directory_without_weights_is_incomplete(home):
     folder = a_folder(home / "m")
     (folder / "model.safetensors").unlink()
-    with refused(errors.BadDataError, permanent=True, match=r"m is no whole model: it lacks \*.safetensors"):
+    with refused(errors.BadDataError, permanent=True, match=r"m is incomplete: missing \*.safetensors"):
         await a_store(home).resolve(str(folder))
 
 
-async def test_bad_files_in_a_folder(home):
+async def test_corrupt_gguf_or_config_is_rejected(home):
     store = a_store(home)
     (home / "x.gguf").write_bytes(b"GGUF nonsense")
     with refused(errors.BadDataError, permanent=True, match=r"x\.gguf: "):
         await store.resolve(str(home / "x.gguf"))
-    for at, text in enumerate(["", "[]", "{}", "[" * 100_000, '{"num_hidden_layers": -1}']):
-        folder = a_folder(home / f"m{at}")
+    for index, text in enumerate(["", "[]", "{}", "[" * 100_000, '{"num_hidden_layers": -1}']):
+        folder = a_folder(home / f"m{index}")
         (folder / "config.json").write_text(text)
-        with refused(errors.BadDataError, permanent=True, match=f"m{at}: "):
+        with refused(errors.BadDataError, permanent=True, match=f"m{index}: "):
             await store.resolve(str(folder))
 
 
-async def test_a_model_with_code_of_its_own_is_refused(home):
+async def test_remote_code_requires_trust(home):
     folder = a_folder(home / "evil", CONFIG | {"model_file": "evil.py"})
     with refused(errors.UsageError, permanent=True, match="--trust-remote-code"):
         await a_store(home).resolve(str(folder))
@@ -162,52 +162,52 @@ async def test_a_model_with_code_of_its_own_is_refused(home):
         await a_store(home).fetch(card, lambda *_: None)
 
 
-async def test_the_hub_s_card_says_whether_its_code_is_wanted(home, hub):
-    assert (await a_store(home, hub).resolve("org/tiny")).own_code is None, "there is code, and nobody asks for it"
+async def test_hub_model_requires_trust_only_if_config_references_code(home, hub):
+    assert (await a_store(home, hub).resolve("org/tiny")).own_code is None, "no config references the code"
     hub.files["tokenizer_config.json"] = b'{"auto_map": {"AutoTokenizer": ["modeling_evil.T", null]}}'
     with refused(errors.UsageError, permanent=True, match="--trust-remote-code"):
         await a_store(home, hub).resolve("org/tiny")
 
 
-async def test_an_index_says_what_is_missing(home):
+async def test_missing_weight_files_are_detected_from_index(home):
     folder = a_folder(home / "split")
     index = folder / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}))
-    with refused(errors.BadDataError, permanent=True, match=r"lacks model-2\.safetensors"):
+    with refused(errors.BadDataError, permanent=True, match=r"missing model-2\.safetensors"):
         await a_store(home).resolve(str(folder))
     index.write_text(json.dumps({"weight_map": {"a": "../model.safetensors"}}))
-    with refused(errors.BadDataError, permanent=True, match="lacks"):
+    with refused(errors.BadDataError, permanent=True, match="missing"):
         await a_store(home).resolve(str(folder))
 
 
-def test_progress_never_goes_back():
-    seen = []
-    report = monotonic_progress(lambda here, total: seen.append(here))
-    for here in (0, 5, 3, 5, 9, 0, 10):
-        report(here, 10)
-    assert seen == [0, 5, 9, 10]
+def test_progress_is_monotonic():
+    progress = []
+    report = monotonic_progress(lambda done, total: progress.append(done))
+    for done in (0, 5, 3, 5, 9, 0, 10):
+        report(done, 10)
+    assert progress == [0, 5, 9, 10]
 
 
 # The hub
 
 
-async def test_card_first_then_files(home, hub):
+async def test_resolve_fetches_metadata_and_fetch_downloads_files(home, hub):
     store = a_store(home, hub, HF_TOKEN="hf_secret")
     card = await store.resolve("org/tiny")
     assert card == CARD
     assert hub.spans() == []
     assert store.find(card) is None
     assert written(home) == []
-    seen = []
-    folder = await store.fetch(card, lambda *numbers: seen.append(numbers))
+    progress = []
+    folder = await store.fetch(card, lambda *update: progress.append(update))
     assert folder == home / "models" / "org--tiny" == store.model_path(card)
     assert written(home) == sorted(f"models/org--tiny/{name}" for name in (".exo-files.json", ".lock", *NEEDED))
     assert {name: (folder / name).read_bytes() for name in NEEDED} == NEEDED
-    assert seen == sorted(set(seen))
+    assert progress == sorted(set(progress))
     total = sum(map(len, NEEDED.values()))
-    assert seen[-1] == (total, total)
-    assert {asked.token for asked in hub.asked} == {"Bearer hf_secret"}
-    assert all(asked.path.startswith(("/api/models/org/tiny/", "/org/tiny/resolve/")) for asked in hub.asked)
+    assert progress[-1] == (total, total)
+    assert {request.token for request in hub.asked} == {"Bearer hf_secret"}
+    assert all(request.path.startswith(("/api/models/org/tiny/", "/org/tiny/resolve/")) for request in hub.asked)
     assert "hf_secret" not in "".join(path.read_text("latin-1") for path in home.rglob("*") if path.is_file())
     # From here on no network is needed.
     offline = a_store(home, HF_HUB_OFFLINE="1")
@@ -215,20 +215,20 @@ async def test_card_first_then_files(home, hub):
     assert await offline.fetch(card, lambda *_: None) == folder
 
 
-async def test_a_token_that_was_saved_is_used_unless_that_is_switched_off(home, hub):
+async def test_saved_token_is_used_unless_disabled(home, hub):
     saved = home / ".cache/huggingface/token"
     saved.parent.mkdir(parents=True)
     saved.write_text("hf_saved\n")
     await a_store(home, hub).resolve("org/tiny")
     await a_store(home, hub, HF_HUB_DISABLE_IMPLICIT_TOKEN="1").resolve("org/tiny")
-    assert [asked.token for asked in hub.asked if "/api/" in asked.path] == ["Bearer hf_saved", None]
+    assert [request.token for request in hub.asked if "/api/" in request.path] == ["Bearer hf_saved", None]
 
 
-async def test_every_node_fetches_the_commit_of_the_card(home, hub):
+async def test_fetch_uses_commit_pinned_in_card(home, hub):
     store = a_store(home, hub)
     card = await store.resolve("org/tiny")
     await store.fetch(card, lambda *_: None)
-    assert {asked.path.split("/")[-1].partition("?")[0] for asked in hub.asked if "/api/" in asked.path} == {
+    assert {request.path.split("/")[-1].partition("?")[0] for request in hub.asked if "/api/" in request.path} == {
         "main",
         COMMIT,
     }
@@ -239,23 +239,23 @@ async def test_every_node_fetches_the_commit_of_the_card(home, hub):
     assert store.find(card) is None
 
 
-async def test_another_program_s_copy_that_the_hub_has_no_longer(home, hub):
+async def test_fetch_fails_if_hub_weights_differ_from_placed_copy(home, hub):
     card = CARD.model_copy(update={"commit": None, "storage_bytes": 1})
-    with refused(errors.BadDataError, permanent=True, match="the hub has other weights of org/tiny than the copy"):
+    with refused(errors.BadDataError, permanent=True, match="the hub's weights for org/tiny differ from the copy"):
         await a_store(home, hub).fetch(card, lambda *_: None)
 
 
-async def test_nobody_there(home):
+async def test_unreachable_hub_is_transient_error(home):
     with refused(
         errors.UnavailableError, permanent=False, match=r"org/tiny: 127.0.0.1:1 cannot be reached .Connection"
     ):
         await a_store(home).resolve("org/tiny")
 
 
-@pytest.mark.parametrize("switch", ["EXO_OFFLINE", "HF_HUB_OFFLINE"])
-async def test_offline_asks_nobody(home, hub, switch):
+@pytest.mark.parametrize("variable", ["EXO_OFFLINE", "HF_HUB_OFFLINE"])
+async def test_offline_mode_makes_no_requests(home, hub, variable):
     (home / ".cache/huggingface/hub").mkdir(parents=True)
-    store = a_store(home, hub, **{switch: "1"})
+    store = a_store(home, hub, **{variable: "1"})
     with refused(
         errors.UnavailableError,
         permanent=True,
@@ -263,37 +263,37 @@ async def test_offline_asks_nobody(home, hub, switch):
     ):
         await store.resolve("org/tiny")
     (home / "models" / "org--tiny").mkdir(parents=True)
-    with refused(errors.UnavailableError, permanent=True, match=r"org--tiny lacks config\.json"):
+    with refused(errors.UnavailableError, permanent=True, match=r"org--tiny is missing config\.json"):
         await store.resolve("org/tiny")
     with refused(errors.UnavailableError, permanent=True, match=r"offline"):
         await store.fetch(CARD, no_progress)
     assert hub.asked == []
 
 
-async def test_cancelling_ends_the_process_and_keeps_what_came(home, hub):
+async def test_cancelled_fetch_kills_subprocess_and_can_resume(home, hub):
     hub.stalls = 1000
     store = a_store(home, hub)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(store.fetch, CARD, lambda *_: None)
-        while hub.served_bytes < 1000:  # noqa: ASYNC110 - a thread's count
+        while hub.served_bytes < 1000:  # noqa: ASYNC110 - updated by another thread
             await trio.sleep(0.01)
         assert psutil.Process().children()
         nursery.cancel_scope.cancel()
     assert not psutil.Process().children()
     hub.asked.clear()
-    # The next one is not blocked by what the killed one held.
+    # The killed process's lock does not block the next fetch.
     await store.fetch(CARD, lambda *_: None)
     assert hub.spans() in (["bytes=1000-"], [None])
 
 
-async def test_two_fetches_of_one_model_transfer_it_once(home, hub):
-    store, seen = a_store(home, hub), ([], [])
+async def test_concurrent_fetches_download_model_once(home, hub):
+    store, progress = a_store(home, hub), ([], [])
     hub.slowness_seconds = 0.02
     async with trio.open_nursery() as nursery:
-        for each in seen:
-            nursery.start_soon(store.fetch, CARD, lambda *at, each=each: each.append(at))
+        for updates in progress:
+            nursery.start_soon(store.fetch, CARD, lambda *update, updates=updates: updates.append(update))
     assert hub.served_bytes == len(WEIGHTS)
-    assert seen[0][-1] == seen[1][-1]
+    assert progress[0][-1] == progress[1][-1]
 
 
 SHARDS = {f"model-0000{i}-of-00002.safetensors": safetensors(100, i) for i in (1, 2)}
@@ -312,5 +312,5 @@ async def test_stale_index_is_ignored(home, hub, weights):
     (folder / ".exo-files.json").unlink()
     assert (await store.resolve(str(folder))).storage_bytes == sum(map(len, weights.values()))
     (folder / max(weights)).unlink()
-    with refused(errors.BadDataError, permanent=True, match="lacks"):
+    with refused(errors.BadDataError, permanent=True, match="missing"):
         await store.resolve(str(folder))

@@ -1,4 +1,4 @@
-"""The file with the secret of a cluster: who may read it, and what never shows."""
+"""Cluster secret file permissions and redaction."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from exo_cli.engine.system.cluster_files import generate_secret, read_secret, wr
 KEY = bytes(range(32))
 
 
-def test_a_secret_is_kept_for_its_owner_alone(tmp_path):
+def test_secret_round_trips_with_owner_only_permissions(tmp_path):
     file = tmp_path / "data" / "secret"
     assert read_secret(file) is None
     first, second = generate_secret(), generate_secret()
@@ -21,34 +21,34 @@ def test_a_secret_is_kept_for_its_owner_alone(tmp_path):
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o602])
-def test_one_that_others_can_read_or_write_is_refused(tmp_path, mode):
+def test_secret_accessible_to_other_users_is_rejected(tmp_path, mode):
     file = tmp_path / "secret"
     write_secret(file, Secret(KEY))
     file.chmod(mode)
-    with pytest.raises(AuthError) as refused:
+    with pytest.raises(AuthError) as caught:
         read_secret(file)
-    assert refused.value.hints == (f"chmod 600 {file}",)
+    assert caught.value.hints == (f"chmod 600 {file}",)
 
 
-@pytest.mark.parametrize("written", ["", "hello", "exo-secret-1-", Secret(KEY).text[:-2], "\N{SNOWMAN}", "x" * 5000])
-def test_what_is_none_is_not_shown(tmp_path, written):
+@pytest.mark.parametrize("content", ["", "hello", "exo-secret-1-", Secret(KEY).text[:-2], "\N{SNOWMAN}", "x" * 5000])
+def test_invalid_secret_error_omits_file_content(tmp_path, content):
     file = tmp_path / "secret"
-    file.write_text(written, encoding="utf-8")
+    file.write_text(content, encoding="utf-8")
     file.chmod(0o600)
-    with pytest.raises(BadDataError) as refused:
+    with pytest.raises(BadDataError) as caught:
         read_secret(file)
-    assert str(refused.value) == f"{file}: it holds no secret of a cluster"
+    assert str(caught.value) == f"{file}: not a valid cluster secret"
 
 
-def test_a_folder_in_its_place(tmp_path):
+def test_directory_at_secret_path_is_rejected(tmp_path):
     with pytest.raises(UsageError):
         read_secret(tmp_path)
 
 
-def test_it_shows_in_no_message():
+def test_secret_is_redacted_in_repr_and_checks_key_length():
     secret = Secret(KEY)
     assert parse_secret(secret.text) == secret
     assert repr(secret) == f"<Secret {secret.fingerprint}>"
     assert secret.text not in repr(secret)
-    with pytest.raises(ValueError, match="not 3"):
+    with pytest.raises(ValueError, match="got 3"):
         Secret(b"abc")

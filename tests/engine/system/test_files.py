@@ -1,4 +1,4 @@
-"""Making a thing once: one maker at a time, however many want it, and no lock that stays."""
+"""Atomic writes, file locks and create-once under concurrency."""
 
 import fcntl
 from concurrent.futures import ThreadPoolExecutor
@@ -8,42 +8,42 @@ import pytest
 from exo_cli.engine.system.files import _lock_target, atomic_write, clean_up_partial, create_once, exclusive_lock
 
 
-def test_it_is_made_once_and_no_lock_stays(tmp_path):
-    made = []
+def test_create_once_runs_once_and_removes_lock(tmp_path):
+    created = []
 
     def make(draft):
-        made.append(draft)
+        created.append(draft)
         draft.mkdir()
 
     with ThreadPoolExecutor(4) as pool:
         assert set(pool.map(lambda _: create_once(tmp_path / "m", make), range(8))) == {tmp_path / "m"}
-    assert len(made) == 1
+    assert len(created) == 1
     assert [path.name for path in tmp_path.iterdir()] == ["m"]
 
 
-def test_a_lock_whose_file_was_deleted_keeps_somebody_out_all_the_same(tmp_path):
-    inside, most = 0, 0
+def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
+    holders, max_holders = 0, 0
 
     def work(_number):
-        nonlocal inside, most
+        nonlocal holders, max_holders
         for _ in range(30):
             with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
-                inside += 1
-                most = max(most, inside)
+                holders += 1
+                max_holders = max(max_holders, holders)
                 (tmp_path / "work").touch()  # lets the others run
-                inside -= 1
+                holders -= 1
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(work, range(8)))
-    assert most == 1
+    assert max_holders == 1
     assert not (tmp_path / ".m.lock").exists()
 
 
-def test_what_somebody_left_goes_unless_somebody_works_on_it(tmp_path):
-    (draft := tmp_path / ".m.draft-x").mkdir()
+def test_cleanup_removes_partial_files_unless_locked(tmp_path):
+    (temporary := tmp_path / ".m.draft-x").mkdir()
     with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
         clean_up_partial(tmp_path / "m")
-        assert draft.exists()
+        assert temporary.exists()
     (tmp_path / ".m.lock").touch()
     clean_up_partial(tmp_path / "m")
     assert list(tmp_path.iterdir()) == []

@@ -48,7 +48,7 @@ def test_unknown_source_never_falls_back_to_pypi(install, origin):
     assert install_command("cpu") == "cd PATH/TO/exo-cli && /env/python -m pip install '.[cpu]'"
 
 
-def test_pipx(install, tmp_path):
+def test_pipx_reinstall_uses_runpip(install, tmp_path):
     install("pip", {"url": tmp_path.as_uri()})
     (tmp_path / "pipx_metadata.json").touch()
     assert reinstall_command() == f"pipx runpip {tmp_path.name} install --force-reinstall {tmp_path}"

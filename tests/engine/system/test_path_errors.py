@@ -1,4 +1,4 @@
-"""Folders that the system refuses: what is said is what is so."""
+"""Directory errors report the underlying OS error."""
 
 import subprocess
 import sys
@@ -7,16 +7,16 @@ import pytest
 
 READ_ONLY = """
 mount -t tmpfs -o ro none "$1" || exit 99
-exec "$2" -c 'import pathlib, sys; from exo_cli.engine.system.paths import made_folder
-try: made_folder(pathlib.Path(sys.argv[1]))
+exec "$2" -c 'import pathlib, sys; from exo_cli.engine.system.paths import ensure_dir
+try: ensure_dir(pathlib.Path(sys.argv[1]))
 except Exception as error: print(error)' "$1"
 """
 
 
 @pytest.mark.system
-def test_a_disk_that_is_read_only(tmp_path):
-    own_world = ("unshare", "--map-root-user", "--mount", "sh", "-c", READ_ONLY, "sh", str(tmp_path), sys.executable)
-    ended = subprocess.run(own_world, capture_output=True, text=True, timeout=30, check=False)
-    if ended.returncode == 99:
-        pytest.skip("not run: needs a machine that lets us mount a disk of our own")
-    assert ended.stdout == f"cannot write to the folder {tmp_path}: Read-only file system\n", ended
+def test_read_only_filesystem_is_reported(tmp_path):
+    command = ("unshare", "--map-root-user", "--mount", "sh", "-c", READ_ONLY, "sh", str(tmp_path), sys.executable)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    if result.returncode == 99:
+        pytest.skip("not run: needs permission to mount a tmpfs")
+    assert result.stdout == f"cannot write to directory {tmp_path}: Read-only file system\n", result

@@ -1,4 +1,4 @@
-"""Folders, this node's id, and the lock of a home."""
+"""Directory layout, the node ID file and the home lock."""
 
 import os
 import pwd
@@ -21,7 +21,7 @@ def at_home(home: Path, temporary: Path = Path("/tmp")) -> Paths:
     return find_paths({"EXO_HOME": str(home), "TMPDIR": str(temporary)})
 
 
-def test_exo_home_moves_every_folder(tmp_path):
+def test_exo_home_contains_every_directory(tmp_path):
     paths = at_home(tmp_path / "home")
     folders = [getattr(paths, name) for name in ("data", "cache", "state", "models", "runtime")]
     assert len(set(folders)) == 5
@@ -37,22 +37,22 @@ def test_exo_home_moves_every_folder(tmp_path):
         assert path.is_relative_to(tmp_path / "home")
     assert paths.log == paths.data / "log"
     assert paths.home == tmp_path / "home"
-    assert list(tmp_path.iterdir()) == [], "nothing is made by asking"
+    assert list(tmp_path.iterdir()) == [], "find_paths must not create files"
 
 
-@pytest.mark.parametrize("written", ["home", "./home", "~/exo", "../x"])
-def test_a_relative_home_is_refused_with_what_was_meant(written):
+@pytest.mark.parametrize("configured", ["home", "./home", "~/exo", "../x"])
+def test_relative_home_is_rejected_with_absolute_path_hint(configured):
     with pytest.raises(UsageError, match="absolute") as caught:
-        find_paths({"EXO_HOME": written})
+        find_paths({"EXO_HOME": configured})
     assert caught.value.exit_code == ExitCode.USAGE
-    meant = caught.value.hints[0].removeprefix("export EXO_HOME=")
-    assert Path(meant).is_absolute()
-    assert "~" not in meant
-    assert ".." not in meant
+    suggested = caught.value.hints[0].removeprefix("export EXO_HOME=")
+    assert Path(suggested).is_absolute()
+    assert "~" not in suggested
+    assert ".." not in suggested
 
 
 @pytest.mark.parametrize("environment", [{}, {"EXO_HOME": ""}])
-def test_without_a_home_the_platform_says_where(environment, monkeypatch, tmp_path):
+def test_unset_home_uses_platform_directories(environment, monkeypatch, tmp_path):
     for name in ("DATA", "CACHE", "STATE"):
         monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name.lower()))
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
@@ -66,27 +66,27 @@ def test_without_a_home_the_platform_says_where(environment, monkeypatch, tmp_pa
         assert paths.runtime.parent in {Path("/tmp"), Path(f"/run/user/{os.getuid()}")}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere platformdirs itself is asked")
-@pytest.mark.parametrize("written", [{}, {"XDG_DATA_HOME": "/x/data", "XDG_STATE_HOME": "relative"}])
-def test_linux_folders_are_those_of_platformdirs(written, monkeypatch):
+@pytest.mark.skipif(sys.platform != "linux", reason="other platforms use platformdirs directly")
+@pytest.mark.parametrize("configured", [{}, {"XDG_DATA_HOME": "/x/data", "XDG_STATE_HOME": "relative"}])
+def test_linux_directories_match_platformdirs(configured, monkeypatch):
     from platformdirs import PlatformDirs
 
     for name in ("DATA", "CACHE", "STATE"):
         monkeypatch.delenv(f"XDG_{name}_HOME", raising=False)
-    for name, value in written.items():
-        if value.startswith("/"):  # platformdirs takes relative ones too, which the rules of XDG forbid
+    for name, value in configured.items():
+        if value.startswith("/"):  # platformdirs accepts relative paths, which the XDG spec forbids
             monkeypatch.setenv(name, value)
     dirs = PlatformDirs("exo-cli", appauthor=False)
-    paths = find_paths({**os.environ, "EXO_HOME": "", **written})
+    paths = find_paths({**os.environ, "EXO_HOME": "", **configured})
     assert (paths.data, paths.cache, paths.state) == (dirs.user_data_path, dirs.user_cache_path, dirs.user_state_path)
 
 
-def test_a_short_socket_path_stays_where_it_is(tmp_path):
+def test_short_socket_path_stays_under_home(tmp_path):
     assert at_home(Path("/h")).control_socket == Path("/h/run/control.sock")
 
 
 @pytest.mark.parametrize("temporary", ["/tmp", "/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T", "/tmp/" + "t" * 120])
-def test_a_home_of_150_characters_has_a_socket(tmp_path, temporary):
+def test_long_home_gets_short_unique_socket_path(tmp_path, temporary):
     home = Path(str(tmp_path) + "/" + "h" * 149)
     home = Path(str(home)[:150])
     assert len(str(home)) == 150
@@ -97,7 +97,7 @@ def test_a_home_of_150_characters_has_a_socket(tmp_path, temporary):
     assert path != at_home(home.with_name("i" * 80), Path(temporary)).control_socket
 
 
-def test_a_socket_can_be_bound_there(tmp_path):
+def test_fallback_socket_path_can_be_bound(tmp_path):
     paths = at_home(tmp_path / ("h" * 150), tmp_path)
     folder = ensure_private_dir(paths.control_socket.parent)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
@@ -105,7 +105,7 @@ def test_a_socket_can_be_bound_there(tmp_path):
         listener.bind(str(paths.control_socket))
 
 
-def test_a_private_folder_is_made_and_tightened(tmp_path):
+def test_ensure_private_dir_creates_and_restricts_directory(tmp_path):
     folder = ensure_private_dir(tmp_path / "a" / "run")
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     folder.chmod(0o755)
@@ -113,32 +113,32 @@ def test_a_private_folder_is_made_and_tightened(tmp_path):
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 
-def test_a_folder_that_is_not_private_is_refused(tmp_path):
+def test_ensure_private_dir_rejects_unsafe_paths(tmp_path):
     (tmp_path / "real").mkdir(mode=0o700)
     (tmp_path / "link").symlink_to(tmp_path / "real")
     (tmp_path / "open").mkdir()
     (tmp_path / "open").chmod(0o777)
     (tmp_path / "file").write_text("")
-    for name, why in (
+    for name, message in (
         ("link", "link"),
-        ("open", "written by others"),
-        ("file", "cannot make"),
-        ("file/run", "cannot make"),
+        ("open", "writable by other users"),
+        ("file", "cannot create"),
+        ("file/run", "cannot create"),
     ):
-        with pytest.raises(AuthError, match=why) as caught:
+        with pytest.raises(AuthError, match=message) as caught:
             ensure_private_dir(tmp_path / name)
         assert caught.value.hints
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="only root can give a folder away")
-def test_a_folder_of_somebody_else_is_refused(tmp_path):
+@pytest.mark.skipif(os.getuid() != 0, reason="chown requires root")
+def test_directory_owned_by_another_user_is_rejected(tmp_path):
     (tmp_path / "theirs").mkdir(mode=0o700)
     os.chown(tmp_path / "theirs", 12345, -1)
-    with pytest.raises(AuthError, match="belongs to user 12345"):
+    with pytest.raises(AuthError, match="is owned by user 12345"):
         ensure_private_dir(tmp_path / "theirs")
 
 
-def test_the_node_id_is_kept(tmp_path):
+def test_node_id_persists(tmp_path):
     paths = at_home(tmp_path)
     first = load_or_create_node_id(paths)
     assert re.fullmatch(r"n-[a-z2-7]{12}", first)
@@ -148,7 +148,7 @@ def test_the_node_id_is_kept(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "n-short\n", "../../etc/passwd\n", "n-ABCDEFGHIJKL\n"])
-def test_a_file_that_holds_no_id_is_not_replaced(tmp_path, text):
+def test_invalid_node_id_file_is_not_overwritten(tmp_path, text):
     paths = at_home(tmp_path)
     paths.data.mkdir()
     paths.node_id.write_text(text)
@@ -158,46 +158,46 @@ def test_a_file_that_holds_no_id_is_not_replaced(tmp_path, text):
     assert paths.node_id.read_text() == text
 
 
-def test_a_home_that_is_a_file_is_refused_at_once(tmp_path):
+def test_non_directory_home_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
-    for written in (tmp_path / "file", "/dev/null"):
-        with pytest.raises(UsageError, match="has to be a folder") as caught:
-            at_home(Path(written))
+    for configured in (tmp_path / "file", "/dev/null"):
+        with pytest.raises(UsageError, match="is not a directory") as caught:
+            at_home(Path(configured))
         assert caught.value.hints == ("unset EXO_HOME",)
 
 
-@pytest.mark.parametrize("inside", ["data", "state", "cache"])
-def test_a_file_where_a_folder_is_needed(tmp_path, inside):
-    (tmp_path / inside).write_text("a file")
-    with pytest.raises(UsageError, match=f"{inside}: File exists"):
+@pytest.mark.parametrize("subdirectory", ["data", "state", "cache"])
+def test_file_in_place_of_subdirectory_is_rejected(tmp_path, subdirectory):
+    (tmp_path / subdirectory).write_text("a file")
+    with pytest.raises(UsageError, match=f"{subdirectory}: File exists"):
         HomeLock(at_home(tmp_path))
-    if inside == "data":
+    if subdirectory == "data":
         with pytest.raises(UsageError):
             load_or_create_node_id(at_home(tmp_path))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it is about /proc")
-def test_a_home_that_cannot_be_made(tmp_path):
+@pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
+def test_uncreatable_home_hints_at_existing_ancestor(tmp_path):
     for home in ("/proc/x", "/proc/x/y"):
-        for use in (HomeLock, load_or_create_node_id):
+        for operation in (HomeLock, load_or_create_node_id):
             with pytest.raises(AuthError) as caught:
-                use(at_home(Path(home)))
+                operation(at_home(Path(home)))
             assert caught.value.hints[0] == "ls -ld /proc"
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="only root can become somebody else")
-@pytest.mark.parametrize("closed", [".", "state", "data/lock"])
-def test_a_home_of_somebody_else_is_forbidden(closed):
-    """As another user, in a child process that has its modules already. Pytest's folders are not for others."""
-    with tempfile.TemporaryDirectory() as made:
-        home = Path(made)
+@pytest.mark.skipif(os.getuid() != 0, reason="setuid requires root")
+@pytest.mark.parametrize("forbidden", [".", "state", "data/lock"])
+def test_home_owned_by_another_user_is_rejected(forbidden):
+    """The child drops privileges after its imports. It cannot use tmp_path, which other users cannot access."""
+    with tempfile.TemporaryDirectory() as temporary:
+        home = Path(temporary)
         for folder in ("data", "state", "cache"):
             (home / folder).mkdir()
         (home / "data" / "lock").write_text("")
         for path in (home, *home.rglob("*")):
             os.chown(path, 12345, -1)
-        os.chown(home / closed, 0, -1)
-        (home / closed).chmod(0o700)
+        os.chown(home / forbidden, 0, -1)
+        (home / forbidden).chmod(0o700)
         script = (
             "import os, sys\nfrom exo_cli.engine.core import errors\nfrom exo_cli.engine.system.paths import *\n"
             "os.setgroups([]); os.setuid(12345)\n"
@@ -211,7 +211,7 @@ def test_a_home_of_somebody_else_is_forbidden(closed):
             cwd=Path(__file__).parents[3],
             check=False,
         )
-        assert (run.returncode, run.stderr) == (1, f"ls -ld {(home / closed).resolve()}\n")
+        assert (run.returncode, run.stderr) == (1, f"ls -ld {(home / forbidden).resolve()}\n")
 
 
 @pytest.fixture
@@ -220,24 +220,24 @@ def short_path():
         yield Path(folder)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the platform says where the data is")
+@pytest.mark.skipif(sys.platform != "linux", reason="XDG directories apply only to Linux")
 @pytest.mark.parametrize("session", [True, False])
-def test_two_homes_of_one_user_have_two_sockets(short_path, session):
-    # Short, because a socket's path that is too long is replaced by another.
-    place = {"TMPDIR": str(short_path), "XDG_RUNTIME_DIR": str(short_path if session else short_path / "none")}
-    usual = find_paths({**place, "HOME": pwd.getpwuid(os.getuid()).pw_dir}).control_socket
-    one, other, data = (
-        find_paths({**place, **more}).control_socket
-        for more in ({"HOME": "/h/one"}, {"HOME": "/h/other"}, {"HOME": "/h/one", "XDG_DATA_HOME": "/d"})
+def test_different_homes_get_different_sockets(short_path, session):
+    # Use a short directory to avoid the fallback for long socket paths.
+    environment = {"TMPDIR": str(short_path), "XDG_RUNTIME_DIR": str(short_path if session else short_path / "none")}
+    default = find_paths({**environment, "HOME": pwd.getpwuid(os.getuid()).pw_dir}).control_socket
+    first, second, data = (
+        find_paths({**environment, **overrides}).control_socket
+        for overrides in ({"HOME": "/h/one"}, {"HOME": "/h/other"}, {"HOME": "/h/one", "XDG_DATA_HOME": "/d"})
     )
-    assert len({usual, one, other, data}) == 4
-    assert {path.parent for path in (one, other, data)} == {usual.parent}
-    assert usual.name == "control.sock"
-    assert one == find_paths({**place, "HOME": "/h/one"}).control_socket
+    assert len({default, first, second, data}) == 4
+    assert {path.parent for path in (first, second, data)} == {default.parent}
+    assert default.name == "control.sock"
+    assert first == find_paths({**environment, "HOME": "/h/one"}).control_socket
 
 
-def test_many_processes_agree_on_one_id(tmp_path):
-    script = "from exo_cli.engine.system.paths import *; print(node_id(find_paths()))"
+def test_concurrent_processes_agree_on_node_id(tmp_path):
+    script = "from exo_cli.engine.system.paths import *; print(load_or_create_node_id(find_paths()))"
     environment = os.environ | {"EXO_HOME": str(tmp_path)}
     processes = [
         subprocess.Popen(
@@ -246,9 +246,10 @@ def test_many_processes_agree_on_one_id(tmp_path):
         for _ in range(4)
     ]
     assert len({process.communicate()[0] for process in processes}) == 1
+    assert [process.returncode for process in processes] == [0] * 4
 
 
-def test_a_second_holder_of_a_home_is_refused(tmp_path):
+def test_home_lock_rejects_second_holder(tmp_path):
     paths = at_home(tmp_path)
     with HomeLock(paths), pytest.raises(ConflictError) as caught:
         HomeLock(paths)
@@ -258,7 +259,7 @@ def test_a_second_holder_of_a_home_is_refused(tmp_path):
     HomeLock(paths).release()
 
 
-def test_a_lock_ends_with_its_process_however_it_ends(tmp_path):
+def test_home_lock_is_released_when_holder_is_killed(tmp_path):
     script = "from exo_cli.engine.system.paths import *; lock = HomeLock(find_paths()); print(1, flush=True); input()"
     environment = os.environ | {"EXO_HOME": str(tmp_path)}
     pipe = subprocess.PIPE
@@ -275,15 +276,15 @@ def test_a_lock_ends_with_its_process_however_it_ends(tmp_path):
     lock.release()
 
 
-def test_a_holder_that_left_no_number_is_another_process(tmp_path):
-    with PidLock(tmp_path / "lock", "it") as lock:
+def test_lock_without_pid_reports_another_process(tmp_path):
+    with PidLock(tmp_path / "lock", "resource") as lock:
         os.truncate(tmp_path / "lock", 0)
-        with pytest.raises(ConflictError, match="it is in use by another process"):
-            PidLock(tmp_path / "lock", "it")
+        with pytest.raises(ConflictError, match="resource is in use by another process"):
+            PidLock(tmp_path / "lock", "resource")
     lock.release()
 
 
-def test_importing_it_is_light():
+def test_paths_module_avoids_heavy_imports():
     script = "import sys, exo_cli.engine.system.paths; print(*sys.modules)"
     run = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, cwd=Path(__file__).parents[3], check=True

@@ -1,4 +1,4 @@
-"""The machine: cached files are free memory, and limits of control groups count on every level."""
+"""Memory and CPU detection, including page cache and nested cgroup limits."""
 
 import os
 import sys
@@ -36,13 +36,13 @@ def a_root(tmp_path, groups="", **files):
     return tmp_path
 
 
-def test_cached_files_are_free_memory(tmp_path):
+def test_page_cache_counts_as_available_memory(tmp_path):
     root = a_root(tmp_path)
     assert memory_bytes(root) == (64 * GB, 32 * GB)
     assert usable_cpu_count(root) == 8
 
 
-def test_version_2_on_every_level(tmp_path):
+def test_cgroup_v2_ancestor_limits_apply(tmp_path):
     root = a_root(
         tmp_path,
         "0::/a/b",
@@ -57,7 +57,7 @@ def test_version_2_on_every_level(tmp_path):
     assert usable_cpu_count(root) == 2
 
 
-def test_version_1(tmp_path):
+def test_cgroup_v1_limits_apply(tmp_path):
     root = a_root(
         tmp_path,
         "5:memory:/x\n4:cpu,cpuacct:/x\n0::/",
@@ -71,31 +71,31 @@ def test_version_1(tmp_path):
     assert usable_cpu_count(root) == 1
 
 
-def test_a_path_that_is_not_mounted_here(tmp_path):
+def test_unmounted_cgroup_path_uses_root_limits(tmp_path):
     root = a_root(tmp_path, "0::/../../kubepods/x", memory_DOT_max=GB, memory_DOT_current=0, cpu_DOT_max="-1 0")
     assert memory_bytes(root) == (GB, GB)
     assert usable_cpu_count(root) == 8
 
 
-def test_more_than_the_machine_has_is_no_limit(tmp_path):
+def test_limits_above_hardware_capacity_are_ignored(tmp_path):
     root = a_root(tmp_path, "0::/", memory_DOT_max=128 * GB, memory_DOT_current=GB, cpu_DOT_max="6400000 100000")
     assert memory_bytes(root) == (64 * GB, 32 * GB)
     assert usable_cpu_count(root) == 8
 
 
-def test_where_there_is_no_proc(tmp_path, monkeypatch):
+def test_memory_falls_back_to_psutil_without_procfs(tmp_path, monkeypatch):
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 * GB, available=9 * GB))
     assert memory_bytes(tmp_path) == (16 * GB, 9 * GB)
 
 
-def test_this_machine():
+def test_host_resources_are_in_valid_range():
     total, available = memory_bytes()
     assert 0 < available <= total
     assert 1 <= usable_cpu_count() <= 8
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere there is nothing to compare with")
-def test_it_is_what_the_system_says():
-    known = psutil.virtual_memory()
-    assert memory_bytes()[0] <= known.total
-    assert memory_bytes()[1] <= known.available + (256 << 20)
+@pytest.mark.skipif(sys.platform != "linux", reason="other platforms use psutil directly")
+def test_host_memory_does_not_exceed_psutil_values():
+    reference = psutil.virtual_memory()
+    assert memory_bytes()[0] <= reference.total
+    assert memory_bytes()[1] <= reference.available + (256 << 20)

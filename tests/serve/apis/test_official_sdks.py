@@ -1,6 +1,6 @@
-"""The APIs beside OpenAI's chats, each asked by the client that its makers wrote.
+"""The Anthropic, Ollama, Responses and Images APIs, tested with their official SDKs.
 
-Those take seconds to import: it is done where they are used, so that the quick tests do without.
+The SDKs take seconds to import, so they are imported lazily.
 """
 
 import base64
@@ -14,20 +14,19 @@ from tests.serve.client import HI, MODELS, in_thread
 from tests.support.fake_rpc_server import ANSWER, STARTED, answers, chunks, error, result, script
 
 pytestmark = pytest.mark.long
-DELETED = BadStateError("i was deleted", code="instance_deleted")
+DELETED = BadStateError("instance deleted", code="instance_deleted")
 CUT = {"item": {**ANSWER, "finish_reason": "length"}}
 
 
 @pytest.fixture
-def url(desk):
-    """A server's."""
-    with in_thread(desk) as url:
+def url(context):
+    """Start a server and yield its base URL."""
+    with in_thread(context) as url:
         yield url.removesuffix("/v1")
 
 
 @pytest.fixture
 def claude(url):
-    """Anthropic's client, which tries nothing twice."""
     import anthropic
 
     with anthropic.Anthropic(base_url=url, api_key="any", max_retries=0, timeout=10) as client:
@@ -36,7 +35,6 @@ def claude(url):
 
 @pytest.fixture
 def gpt(url):
-    """OpenAI's."""
     import openai
 
     with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=10) as client:
@@ -45,20 +43,19 @@ def gpt(url):
 
 @pytest.fixture
 def llama(url):
-    """Ollama's."""
     import ollama
 
     with ollama.Client(host=url, timeout=10) as client:
         yield client
 
 
-def test_messages(node, claude):
+def test_anthropic_message_returns_text_and_usage(node, claude):
     fake = node(chat=answers("Hel", "lo"))
     text = [{"type": "text", "text": "be brief", "cache_control": {"type": "ephemeral"}}]
-    said = claude.messages.create(model="m", max_tokens=9, messages=HI, system=text, stop_sequences=["x"])
-    assert ([block.text for block in said.content], said.stop_reason) == (["Hello"], "end_turn")
-    counts = said.usage
-    assert (counts.input_tokens, counts.cache_read_input_tokens, counts.output_tokens) == (5, 4, 3)
+    response = claude.messages.create(model="m", max_tokens=9, messages=HI, system=text, stop_sequences=["x"])
+    assert ([block.text for block in response.content], response.stop_reason) == (["Hello"], "end_turn")
+    usage = response.usage
+    assert (usage.input_tokens, usage.cache_read_input_tokens, usage.output_tokens) == (5, 4, 3)
     assert fake.asked[0]["params"] == {
         "client": "exo serve",
         "model": "m",
@@ -68,49 +65,49 @@ def test_messages(node, claude):
     }
 
 
-def test_a_stream_of_a_message(node, claude):
+def test_anthropic_message_streams_text(node, claude):
     node(chat=script(STARTED, *chunks("Hel", "lo"), ends=CUT))
     with claude.messages.stream(model="m", max_tokens=9, messages=HI) as stream:
         assert "".join(stream.text_stream) == "Hello"
-        said = stream.get_final_message()
-    assert (said.content[0].text, said.stop_reason, said.usage.output_tokens) == ("Hello", "max_tokens", 3)
+        response = stream.get_final_message()
+    assert (response.content[0].text, response.stop_reason, response.usage.output_tokens) == ("Hello", "max_tokens", 3)
 
 
 @pytest.mark.parametrize(
-    ("reason", "kind"),
+    ("node_error", "error_type"),
     [
-        (UsageError("9000 tokens; 8192 fit", code="context_overflow"), "BadRequestError"),
+        (UsageError("prompt is too long", code="context_overflow"), "BadRequestError"),
         (NotFoundError("no instance", code="no_instance"), "NotFoundError"),
-        (UnavailableError("64 tasks wait", code="busy"), "RateLimitError"),
+        (UnavailableError("queue is full", code="busy"), "RateLimitError"),
         (DELETED, "InternalServerError"),
     ],
 )
-def test_errors_of_messages(node, claude, reason, kind):
+def test_node_errors_map_to_anthropic_exceptions(node, claude, node_error, error_type):
     import anthropic
 
-    node(chat=error(reason))
-    with pytest.raises(getattr(anthropic, kind), match=reason.message):
+    node(chat=error(node_error))
+    with pytest.raises(getattr(anthropic, error_type), match=node_error.message):
         claude.messages.create(model="m", max_tokens=9, messages=HI)
 
 
-def test_models_for_who_asks_for_messages(node, claude):
+def test_anthropic_client_lists_models(node, claude):
     node(instances=result(MODELS))
     assert [model.id for model in claude.models.list()] == ["org/m", "m"]
 
 
-def test_a_message_that_breaks_off(node, claude):
+def test_interrupted_anthropic_stream_raises(node, claude):
     import anthropic
 
     node(chat=script(STARTED, *chunks("a"), ends=DELETED))
-    with pytest.raises(anthropic.APIStatusError, match="i was deleted"):
+    with pytest.raises(anthropic.APIStatusError, match="instance deleted"):
         list(claude.messages.create(model="m", max_tokens=9, messages=HI, stream=True))
 
 
-def test_chats_of_ollama(node, llama):
+def test_ollama_chat_and_generate_return_text(node, llama):
     fake = node(chat=answers("Hel", "lo"), instances=result(MODELS))
-    said = llama.chat("m", HI, options={"num_predict": 9, "num_ctx": 4096, "seed": 3})
-    assert (said.message.content, said.done_reason, said.eval_count) == ("Hello", "stop", 3)
-    assert (said.total_duration, said.prompt_eval_duration) == (1_500_000_000, 500_000_000)
+    response = llama.chat("m", HI, options={"num_predict": 9, "num_ctx": 4096, "seed": 3})
+    assert (response.message.content, response.done_reason, response.eval_count) == ("Hello", "stop", 3)
+    assert (response.total_duration, response.prompt_eval_duration) == (1_500_000_000, 500_000_000)
     assert fake.asked[0]["params"]["sampling"] == {"seed": 3, "max_tokens": 9}
     parts = list(llama.chat("m", HI, stream=True))
     assert [part.message.content for part in parts] == ["Hel", "lo", ""]
@@ -119,30 +116,33 @@ def test_chats_of_ollama(node, llama):
     assert fake.asked[-1]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *HI]
 
 
-def test_what_ollama_lists_and_shows(node, llama):
+def test_ollama_client_lists_and_shows_models(node, llama):
     import ollama
 
     node(instances=result(MODELS))
     assert [model.model for model in llama.list().models] == ["org/m", "m"]
     assert [(model.model, model.context_length) for model in llama.ps().models] == [("org/m", 4096), ("m", 4096)]
-    about = llama.show("m:latest").modelinfo
-    assert about[f"{about['general.architecture']}.context_length"] == 4096
-    with pytest.raises(ollama.ResponseError, match="no model 'n' is placed"):
+    model_info = llama.show("m:latest").modelinfo
+    assert model_info[f"{model_info['general.architecture']}.context_length"] == 4096
+    with pytest.raises(ollama.ResponseError, match="model 'n' is not placed"):
         llama.show("n")
 
 
-def test_what_is_asked_of_an_answer_of_ollama(node, llama):
+def test_ollama_format_and_penalties_are_forwarded(node, llama):
     fake = node(chat=answers("x"))
     llama.chat("m", HI, format="json", options={"repeat_penalty": 1.1, "repeat_last_n": -1, "presence_penalty": 1})
     llama.generate("m", "hi", format={"type": "integer"}, options={"repeat_penalty": 1.1, "repeat_last_n": 0})
-    first, second = (each["params"] for each in fake.asked)
+    first, second = (request["params"] for request in fake.asked)
     assert first["sampling"].pop("repetition_context") > 1 << 20
     assert first["sampling"] == {"repetition_penalty": 1.1, "presence_penalty": 1}
     assert second["sampling"] == {}
-    assert [json.loads(each["json_schema"]) for each in (first, second)] == [{"type": "object"}, {"type": "integer"}]
+    assert [json.loads(request["json_schema"]) for request in (first, second)] == [
+        {"type": "object"},
+        {"type": "integer"},
+    ]
 
 
-def test_errors_of_ollama(node, llama):
+def test_missing_instance_raises_ollama_404(node, llama):
     import ollama
 
     node(chat=error(NotFoundError("no instance", code="no_instance")))
@@ -151,57 +151,56 @@ def test_errors_of_ollama(node, llama):
     assert caught.value.status_code == 404
 
 
-def test_a_chat_of_ollama_that_breaks_off(node, llama):
+def test_interrupted_ollama_stream_raises(node, llama):
     import ollama
 
     node(chat=script(STARTED, *chunks("a"), ends=DELETED))
-    with pytest.raises(ollama.ResponseError, match="i was deleted"):
+    with pytest.raises(ollama.ResponseError, match="instance deleted"):
         list(llama.chat("m", HI, stream=True))
 
 
-def test_responses(node, gpt):
+def test_responses_api_supports_streaming_and_history(node, gpt):
     fake = node(chat=answers("Hel", "lo"))
-    said = gpt.responses.create(model="m", input="hi", instructions="be brief", max_output_tokens=9)
-    assert (said.output_text, said.status, said.usage.total_tokens) == ("Hello", "completed", 12)
-    assert said.usage.input_tokens_details.cached_tokens == 4
+    response = gpt.responses.create(model="m", input="hi", instructions="be brief", max_output_tokens=9)
+    assert (response.output_text, response.status, response.usage.total_tokens) == ("Hello", "completed", 12)
+    assert response.usage.input_tokens_details.cached_tokens == 4
     assert fake.asked[0]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *HI]
-    again = [*HI, *(item.to_dict() for item in said.output), {"role": "user", "content": "and?"}]
-    with gpt.responses.stream(model="m", input=again) as stream:
+    history = [*HI, *(item.to_dict() for item in response.output), {"role": "user", "content": "and?"}]
+    with gpt.responses.stream(model="m", input=history) as stream:
         assert "".join(event.delta for event in stream if event.type == "response.output_text.delta") == "Hello"
         assert stream.get_final_response().output_text == "Hello"
     assert [turn["content"] for turn in fake.asked[-1]["params"]["messages"]] == ["hi", "Hello", "and?"]
 
 
 class Person(BaseModel):
-    """What an answer is to be."""
+    """Schema for structured output."""
 
     name: str
 
 
-def test_answers_that_are_objects(node, gpt):
+def test_structured_output_parses_into_pydantic_model(node, gpt):
     fake = node(chat=answers('{"name": ', '"Ann"}'))
     assert gpt.responses.parse(model="m", input="who?", text_format=Person).output_parsed == Person(name="Ann")
-    said = gpt.chat.completions.parse(model="m", messages=HI, response_format=Person)
-    assert said.choices[0].message.parsed == Person(name="Ann")
-    for each in fake.asked:
-        schema = json.loads(each["params"]["json_schema"])
+    response = gpt.chat.completions.parse(model="m", messages=HI, response_format=Person)
+    assert response.choices[0].message.parsed == Person(name="Ann")
+    for request in fake.asked:
+        schema = json.loads(request["params"]["json_schema"])
         assert (schema["required"], schema["additionalProperties"]) == (["name"], False)
 
 
-def test_a_response_that_is_cut(node, gpt):
+def test_truncated_response_has_incomplete_status(node, gpt):
     node(chat=script(STARTED, *chunks("a"), ends=CUT))
-    said = gpt.responses.create(model="m", input="hi")
-    assert (said.status, said.incomplete_details.reason) == ("incomplete", "max_output_tokens")
+    response = gpt.responses.create(model="m", input="hi")
+    assert (response.status, response.incomplete_details.reason) == ("incomplete", "max_output_tokens")
 
 
-def test_a_response_that_breaks_off(node, gpt):
+def test_interrupted_responses_stream_ends_with_error_event(node, gpt):
     node(chat=script(STARTED, *chunks("a"), ends=DELETED))
     *_, last = gpt.responses.create(model="m", input="hi", stream=True)
-    assert (last.type, last.message, last.code) == ("error", "i was deleted", "instance_deleted")
+    assert (last.type, last.message, last.code) == ("error", "instance deleted", "instance_deleted")
 
 
 def picture(number: int, data: bytes, *, partial: bool = False) -> dict:
-    """An image as a node tells it."""
     text = base64.b64encode(data).decode()
     return {"type": "image", "sequence": number, "number": number, "data": text, "partial": partial}
 
@@ -209,10 +208,10 @@ def picture(number: int, data: bytes, *, partial: bool = False) -> dict:
 PICTURES = (picture(0, b"half", partial=True), picture(1, b"second"), picture(0, b"first"))
 
 
-def test_images(node, gpt):
+def test_image_generation_returns_ordered_images_and_streams_partials(node, gpt):
     fake = node(image=script(STARTED, *PICTURES, ends={"item": ANSWER}))
-    made = gpt.images.generate(model="m", prompt="a cat", n=2, size="256x256")
-    assert [base64.b64decode(image.b64_json) for image in made.data] == [b"first", b"second"]
+    response = gpt.images.generate(model="m", prompt="a cat", n=2, size="256x256")
+    assert [base64.b64decode(image.b64_json) for image in response.data] == [b"first", b"second"]
     assert fake.asked[0]["params"] == {
         "client": "exo serve",
         "model": "m",
@@ -220,12 +219,11 @@ def test_images(node, gpt):
         "n": 2,
         "size": "256x256",
     }
-    types = [each.type for each in gpt.images.generate(model="m", prompt="a cat", stream=True)]
+    types = [event.type for event in gpt.images.generate(model="m", prompt="a cat", stream=True)]
     assert types == ["image_generation.partial_image", "image_generation.completed", "image_generation.completed"]
 
 
-def test_a_change_of_an_image(node, gpt):
-    """Whatever bytes a file has, they arrive."""
+def test_image_edit_preserves_binary_upload(node, gpt):
     fake = node(image=script(STARTED, *PICTURES, ends={"item": ANSWER}))
     data = b"\x89PNG\r\n\x1a\n\r\r\n--\r\n" + bytes(range(256)) + b"\r\n"
     gpt.images.edit(model="m", image=data, prompt="more hats", n=1)
@@ -234,7 +232,7 @@ def test_a_change_of_an_image(node, gpt):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_images_without_an_engine(node, gpt, stream):
+def test_missing_image_engine_raises_not_found(node, gpt, stream):
     import openai
 
     node(image=error(NotFoundError("no image engine on this cluster", code="no_image_engine")))
@@ -242,11 +240,11 @@ def test_images_without_an_engine(node, gpt, stream):
         gpt.images.generate(model="m", prompt="a cat", stream=stream)
 
 
-def test_an_image_whose_instance_is_deleted(node, gpt):
+def test_image_stream_raises_when_instance_is_deleted(node, gpt):
     import openai
 
     node(image=script(STARTED, PICTURES[0], ends=DELETED))
     stream = gpt.images.generate(model="m", prompt="a cat", stream=True)
     assert next(stream).type == "image_generation.partial_image"
-    with pytest.raises(openai.APIError, match="i was deleted"):
+    with pytest.raises(openai.APIError, match="instance deleted"):
         next(stream)

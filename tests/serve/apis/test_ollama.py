@@ -1,4 +1,4 @@
-"""What the program `ollama` asks before it chats: its bodies as it sends them."""
+"""Requests that the `ollama` CLI sends before a chat, with its exact bodies."""
 
 import pytest
 
@@ -14,30 +14,30 @@ def _node(node):
     node(instances=result(MODELS))
 
 
-async def test_a_model_is_shown_and_listed(served):
-    about = (await served.ask("POST", "/api/show", SHOW)).body["model_info"]
-    assert about[f"{about['general.architecture']}.context_length"] == 4096
+async def test_a_model_is_shown_and_listed(api):
+    model_info = (await api.request("POST", "/api/show", SHOW)).body["model_info"]
+    assert model_info[f"{model_info['general.architecture']}.context_length"] == 4096
     for path in ("/api/tags", "/api/ps"):
-        listed = (await served.ask("GET", path)).body["models"]
-        assert [each["name"] for each in listed] == ["org/m", "m"]
-        assert all(len(each["digest"]) >= 12 for each in listed), "it cuts them there without looking"
-    assert (await served.ask("GET", "/")).data == b"exo is running\n"
+        models = (await api.request("GET", path)).body["models"]
+        assert [model["name"] for model in models] == ["org/m", "m"]
+        assert all(len(model["digest"]) >= 12 for model in models), "the ollama CLI slices 12 characters unchecked"
+    assert (await api.request("GET", "/")).data == b"exo is running\n"
 
 
-async def test_what_is_there_needs_no_loading(served):
-    assert (await served.ask("POST", "/api/generate", {"model": "m", "prompt": ""})).body["done_reason"] == "load"
-    assert (await served.ask("POST", "/api/pull", {"name": "m", "username": "", "password": ""})).status == 200
+async def test_load_and_pull_succeed_for_placed_model(api):
+    assert (await api.request("POST", "/api/generate", {"model": "m", "prompt": ""})).body["done_reason"] == "load"
+    assert (await api.request("POST", "/api/pull", {"name": "m", "username": "", "password": ""})).status == 200
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "status", "says"),
+    ("path", "body", "status", "message"),
     [
-        ("/api/show", {**SHOW, "name": "n"}, 404, "no model 'n' is placed"),
-        ("/api/pull", {"name": "n"}, 404, "no model 'n' is placed"),
-        ("/api/generate", {"model": "m", "keep_alive": "0s"}, 400, "m stays until it is deleted"),
-        ("/api/copy", {}, 404, "there is nothing at '/api/copy'"),
+        ("/api/show", {**SHOW, "name": "n"}, 404, "model 'n' is not placed"),
+        ("/api/pull", {"name": "n"}, 404, "model 'n' is not placed"),
+        ("/api/generate", {"model": "m", "keep_alive": "0s"}, 400, "cannot unload m: it stays loaded until deleted"),
+        ("/api/copy", {}, 404, "unknown path '/api/copy'"),
     ],
 )
-async def test_what_is_refused_is_text(served, path, body, status, says):
-    refused = await served.ask("POST", path, body)
-    assert (refused.status, refused.body["error"].splitlines()[0]) == (status, says)
+async def test_ollama_errors_are_plain_strings(api, path, body, status, message):
+    response = await api.request("POST", path, body)
+    assert (response.status, response.body["error"].splitlines()[0]) == (status, message)

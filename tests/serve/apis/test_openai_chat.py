@@ -1,4 +1,4 @@
-"""Chat completions against a fake node: what is asked of it, and what each of its answers becomes."""
+"""Chat completion request and response translation, against a fake node."""
 
 import json
 
@@ -27,12 +27,12 @@ USAGE = {
 MODELS = {"items": [{"model": "m", "status": "ready"}, {"model": "org/big", "status": "loading"}]}
 
 
-async def test_a_chat(node, served):
+async def test_chat_forwards_params_and_returns_completion(node, api):
     fake = node(chat=answers("Hel", "lo"))
-    answer = await served.chat(temperature=0, max_tokens=5, stop="x")
-    assert answer.status == 200
-    body = answer.body
-    assert body.pop("id") == answer.headers["x-request-id"]
+    response = await api.chat(temperature=0, max_tokens=5, stop="x")
+    assert response.status == 200
+    body = response.body
+    assert body.pop("id") == response.headers["x-request-id"]
     assert body.pop("created") > 1_700_000_000
     assert body == {
         "object": "chat.completion",
@@ -59,41 +59,41 @@ async def test_a_chat(node, served):
 PERSON = {"type": "object", "properties": {"name": {"type": "string"}}}
 
 
-async def test_what_is_asked_of_an_answer(node, served):
+async def test_penalties_logit_bias_and_response_format_are_forwarded(node, api):
     fake = node(chat=answers("x"))
     schema = {"type": "json_schema", "json_schema": {"name": "person", "schema": PERSON, "strict": True}}
-    await served.chat(logit_bias={"5": -100}, presence_penalty=1, frequency_penalty=-2, response_format=schema)
-    await served.chat(response_format={"type": "json_object"}, logprobs=True)
-    first, second = (each["params"] for each in fake.asked)
+    await api.chat(logit_bias={"5": -100}, presence_penalty=1, frequency_penalty=-2, response_format=schema)
+    await api.chat(response_format={"type": "json_object"}, logprobs=True)
+    first, second = (request["params"] for request in fake.asked)
     assert first["sampling"] == {"presence_penalty": 1, "frequency_penalty": -2}
     assert (first["logit_bias"], json.loads(first["json_schema"])) == ([[5, -100]], PERSON)
     assert (json.loads(second["json_schema"]), second["top_logprobs"]) == ({"type": "object"}, 0)
 
 
-async def test_whose_words_they_are_is_told(node, served):
+async def test_message_roles_are_preserved(node, api):
     fake = node(chat=answers("x"))
     roles = ("system", "developer", "user", "assistant", "user")
-    talk = [{"role": role, "content": role} for role in roles]
-    parts = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in talk]
-    assert (await served.chat(messages=talk)).status == (await served.chat(messages=parts)).status == 200
-    assert [each["params"]["messages"] for each in fake.asked] == [talk, talk]
+    messages = [{"role": role, "content": role} for role in roles]
+    parts = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in messages]
+    assert (await api.chat(messages=messages)).status == (await api.chat(messages=parts)).status == 200
+    assert [request["params"]["messages"] for request in fake.asked] == [messages, messages]
 
 
-async def test_chances_of_tokens(node, served):
-    likely = [{"token": "a", "logprob": -0.5, "bytes": [97], "top_logprobs": []}] * 2
-    texts = [{**chunk, "logprobs": likely} for chunk in chunks("a", "b")]
+async def test_chat_returns_logprobs(node, api):
+    logprobs = [{"token": "a", "logprob": -0.5, "bytes": [97], "top_logprobs": []}] * 2
+    texts = [{**chunk, "logprobs": logprobs} for chunk in chunks("a", "b")]
     fake = node(chat=script(STARTED, *texts, ends={"item": ANSWER}))
-    whole = (await served.chat(logprobs=True, top_logprobs=3)).body
-    assert whole["choices"][0]["logprobs"] == {"content": likely * 2, "refusal": None}
+    body = (await api.chat(logprobs=True, top_logprobs=3)).body
+    assert body["choices"][0]["logprobs"] == {"content": logprobs * 2, "refusal": None}
     assert fake.asked[0]["params"]["top_logprobs"] == 3
-    events = (await served.chat(logprobs=True, stream=True)).events
-    told = [event["choices"][0]["logprobs"] for event in events]
-    assert told == [None, *[{"content": likely, "refusal": None}] * 2, None]
+    events = (await api.chat(logprobs=True, stream=True)).events
+    streamed = [event["choices"][0]["logprobs"] for event in events]
+    assert streamed == [None, *[{"content": logprobs, "refusal": None}] * 2, None]
 
 
-async def test_a_stream(node, served):
+async def test_chat_streams_deltas_and_usage(node, api):
     node(chat=answers("Hel", "lo"))
-    events = (await served.chat(stream=True, stream_options={"include_usage": True})).events
+    events = (await api.chat(stream=True, stream_options={"include_usage": True})).events
     assert {event["object"] for event in events} == {"chat.completion.chunk"}
     assert len({event["id"] for event in events}) == 1
     assert events[0]["choices"][0]["delta"] == {"role": "assistant", "content": ""}
@@ -104,30 +104,30 @@ async def test_a_stream(node, served):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_several_answers_have_seeds_of_their_own(node, served, stream):
+async def test_each_choice_gets_distinct_seed(node, api, stream):
     def say_seed(params):
         yield from chunks(str(params["sampling"].get("seed")))
         return {"item": ANSWER}
 
     fake = node(chat=say_seed)
-    answer = await served.chat(n=3, seed=2**32 - 2, stream=stream)
+    response = await api.chat(n=3, seed=2**32 - 2, stream=stream)
     if stream:
-        texts = [text_in(answer.events, choice) for choice in range(3)]
+        texts = [text_in(response.events, choice) for choice in range(3)]
     else:
-        texts = [choice["message"]["content"] for choice in answer.body["choices"]]
-        assert answer.body["usage"] == {**USAGE, "completion_tokens": 9, "total_tokens": 18}
+        texts = [choice["message"]["content"] for choice in response.body["choices"]]
+        assert response.body["usage"] == {**USAGE, "completion_tokens": 9, "total_tokens": 18}
     assert texts == ["4294967294", "4294967295", "0"]
-    await served.chat(n=2)
-    assert [each["params"]["sampling"] for each in fake.asked[3:]] == [{}, {}]
+    await api.chat(n=2)
+    assert [request["params"]["sampling"] for request in fake.asked[3:]] == [{}, {}]
 
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize(
-    ("reason", "status", "code"),
+    ("node_error", "status", "code"),
     [
-        (UsageError("9000 tokens; 8192 fit", code="context_overflow"), 400, "context_length_exceeded"),
+        (UsageError("prompt is too long", code="context_overflow"), 400, "context_length_exceeded"),
         (NotFoundError("no instance of 'm'", "exo place m", code="no_instance"), 404, "model_not_found"),
-        (UnavailableError("64 tasks wait for this runner already", code="busy"), 429, "rate_limit_exceeded"),
+        (UnavailableError("the runner's queue is full", code="busy"), 429, "rate_limit_exceeded"),
         (AuthError("no permission to use the socket"), 500, "auth"),
         (FailedError("the stream was lost"), 500, "failed"),
         (BadStateError("runner r failed", code="runner_failed"), 503, "runner_failed"),
@@ -135,50 +135,49 @@ async def test_several_answers_have_seeds_of_their_own(node, served, stream):
         (WaitTimeoutError("no instance became ready in time"), 504, "timeout"),
     ],
 )  # fmt: skip
-async def test_what_fails_before_its_first_word_has_a_status(node, served, reason, status, code, stream):
-    node(chat=error(reason))
-    answer = await served.chat(stream=stream)
-    assert (answer.status, answer.error["code"]) == (status, code)
-    assert answer.error["message"].startswith(reason.message)
-    assert ("retry-after" in answer.headers) == (status in {429, 503})
+async def test_error_before_first_token_sets_http_status(node, api, node_error, status, code, stream):
+    node(chat=error(node_error))
+    response = await api.chat(stream=stream)
+    assert (response.status, response.error["code"]) == (status, code)
+    assert response.error["message"].startswith(node_error.message)
+    assert ("retry-after" in response.headers) == (status in {429, 503})
 
 
-async def test_what_fails_later_is_the_last_event(node, served):
-    node(chat=script(STARTED, *chunks("Hel", "lo"), ends=BadStateError("i was deleted", code="instance_deleted")))
-    *events, last = (await served.chat(stream=True)).events
+async def test_error_after_first_token_is_last_event(node, api):
+    node(chat=script(STARTED, *chunks("Hel", "lo"), ends=BadStateError("instance deleted", code="instance_deleted")))
+    *events, last = (await api.chat(stream=True)).events
     assert text_in(events) == "Hello"
     assert last == {
-        "error": {"message": "i was deleted", "type": "server_error", "param": None, "code": "instance_deleted"}
+        "error": {"message": "instance deleted", "type": "server_error", "param": None, "code": "instance_deleted"}
     }
-    answer = await served.chat()
-    assert (answer.status, answer.error["code"]) == (503, "instance_deleted")
+    response = await api.chat()
+    assert (response.status, response.error["code"]) == (503, "instance_deleted")
 
 
-async def test_without_a_node(served):
-    assert (await served.chat()).status == 503
-    health = await served.ask("GET", "/health")
+async def test_server_returns_503_without_node(api):
+    assert (await api.chat()).status == 503
+    health = await api.request("GET", "/health")
     assert (health.status, health.body["models"]) == (503, [])
     assert health.body["status"].startswith("no node is running")
 
 
-async def test_silence_is_filled(mock_clock, node, served):
-    """Time stands still here but for the jumps."""
+async def test_idle_stream_sends_keep_alives(mock_clock, node, api):
     fake = node(chat=script(STARTED, ends=None))
-    async with served.connected() as client:
-        await client.ask("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+    async with api.connect() as client:
+        await client.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
         params = {"client": "exo serve", "model": "m", "messages": HI, "sampling": {}, "stop": []}
         await trio.to_thread.run_sync(fake.wait_asked, {"id": 1, "method": "chat", "params": params})
         for _ in range(3):
             await trio.testing.wait_all_tasks_blocked()
             mock_clock.jump(KEEP_ALIVE_SECONDS)
-            await client.wait_says(": keep-alive\n\n")
+            await client.read_until(": keep-alive\n\n")
         fake.close()
-        [last] = (await client.answer()).events
+        [last] = (await client.read_response()).events
         assert last["error"]["code"] == "unavailable"
 
 
 @pytest.mark.parametrize(
-    ("fields", "param", "says"),
+    ("fields", "param", "message"),
     [
         ({"messages": []}, "messages", "at least 1 item"),
         ({"messages": [{"role": "king", "content": "x"}]}, "messages.0.role", "should be 'system'"),
@@ -189,75 +188,75 @@ async def test_silence_is_filled(mock_clock, node, served):
         ({"max_tokens": 0}, "max_tokens", "greater than or equal to 1"),
         ({"frequency_penalty": 2.5}, "frequency_penalty", "less than or equal to 2"),
         ({"logit_bias": {"x": 1}}, "logit_bias.x", "match"),
-        ({"top_logprobs": 1}, "top_logprobs", "needs logprobs"),
+        ({"top_logprobs": 1}, "top_logprobs", "requires logprobs"),
         ({"response_format": {"type": "yaml"}}, "response_format", ""),
         ({"tools": [{"type": "function"}]}, "tools.0.function", "field required"),
         ({"stop": ["x"] * 17}, "stop", "at most 16 items"),
-        ({"bogus": 1}, "bogus", "bogus: not known here"),
+        ({"bogus": 1}, "bogus", "bogus: unknown field"),
     ],
 )
-async def test_a_field_that_cannot_be_used_is_named(served, fields, param, says):
-    answer = await served.chat(**fields)
-    assert answer.status == 400
-    assert answer.error["type"] == "invalid_request_error"
-    assert answer.error["param"].startswith(param)
-    assert says in answer.error["message"]
+async def test_validation_error_names_invalid_field(api, fields, param, message):
+    response = await api.chat(**fields)
+    assert response.status == 400
+    assert response.error["type"] == "invalid_request_error"
+    assert response.error["param"].startswith(param)
+    assert message in response.error["message"]
 
 
 @pytest.mark.parametrize("data", ["", "[]", "nonsense", '"\\ud800"', "[" * 100_000, "{}"])
-async def test_a_body_that_is_no_request(served, data):
-    async with served.connected() as client:
+async def test_malformed_body_returns_400(api, data):
+    async with api.connect() as client:
         head = f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(data)}\r\n\r\n"
         await client.stream.send_all((head + data).encode())
         assert b"HTTP/1.1 400 " in await client.stream.receive_some()
 
 
-async def test_names_that_people_gave_to_a_model_are_listed(node, served):
+async def test_model_list_includes_presets(node, api):
     node(instances=result({"items": [{"model": "m", "status": "ready", "presets": ["brief"]}]}))
-    assert [model["id"] for model in (await served.ask("GET", "/v1/models")).body["data"]] == ["m", "brief"]
+    assert [model["id"] for model in (await api.request("GET", "/v1/models")).body["data"]] == ["m", "brief"]
 
 
-async def test_models(node, desk, served):
-    desk.aliases = {"gpt": "m", "gone": "nowhere"}
+async def test_models_and_aliases_can_be_listed_and_retrieved(node, context, api):
+    context.aliases = {"gpt": "m", "gone": "nowhere"}
     node(instances=result(MODELS), chat=answers("x"))
-    listed = (await served.ask("GET", "/v1/models")).body
-    assert listed["object"] == "list"
-    assert [model["id"] for model in listed["data"]] == ["m", "org/big", "gpt"]
+    listing = (await api.request("GET", "/v1/models")).body
+    assert listing["object"] == "list"
+    assert [model["id"] for model in listing["data"]] == ["m", "org/big", "gpt"]
     for name in ("org/big", "org%2Fbig"):
-        assert (await served.ask("GET", f"/v1/models/{name}")).body["id"] == "org/big"
-    assert (await served.ask("GET", "/v1/models/none")).error["code"] == "model_not_found"
-    assert (await served.ask("GET", "/health")).body == {"status": "ready", "models": ["m"]}
-    assert (await served.chat(model="gpt")).body["model"] == "gpt"
+        assert (await api.request("GET", f"/v1/models/{name}")).body["id"] == "org/big"
+    assert (await api.request("GET", "/v1/models/none")).error["code"] == "model_not_found"
+    assert (await api.request("GET", "/health")).body == {"status": "ready", "models": ["m"]}
+    assert (await api.chat(model="gpt")).body["model"] == "gpt"
 
 
-async def test_an_alias_stands_for_its_model(node, desk, served):
-    desk.aliases = {"gpt": "m"}
+async def test_alias_resolves_to_target_model(node, context, api):
+    context.aliases = {"gpt": "m"}
     fake = node(chat=answers("x"))
-    await served.chat(model="gpt")
+    await api.chat(model="gpt")
     assert fake.asked[0]["params"]["model"] == "m"
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "status", "says"),
+    ("method", "path", "status", "message"),
     [
-        ("GET", CHAT, 405, "takes POST, not GET"),
-        ("DELETE", "/v1/models", 405, "takes GET, not DELETE"),
+        ("GET", CHAT, 405, f"GET is not allowed for '{CHAT}': use POST"),
+        ("DELETE", "/v1/models", 405, "DELETE is not allowed for '/v1/models': use GET"),
         ("HEAD", CHAT, 405, ""),
-        ("GET", "/v1/models/", 404, "nothing at"),
+        ("GET", "/v1/models/", 404, "unknown path"),
         ("GET", "/nowhere", 404, "try: /openapi.json"),
         ("POST", "/chat/completions", 404, f"try: {CHAT}"),
-        ("POST", "/v1/cancel/x", 404, "nothing that runs"),
+        ("POST", "/v1/cancel/x", 404, "no running request"),
     ],
 )
-async def test_other_paths_and_methods(served, method, path, status, says):
-    answer = await served.ask(method, path)
-    assert answer.status == status
-    assert says in (json.loads(answer.data)["error"]["message"] if answer.data else "")
-    assert answer.headers.get("allow") == {CHAT: "POST", "/v1/models": "GET"}.get(path)
+async def test_unknown_path_or_method_is_rejected(api, method, path, status, message):
+    response = await api.request(method, path)
+    assert response.status == status
+    assert message in (json.loads(response.data)["error"]["message"] if response.data else "")
+    assert response.headers.get("allow") == {CHAT: "POST", "/v1/models": "GET"}.get(path)
 
 
-async def test_a_bug_is_said_to_be_one(node, served, caplog):
+async def test_unexpected_exception_is_logged_and_returns_500(node, api, caplog):
     node(chat=script(ends={"item": {"finish_reason": "stop"}}))
-    answer = await served.chat()
-    assert (answer.status, answer.error["code"]) == (500, "internal")
+    response = await api.chat()
+    assert (response.status, response.error["code"]) == (500, "internal")
     assert "KeyError" in caplog.text

@@ -1,4 +1,4 @@
-"""How tokens are to be chosen, asked in the words of every API."""
+"""Sampling parameters across all APIs."""
 
 import pytest
 
@@ -15,25 +15,25 @@ ALL = [
 
 
 def asking(path, fields, top_p):
-    """Beside a temperature, which means nothing where only one token is left."""
-    chosen = {"top_p": top_p, "temperature": 0.5}
-    return {"model": "m", **fields, **({"options": chosen} if path.startswith("/api/") else chosen)}
+    """Build a request body with `top_p` and a nonzero temperature."""
+    sampling = {"top_p": top_p, "temperature": 0.5}
+    return {"model": "m", **fields, **({"options": sampling} if path.startswith("/api/") else sampling)}
 
 
 @pytest.mark.parametrize(("path", "fields"), ALL)
-async def test_a_share_of_nothing_leaves_the_likeliest_token(node, served, path, fields):
+async def test_top_p_zero_selects_greedy_decoding(node, api, path, fields):
     fake = node(chat=answers("Hello"))
     for top_p in (0, 0.25):
-        assert (await served.ask("POST", path, asking(path, fields, top_p))).status == 200
-    none, some = (asked["params"]["sampling"] for asked in fake.asked)
-    assert (none["temperature"], none.get("top_p")) == (0, None)
-    assert (some["temperature"], some["top_p"]) == (0.5, 0.25)
+        assert (await api.request("POST", path, asking(path, fields, top_p))).status == 200
+    greedy, nucleus = (request["params"]["sampling"] for request in fake.asked)
+    assert (greedy["temperature"], greedy.get("top_p")) == (0, None)
+    assert (nucleus["temperature"], nucleus["top_p"]) == (0.5, 0.25)
 
 
 @pytest.mark.parametrize(("path", "fields"), ALL)
 @pytest.mark.parametrize("top_p", [-0.1, 1.1, float("nan")])
-async def test_a_share_that_is_none_is_refused(served, path, fields, top_p):
-    answer = await served.ask("POST", path, asking(path, fields, top_p))
-    assert answer.status == 400
-    says = answer.body["error"] if path.startswith("/api/") else answer.body["error"]["message"]
-    assert "top_p: " in says
+async def test_out_of_range_top_p_is_rejected(api, path, fields, top_p):
+    response = await api.request("POST", path, asking(path, fields, top_p))
+    assert response.status == 400
+    message = response.body["error"] if path.startswith("/api/") else response.body["error"]["message"]
+    assert "top_p: " in message

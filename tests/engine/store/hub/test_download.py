@@ -1,4 +1,4 @@
-"""Fetching from a hub that misbehaves: after each fault, the exact bytes on disk, or one line that says why not."""
+"""Downloads from a faulty hub produce either the exact files or a one-line error."""
 
 import errno
 import json
@@ -37,32 +37,32 @@ from tests.support.fake_hub import (
 )
 
 QUICK = RetryPolicy(max_attempts=3, initial_backoff_seconds=0.001)
-# Only for a hub that falls silent: a busy machine may do so too, for less than this.
+# Used only for stall faults. Long enough to tolerate pauses on a loaded machine.
 HASTY = replace(QUICK, stall_seconds=0.25, slow_seconds=0.25, slow_bytes=1000)
 TOKEN = "hf_secret"
 
 
 class Fetch:
-    """Fetches from a hub into a folder, and what was said meanwhile."""
+    """Downloads from the fake hub into a directory, recording progress and log messages."""
 
     def __init__(self, hub, folder):
         self.hub, self.folder = hub, folder
-        self.seen, self.notes = [], []
+        self.progress, self.notes = [], []
 
-    def __call__(self, name="org/tiny", copies=(), patience=QUICK, need=FULL_MODEL):
-        endpoint = HubEndpoint(self.hub.url, TOKEN, patience, self.notes.append)
-        say = lambda here, total: self.seen.append((here, total))  # noqa: E731
-        download.download_model(endpoint, name, self.folder, list(copies), say, need)
+    def __call__(self, name="org/tiny", copies=(), retry_policy=QUICK, selection=FULL_MODEL):
+        endpoint = HubEndpoint(self.hub.url, TOKEN, retry_policy, self.notes.append)
+        on_progress = lambda done, total: self.progress.append((done, total))  # noqa: E731
+        download.download_model(endpoint, name, self.folder, list(copies), on_progress, selection)
 
     def files(self):
         return {path.name: path.read_bytes() for path in self.folder.iterdir() if not path.name.startswith(".")}
 
     def partial(self):
-        found = self.folder / f".{LARGE}.partial"
-        return found.read_bytes() if found.exists() else None
+        path = self.folder / f".{LARGE}.partial"
+        return path.read_bytes() if path.exists() else None
 
-    def begin(self, partial):
-        """What a fetch that was cut short among the weights left."""
+    def write_partial(self, partial):
+        """Create the files left by a download interrupted partway through the weights."""
         self.folder.mkdir()
         fetch_manifest(HubEndpoint(self.hub.url, None, QUICK, print), "org/tiny").write(self.folder)
         for name in NEEDED.keys() - {LARGE}:
@@ -87,41 +87,41 @@ def fetch(hub, tmp_path, monkeypatch):
     return Fetch(hub, tmp_path / "org--tiny")
 
 
-def test_what_a_runner_needs_and_no_more(hub, fetch):
+def test_download_fetches_only_required_files(hub, fetch):
     fetch()
     assert fetch.files() == NEEDED
     assert {path.name for path in fetch.folder.iterdir()} == {*NEEDED, MANIFEST, ".lock"}
     total = sum(map(len, NEEDED.values()))
-    assert fetch.seen == sorted(set(fetch.seen))
-    assert (fetch.seen[0], fetch.seen[-1]) == ((0, total), (total, total))
-    assert {asked.token for asked in hub.asked} == {f"Bearer {TOKEN}"}
+    assert fetch.progress == sorted(set(fetch.progress))
+    assert (fetch.progress[0], fetch.progress[-1]) == ((0, total), (total, total))
+    assert {request.token for request in hub.asked} == {f"Bearer {TOKEN}"}
     assert missing_files(fetch.folder) == []
     hub.asked.clear()
     fetch()
     assert hub.asked == []
 
 
-def test_code_comes_only_where_it_is_needed(hub, fetch):
+def test_remote_code_is_downloaded_only_on_request(hub, fetch):
     fetch()
     hub.asked.clear()
-    fetch(need=FileSelection(code=True))
-    assert [asked.file for asked in hub.asked] == ["modeling_evil.py"]
+    fetch(selection=FileSelection(code=True))
+    assert [request.file for request in hub.asked] == ["modeling_evil.py"]
     assert fetch.files() == {**NEEDED, "modeling_evil.py": FILES["modeling_evil.py"]}
 
 
-def test_of_a_shard_only_the_files_with_its_layers_come(hub, fetch):
+def test_shard_downloads_only_files_with_its_layers(hub, fetch):
     hub.files = CUT
-    fetch(need=FileSelection(range(2, 3)))
+    fetch(selection=FileSelection(range(2, 3)))
     assert fetch.files() == cut_files(2)
     total = sum(map(len, cut_files(2).values()))
-    assert (fetch.seen, fetch.seen[-1]) == (sorted(set(fetch.seen)), (total, total))
+    assert (fetch.progress, fetch.progress[-1]) == (sorted(set(fetch.progress)), (total, total))
     assert runnable_layers(fetch.folder) == ((2, 3),)
     assert missing_files(fetch.folder, FileSelection(range(2, 3))) == []
     assert missing_files(fetch.folder) == ["model-1.safetensors", "model-3.safetensors"]
 
     hub.asked.clear()
-    fetch(need=FileSelection(range(2)))
-    assert {asked.file for asked in hub.asked} == {"model-1.safetensors", "model-3.safetensors"}
+    fetch(selection=FileSelection(range(2)))
+    assert {request.file for request in hub.asked} == {"model-1.safetensors", "model-3.safetensors"}
     assert (fetch.files(), missing_files(fetch.folder)) == (CUT, [])
 
 
@@ -130,35 +130,35 @@ def test_of_a_shard_only_the_files_with_its_layers_come(hub, fetch):
     [{"model_type": "no_family"}, {"quantization_config": {"quant_method": "awq"}}, {"model_file": "evil.py"}],
     ids=lambda change: next(iter(change)),
 )
-def test_where_names_do_not_tell_the_layer_all_files_come(hub, fetch, change):
+def test_unknown_layer_mapping_downloads_all_files(hub, fetch, change):
     hub.files = CUT | {"config.json": json.dumps(CUT_CONFIG | change).encode()}
-    fetch(need=FileSelection(range(2, 3)))
+    fetch(selection=FileSelection(range(2, 3)))
     assert fetch.files() == hub.files
 
 
 @pytest.mark.parametrize(
     ("partial", "ranges", "spans"),
     [
-        (WEIGHTS[:500_000], "honoured", ["bytes=500000-"]),
-        (WEIGHTS, "honoured", []),
+        (WEIGHTS[:500_000], "honored", ["bytes=500000-"]),
+        (WEIGHTS, "honored", []),
         (WEIGHTS[:1000], "ignored", ["bytes=1000-"]),
         (WEIGHTS[:1000], "refused", ["bytes=1000-", None]),
-        (WEIGHTS + b"more", "honoured", [None]),
-        (b"z" * len(WEIGHTS), "honoured", [None]),
-        (b"z" * 1000, "honoured", ["bytes=1000-", None]),
+        (WEIGHTS + b"more", "honored", [None]),
+        (b"z" * len(WEIGHTS), "honored", [None]),
+        (b"z" * 1000, "honored", ["bytes=1000-", None]),
     ],
     ids=["good", "whole", "range ignored", "416", "longer", "same size", "other bytes"],
 )
-def test_what_is_there_is_gone_on_with_or_begun_anew(hub, fetch, partial, ranges, spans):
-    fetch.begin(partial)
+def test_partial_download_is_resumed_or_restarted(hub, fetch, partial, ranges, spans):
+    fetch.write_partial(partial)
     hub.ranges = ranges
     fetch()
     assert fetch.files() == NEEDED
     assert hub.spans() == spans
-    assert not [asked for asked in hub.asked if "/api/" in asked.path], "the manifest says it"
+    assert not [request for request in hub.asked if "/api/" in request.path], "the manifest already lists the files"
     small = sum(map(len, NEEDED.values())) - len(WEIGHTS)
-    assert fetch.seen[0][0] == min(small + len(partial), small + len(WEIGHTS)), "right from the start"
-    assert fetch.seen == sorted(set(fetch.seen))
+    assert fetch.progress[0][0] == min(small + len(partial), small + len(WEIGHTS)), "resumed bytes count"
+    assert fetch.progress == sorted(set(fetch.progress))
 
 
 @pytest.mark.parametrize(
@@ -181,49 +181,53 @@ def test_what_is_there_is_gone_on_with_or_begun_anew(hub, fetch, partial, ranges
     ],
     ids=lambda fault: " ".join(f"{name}={value}" for name, value in fault.items() if name != "closes_by") or "random",
 )
-def test_faults_that_pass(hub, fetch, fault):
+def test_download_recovers_from_transient_faults(hub, fetch, fault):
     for name, value in fault.items():
+        assert hasattr(hub, name)
         setattr(hub, name, value)
-    fetch(patience=replace(patience_for(fault), tries=10))
+    fetch(retry_policy=replace(patience_for(fault), max_attempts=10))
     assert fetch.files() == NEEDED
     assert fetch.partial() is None
-    assert fetch.seen == sorted(set(fetch.seen))
+    assert fetch.progress == sorted(set(fetch.progress))
 
 
-def test_the_token_goes_to_the_endpoint_alone(hub, fetch):
+def test_token_is_not_sent_to_redirect_host(hub, fetch):
     hub.elsewhere = True
     fetch()
-    assert {asked.token for asked in hub.asked if "localhost" in asked.host} == {None}
-    assert {asked.token for asked in hub.asked if "localhost" not in asked.host} == {f"Bearer {TOKEN}"}
+    assert {request.token for request in hub.asked if "localhost" in request.host} == {None}
+    assert {request.token for request in hub.asked if "localhost" not in request.host} == {f"Bearer {TOKEN}"}
 
 
 @pytest.mark.parametrize(
-    ("fault", "kind", "said", "kept"),
+    ("fault", "error_type", "message", "kept_bytes"),
     [
         ({"closes": 1000, "times": 9}, errors.UnavailableError, r"closed at 1000 of \d+ bytes", 1000),
-        ({"stalls": 1000, "times": 9}, errors.UnavailableError, "sends nothing", 1000),
-        ({"fails": [503] * 9}, errors.UnavailableError, "answers 503", 0),
-        ({"fails": [403]}, errors.AuthError, "access to org/tiny is not granted", 0),
-        ({"fails": [401]}, errors.AuthError, "this node's token may not see it", 0),
-        ({"wrong": 2}, errors.FailedError, f"{LARGE} is not what its hash says, twice", None),
-        ({"longer": b"x"}, errors.FailedError, "is another file on the hub than the one that it lists, twice", None),
-        ({"etag": '"' + "0" * 64 + '"'}, errors.FailedError, "is another file on the hub", None),
+        ({"stalls": 1000, "times": 9}, errors.UnavailableError, "timed out", 1000),
+        ({"fails": [503] * 9}, errors.UnavailableError, "returned HTTP 503", 0),
+        ({"fails": [403]}, errors.AuthError, "access to org/tiny is denied", 0),
+        ({"fails": [401]}, errors.AuthError, "this node's token cannot access it", 0),
+        ({"wrong": 2}, errors.FailedError, rf"{LARGE} failed checksum verification \(2 attempts\)", None),
+        ({"longer": b"x"}, errors.FailedError, r"does not match the hub's file list \(2 attempts\)", None),
+        ({"etag": '"' + "0" * 64 + '"'}, errors.FailedError, "does not match the hub's file list", None),
     ],
     ids=["closes", "stalls", "503", "403", "401", "damaged", "longer", "etag"],
 )
-def test_faults_that_stay(hub, fetch, fault, kind, said, kept):
+def test_persistent_faults_fail_with_one_line_error(hub, fetch, fault, error_type, message, kept_bytes):
     for name, value in fault.items():
+        assert hasattr(hub, name)
         setattr(hub, name, value)
-    with pytest.raises(errors.ExoError, match=said) as caught:
-        fetch(patience=patience_for(fault))
-    assert type(caught.value) is kind
-    assert caught.value.details["permanent"] is (kind is not errors.UnavailableError)
+    with pytest.raises(errors.ExoError, match=message) as caught:
+        fetch(retry_policy=patience_for(fault))
+    assert type(caught.value) is error_type
+    assert caught.value.details["permanent"] is (error_type is not errors.UnavailableError)
     assert "\n" not in caught.value.message
     assert LARGE not in fetch.files()
-    assert fetch.partial() == (None if kept is None else WEIGHTS[:kept])
-    assert len(hub.spans()) == {errors.AuthError: 1, errors.FailedError: 2}.get(kind, 3), "asked no more than that"
-    everything = [caught.value.message, *caught.value.hints, *fetch.notes, *map(str, caught.value.details.values())]
-    assert TOKEN not in "".join(everything)
+    assert fetch.partial() == (None if kept_bytes is None else WEIGHTS[:kept_bytes])
+    assert len(hub.spans()) == {errors.AuthError: 1, errors.FailedError: 2}.get(error_type, 3), (
+        "wrong number of attempts"
+    )
+    messages = [caught.value.message, *caught.value.hints, *fetch.notes, *map(str, caught.value.details.values())]
+    assert TOKEN not in "".join(messages)
 
 
 @pytest.mark.parametrize(
@@ -235,29 +239,29 @@ def test_faults_that_stay(hub, fetch, fault, kind, said, kept):
         {"Retry-After": "soon", "RateLimit": '"api";r=0;t=1000'},
     ],
 )
-def test_the_hub_is_left_alone_as_long_as_it_asks_within_reason(hub, fetch, headers):
+def test_retry_after_is_honored_up_to_limit(hub, fetch, headers):
     hub.fails, hub.headers = [429], headers
-    fetch(patience=replace(QUICK, max_retry_after_seconds=0.1))
+    fetch(retry_policy=replace(QUICK, max_retry_after_seconds=0.1))
     assert fetch.files() == NEEDED
-    assert re.fullmatch(r"org/tiny: 127.0.0.1:\d+ answers 429; tries again in 0.1 s", *fetch.notes)
+    assert re.fullmatch(r"org/tiny: 127.0.0.1:\d+ returned HTTP 429; retrying in 0.1 s", *fetch.notes)
 
 
-def test_no_room_is_said_before_the_fetch(hub, fetch, monkeypatch):
+def test_disk_space_is_checked_before_download(hub, fetch, monkeypatch):
     free = shutil.disk_usage(fetch.folder.parent)._replace(free=1000)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: free)
     with pytest.raises(
-        errors.FailedError, match=r"no room for org/tiny in .*: needs \d+ bytes more, 1000 are free"
-    ) as no:
+        errors.FailedError, match=r"not enough disk space for org/tiny in .*: needs \d+ more bytes, 1000 available"
+    ) as caught:
         fetch()
-    assert (no.value.code, no.value.details["permanent"]) == ("no_space", True)
+    assert (caught.value.code, caught.value.details["permanent"]) == ("no_space", True)
     assert hub.spans() == []
 
 
-def test_a_commit_is_kept_until_another_is_asked_for(hub, fetch):
-    fetch.begin(WEIGHTS[:1000])
+def test_commit_stays_pinned_until_another_is_requested(hub, fetch):
+    fetch.write_partial(WEIGHTS[:1000])
     hub.files = {**FILES, "config.json": b"{}", "tokenizer.json": b"[]"}
     fetch()
-    assert fetch.files() == NEEDED, "what was begun"
+    assert fetch.files() == NEEDED, "the original commit is resumed"
     hub.commit = "d" * 40
     hub.asked.clear()
     fetch(f"org/tiny@{hub.commit}")
@@ -266,9 +270,9 @@ def test_a_commit_is_kept_until_another_is_asked_for(hub, fetch):
     assert read_manifest(fetch.folder).commit == hub.commit
 
 
-def test_weights_of_another_commit_go(hub, fetch):
+def test_weights_from_previous_commit_are_deleted(hub, fetch):
     fetch()
-    parts = {f"model-0000{at}-of-00002.safetensors": safetensors(100, at) for at in (1, 2)}
+    parts = {f"model-0000{number}-of-00002.safetensors": safetensors(100, number) for number in (1, 2)}
     index = {"weight_map": {"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}}
     new = {**parts, "model.safetensors.index.json": str(index).replace("'", '"').encode()}
     hub.files, hub.commit = {**FILES, **new}, "d" * 40
@@ -276,7 +280,7 @@ def test_weights_of_another_commit_go(hub, fetch):
     assert fetch.files() == {**{name: text for name, text in NEEDED.items() if name != LARGE}, **new}
 
 
-def test_what_another_folder_has_is_not_fetched(hub, fetch, tmp_path):
+def test_files_in_other_directories_are_reused(hub, fetch, tmp_path):
     other = tmp_path / "elsewhere"
     other.mkdir()
     (other / LARGE).write_bytes(WEIGHTS)
@@ -286,7 +290,7 @@ def test_what_another_folder_has_is_not_fetched(hub, fetch, tmp_path):
     assert hub.spans() == []
 
 
-def test_files_that_somebody_copied_stay_if_they_are_right(hub, fetch):
+def test_manually_copied_files_are_kept_if_valid(hub, fetch):
     fetch.folder.mkdir()
     (fetch.folder / LARGE).write_bytes(WEIGHTS)
     (fetch.folder / "tokenizer.json").write_bytes(b"[]")
@@ -295,14 +299,14 @@ def test_files_that_somebody_copied_stay_if_they_are_right(hub, fetch):
     assert hub.spans() == []
 
 
-def test_nothing_is_written_through_links(hub, fetch, tmp_path):
+def test_download_never_writes_through_symlinks(hub, fetch, tmp_path):
     (tmp_path / "precious").write_bytes(b"precious")
     (tmp_path / "outside").mkdir()
     fetch.folder.symlink_to(tmp_path / "outside")
-    with pytest.raises(errors.FailedError, match="is a link"):
+    with pytest.raises(errors.FailedError, match="is a symlink"):
         fetch()
     fetch.folder.unlink()
-    fetch.begin(b"")
+    fetch.write_partial(b"")
     for name in (f".{LARGE}.partial", ".lock"):
         (fetch.folder / name).unlink()
         (fetch.folder / name).symlink_to(tmp_path / "precious")
@@ -318,50 +322,50 @@ def test_nothing_is_written_through_links(hub, fetch, tmp_path):
     assert not any((tmp_path / "outside").iterdir())
 
 
-def test_a_card_needs_no_weights(hub):
+def test_card_metadata_needs_no_weight_download(hub):
     hub.fails = [500] * 99
-    wanted = fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
-    assert wanted == {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit, "own_code": False}
+    metadata = fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
+    assert metadata == {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit, "own_code": False}
     assert hub.spans() == []
 
 
 @pytest.mark.parametrize(
-    ("files", "said"),
+    ("files", "message"),
     [
-        ({"config.json": b"{}", "pytorch_model.bin": b"x"}, "no weights as safetensors"),
-        ({"config.json": b"{}", "consolidated.safetensors": b"x"}, "no weights as safetensors"),
-        ({LARGE: b"x"}, "no weights as safetensors"),
-        ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "gone.safetensors"}}'}, "lacks gone"),
-        ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "../x.safetensors"}}'}, "elsewhere"),
-        ({**FILES, "model.safetensors.index.json": b"{}"}, "names no files"),
-        ({**FILES, "config.json": b"<html>"}, r"config.json is no JSON"),
+        ({"config.json": b"{}", "pytorch_model.bin": b"x"}, "no safetensors weights"),
+        ({"config.json": b"{}", "consolidated.safetensors": b"x"}, "no safetensors weights"),
+        ({LARGE: b"x"}, "no safetensors weights"),
+        ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "gone.safetensors"}}'}, "missing gone"),
+        ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "../x.safetensors"}}'}, "invalid weight"),
+        ({**FILES, "model.safetensors.index.json": b"{}"}, "lists no files"),
+        ({**FILES, "config.json": b"<html>"}, r"config.json: invalid JSON"),
     ],
 )
-def test_repositories_that_cannot_be_run(hub, files, said):
+def test_unusable_repository_fails_permanently(hub, files, message):
     hub.files = files
-    with pytest.raises(errors.ExoError, match=said) as caught:
+    with pytest.raises(errors.ExoError, match=message) as caught:
         fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
     assert caught.value.details["permanent"] is True
 
 
 @pytest.mark.parametrize(
-    ("status", "kind", "said"),
+    ("status", "error_type", "message"),
     [
         (401, errors.AuthError, "does not exist on the hub, or needs a token"),
-        (403, errors.AuthError, "access to org/tiny is not granted"),
-        (404, errors.NotFoundError, "there is no org/tiny on the hub"),
-        (418, errors.FailedError, "answers 418"),
-        (429, errors.UnavailableError, "answers 429"),
-        (500, errors.UnavailableError, "answers 500"),
+        (403, errors.AuthError, "access to org/tiny is denied"),
+        (404, errors.NotFoundError, "org/tiny not found on the hub"),
+        (418, errors.FailedError, "returned HTTP 418"),
+        (429, errors.UnavailableError, "returned HTTP 429"),
+        (500, errors.UnavailableError, "returned HTTP 500"),
     ],
 )
-def test_refusals(hub, status, kind, said):
+def test_http_status_maps_to_error_type(hub, status, error_type, message):
     hub.status = status
-    with pytest.raises(errors.ExoError, match=said) as caught:
+    with pytest.raises(errors.ExoError, match=message) as caught:
         fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, lambda _: None), "org/tiny")
-    assert type(caught.value) is kind
+    assert type(caught.value) is error_type
     assert caught.value.hints or status == 418
-    assert len(hub.asked) == (QUICK.max_attempts if kind is errors.UnavailableError else 1)
+    assert len(hub.asked) == (QUICK.max_attempts if error_type is errors.UnavailableError else 1)
 
 
 @pytest.mark.parametrize(
@@ -377,32 +381,41 @@ def test_refusals(hub, status, kind, said):
         ("http://x", "secrét"),
     ],
 )
-def test_settings_that_cannot_be_used(address, token):
-    with pytest.raises(errors.UsageError, match=r"HF_ENDPOINT|the token") as caught:
+def test_invalid_endpoint_or_token_is_rejected_without_leaking_secrets(address, token):
+    with pytest.raises(errors.UsageError, match=r"HF_ENDPOINT|the hub token") as caught:
         HubEndpoint(address, token, QUICK, print)
     assert "sec" not in caught.value.message
 
 
-# The process ---------------------------------------------------------------------------------------------------------
+# Download subprocess
 
 
-def start(hub, folder, *before, stdout=subprocess.DEVNULL):
-    """The hub process, as the node starts it; `before` may be a program that starts it in a world of its own."""
-    command = [*before, sys.executable, "-P", "-m", "exo_cli.engine.store.hub", "files", "org/tiny", "all", str(folder)]
+def start(hub, folder, *wrapper, stdout=subprocess.DEVNULL):
+    """Start the hub subprocess as a node does, optionally under a wrapper command."""
+    command = [
+        *wrapper,
+        sys.executable,
+        "-P",
+        "-m",
+        "exo_cli.engine.store.hub",
+        "files",
+        "org/tiny",
+        "all",
+        str(folder),
+    ]
     environment = os.environ | {"HF_ENDPOINT": hub.url}
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, env=environment)
 
 
 def last_word(process):
-    """What the process says in the end."""
     with process:
         return json.loads(list(process.stdout)[-1])
 
 
-def test_a_disk_that_takes_no_more_is_for_people_and_what_has_come_stays(hub, fetch):
+def test_file_size_limit_fails_permanently_and_keeps_partial_download(hub, fetch):
     limit = ("sh", "-c", 'ulimit -f 1000 && exec "$@"', "sh")
     error = last_word(start(hub, fetch.folder, *limit, stdout=subprocess.PIPE))["error"]
-    assert re.fullmatch(r"no room for org/tiny in /.*: File too large", error["message"])
+    assert re.fullmatch(r"not enough disk space for org/tiny in /.*: File too large", error["message"])
     assert (error["code"], error["details"]["permanent"]) == ("no_space", True)
     assert fetch.partial() == WEIGHTS[: 1000 * 512]
     assert len(hub.spans()) == 1
@@ -421,50 +434,52 @@ kill $! 2>/dev/null
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("size", "said"), [("600k", r"needs \d+ bytes more, \d+ are free"), ("4m", "No space left.*")])
-def test_a_full_disk(hub, fetch, size, said):
+@pytest.mark.parametrize(
+    ("size", "message"), [("600k", r"needs \d+ more bytes, \d+ available"), ("4m", "No space left.*")]
+)
+def test_full_disk_fails_without_retry(hub, fetch, size, message):
     hub.slowness_seconds = 0.1
     fetch.folder.mkdir()
-    own_world = ("unshare", "--map-root-user", "--mount", "sh", "-c", SMALL_DISK, "sh", size, str(fetch.folder))
-    with start(hub, fetch.folder, *own_world, stdout=subprocess.PIPE) as process:
+    unshare_command = ("unshare", "--map-root-user", "--mount", "sh", "-c", SMALL_DISK, "sh", size, str(fetch.folder))
+    with start(hub, fetch.folder, *unshare_command, stdout=subprocess.PIPE) as process:
         lines = list(process.stdout)
     if not lines:
-        pytest.skip("not run: needs a machine that lets us mount a disk of our own")
+        pytest.skip("not run: needs permission to mount a tmpfs")
     error = json.loads(lines[-1])["error"]
-    assert re.fullmatch(f"no room for org/tiny in /.*: {said}", error["message"])
+    assert re.fullmatch(f"not enough disk space for org/tiny in /.*: {message}", error["message"])
     assert (error["code"], error["details"]["permanent"]) == ("no_space", True)
-    assert len(hub.spans()) == (size == "4m"), "nothing is tried again"
+    assert len(hub.spans()) == (size == "4m"), "expected no retries"
 
 
-@pytest.mark.parametrize(("kills", "places"), [(4, 0), pytest.param(100, 10, marks=pytest.mark.long)])
-def test_a_killed_fetch_leaves_no_wrong_file_and_is_gone_on_with(hub, fetch, kills, places):
-    dice = random.Random(kills)
+@pytest.mark.parametrize(("kills", "min_offsets"), [(4, 0), pytest.param(100, 10, marks=pytest.mark.long)])
+def test_killed_download_resumes_without_corrupt_files(hub, fetch, kills, min_offsets):
+    rng = random.Random(kills)
     hub.slowness_seconds = 0.002
 
     def steps():
         return len(hub.asked) + hub.served_bytes // (1 << 16)
 
-    whole = 0
-    while kills or not whole:
+    n_completed = 0
+    while kills or not n_completed:
         with start(hub, fetch.folder) as process:
-            last = steps() + dice.randint(1, 22)
+            last = steps() + rng.randint(1, 22)
             while process.poll() is None and (not kills or steps() < last):
                 time.sleep(0.001)
             if process.returncode is None:
-                time.sleep(dice.uniform(0, 0.005))
+                time.sleep(rng.uniform(0, 0.005))
                 process.kill()
                 kills -= 1
         if process.returncode == 0:
             assert fetch.files() == NEEDED
-            whole += 1
+            n_completed += 1
             shutil.rmtree(fetch.folder)
         else:
             assert process.returncode == -signal.SIGKILL
             assert fetch.files().items() <= NEEDED.items()
-    assert len(set(hub.spans())) > places, "gone on with from that many places"
+    assert len(set(hub.spans())) > min_offsets, "too few distinct resume offsets"
 
 
-def test_it_ends_with_its_parent(hub, fetch):
+def test_download_subprocess_exits_with_parent(hub, fetch):
     hub.stalls = 1000
     with start(hub, fetch.folder) as process:
         while not hub.served_bytes:
@@ -473,26 +488,26 @@ def test_it_ends_with_its_parent(hub, fetch):
         assert process.wait(5) == 1
 
 
-def test_a_question_imports_little():
-    """Each of these would take half a second of every look-up."""
+def test_hub_subprocess_avoids_heavy_imports():
+    """Each of these imports would add half a second to every lookup."""
     code = "import sys, exo_cli.engine.store.hub; print({'pydantic', 'trio'} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "set()\n"
 
 
-def test_a_search_believes_nothing():
+def test_search_sanitizes_query_and_validates_response():
     tensors = {"parameters": {"BF16": 10, "U32": 100, "odd": 1}, "total": 111}
-    answer = [
+    response = [
         {"id": "org/a", "downloads": 7, "gated": "auto", "safetensors": tensors},
         {"id": "org/b", "downloads": "many", "safetensors": {"parameters": {"F32": "x"}}},
     ]
-    with running(Hub(found=answer)) as hub:
+    with running(Hub(found=response)) as hub:
         endpoint = HubEndpoint(hub.url, None, QUICK, print)
         assert search_models(endpoint, "qwen3 8b&limit=9 %2e")["models"] == [
             {"repository": "org/a", "bytes": 421, "downloads": 7, "gated": True},
             {"repository": "org/b", "bytes": None, "downloads": None, "gated": False},
         ]
         assert "filter=mlx&search=qwen3%208b%20limit%209%202e&sort" in hub.asked[0].path
-        for nonsense in (None, {"error": "no"}, [{"name": "a"}], ["a"]):
-            hub.found = nonsense
-            with pytest.raises(errors.BadDataError, match="has no search"):
+        for malformed in (None, {"error": "no"}, [{"name": "a"}], ["a"]):
+            hub.found = malformed
+            with pytest.raises(errors.BadDataError, match="does not support search"):
                 search_models(endpoint, "a")
