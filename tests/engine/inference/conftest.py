@@ -1,4 +1,4 @@
-"""Engines that are tried in this process leave it as it was: what others compute here is compared bit by bit."""
+"""Keep in-process engines from patching MLX ops, because other tests compare results bit for bit."""
 
 import pytest
 

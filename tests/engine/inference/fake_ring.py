@@ -1,4 +1,4 @@
-"""Ranks without a network, or without a model: what they tell each other, and when, is what counts."""
+"""Fake rings, stages and model runners for testing the protocol between ranks."""
 
 from contextlib import nullcontext
 
@@ -7,17 +7,17 @@ from exo_cli.engine.inference.mlx.parallel.ring import Op
 
 
 class Link:
-    """What a rank says to the next one, without a network; mlx's ring has the same methods."""
+    """An implementation of the `Ring` interface over in-memory queues."""
 
     def __init__(self, rank, size, incoming, outgoing):
         self.rank, self.size = rank, size
         self._incoming, self._outgoing = incoming, outgoing
-        self.said = []
+        self.sent = []
 
     def send(self, header, hidden=None, *, blocking=True):
         assert (hidden is not None) == (header.op is Op.COMPUTE)
         assert blocking == (self.rank < self.size - 1)
-        self.said.append(header)
+        self.sent.append(header)
         self._outgoing.put((header, hidden))
 
     def receive(self):
@@ -32,7 +32,7 @@ class Link:
 
 
 class Layers:
-    """A stage that adds one, and fails at the calls told."""
+    """A stage that adds 1 to its input and raises on the call numbers in `fails_at`."""
 
     hidden_size = 1
 
@@ -45,15 +45,15 @@ class Layers:
     def cache_arrays(self, _cache):
         return []
 
-    counted = cache_arrays
+    placeholder_cache_arrays = cache_arrays
 
     def forward_tokens(self, tokens, _cache):
         return tokens[..., None]
 
-    def from_hidden(self, hidden, _cache):
+    def forward_hidden(self, hidden, _cache):
         self._calls += 1
         if self._calls in self._fails_at:
-            raise MemoryError("no room")
+            raise MemoryError("out of memory")
         return hidden + 1
 
     def compute_logits(self, hidden):
@@ -61,29 +61,29 @@ class Layers:
 
 
 class Several(LocalModelRunner):
-    """With two batches that have steps under way, as ranks of a pipeline have. None may be changed meanwhile."""
+    """A model runner with two microbatches, like a pipeline. Asserts that no in-flight batch is modified."""
 
     is_lazy = False
     num_microbatches = 2
 
     def __init__(self, stage):
         super().__init__(stage)
-        self.under_way = set()
-        self.clear = lambda: self.under_way.clear() or self.kv_caches.clear()
+        self.in_flight = set()
+        self.clear = lambda: self.in_flight.clear() or self.kv_caches.clear()
         self.add_to_batch, self.remove_from_batch = (
-            self._changed(self.kv_caches.add_to_batch),
-            self._changed(self.kv_caches.remove_from_batch),
+            self._require_idle_batch(self.kv_caches.add_to_batch),
+            self._require_idle_batch(self.kv_caches.remove_from_batch),
         )
 
-    def _changed(self, change):
-        def changed(row, number, batch):
-            assert batch not in self.under_way
-            change(row, number, batch)
+    def _require_idle_batch(self, operation):
+        def checked(row, cache_id, batch):
+            assert batch not in self.in_flight
+            operation(row, cache_id, batch)
 
-        return changed
+        return checked
 
     def decode(self, tokens, batch):
-        assert batch not in self.under_way
-        self.under_way.add(batch)
-        answer = super().decode(tokens, batch)
-        return lambda: self.under_way.remove(batch) or answer()
+        assert batch not in self.in_flight
+        self.in_flight.add(batch)
+        future = super().decode(tokens, batch)
+        return lambda: self.in_flight.remove(batch) or future()

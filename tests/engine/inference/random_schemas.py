@@ -1,4 +1,4 @@
-"""Random JSON schemas whose values are short, so that a model of random weights comes to an end."""
+"""Random JSON schemas with short values, so that a model with random weights can complete them."""
 
 from random import Random
 from typing import Any
@@ -10,16 +10,18 @@ _FORMATS = ["date", "date-time", "time", "uuid", "ipv4"]
 
 
 def random_schema(dice: Random, depth: int = 2) -> Schema:
-    """One of them: of the kinds that hold others only as deep as said."""
-    kinds = [_string, _string, _number, _number, _word, _plain]
-    return dice.choice([*kinds, *([_array, _thing, _thing, _thing, _either, _named] if depth else [])])(dice, depth)
+    """Return a random schema nested at most `depth` levels deep."""
+    generators = [_string, _string, _number, _number, _word, _plain]
+    return dice.choice([*generators, *([_array, _thing, _thing, _thing, _either, _named] if depth else [])])(
+        dice, depth
+    )
 
 
 def _string(dice: Random, _depth: int) -> Schema:
-    shortest = dice.randint(0, 3)
+    min_length = dice.randint(0, 3)
     return dice.choice(
         [
-            {"type": "string", "minLength": shortest, "maxLength": shortest + dice.randint(0, 6)},
+            {"type": "string", "minLength": min_length, "maxLength": min_length + dice.randint(0, 6)},
             {"type": "string", "pattern": dice.choice(_PATTERNS)},
             {"type": "string", "format": dice.choice(_FORMATS)},
         ]
@@ -27,14 +29,14 @@ def _string(dice: Random, _depth: int) -> Schema:
 
 
 def _number(dice: Random, _depth: int) -> Schema:
-    least = dice.randint(-500, 500)
+    minimum = dice.randint(-500, 500)
     kind, bound = dice.choice(["integer", "number"]), dice.choice(["maximum", "exclusiveMaximum"])
-    return dice.choice([{"type": kind}, {"type": kind, "minimum": least, bound: least + dice.randint(1, 2000)}])
+    return dice.choice([{"type": kind}, {"type": kind, "minimum": minimum, bound: minimum + dice.randint(1, 2000)}])
 
 
 def _word(dice: Random, _depth: int) -> Schema:
-    words = dice.sample([*_WORDS, 7, -1.5, True, None, ["x", 1], {"a": None}], 3)
-    return dice.choice([{"enum": words}, {"const": words[0]}])
+    values = dice.sample([*_WORDS, 7, -1.5, True, None, ["x", 1], {"a": None}], 3)
+    return dice.choice([{"enum": values}, {"const": values[0]}])
 
 
 def _plain(dice: Random, _depth: int) -> Schema:
@@ -42,10 +44,16 @@ def _plain(dice: Random, _depth: int) -> Schema:
 
 
 def _array(dice: Random, depth: int) -> Schema:
-    least = dice.randint(0, 2)
-    first = {"prefixItems": [random_schema(dice, depth - 1)]} if dice.random() < 0.3 else {}
+    minimum = dice.randint(0, 2)
+    prefix_items = {"prefixItems": [random_schema(dice, depth - 1)]} if dice.random() < 0.3 else {}
     items = random_schema(dice, depth - 1)
-    return {"type": "array", **first, "items": items, "minItems": least, "maxItems": least + dice.randint(0, 2)}
+    return {
+        "type": "array",
+        **prefix_items,
+        "items": items,
+        "minItems": minimum,
+        "maxItems": minimum + dice.randint(0, 2),
+    }
 
 
 def _thing(dice: Random, depth: int) -> Schema:
@@ -60,6 +68,6 @@ def _either(dice: Random, depth: int) -> Schema:
 
 
 def _named(dice: Random, depth: int) -> Schema:
-    """By reference to a schema that has a name; the reference holds wherever this one stands."""
+    """Return a `$ref` schema with its own `$id`, so the reference resolves at any nesting level."""
     name = f"n{dice.randrange(10**9)}"
     return {"$id": f"urn:{name}", "$defs": {name: random_schema(dice, depth - 1)}, "$ref": f"#/$defs/{name}"}

@@ -1,4 +1,4 @@
-"""Ranks that hold a tiny model together: as processes that compute, and as real runner children."""
+"""Run a sharded model on a group of worker or runner processes."""
 
 import json
 import os
@@ -17,16 +17,16 @@ RING_SECONDS = 90
 def free_addresses(count):
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+        for sock in sockets:
+            sock.bind(("127.0.0.1", 0))
+        return [f"127.0.0.1:{sock.getsockname()[1]}" for sock in sockets]
     finally:
-        for each in sockets:
-            each.close()
+        for sock in sockets:
+            sock.close()
 
 
 def logits_of(size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker"):
-    """What rank 0 of a ring of that size says of each model."""
+    """Run `size` workers in a ring and return rank 0's logits by model name."""
     addresses = free_addresses(size)
     with ExitStack() as stack:
         ranks = []
@@ -46,7 +46,7 @@ def logits_of(size, folders, strategy="pipeline", module="tests.engine.inference
 
 
 class Group:
-    """Children that hold one model together: a tiny one, unless `instance` says otherwise."""
+    """Runner processes that serve one sharded model. `instance` overrides the tiny-model defaults."""
 
     def __init__(self, stack, model, size, *, child=Child, precisions=(), threads=1, **instance):
         self.instance = an_instance("mlx", **{"layers": LAYERS, "ranks": size, "context": CONTEXT, **instance})
@@ -60,9 +60,9 @@ class Group:
             child.until_status("RunnerReady", RING_SECONDS)
 
     def ask(self, task_id, text="hello", **sampling):
-        self.give(task_id, a_chat(text, **sampling))
+        self.submit(task_id, a_chat(text, **sampling))
 
-    def give(self, task_id, params):
+    def submit(self, task_id, params):
         self.children[0].send(Generate(task_id=task_id, params=params))
         for child in self.children[1:]:
             child.send(Generate(task_id=task_id))
@@ -72,18 +72,21 @@ class Group:
             child.send(Cancel(task_id=task_id))
 
     def done(self, task_id, seconds=RING_SECONDS):
-        """How it ended on each rank."""
+        """Wait for the task to finish and return each rank's `Done` report."""
         return [child.until_done(task_id, seconds) for child in self.children]
 
     def text(self, task_id):
         return self.children[0].text_of(task_id)
 
     def held_bytes(self):
-        """The weights on each."""
-        return [next(each.model_bytes for each in child.reports if isinstance(each, Memory)) for child in self.children]
+        """Return the size of the weights loaded on each rank."""
+        return [
+            next(report.model_bytes for report in child.reports if isinstance(report, Memory))
+            for child in self.children
+        ]
 
     def stop(self):
-        """All end by themselves."""
+        """Stop all runners and assert that they exit cleanly."""
         for child in self.children:
             child.send(Stop())
         for child in self.children:

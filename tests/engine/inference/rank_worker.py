@@ -1,7 +1,6 @@
-"""One rank of a ring, as a process: `python -m tests.engine.inference.rank_worker STRATEGY RANK ADDRESSES FOLDER...`.
+"""A rank process: `python -m tests.engine.inference.rank_worker STRATEGY RANK ADDRESSES FOLDER...`.
 
-For each folder it goes through the same prompt (several chunks) and the same tokens as all others; rank 0 prints, as
-JSON lines, the logits of each step.
+Runs a fixed prefill and decode sequence on each model. Rank 0 prints the logits as JSON lines.
 """
 
 import json
@@ -21,33 +20,33 @@ WHOLE = StageSpec(range(LAYERS))
 DECODED = range(30, 38)
 LATER = 5
 WEIGHTS = {1: [1], 2: [1, 2], 3: [1, 3, 2]}
-"""Uneven on purpose."""
+"""Deliberately uneven layer ratios, by group size."""
 
 
 def walk(forward: ModelRunner) -> list[list[float]]:
-    """Each step's logits: after the prompt, which is read in chunks, and after each token that follows.
+    """Return the logits after a chunked prefill and after each decode step.
 
-    Then those of two that begin together, one with a part of that prompt and one with nothing.
+    If batched prefill is supported, also run a batch of two prompts, one of which has a cached prefix.
     """
     import mlx.core as mx
 
     forward.fork(1, 0, 0)
-    at = 0
-    while len(PROMPT) - at > CHUNK:
-        forward.prefill(1, mx.array([PROMPT[at : at + CHUNK]]), False)
-        at += CHUNK
-    after_prompt = forward.prefill(1, mx.array([PROMPT[at:]]), True)
-    assert after_prompt is not None
+    offset = 0
+    while len(PROMPT) - offset > CHUNK:
+        forward.prefill(1, mx.array([PROMPT[offset : offset + CHUNK]]), False)
+        offset += CHUNK
+    prefill_logits = forward.prefill(1, mx.array([PROMPT[offset:]]), True)
+    assert prefill_logits is not None
     forward.add_to_batch(1, 1, 0)
-    steps = [after_prompt, *(forward.decode(mx.array([[token]]), 0)() for token in DECODED)]
+    steps = [prefill_logits, *(forward.decode(mx.array([[token]]), 0)() for token in DECODED)]
     forward.remove_from_batch(0, 1, 0)
     if forward.kv_caches.supports_batched_prefill():
         forward.fork(2, 1, CHUNK)
         forward.fork(2, 0, LATER)
-        after_both = forward.prefill(2, mx.array([PROMPT[:CHUNK], [0] * LATER + PROMPT[LATER:CHUNK]]), True)
-        assert after_both is not None
+        batch_logits = forward.prefill(2, mx.array([PROMPT[:CHUNK], [0] * LATER + PROMPT[LATER:CHUNK]]), True)
+        assert batch_logits is not None
         forward.add_to_batch(2, 2, 0)
-        steps += [after_both, forward.decode(mx.array([[3], [4]]), 0)()]
+        steps += [batch_logits, forward.decode(mx.array([[3], [4]]), 0)()]
     logits: list[list[float]] = [row.tolist() for step in steps for row in step]
     forward.clear()
     forward.finish_tasks(1)
@@ -55,7 +54,7 @@ def walk(forward: ModelRunner) -> list[list[float]]:
 
 
 def load(folder: Path, share: StageSpec = WHOLE, cut: Any = lambda _: None) -> Stage:
-    """What one rank has, as stored."""
+    """Load one rank's stage at the stored precision."""
     model = load_model(
         open_model_directory(folder, folder), share, Precision(False, ""), lambda _l, _t: None, lambda: False, cut
     )
@@ -63,27 +62,25 @@ def load(folder: Path, share: StageSpec = WHOLE, cut: Any = lambda _: None) -> S
 
 
 def main(strategy: str, number: str, addresses: str, *folders: str) -> None:
-    """Be a rank."""
     from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
     rank, size = int(number), len(addresses.split(","))
     ring = Ring(addresses.split(","), rank)
-    ranks: Any = import_module(STRATEGIES[strategy].runtime)
+    runtime: Any = import_module(STRATEGIES[strategy].runtime)
     layers = load_strategy(strategy).split(LAYERS, WEIGHTS[size], [LAYERS] * size)
     assert layers is not None
     for folder in map(Path, folders):
         stage = load(
-            folder, StageSpec(layers[rank], is_first_rank=rank == 0), lambda model: ranks.shard_model(model, ring)
+            folder, StageSpec(layers[rank], is_first_rank=rank == 0), lambda model: runtime.shard_model(model, ring)
         )
         if rank > 0:
-            ranks.Follower(stage, ring).follow()
+            runtime.Follower(stage, ring).follow()
             continue
-        sys.stdout.write(json.dumps([folder.name, walk(ranks.Leader(stage, ring))]) + "\n")
+        sys.stdout.write(json.dumps([folder.name, walk(runtime.Leader(stage, ring))]) + "\n")
         sys.stdout.flush()
 
 
 def walk_alone(folder: Path) -> list[list[float]]:
-    """The same with one rank, in this process."""
     return walk(LocalModelRunner(load(folder)))
 
 

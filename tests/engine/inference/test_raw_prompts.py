@@ -1,4 +1,4 @@
-"""Texts that a model goes on with as they are: no template is put around them, and no mark in the answer counts."""
+"""Raw completions bypass the chat template and output parsing."""
 
 import json
 from pathlib import Path
@@ -16,16 +16,16 @@ from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 from tests.engine.runner.child_harness import an_instance
 
 
-@pytest.fixture(params=["llama", pytest.param("not in the table", marks=pytest.mark.long)])
+@pytest.fixture(params=["llama", pytest.param("unlisted", marks=pytest.mark.long)])
 def vocabulary(tmp_path, request):
-    """One whose model wants a mark before everything, made in each of the two ways."""
+    """A tokenizer that prepends a BOS token, loaded natively or through mlx-lm."""
     write_tokenizer(tmp_path)
     tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     tokenizer.post_processor = TemplateProcessing(single="<end> $A", special_tokens=[("<end>", 255)])
     tokenizer.save(str(tmp_path / "tokenizer.json"))
     settings = json.loads((tmp_path / "tokenizer_config.json").read_text())
-    more = {"bos_token": "<end>", "chat_template": settings["chat_template"] + "{# it may write </think> #}"}
-    (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings | more))
+    overrides = {"bos_token": "<end>", "chat_template": settings["chat_template"] + "{# supports </think> #}"}
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings | overrides))
     return load_tokenizer(tmp_path, {**CONFIGS["llama"], "model_type": request.param})
 
 
@@ -33,23 +33,25 @@ def asking(text):
     return ChatParams(messages=(ChatMessage(role="user", content=text),), raw=True)
 
 
-def test_it_gets_one_mark_before_it_and_nothing_else(vocabulary):
+def test_raw_prompt_gets_single_bos_and_no_template(vocabulary):
     for text in ("hi", "<end>hi"):
         request = Request("t", asking(text), lambda: False, vocabulary, 100)
         assert request.prompt == [255, *vocabulary.encode("hi")]
     assert len(vocabulary.encode("hi")) == 2
 
 
-def test_what_follows_is_told_as_it_is(vocabulary):
-    request, said = Request("t", asking("<think>"), lambda: False, vocabulary, 100), "a<think>b</think>c"
-    made = [each for token in vocabulary.encode(said) for each in request.append_token(token)]
-    assert "".join(piece.text for piece in [*made, *request.finish("stop")] if isinstance(piece, TextDelta)) == said
-    assert {piece.kind for piece in made} == {"text"}
+def test_raw_output_is_not_parsed(vocabulary):
+    request, text = Request("t", asking("<think>"), lambda: False, vocabulary, 100), "a<think>b</think>c"
+    deltas = [delta for token in vocabulary.encode(text) for delta in request.append_token(token)]
+    assert (
+        "".join(output.text for output in [*deltas, *request.finish("stop")] if isinstance(output, TextDelta)) == text
+    )
+    assert {output.kind for output in deltas} == {"text"}
 
 
-def test_where_a_template_cannot_be_left_out_it_is_refused():
+def test_llamacpp_rejects_raw_prompts():
     instance = an_instance("llamacpp", context=100)
     engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
-    with pytest.raises(EngineError, match="takes no raw text: place it with --engine mlx") as refused:
+    with pytest.raises(EngineError, match="does not support raw prompts: use --engine mlx") as raised:
         engine.begin("t", asking("hi"), lambda: False)
-    assert refused.value.code == "unsupported"
+    assert raised.value.code == "unsupported"

@@ -1,4 +1,4 @@
-"""Code that comes with a model: it runs where the node trusts it, and nowhere else."""
+"""Code shipped with a model runs only on nodes that trust remote code."""
 
 import json
 import re
@@ -15,35 +15,38 @@ from tests.engine.inference.tiny_models import CONFIGS, give_own_code, write_mod
 
 @pytest.fixture
 def folder(tmp_path):
-    return give_own_code(write_model(tmp_path / "own", "llama"))
+    return give_own_code(write_model(tmp_path / "custom", "llama"))
 
 
-def test_it_is_refused_in_one_line_that_names_the_option(folder):
-    for open_it in (lambda: open_model_directory(folder, folder), lambda: load_tokenizer(folder, CONFIGS["llama"])):
-        with pytest.raises(EngineError, match=rf"^own brings [^\n]* {re.escape(TRUST_REMOTE_CODE_FLAG)}$"):
-            open_it()
+def test_untrusted_remote_code_error_names_flag(folder):
+    for load in (lambda: open_model_directory(folder, folder), lambda: load_tokenizer(folder, CONFIGS["llama"])):
+        with pytest.raises(
+            EngineError, match=rf"^custom requires remote code, [^\n]* {re.escape(TRUST_REMOTE_CODE_FLAG)}$"
+        ):
+            load()
 
 
 @pytest.mark.parametrize("name", ["../evil.py", "/tmp/evil.py", "evil/repository--evil.Model", ".evil.py"])
-def test_code_from_elsewhere_is_refused_whoever_is_trusted(folder, name):
+def test_code_outside_model_directory_is_rejected_even_when_trusted(folder, name):
     (folder / "config.json").write_text(json.dumps(CONFIGS["llama"] | {"model_file": name}))
-    with pytest.raises(EngineError, match="not its own"):
+    with pytest.raises(EngineError, match="references code outside its directory"):
         open_model_directory(folder, folder, trusts_code=True)
     config = {"auto_map": {"AutoConfig": name}}
-    with pytest.raises(EngineError, match="not its own"):
+    with pytest.raises(EngineError, match="references code outside its directory"):
         load_tokenizer(folder, config, trusts_code=True)
 
 
-def test_a_model_with_code_of_its_own_is_of_no_family(folder):
+def test_remote_code_model_is_not_native(folder):
     assert not open_model_directory(folder, folder, trusts_code=True).is_native
 
 
 @pytest.mark.long
-def test_a_tokenizer_of_its_own_is_used(folder, monkeypatch, tmp_path):
+def test_trusted_custom_tokenizer_is_used(folder, monkeypatch, tmp_path):
     monkeypatch.setenv("HF_MODULES_CACHE", str(tmp_path / "modules"))
-    vocabulary = load_tokenizer(folder, CONFIGS["llama"], trusts_code=True)
-    text = vocabulary.create_detokenizer()
-    said = [
-        text.add_token(token) for token in vocabulary.apply_chat_template((ChatMessage(role="user", content="hello"),))
+    tokenizer = load_tokenizer(folder, CONFIGS["llama"], trusts_code=True)
+    detokenizer = tokenizer.create_detokenizer()
+    pieces = [
+        detokenizer.add_token(token)
+        for token in tokenizer.apply_chat_template((ChatMessage(role="user", content="hello"),))
     ]
-    assert "".join(said) == "[USER]HELLO[ASSISTANT]"
+    assert "".join(pieces) == "[USER]HELLO[ASSISTANT]"

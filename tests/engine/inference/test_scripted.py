@@ -1,4 +1,4 @@
-"""The script of the scripted engine, as text."""
+"""Script parsing for the scripted engine."""
 
 import pytest
 
@@ -6,9 +6,9 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.scripted import Directive, parse_script
 
 
-def test_sections_and_phases():
+def test_sections_scope_directives_by_request_and_rank():
     text = """
-        # everybody
+        # all ranks
         token a
         on load sleep 0.5
         request 2:
@@ -25,7 +25,7 @@ def test_sections_and_phases():
     assert [directive.verb for directive in second.phases["load"]] == ["sleep", "abort"]
 
 
-def test_nesting_and_text():
+def test_nested_repeats_and_quoted_text_are_parsed():
     script = parse_script(['repeat forever repeat 2 token " a\\n"', "block hard"], 0)
     inner = Directive("repeat", count=2, inner=Directive("token", text=" a\n"))
     assert script.request_directives(1) == [
@@ -42,6 +42,6 @@ def test_nesting_and_text():
         "on load", "image", "image a cat", "partial YQ",
     ],
 )  # fmt: skip
-def test_a_wrong_line_is_named(line):
+def test_syntax_error_reports_line_number(line):
     with pytest.raises(EngineError, match="script line 2: "):
         parse_script(["token fine", line], 0)

@@ -1,4 +1,4 @@
-"""Answers held to random JSON schemas, beside one another, by a model of random weights: it says whatever it may."""
+"""Fuzz structured output with random JSON schemas, concurrent requests and a model with random weights."""
 
 import json
 import sys
@@ -28,42 +28,44 @@ def model(tmp_path_factory):
     return load(folder), load_tokenizer(folder, open_model_directory(folder, folder).config)
 
 
-def test_whatever_ends_by_itself_is_valid(model):
-    """What is cut at its length is half a value, and says so; these schemas are small enough to end before that."""
-    schemas = {f"t-{number}": random_schema(Random(number)) for number in range(SCHEMAS)}
-    table, waiting = Table(model, endless=False), list(schemas)
-    while waiting or table.batch.has_unfinished_requests:
-        while waiting and len(table.batch._decoding) + len(table.batch._prefill_queue) < AT_ONCE:
+def test_completed_mlx_output_matches_schema(model):
+    """Output truncated at `max_tokens` is exempt, but the schemas are small enough to make that rare."""
+    schemas = {f"t-{index}": random_schema(Random(index)) for index in range(SCHEMAS)}
+    harness, waiting = Table(model, ignore_eos=False), list(schemas)
+    while waiting or harness.scheduler.has_unfinished_requests:
+        while waiting and len(harness.scheduler._decoding) + len(harness.scheduler._prefill_queue) < AT_ONCE:
             task_id = waiting.pop()
-            # Cold, it would write one digit forever where nothing bounds a number.
+            # At a low temperature, the model would repeat one digit forever in an unbounded number.
             sampling = {"temperature": 2, "top_p": 0.95, "repetition_penalty": 1.2, "max_tokens": MAX_TOKENS}
-            table.ask(task_id, "?", json_schema=json.dumps(schemas[task_id]), **sampling)
-        table.step()
-    ended = {task_id: table.text(task_id) for task_id in schemas if table.result(task_id).reason == "stop"}
-    assert [(text, schemas[task_id]) for task_id, text in ended.items() if not is_valid(text, schemas[task_id])] == []
-    assert len(ended) >= SCHEMAS * 0.95
-    assert {table.result(task_id).reason for task_id in schemas.keys() - ended.keys()} <= {"length"}
+            harness.add_request(task_id, "?", json_schema=json.dumps(schemas[task_id]), **sampling)
+        harness.step()
+    completed = {task_id: harness.text(task_id) for task_id in schemas if harness.result(task_id).reason == "stop"}
+    assert [
+        (text, schemas[task_id]) for task_id, text in completed.items() if not is_valid(text, schemas[task_id])
+    ] == []
+    assert len(completed) >= SCHEMAS * 0.95
+    assert {harness.result(task_id).reason for task_id in schemas.keys() - completed.keys()} <= {"length"}
 
 
-def test_llama_cpp_holds_to_them_too(tmp_path):
-    """In the letters that its tiny model has."""
+def test_completed_llamacpp_output_matches_schema(tmp_path):
+    """The tiny GGUF model has an ASCII-only vocabulary."""
     ascii_only = str.maketrans({"\u00e9": "e", "\u65e5": "n", "\u672c": "i"})
-    said = (json.dumps(random_schema(Random(number)), ensure_ascii=False) for number in range(SCHEMAS))
-    schemas = {f"t-{number}": schema.translate(ascii_only) for number, schema in enumerate(said)}
+    serialized = (json.dumps(random_schema(Random(index)), ensure_ascii=False) for index in range(SCHEMAS))
+    schemas = {f"t-{index}": schema.translate(ascii_only) for index, schema in enumerate(serialized)}
     chat = a_chat("?", temperature=2, top_p=0.95, repetition_penalty=1.2, max_tokens=MAX_TOKENS)
     with Child(env=with_llamacpp()) as child:
         child.make_ready("llamacpp", model=write_gguf_model(tmp_path / "m.gguf"), layers=2)
-        ended, names = [], list(schemas)
-        for first in range(0, SCHEMAS, AT_ONCE):
-            some = {each: chat.model_copy(update={"json_schema": schemas[each]}) for each in names[first:][:AT_ONCE]}
-            child.send(*(Generate(task_id=each, params=params) for each, params in some.items()))
-            ended += [each for each in some if child.until_done(each).reason == "stop"]
-        told = [(child.text_of(each), json.loads(schemas[each])) for each in ended]
-    assert [each for each in told if not is_valid(*each)] == []
-    assert len(ended) >= SCHEMAS * 0.95
+        completed, names = [], list(schemas)
+        for start in range(0, SCHEMAS, AT_ONCE):
+            batch = {name: chat.model_copy(update={"json_schema": schemas[name]}) for name in names[start:][:AT_ONCE]}
+            child.send(*(Generate(task_id=name, params=params) for name, params in batch.items()))
+            completed += [name for name in batch if child.until_done(name).reason == "stop"]
+        outputs = [(child.text_of(name), json.loads(schemas[name])) for name in completed]
+    assert [output for output in outputs if not is_valid(*output)] == []
+    assert len(completed) >= SCHEMAS * 0.95
 
 
 def is_valid(text, schema):
-    # A float makes infinity of 1e999, which is a number like others.
-    value = json.loads(text, parse_float=lambda number: max(-LARGEST, min(LARGEST, float(number))))
+    # 1e999 is valid JSON but overflows a float, so clamp it.
+    value = json.loads(text, parse_float=lambda index: max(-LARGEST, min(LARGEST, float(index))))
     return jsonschema_rs.Draft202012Validator(schema, validate_formats=True).is_valid(value)

@@ -1,4 +1,4 @@
-"""Tiny random models of each family, as folders that look like the real thing. Nothing is downloaded."""
+"""Generate tiny random models of each architecture in Hugging Face and GGUF formats, without downloads."""
 
 import json
 from pathlib import Path
@@ -89,7 +89,7 @@ _OTHERS: dict[str, dict[str, Any]] = {
     "starcoder2": {"norm_epsilon": 1e-5},
 }
 CONFIGS: dict[str, dict[str, Any]] = {
-    **{family: {**_COMMON, "model_type": family, **own} for family, own in _OTHERS.items()},
+    **{name: {**_COMMON, "model_type": name, **overrides} for name, overrides in _OTHERS.items()},
     "mistral3": {
         "model_type": "mistral3",
         "vocab_size": 256,
@@ -123,25 +123,31 @@ _TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content
 
 
 def write_model(
-    folder: Path, family: str, *, packed: bool = False, group_size: int = 32, dtype: str = "float32", **other: object
+    folder: Path,
+    family: str,
+    *,
+    packed: bool = False,
+    group_size: int = 32,
+    dtype: str = "float32",
+    **overrides: object,
 ) -> Path:
-    """A folder with a random model of the family; `packed` gives it 4-bit weights, `other` changes its config."""
+    """Write a random model to `folder`. `quantized` selects 4-bit weights, and `overrides` updates the config."""
     import mlx.core as mx
     import mlx.nn as nn
     from mlx.utils import tree_flatten
 
-    config = {**CONFIGS[family], "torch_dtype": dtype, **other}
+    config = {**CONFIGS[family], "torch_dtype": dtype, **overrides}
     folder.mkdir(parents=True)
     mx.random.seed(len(family))
     model = build_model(config)
     if config["model_type"].startswith("gemma3"):
-        text = getattr(model, "language_model", model)
-        text.sanitize({})  # Ties the head to the embedding, as weights without a head do.
+        language_model = getattr(model, "language_model", model)
+        language_model.sanitize({})  # Ties the LM head to the embedding, as for a checkpoint without a head.
     model.set_dtype(getattr(mx, dtype))
     if packed:
         config["quantization"] = {"group_size": group_size, "bits": 4}
         nn.quantize(model, group_size=group_size, bits=4, class_predicate=lambda _path, module: _packs(module))
-    # Norms of all ones would hide a norm that is left out or done twice.
+    # All-ones norm weights would hide a skipped or repeated norm.
     weights = {name: _shaken(name, value) for name, value in tree_flatten(model.parameters())}
     mx.save_safetensors(str(folder / "model.safetensors"), weights)
     (folder / "config.json").write_text(json.dumps(config))
@@ -150,18 +156,20 @@ def write_model(
 
 
 def cut_weights(folder: Path, layers_per_file: int) -> Path:
-    """Put the weights into several files with an index, as large models have them: norm and head come last."""
+    """Split the weights into indexed files, with the final norm and LM head in the last file."""
     import mlx.core as mx
 
-    everything = mx.load(str(folder / "model.safetensors"))
-    assert isinstance(everything, dict), "a file of safetensors"
+    tensors = mx.load(str(folder / "model.safetensors"))
+    assert isinstance(tensors, dict), "expected a safetensors file"
     count = -(-LAYERS // layers_per_file) + 1
-    places = {
-        name: f"model-{_file_of(name, layers_per_file, count):05}-of-{count:05}.safetensors" for name in everything
+    weight_map = {
+        name: f"model-{_file_of(name, layers_per_file, count):05}-of-{count:05}.safetensors" for name in tensors
     }
-    for file in set(places.values()):
-        mx.save_safetensors(str(folder / file), {name: everything[name] for name in places if places[name] == file})
-    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": places}))
+    for file in set(weight_map.values()):
+        mx.save_safetensors(
+            str(folder / file), {name: tensors[name] for name in weight_map if weight_map[name] == file}
+        )
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": weight_map}))
     (folder / "model.safetensors").unlink()
     return folder
 
@@ -174,12 +182,12 @@ def _file_of(name: str, layers_per_file: int, count: int) -> int:
 
 
 def write_tokenizer(folder: Path, size: int = 256) -> None:
-    """One token a byte; the last one ends a text. Beyond 256 there are words that no text is ever cut into."""
+    """Write a byte-level tokenizer with EOS at ID 255. Higher IDs are filler that encoding never produces."""
     from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())[:255]
-    vocabulary = {letter: number for number, letter in enumerate(alphabet)}
-    vocabulary |= {f"<{number}>": number for number in range(256, size)}
+    vocabulary = {char: token_id for token_id, char in enumerate(alphabet)}
+    vocabulary |= {f"<{token_id}>": token_id for token_id in range(256, size)}
     tokenizer = Tokenizer(models.BPE(vocab={**vocabulary, "<end>": 255}, merges=[]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
@@ -200,27 +208,30 @@ def _shaken(name: str, value: Any) -> Any:
 
 
 def give_own_code(folder: Path) -> Path:
-    """Let the model say `x` for ever, and its tokenizer write that large: both by code that lies in the folder."""
-    (folder / "own_model.py").write_text(
+    """Add a custom model that always generates `x` and a custom tokenizer that decodes to uppercase."""
+    (folder / "modeling.py").write_text(
         "import mlx.core as mx\n"
         "from mlx_lm.models.llama import Model as Llama, ModelArgs\n\n"
         "class Model(Llama):\n"
-        "    def __call__(self, *given, **more):\n"
-        "        said = super().__call__(*given, **more)\n"
-        f"        return mx.zeros_like(said) + (mx.arange(said.shape[-1]) == {_letter(folder, 'x')})\n"
+        "    def __call__(self, *args, **kwargs):\n"
+        "        logits = super().__call__(*args, **kwargs)\n"
+        f"        return mx.zeros_like(logits) + (mx.arange(logits.shape[-1]) == {_letter(folder, 'x')})\n"
     )
-    (folder / "own_words.py").write_text(
+    (folder / "tokenization.py").write_text(
         "from transformers import PreTrainedTokenizerFast\n\n"
-        "class Words(PreTrainedTokenizerFast):\n"
-        "    def decode(self, *given, **more):\n"
-        "        return super().decode(*given, **more).upper()\n"
+        "class Upper(PreTrainedTokenizerFast):\n"
+        "    def decode(self, *args, **kwargs):\n"
+        "        return super().decode(*args, **kwargs).upper()\n"
     )
-    for name, more in {
-        "config.json": {"model_file": "own_model.py"},
-        "tokenizer_config.json": {"tokenizer_class": "Words", "auto_map": {"AutoTokenizer": ["own_words.Words", None]}},
+    for name, overrides in {
+        "config.json": {"model_file": "modeling.py"},
+        "tokenizer_config.json": {
+            "tokenizer_class": "Upper",
+            "auto_map": {"AutoTokenizer": ["tokenization.Upper", None]},
+        },
     }.items():
         file = folder / name
-        file.write_text(json.dumps(json.loads(file.read_text()) | more))
+        file.write_text(json.dumps(json.loads(file.read_text()) | overrides))
     return folder
 
 
@@ -229,17 +240,17 @@ def _letter(folder: Path, letter: str) -> int:
 
 
 TOLD = ("<think>", "hm", "</think>", "Yes.", "<tool_call>", '{"name":"look","arguments":{"days":"3"}}', "</tool_call>")
-"""What a model of `write_gguf_model` says to whoever offers tools; each part is one token."""
+"""The tokens that a `write_gguf_model` model generates when the request has tools."""
 _OPENS, _CONTROL = "<look>", 3
 
 
 def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> Path:
-    """A GGUF file with a random model of the llama family that writes ASCII, which every reader of such files takes."""
+    """Write a random Llama GGUF model that generates ASCII and loads in both engines."""
     import mlx.core as mx
 
-    hidden, heads, kv_heads, inner = 32, 4, 2, 64
-    letters = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
-    words = [*letters, _OPENS, *TOLD, "<end>"]
+    hidden, heads, kv_heads, intermediate = 32, 4, 2, 64
+    text_tokens = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
+    vocab = [*text_tokens, _OPENS, *TOLD, "<end>"]
     mx.random.seed(7)
 
     def matrix(rows: int, columns: int = hidden) -> Any:
@@ -247,39 +258,40 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
 
     shapes = {
         "attn_q": (hidden,), "attn_k": (hidden * kv_heads // heads,), "attn_v": (hidden * kv_heads // heads,),
-        "attn_output": (hidden,), "ffn_gate": (inner,), "ffn_up": (inner,), "ffn_down": (hidden, inner),
+        "attn_output": (hidden,), "ffn_gate": (intermediate,), "ffn_up": (intermediate,),
+        "ffn_down": (hidden, intermediate),
     }  # fmt: skip
-    # The last numbers of a position are for what is told: each part has one of its own, to which the next one listens.
-    # All letters have the very last, and no part comes after that.
-    parts = len(TOLD) + 1
-    free = mx.arange(hidden) < hidden - parts - 1
-    embedding, output = matrix(len(words)) * free, matrix(len(words)) * free
-    embedding[: len(letters), -1] = 1
-    output[len(letters) : -1, -1] = -1000
-    for number in range(parts):
-        embedding[len(letters) + number] = 100 * (mx.arange(hidden) == hidden - 1 - parts + number)
-        output[len(letters) + number + 1, hidden - 1 - parts + number] = 100
+    # The last hidden dimensions encode the tool response: each token sets one dimension, which selects the next token.
+    # Text tokens set the final dimension, which suppresses the tool response tokens.
+    chain_length = len(TOLD) + 1
+    free_dims = mx.arange(hidden) < hidden - chain_length - 1
+    embedding, output = matrix(len(vocab)) * free_dims, matrix(len(vocab)) * free_dims
+    embedding[: len(text_tokens), -1] = 1
+    output[len(text_tokens) : -1, -1] = -1000
+    for index in range(chain_length):
+        embedding[len(text_tokens) + index] = 100 * (mx.arange(hidden) == hidden - 1 - chain_length + index)
+        output[len(text_tokens) + index + 1, hidden - 1 - chain_length + index] = 100
     tensors = {"token_embd.weight": embedding, "output.weight": output, "output_norm.weight": mx.ones(hidden)}
-    for number in range(layers):
-        tensors |= {f"blk.{number}.{name}.weight": matrix(*shape) for name, shape in shapes.items()}
+    for index in range(layers):
+        tensors |= {f"blk.{index}.{name}.weight": matrix(*shape) for name, shape in shapes.items()}
         for name in ("attn_output", "ffn_down"):
-            tensors[f"blk.{number}.{name}.weight"] *= free[:, None]
-        tensors |= {f"blk.{number}.{name}.weight": mx.ones(hidden) for name in ("attn_norm", "ffn_norm")}
-    numbers = {
+            tensors[f"blk.{index}.{name}.weight"] *= free_dims[:, None]
+        tensors |= {f"blk.{index}.{name}.weight": mx.ones(hidden) for name in ("attn_norm", "ffn_norm")}
+    integer_metadata = {
         "llama.block_count": layers, "llama.context_length": context, "llama.embedding_length": hidden,
-        "llama.feed_forward_length": inner, "llama.attention.head_count": heads, "llama.vocab_size": len(words),
+        "llama.feed_forward_length": intermediate, "llama.attention.head_count": heads, "llama.vocab_size": len(vocab),
         "llama.attention.head_count_kv": kv_heads, "llama.rope.dimension_count": hidden // heads,
-        "tokenizer.ggml.eos_token_id": len(words) - 1, "tokenizer.ggml.bos_token_id": len(words) - 1,
+        "tokenizer.ggml.eos_token_id": len(vocab) - 1, "tokenizer.ggml.bos_token_id": len(vocab) - 1,
     }  # fmt: skip
-    kinds = [_CONTROL if word.startswith("<") and len(word) > 1 else 1 for word in words]
-    facts = {
+    token_types = [_CONTROL if token.startswith("<") and len(token) > 1 else 1 for token in vocab]
+    metadata = {
         "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
-        "tokenizer.ggml.tokens": words, "tokenizer.ggml.merges": ["a b"],
+        "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
         "tokenizer.chat_template": f"{_REFUSES}{_TEMPLATE}{{% if tools %}}{_OPENS}{{% endif %}}{{# <tool_call> #}}",
-        "tokenizer.ggml.token_type": mx.array(kinds, mx.int32),
+        "tokenizer.ggml.token_type": mx.array(token_types, mx.int32),
         "tokenizer.ggml.add_bos_token": mx.array(False),
         "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),
-        **{name: mx.array(value, mx.uint32) for name, value in numbers.items()},
+        **{name: mx.array(value, mx.uint32) for name, value in integer_metadata.items()},
     }  # fmt: skip
-    mx.save_gguf(str(path), tensors, facts)
+    mx.save_gguf(str(path), tensors, metadata)
     return path

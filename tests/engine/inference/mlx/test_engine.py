@@ -1,4 +1,4 @@
-"""Requests to a real runner child with the mlx engine: a tiny random model, and the small real one."""
+"""The MLX engine in a real runner process, with a tiny random model and with SmolLM2."""
 
 import json
 import shutil
@@ -44,19 +44,19 @@ def tiny(folder):
 
 @pytest.fixture
 def child(tiny):
-    """The one child of this module: whatever a test does to it, it must be as good as new for the next."""
+    """The runner shared by this module. Every test must leave it usable."""
     assert tiny.alive()
     tiny.reports.clear()
     return tiny
 
 
 def room_for(child, extra=0):
-    """A prompt of exactly so many characters (one token each) that `extra` tokens of context are left."""
-    empty = len("[user]") + len("[assistant]")
-    return "x" * (SMALL_CONTEXT - empty - extra)
+    """Return a prompt that leaves exactly `extra` tokens of context. Each character is one token."""
+    template_tokens = len("[user]") + len("[assistant]")
+    return "x" * (SMALL_CONTEXT - template_tokens - extra)
 
 
-def test_the_context_holds_the_prompt_and_the_answer(child):
+def test_context_limit_covers_prompt_and_output(child):
     child.ask("fits", room_for(child, 1), temperature=0)
     done = child.until_done("fits")
     assert done.reason in ("length", "stop")
@@ -66,25 +66,25 @@ def test_the_context_holds_the_prompt_and_the_answer(child):
         done = child.until_done(name)
         assert (done.reason, done.code) == ("error", "context_overflow")
         assert f"has {tokens} tokens" in done.error
-        assert f"holds {SMALL_CONTEXT}" in done.error
+        assert f"context length is {SMALL_CONTEXT}" in done.error
     child.ask("grows", "a", temperature=2, seed=3, max_tokens=10_000)
     done = child.until_done("grows")
     if done.reason == "length":
         assert done.usage.prompt_tokens + done.usage.tokens == SMALL_CONTEXT
 
 
-def test_a_seed_is_a_text_also_beside_others(child):
+def test_seeded_output_is_reproducible_in_batch(child):
     for name, seed in (("a", 7), ("b", 8), ("c", 7)):
         child.ask(name, temperature=1.5, seed=seed, max_tokens=40)
     child.ask("long", "word " * 40, temperature=1.5, seed=7, max_tokens=10)
     child.ask("d", temperature=1.5, seed=7, max_tokens=40)
-    dones = [child.until_done(name) for name in "abcd"]
+    results = [child.until_done(name) for name in "abcd"]
     texts = {name: child.text_of(name) for name in "abcd"}
     assert texts["a"] == texts["c"] == texts["d"] != texts["b"]
-    assert dones[-1].seed == 7
+    assert results[-1].seed == 7
 
 
-def test_without_a_seed_texts_differ_and_the_seed_is_told(child):
+def test_unseeded_request_reports_reusable_random_seed(child):
     child.ask("a", temperature=1.5, max_tokens=40)
     child.ask("b", temperature=1.5, max_tokens=40)
     seeds = [child.until_done(name).seed for name in "ab"]
@@ -94,28 +94,28 @@ def test_without_a_seed_texts_differ_and_the_seed_is_told(child):
     assert child.text_of("again") == child.text_of("a") != child.text_of("b")
 
 
-def test_who_says_nothing_gets_what_the_makers_advise(tmp_path, folder):
-    advised = tmp_path / "m"
-    shutil.copytree(folder, advised)
-    (advised / "generation_config.json").write_text('{"temperature": 0.0}')
+def test_sampling_defaults_come_from_generation_config(tmp_path, folder):
+    model_dir = tmp_path / "m"
+    shutil.copytree(folder, model_dir)
+    (model_dir / "generation_config.json").write_text('{"temperature": 0.0}')
     with Child() as child:
-        child.make_ready(model=advised, layers=LAYERS, context=CONTEXT)
+        child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
         child.ask("greedy", temperature=0, max_tokens=20)
-        child.ask("advised", max_tokens=20)
-        child.ask("asked", temperature=3, max_tokens=20)
-        for name in ("greedy", "advised", "asked"):
+        child.ask("default", max_tokens=20)
+        child.ask("explicit", temperature=3, max_tokens=20)
+        for name in ("greedy", "default", "explicit"):
             child.until_done(name)
-        assert child.text_of("greedy") == child.text_of("advised") != child.text_of("asked")
+        assert child.text_of("greedy") == child.text_of("default") != child.text_of("explicit")
 
 
-def test_numbers_that_are_none_fail_the_request_alone(tmp_path, folder):
-    """A model that computes NaN as soon as the prompt has a Z in it."""
+def test_nan_logits_fail_only_affected_request(tmp_path, folder):
+    """The model produces NaN whenever the prompt contains "Z"."""
     broken = tmp_path / "m"
     shutil.copytree(folder, broken)
     weights = mx.load(str(broken / "model.safetensors"))
-    number = json.loads((broken / "tokenizer.json").read_text())["model"]["vocab"]["Z"]
+    token_id = json.loads((broken / "tokenizer.json").read_text())["model"]["vocab"]["Z"]
     embedding = weights["model.embed_tokens.weight"]
-    embedding[number] = mx.nan
+    embedding[token_id] = mx.nan
     mx.save_safetensors(str(broken / "model.safetensors"), {**weights, "model.embed_tokens.weight": embedding})
     with Child() as child:
         child.make_ready(model=broken, layers=LAYERS, context=CONTEXT)
@@ -128,7 +128,7 @@ def test_numbers_that_are_none_fail_the_request_alone(tmp_path, folder):
         assert child.until_done("good").reason in ("length", "stop")
 
 
-def test_each_chunk_of_the_prompt_is_a_sign_of_life(child):
+def test_each_prefill_chunk_reports_progress(child):
     child.ask("t", "new to it " * 20, temperature=0, max_tokens=2)
     child.until_done("t")
     steps = [tokens_of(report) for report in child.reports if isinstance(report, Step)]
@@ -136,13 +136,13 @@ def test_each_chunk_of_the_prompt_is_a_sign_of_life(child):
     assert sum(steps) <= 2
 
 
-def test_cancel_is_heard_while_the_prompt_is_read(child):
+def test_request_can_be_cancelled_during_prefill(child):
     child.ask("t", "word " * 40, temperature=0)
     child.send(Cancel(task_id="t"))
     assert child.until_done("t").reason == "cancelled"
 
 
-def test_a_stop_string_ends_the_text_before_it(child):
+def test_output_is_truncated_before_stop_string(child):
     child.ask("whole", temperature=1.5, seed=11, max_tokens=60)
     child.until_done("whole")
     text = child.text_of("whole")
@@ -153,37 +153,36 @@ def test_a_stop_string_ends_the_text_before_it(child):
     assert child.text_of("cut") == text[: text.index(stop)]
 
 
-def test_a_template_that_refuses_is_an_answer(tmp_path, folder):
-    changed = tmp_path / "m"
-    shutil.copytree(folder, changed)
-    (changed / "chat_template.jinja").write_text(
-        "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}hi"
+def test_chat_template_exception_is_bad_request(tmp_path, folder):
+    model_dir = tmp_path / "m"
+    shutil.copytree(folder, model_dir)
+    (model_dir / "chat_template.jinja").write_text(
+        "{% if messages[0].role == 'assistant' %}{{ raise_exception('first role must be user') }}{% endif %}hi"
     )
     with Child() as child:
-        child.make_ready(model=changed, layers=LAYERS, context=CONTEXT)
+        child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
         params = ChatParams(messages=(ChatMessage(role="assistant", content="me first"),))
         child.send(Generate(task_id="t", params=params))
         done = child.until_done("t")
         assert (done.reason, done.code) == ("error", "bad_request")
-        assert "a user speaks first" in done.error
+        assert "first role must be user" in done.error
 
 
 @pytest.mark.long
-def test_a_family_that_is_not_in_the_table_answers_too(tmp_path):
-    """The other way, through mlx_lm and transformers: loading, template, tokens and text."""
-    other = write_model(tmp_path / "m", "llama")
-    config = json.loads((other / "config.json").read_text())
-    (other / "config.json").write_text(json.dumps({**config, "model_type": "iquestcoder"}))
-    with Child() as known, Child() as child:
-        known.make_ready(model=write_model(tmp_path / "known", "llama"), layers=LAYERS, context=CONTEXT)
-        child.make_ready(model=other, layers=LAYERS, context=CONTEXT)
-        for each in (known, child):
-            each.ask("t", "word " * 30, temperature=0, max_tokens=12)
-            each.until_done("t")
-        assert child.text_of("t") == known.text_of("t") != ""
+def test_unlisted_architecture_falls_back_to_mlx_lm(tmp_path):
+    unlisted = write_model(tmp_path / "m", "llama")
+    config = json.loads((unlisted / "config.json").read_text())
+    (unlisted / "config.json").write_text(json.dumps({**config, "model_type": "iquestcoder"}))
+    with Child() as native, Child() as child:
+        native.make_ready(model=write_model(tmp_path / "native", "llama"), layers=LAYERS, context=CONTEXT)
+        child.make_ready(model=unlisted, layers=LAYERS, context=CONTEXT)
+        for runner in (native, child):
+            runner.ask("t", "word " * 30, temperature=0, max_tokens=12)
+            runner.until_done("t")
+        assert child.text_of("t") == native.text_of("t") != ""
 
 
-def test_a_model_that_computes_nothing_fails_while_warming_up(tmp_path, folder):
+def test_nan_weights_fail_warmup(tmp_path, folder):
     broken = tmp_path / "m"
     shutil.copytree(folder, broken)
     weights = mx.load(str(broken / "model.safetensors"))
@@ -199,11 +198,11 @@ def test_a_model_that_computes_nothing_fails_while_warming_up(tmp_path, folder):
         assert child.wait() == 1
 
 
-def test_an_instance_that_does_not_fit_fails_the_runner(folder):
+def test_layer_count_mismatch_fails_runner(folder):
     with Child() as child:
         child.send(Assign(instance=an_instance("mlx", layers=LAYERS + 1), runner_id="i-1-0", threads=1))
         child.send(Load(model_path=str(folder)))
-        assert "has 6 layers, the instance was placed for 7" in child.until_status("RunnerFailed").error_message
+        assert "has 6 layers, but the instance expects 7" in child.until_status("RunnerFailed").error_message
 
 
 @pytest.fixture(scope="module")
@@ -213,7 +212,7 @@ def cache(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def answer(cache):
-    """The small model alone: its answer and what was said of its memory."""
+    """The result, text and memory reports from running SmolLM2 on a single rank."""
     with Child(cache=cache, env=blas_environment(cache, 1)) as child:
         instance = an_instance("mlx", layers=smollm.LAYERS, context=2048)
         child.send(Assign(instance=instance, runner_id="i-1-0", threads=1))
@@ -227,7 +226,7 @@ def answer(cache):
 
 @pytest.mark.long
 @pytest.mark.model
-def test_the_small_model_knows_the_capital_of_france(answer):
+def test_smollm_answers_factual_question(answer):
     done, text, notes = answer
     assert done.reason == "stop"
     assert "Paris" in text
@@ -240,14 +239,14 @@ def test_the_small_model_knows_the_capital_of_france(answer):
 @pytest.mark.model
 @pytest.mark.long
 @pytest.mark.parametrize(("size", "split"), [(2, {"borders": [0, 14, 30]}), (3, {"strategy": "tensor"})])
-def test_ranks_of_the_small_model_say_the_same(answer, cache, size, split):
+def test_sharded_smollm_matches_single_rank(answer, cache, size, split):
     with ExitStack() as stack:
         group = small_group(stack, cache, size, **split)
         group.ask("t", smollm.QUESTION, temperature=0, max_tokens=40)
         assert [done.reason for done in group.done("t")] == ["stop"] * size
         assert group.text("t") == answer[1]
-        held = group.held_bytes()
-        assert max(held[1:]) < held[0] < answer[2][0].model_bytes
+        weight_bytes = group.held_bytes()
+        assert max(weight_bytes[1:]) < weight_bytes[0] < answer[2][0].model_bytes
         group.stop()
 
 
@@ -260,57 +259,56 @@ def small_group(stack, cache, size, **split):
 
 @pytest.mark.long
 @pytest.mark.model
-def test_packed_weights_say_the_same_alone_and_to_several_at_once_in_two(cache):
-    """In two each request is a micro-batch where that was measured to pay, as it does with these weights."""
-    said = []
+def test_quantized_concurrent_pipeline_output_matches_sequential_single_rank(cache):
+    """The pipeline uses microbatches when it measures a speedup, as it does with these weights."""
+    outputs = []
     for size in (1, 2):
         with ExitStack() as stack:
             group = small_group(stack, cache, size, precisions=("stored",) * size)
-            for number, prompt in enumerate(PROMPTS[:4]):
-                group.ask(f"t-{number}", prompt, temperature=0, max_tokens=12)
+            for index, prompt in enumerate(PROMPTS[:4]):
+                group.ask(f"t-{index}", prompt, temperature=0, max_tokens=12)
                 if size == 1:
-                    group.done(f"t-{number}")
-            [group.done(f"t-{number}") for number in range(4)]
-            said.append([group.text(f"t-{number}") for number in range(4)])
-    assert said[0] == said[1]
+                    group.done(f"t-{index}")
+            [group.done(f"t-{index}") for index in range(4)]
+            outputs.append([group.text(f"t-{index}") for index in range(4)])
+    assert outputs[0] == outputs[1]
 
 
 @pytest.mark.accept
 @pytest.mark.model
 @pytest.mark.timeout(1800)
-def test_the_small_model_says_the_same_however_it_is_split(cache):
-    """Greedily; one of the prompts has more than 600 tokens."""
+def test_smollm_greedy_output_is_identical_across_shardings(cache):
     splits = {
-        "alone": (1, {}),
+        "unsharded": (1, {}),
         "pipeline 2": (2, {}),
         "pipeline 4/10/16": (3, {"borders": [0, 4, 14, 30]}),
         "tensor 3": (3, {"strategy": "tensor"}),
     }
-    said = {}
+    outputs = {}
     for name, (size, split) in splits.items():
         with ExitStack() as stack:
             group = small_group(stack, cache, size, **split)
-            for number, prompt in enumerate(PROMPTS):
-                group.ask(f"t-{number}", prompt, temperature=0, max_tokens=24)
-            dones = [group.done(f"t-{number}", 400)[0] for number in range(len(PROMPTS))]
-            said[name] = [group.text(f"t-{number}") for number in range(len(PROMPTS))]
-            assert max(done.usage.prompt_tokens for done in dones) > 600
+            for index, prompt in enumerate(PROMPTS):
+                group.ask(f"t-{index}", prompt, temperature=0, max_tokens=24)
+            results = [group.done(f"t-{index}", 400)[0] for index in range(len(PROMPTS))]
+            outputs[name] = [group.text(f"t-{index}") for index in range(len(PROMPTS))]
+            assert max(done.usage.prompt_tokens for done in results) > 600
             group.stop()
-    assert {name: texts for name, texts in said.items() if texts != said["alone"]} == {}
+    assert {name: texts for name, texts in outputs.items() if texts != outputs["unsharded"]} == {}
 
 
 @pytest.mark.accept
 @pytest.mark.model
-def test_the_margin_of_the_question_is_wide(cache):
-    """Equality of greedy texts is only promised where the first token is no near tie."""
+def test_reference_question_has_wide_logit_margin(cache):
+    """Greedy outputs are only guaranteed to match when the top two logits are not nearly tied."""
     folder = open_model_directory(convert_gguf(smollm.gguf_file(), cache / "margin"), cache)
-    share = StageSpec(range(smollm.LAYERS))
-    model = load_model(folder, share, Precision(True, ""), lambda _l, _t: None, lambda: False)
-    alone = LocalModelRunner(Stage(model, share))
-    alone.fork(1, 0, 0)
+    stage_spec = StageSpec(range(smollm.LAYERS))
+    model = load_model(folder, stage_spec, Precision(True, ""), lambda _l, _t: None, lambda: False)
+    runner = LocalModelRunner(Stage(model, stage_spec))
+    runner.fork(1, 0, 0)
     prompt = load_tokenizer(folder.path, folder.config).apply_chat_template(
         (ChatMessage(role="user", content=smollm.QUESTION),)
     )
-    logits = alone.prefill(1, mx.array([prompt]), True)
+    logits = runner.prefill(1, mx.array([prompt]), True)
     first, second = sorted(logits[0].tolist())[:-3:-1]
     assert first - second > 0.5

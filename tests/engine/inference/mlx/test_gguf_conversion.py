@@ -69,16 +69,16 @@ def resolve(file, engine, engines=("mlx", "llamacpp")):
     return resolve_engine(a_state(nodes={"a": a_node(engines=engines)}), a_wish(card, engine=engine), headers)
 
 
-def test_type_table_matches_the_gguf_package():
+def test_type_table_matches_gguf_package():
     for kind, sizes in gguf.GGML_QUANT_SIZES.items():
-        ours = TENSOR_TYPES[kind]
+        actual = TENSOR_TYPES[kind]
         # The package has the obsolete size of Q8_1, from before its scales became float16.
         expected = (32, 36) if kind == Type.Q8_1 else sizes
-        assert (ours.name, ours.block_size, ours.block_bytes) == (kind.name, *expected)
+        assert (actual.name, actual.block_size, actual.block_bytes) == (kind.name, *expected)
 
 
 @pytest.mark.parametrize("kind", Type, ids=lambda kind: kind.name)
-def test_every_type_converts_correctly_or_is_refused_before_placement(tmp_path, kind):
+def test_every_type_converts_correctly_or_is_rejected_before_placement(tmp_path, kind):
     try:
         blocks = random_blocks(kind)
     except NotImplementedError:
@@ -115,14 +115,14 @@ def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
 
 
 @pytest.mark.parametrize("metadata_only_first", [False, True])
-def test_a_split_model_equals_the_unsplit_one(tmp_path, metadata_only_first):
+def test_split_and_unsplit_models_convert_identically(tmp_path, metadata_only_first):
     split = write_model(tmp_path / "split", split_max_tensors=1, small_first_shard=metadata_only_first)
     files = [write_model(tmp_path / "single"), split]
     assert [read_gguf(file, "m")[0].storage_bytes for file in files] == [3 * 4096] * 2
-    one, other = (convert_gguf_cached(tmp_path / "cache", file) for file in files)
-    assert (one / "model.safetensors").read_bytes() == (other / "model.safetensors").read_bytes()
+    from_single, from_split = (convert_gguf_cached(tmp_path / "cache", file) for file in files)
+    assert (from_single / "model.safetensors").read_bytes() == (from_split / "model.safetensors").read_bytes()
     max(split.parent.iterdir()).touch()
-    assert convert_gguf_cached(tmp_path / "cache", split) != other
+    assert convert_gguf_cached(tmp_path / "cache", split) != from_split
 
 
 def test_errors_name_the_part_of_a_split_model(tmp_path):
@@ -131,7 +131,7 @@ def test_errors_name_the_part_of_a_split_model(tmp_path):
     with pytest.raises(BadDataError, match=f"use {first.name}"):
         read_gguf(second, "m")
     third.write_bytes(third.read_bytes()[:-1])
-    with pytest.raises(BadDataError, match=f"{third.name}: .*cut off"):
+    with pytest.raises(BadDataError, match=f"{third.name}: .*truncated"):
         read_gguf(first, "m")
     third.write_bytes(second.read_bytes())
     with pytest.raises(BadDataError, match="is not part 3"):
@@ -151,13 +151,13 @@ def test_cards_from_older_logs_still_match_their_files(tmp_path):
 
 
 @pytest.mark.parametrize(("heads", "kv_heads", "expected"), [([0, 4], [0, 2], (4, 2)), (0, 0, (1, 1))])
-def test_layers_without_attention(tmp_path, heads, kv_heads, expected):
+def test_layers_without_attention_select_llamacpp(tmp_path, heads, kv_heads, expected):
     metadata = {"llama.attention.head_count": heads, "llama.attention.head_count_kv": kv_heads}
     request = resolve(write_model(tmp_path, metadata=metadata), "auto")
     assert (request.engine, request.model_card.n_heads, request.model_card.n_kv_heads) == ("llamacpp", *expected)
 
 
-def test_a_format_1_conversion_is_replaced(tmp_path):
+def test_format_1_conversion_is_replaced(tmp_path):
     file = write_model(tmp_path)
     key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f1"
     stale = tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
@@ -183,7 +183,7 @@ def test_rope_freqs_become_the_original_scaling(tmp_path, head_dim, scaling):
     np.testing.assert_allclose(model.layers[0].self_attn.rope._freqs, rope._freqs, rtol=1e-5)
 
 
-def test_other_rope_freqs_are_refused(tmp_path):
+def test_non_llama3_rope_freqs_are_rejected(tmp_path):
     file = write_model(tmp_path, {"rope_freqs.weight": (np.linspace(1, 9, 32, dtype=np.float32), Type.F32)})
     with pytest.raises(EngineError, match="--engine llamacpp"):
         convert_gguf(file, tmp_path / "out")
@@ -217,6 +217,6 @@ def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metada
     assert f"{file} --engine llamacpp" in raised.value.hints[1]
 
 
-def test_llamacpp_refuses_safetensors_before_placement():
+def test_llamacpp_rejects_safetensors_before_placement():
     with pytest.raises(InfeasibleError, match="only GGUF"):
         resolve_engine(a_state(), a_wish(a_card(), engine="llamacpp"), [])

@@ -1,4 +1,4 @@
-"""Model folders: what is read, what is refused, and in which numbers it is held."""
+"""Model loading: shard selection, validation and weight precision."""
 
 import json
 
@@ -40,11 +40,11 @@ def weights(model):
     return dict(tree_flatten(model.parameters()))
 
 
-def test_each_known_family_has_a_tiny_model():
+def test_every_architecture_has_tiny_model():
     assert set(CONFIGS) == set(ARCHITECTURES)
 
 
-def test_only_the_layers_of_the_shard_are_held(tmp_path):
+def test_only_shard_layers_are_loaded(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     first, last = load(folder, range(2)), load(folder, range(4, LAYERS))
     assert {name.split(".")[2] for name in weights(first) if ".layers." in name} == {"0", "1"}
@@ -56,34 +56,34 @@ def test_only_the_layers_of_the_shard_are_held(tmp_path):
     }
 
 
-def test_progress_counts_layers_and_a_load_can_be_called_off(tmp_path):
-    folder, seen = write_model(tmp_path / "m", "llama"), []
-    load(folder, range(1, 4), progress=lambda loaded, total: seen.append((loaded, total)))
-    assert list(dict.fromkeys(seen)) == [(1, 3), (2, 3), (3, 3)]
+def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
+    folder, updates = write_model(tmp_path / "m", "llama"), []
+    load(folder, range(1, 4), progress=lambda loaded, total: updates.append((loaded, total)))
+    assert list(dict.fromkeys(updates)) == [(1, 3), (2, 3), (3, 3)]
     with pytest.raises(OperationCancelledError):
-        load(folder, progress=lambda loaded, _total: seen.append(loaded), cancelled=lambda: 2 in seen)
+        load(folder, progress=lambda loaded, _total: updates.append(loaded), cancelled=lambda: 2 in updates)
 
 
 @pytest.mark.parametrize(
-    "family", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in ARCHITECTURES]
+    "architecture", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in ARCHITECTURES]
 )
-def test_a_shard_needs_only_its_own_files(tmp_path, family):
-    folder = cut_weights(write_model(tmp_path / "m", family), 2)
-    whole = weights(load(folder))
+def test_shard_needs_only_its_own_files(tmp_path, architecture):
+    folder = cut_weights(write_model(tmp_path / "m", architecture), 2)
+    all_weights = weights(load(folder))
     files = dict(enumerate(sorted(folder.glob("*.safetensors")), 1))
     for layers, needed in ((range(2), {1, 4}), (range(2, 5), {2, 3}), (range(5, 6), {3})):
         for number, file in files.items():
             file.rename(file.with_suffix(".safetensors" if number in needed else ".elsewhere"))
         files = dict(enumerate(sorted(folder.glob("model-*")), 1))
-        mine = weights(load(folder, layers))
-        assert mine
-        assert all(mx.array_equal(whole[name], value) for name, value in mine.items())
-    with pytest.raises(EngineError, match=r"lacks model-00001-of-00004\.safetensors, model-00002-of"):
+        shard_weights = weights(load(folder, layers))
+        assert shard_weights
+        assert all(mx.array_equal(all_weights[name], value) for name, value in shard_weights.items())
+    with pytest.raises(EngineError, match=r"is missing model-00001-of-00004\.safetensors, model-00002-of"):
         load(folder)
 
 
 @pytest.mark.parametrize(
-    ("advice", "taken"),
+    ("config", "expected"),
     [
         (
             {"temperature": 0.6, "top_p": 0.95, "top_k": 20, "eos_token_id": [1, 2]},
@@ -93,49 +93,49 @@ def test_a_shard_needs_only_its_own_files(tmp_path, family):
         ({}, Sampling()),
     ],
 )
-def test_what_the_makers_advise_is_taken_as_far_as_it_makes_sense(tmp_path, advice, taken):
+def test_only_valid_generation_config_values_become_defaults(tmp_path, config, expected):
     folder = write_model(tmp_path / "m", "llama")
-    (folder / "generation_config.json").write_text(json.dumps(advice))
-    assert open_model_directory(folder, tmp_path).sampling == taken
+    (folder / "generation_config.json").write_text(json.dumps(config))
+    assert open_model_directory(folder, tmp_path).sampling == expected
 
 
 @pytest.mark.parametrize("text", ["[]", "{", "[" * 100_000])
-def test_advice_that_cannot_be_read_is_named(tmp_path, text):
+def test_invalid_generation_config_error_names_file(tmp_path, text):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "generation_config.json").write_text(text)
-    with pytest.raises(EngineError, match=r"generation_config\.json is no JSON"):
+    with pytest.raises(EngineError, match=r"generation_config\.json: (invalid JSON|expected a JSON object)"):
         open_model_directory(folder, tmp_path)
 
 
-def test_a_weight_that_is_missing_is_named(tmp_path):
+def test_missing_weight_error_names_tensor(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
-    everything = mx.load(str(folder / "model.safetensors"))
-    everything.pop("model.layers.3.mlp.up_proj.weight")
-    mx.save_safetensors(str(folder / "model.safetensors"), everything)
+    tensors = mx.load(str(folder / "model.safetensors"))
+    tensors.pop("model.layers.3.mlp.up_proj.weight")
+    mx.save_safetensors(str(folder / "model.safetensors"), tensors)
     with pytest.raises(EngineError, match=r"layers\.3\.mlp\.up_proj"):
         load(folder)
     load(folder, range(3))
 
 
-@pytest.mark.parametrize("family", ["llama", "qwen3_moe", "gemma3"])
-def test_packed_weights_become_float32(tmp_path, family):
-    folder = write_model(tmp_path / "m", family, packed=True)
-    packed, wide = load(folder), load(folder, precision=WIDE)
-    assert {str(value.dtype) for value in weights(wide).values()} == {"mlx.core.float32"}
-    assert 2 * model_bytes(packed) < model_bytes(wide)
+@pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
+def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
+    folder = write_model(tmp_path / "m", architecture, packed=True)
+    quantized, dequantized = load(folder), load(folder, precision=WIDE)
+    assert {str(value.dtype) for value in weights(dequantized).values()} == {"mlx.core.float32"}
+    assert 2 * model_bytes(quantized) < model_bytes(dequantized)
     prompt = mx.array([[1, 2, 3, 4]])
-    assert mx.allclose(packed(prompt), wide(prompt), atol=1e-3).item()
+    assert mx.allclose(quantized(prompt), dequantized(prompt), atol=1e-3).item()
 
 
-@pytest.mark.parametrize("family", ["llama", "qwen3_moe", "gemma3"])
-def test_what_goes_through_packed_weights_is_float32(tmp_path, family):
-    """On a CPU a prompt took up to 35 times as long in 16 bits, in which the scales of most packed models are."""
-    folder = write_model(tmp_path / "m", family, packed=True)
-    narrow = {
+@pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
+def test_quantized_model_uses_float32_activations(tmp_path, architecture):
+    """Most quantized models have 16-bit scales, and 16-bit CPU prefill is up to 35 times slower."""
+    folder = write_model(tmp_path / "m", architecture, packed=True)
+    bfloat16_weights = {
         name: value.astype(mx.bfloat16) if mx.issubdtype(value.dtype, mx.floating) else value
         for name, value in mx.load(str(folder / "model.safetensors")).items()
     }
-    mx.save_safetensors(str(folder / "model.safetensors"), narrow)
+    mx.save_safetensors(str(folder / "model.safetensors"), bfloat16_weights)
     model = load(folder)
     assert {str(value.dtype) for name, value in weights(model).items() if name.endswith("scales")} == {
         "mlx.core.bfloat16"
@@ -143,7 +143,7 @@ def test_what_goes_through_packed_weights_is_float32(tmp_path, family):
     assert model(mx.array([[1, 2, 3, 4]])).dtype == mx.float32
 
 
-def test_half_weights_are_widened_too(tmp_path):
+def test_float16_weights_upcast_to_float32(tmp_path):
     folder = write_model(tmp_path / "m", "qwen3")
     half = {name: value.astype(mx.float16) for name, value in mx.load(str(folder / "model.safetensors")).items()}
     mx.save_safetensors(str(folder / "model.safetensors"), half)
@@ -152,37 +152,37 @@ def test_half_weights_are_widened_too(tmp_path):
 
 
 @pytest.mark.long
-def test_a_family_that_is_not_in_the_table_is_loaded_whole(tmp_path):
+def test_unlisted_architecture_loads_through_mlx_lm(tmp_path):
     folder = write_model(tmp_path / "m", "qwen2")
     config = json.loads((folder / "config.json").read_text())
-    known = load(folder)
-    config["model_type"] = "iquestcoder"  # mlx_lm says that these are llama models
+    native = load(folder)
+    config["model_type"] = "iquestcoder"  # mlx-lm maps this type to llama.
     (folder / "config.json").write_text(json.dumps(config))
-    everything = mx.load(str(folder / "model.safetensors"))
-    mx.save_safetensors(str(folder / "model.safetensors"), {n: v for n, v in everything.items() if ".bias" not in n})
+    tensors = mx.load(str(folder / "model.safetensors"))
+    mx.save_safetensors(str(folder / "model.safetensors"), {n: v for n, v in tensors.items() if ".bias" not in n})
     model = load(folder)
-    assert len(weights(model)) < len(weights(known))
+    assert len(weights(model)) < len(weights(native))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("overrides", "message"),
     [
-        ({"model_file": "evil.py"}, "brings program code of its own"),
+        ({"model_file": "evil.py"}, "requires remote code"),
         ({"model_type": "no_such"}, "not supported"),
-        ({"intermediate_size": 64}, "do not fit"),
+        ({"intermediate_size": 64}, "do not match its config"),
     ],
 )
-def test_what_cannot_be_loaded_is_refused_in_one_sentence(tmp_path, change, words):
+def test_unloadable_model_is_rejected_with_reason(tmp_path, overrides, message):
     folder = write_model(tmp_path / "m", "llama")
-    config = {**json.loads((folder / "config.json").read_text()), **change}
+    config = {**json.loads((folder / "config.json").read_text()), **overrides}
     (folder / "config.json").write_text(json.dumps(config))
-    with pytest.raises(EngineError, match=words):
+    with pytest.raises(EngineError, match=message):
         load(folder)
 
 
 @pytest.mark.parametrize("text", [None, "{", "[]"])
-def test_a_config_that_cannot_be_read_is_refused(tmp_path, text):
+def test_missing_or_invalid_config_is_rejected(tmp_path, text):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "config.json").unlink()
     if text is not None:
@@ -191,14 +191,14 @@ def test_a_config_that_cannot_be_read_is_refused(tmp_path, text):
         load(folder)
 
 
-def test_a_tokenizer_with_code_of_its_own_is_refused(tmp_path):
+def test_tokenizer_with_remote_code_is_rejected(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "tokenizer_config.json").write_text(json.dumps({"auto_map": {"AutoTokenizer": ["evil.Tokenizer", None]}}))
     with pytest.raises(EngineError, match="--trust-remote-code"):
         load_tokenizer(folder, CONFIGS["llama"])
 
 
-def test_a_truncated_weight_file_is_refused(tmp_path):
+def test_truncated_weight_file_is_rejected(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     file = folder / "model.safetensors"
     file.write_bytes(file.read_bytes()[:100])
@@ -206,8 +206,8 @@ def test_a_truncated_weight_file_is_refused(tmp_path):
         load(folder)
 
 
-def test_the_choice_of_numbers_says_why():
-    assert select_precision("stored").note == "weights as stored: asked for"
+def test_precision_selection_includes_reason():
+    assert select_precision("stored").note == "weights as stored: requested"
     assert select_precision("float32").float32
     automatic = select_precision("auto")
     assert not automatic.float32
@@ -215,14 +215,15 @@ def test_the_choice_of_numbers_says_why():
 
 
 @pytest.mark.parametrize(
-    ("order", "asked", "is_wide"), [("auto", "stored", False), ("auto", "float32", True), ("stored", "float32", False)]
+    ("assigned", "cpu_dtype", "is_float32"),
+    [("auto", "stored", False), ("auto", "float32", True), ("stored", "float32", False)],
 )
-def test_a_node_can_say_how_weights_are_held(tmp_path, order, asked, is_wide):
-    """But where a model was placed without room for more, it has no more."""
+def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_float32):
+    """A placement that reserved memory only for the stored weights overrides the option."""
     instance = an_instance("mlx")
-    own = RunnerOptions(tmp_path, cpu_dtype=asked)
-    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, order, *own), "")
-    assert engine._negotiate_precision().float32 == is_wide
+    options = RunnerOptions(tmp_path, cpu_dtype=cpu_dtype)
+    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, assigned, *options), "")
+    assert engine._negotiate_precision().float32 == is_float32
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):

@@ -1,4 +1,4 @@
-"""What a request changes in its logits: biases and penalties."""
+"""Logit bias and repetition, presence and frequency penalties."""
 
 import mlx.core as mx
 import pytest
@@ -10,15 +10,15 @@ from exo_cli.engine.inference.mlx.sampler import make_logits_processors
 LOGITS = [4.0, 2.0, 0.0, -2.0]
 
 
-def changed(prompt=(), written=(), logit_bias=(), **sampling):
-    logits = given = mx.array([LOGITS])
-    for change in make_logits_processors(Sampling(**sampling), logit_bias, prompt, written):
-        logits = change(logits)
-    assert given.tolist() == [LOGITS], "what others read too was changed"
+def changed(prompt=(), generated=(), logit_bias=(), **sampling):
+    logits = original = mx.array([LOGITS])
+    for processor in make_logits_processors(Sampling(**sampling), logit_bias, prompt, generated):
+        logits = processor(logits)
+    assert original.tolist() == [LOGITS], "the shared input logits were mutated"
     return logits.tolist()[0]
 
 
-def test_what_would_change_nothing_is_not_done():
+def test_neutral_settings_create_no_processors():
     assert (
         make_logits_processors(Sampling(repetition_context=5, repetition_penalty=1, presence_penalty=0), (), [1], [2])
         == []
@@ -26,33 +26,33 @@ def test_what_would_change_nothing_is_not_done():
 
 
 @pytest.mark.parametrize(
-    ("given", "logits"),
+    ("options", "expected"),
     [
         ({"logit_bias": ((0, -100.0), (3, 5.5))}, [-96, 2, 0, 3.5]),
-        ({"written": [0, 3, 3], "repetition_penalty": 2}, [2, 2, 0, -4]),
-        ({"prompt": [0, 1], "written": [3], "repetition_penalty": 2}, [2, 1, 0, -4]),
-        ({"prompt": [0, 1], "written": [3], "repetition_penalty": 2, "repetition_context": 2}, [4, 1, 0, -4]),
-        ({"prompt": [0, 1], "written": [3, 2], "repetition_penalty": 2, "repetition_context": 1}, LOGITS),
-        ({"prompt": [0], "written": [1, 1, 3], "presence_penalty": 0.5}, [4, 1.5, 0, -2.5]),
-        ({"prompt": [0], "written": [1, 1, 3], "frequency_penalty": 0.5}, [4, 1, 0, -2.5]),
-        ({"prompt": [0], "written": [1, 1], "frequency_penalty": -1, "presence_penalty": 1}, [4, 3, 0, -2]),
-        ({"written": [0], "presence_penalty": 1, "repetition_penalty": 2}, [1.5, 2, 0, -2]),
-        ({"prompt": [0], "written": [], "frequency_penalty": 1, "presence_penalty": 1}, LOGITS),
+        ({"generated": [0, 3, 3], "repetition_penalty": 2}, [2, 2, 0, -4]),
+        ({"prompt": [0, 1], "generated": [3], "repetition_penalty": 2}, [2, 1, 0, -4]),
+        ({"prompt": [0, 1], "generated": [3], "repetition_penalty": 2, "repetition_context": 2}, [4, 1, 0, -4]),
+        ({"prompt": [0, 1], "generated": [3, 2], "repetition_penalty": 2, "repetition_context": 1}, LOGITS),
+        ({"prompt": [0], "generated": [1, 1, 3], "presence_penalty": 0.5}, [4, 1.5, 0, -2.5]),
+        ({"prompt": [0], "generated": [1, 1, 3], "frequency_penalty": 0.5}, [4, 1, 0, -2.5]),
+        ({"prompt": [0], "generated": [1, 1], "frequency_penalty": -1, "presence_penalty": 1}, [4, 3, 0, -2]),
+        ({"generated": [0], "presence_penalty": 1, "repetition_penalty": 2}, [1.5, 2, 0, -2]),
+        ({"prompt": [0], "generated": [], "frequency_penalty": 1, "presence_penalty": 1}, LOGITS),
     ],
 )
-def test_logits_change_as_they_should(given, logits):
-    assert changed(**given) == logits
+def test_biases_and_penalties_adjust_logits(options, expected):
+    assert changed(**options) == expected
 
 
-def test_what_is_written_later_counts_too():
-    written = [0]
-    [change] = make_logits_processors(Sampling(presence_penalty=1), (), [], written)
-    assert change(mx.array([LOGITS])).tolist() == [[3, 2, 0, -2]]
-    written.append(1)
-    assert change(mx.array([LOGITS])).tolist() == [[3, 1, 0, -2]]
+def test_penalty_includes_newly_generated_tokens():
+    generated = [0]
+    [processor] = make_logits_processors(Sampling(presence_penalty=1), (), [], generated)
+    assert processor(mx.array([LOGITS])).tolist() == [[3, 2, 0, -2]]
+    generated.append(1)
+    assert processor(mx.array([LOGITS])).tolist() == [[3, 1, 0, -2]]
 
 
-def test_a_token_that_does_not_exist_is_named():
-    with pytest.raises(EngineError, match="has 4 tokens, and none is 4") as refused:
+def test_out_of_range_logit_bias_is_rejected():
+    with pytest.raises(EngineError, match=r"token ID 4 is out of range \(vocabulary size 4\)") as raised:
         changed(logit_bias=((4, 1.0),))
-    assert refused.value.code == "bad_request"
+    assert raised.value.code == "bad_request"

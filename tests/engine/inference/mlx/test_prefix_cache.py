@@ -1,4 +1,4 @@
-"""What was read of conversations, from one process to the next."""
+"""Persistence of the prefix cache across runner processes."""
 
 import os
 
@@ -11,7 +11,7 @@ from exo_cli.engine.runner.protocol import Stop
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
 from tests.engine.runner.child_harness import Child
 
-QUESTION = "the same long beginning " * 8
+QUESTION = "a long and shared prefix " * 8
 
 
 @pytest.fixture
@@ -32,89 +32,89 @@ def known(saved):
     return [tokens for tokens, _ in saved.read()]
 
 
-def test_what_is_written_is_read_as_it_was_the_last_used_at_the_end(tmp_path, model):
-    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    saved.write([([1, 2], a_cache(2)), ([3, 4, 5], a_cache(3))])
-    read = list(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).read())
-    assert [tokens for tokens, _ in read] == [[3, 4, 5], [1, 2]]
-    (cache,) = read[0][1]
+def test_entries_round_trip_in_lru_order(tmp_path, model):
+    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
+    disk_cache.write([([1, 2], a_cache(2)), ([3, 4, 5], a_cache(3))])
+    entries = list(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).read())
+    assert [tokens for tokens, _ in entries] == [[3, 4, 5], [1, 2]]
+    (cache,) = entries[0][1]
     keys, values = cache.keys_and_values()
     assert (keys.shape, keys.min().item(), values.min().item()) == ((1, 1, 3, 4), 1.0, 2.0)
 
 
-def test_room_for_more_is_not_written(tmp_path, model):
-    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    saved.write([([1, 2], a_cache(2))])
-    ((_, (cache,)),) = saved.read()
+def test_unused_cache_capacity_is_not_saved(tmp_path, model):
+    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
+    disk_cache.write([([1, 2], a_cache(2))])
+    ((_, (cache,)),) = disk_cache.read()
     assert cache.state[0].shape == (1, 1, 2, 4)
-    # The next one goes on in it.
+    # The restored cache can still grow.
     keys, _ = cache.update_and_fetch(*(mx.full((1, 1, 1, 4), 3.0) for _ in range(2)))
     assert keys[0, 0, :, 0].tolist() == [1.0, 1.0, 3.0]
 
 
-def test_nobody_else_may_read_it(tmp_path, model):
+def test_cache_directory_is_private(tmp_path, model):
     DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
     (folder,) = (tmp_path / "p").iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
-def test_other_weights_or_numbers_know_nothing_of_it(tmp_path, model):
+def test_cache_is_keyed_by_weights_and_precision(tmp_path, model):
     DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
     assert known(DiskPrefixCache(tmp_path / "p", model, "float32", 1 << 20)) == []
     os.utime(model / "model.safetensors", (1, 1))
     assert known(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)) == []
 
 
-def test_the_oldest_of_all_models_make_way(tmp_path, model):
+def test_oldest_entries_are_evicted_across_models(tmp_path, model):
     folder = tmp_path / "p"
     DiskPrefixCache(folder, model, "float32", 1 << 20).write([([9], a_cache(100))])
     (size,) = (file.stat().st_size for file in folder.rglob("*.safetensors"))
-    saved = DiskPrefixCache(folder, model, "stored", 2 * size + 99)
-    saved.write([([2], a_cache(100)), ([1], a_cache(100))])
-    assert known(saved) == [[1], [2]]
+    disk_cache = DiskPrefixCache(folder, model, "stored", 2 * size + 99)
+    disk_cache.write([([2], a_cache(100)), ([1], a_cache(100))])
+    assert known(disk_cache) == [[1], [2]]
     assert known(DiskPrefixCache(folder, model, "float32", 1)) == []
 
 
-def test_one_that_is_too_long_takes_no_others_along(tmp_path, model):
-    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 12)
-    saved.write([([1], a_cache(1000)), ([2], a_cache(1))])
-    assert known(saved) == [[2]]
-    saved.write([([3], a_cache(1000))])
-    assert known(saved) == [[2]]
+def test_oversized_entry_does_not_evict_others(tmp_path, model):
+    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 12)
+    disk_cache.write([([1], a_cache(1000)), ([2], a_cache(1))])
+    assert known(disk_cache) == [[2]]
+    disk_cache.write([([3], a_cache(1000))])
+    assert known(disk_cache) == [[2]]
 
 
-def test_what_another_runner_is_still_writing_is_left_to_it(tmp_path, model):
-    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    saved.write([([1], a_cache(1))])
+def test_temp_file_of_another_runner_is_left_intact(tmp_path, model):
+    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
+    disk_cache.write([([1], a_cache(1))])
     (folder,) = (tmp_path / "p").iterdir()
-    draft = folder / "4711.draft.safetensors"
-    draft.write_bytes(b"half of")
-    assert known(saved) == [[1]]
-    assert draft.exists()
+    temp_file = folder / "4711.draft.safetensors"
+    temp_file.write_bytes(b"partial")
+    assert known(disk_cache) == [[1]]
+    assert temp_file.exists()
 
 
-@pytest.mark.parametrize("damage", [b"", b"\x00" * 100, b"\xff" * 9], ids=["empty", "zeros", "short"])
-def test_a_damaged_file_is_nothing_but_missing(tmp_path, model, damage):
-    saved = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    saved.write([([2], a_cache(1)), ([1], a_cache(1))])
+@pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"\xff" * 9], ids=["empty", "zeros", "short"])
+def test_corrupt_entry_is_skipped_and_deleted(tmp_path, model, content):
+    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
+    disk_cache.write([([2], a_cache(1)), ([1], a_cache(1))])
     first = min((tmp_path / "p").rglob("*.safetensors"), key=lambda file: file.stat().st_mtime_ns)
-    first.write_bytes(damage)
-    assert known(saved) == [[2]]
+    first.write_bytes(content)
+    assert known(disk_cache) == [[2]]
     assert not first.exists()
 
 
 @pytest.mark.long
-def test_the_next_runner_goes_on_where_one_was(tmp_path):
+def test_restarted_runner_reuses_saved_prefix(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
-    said = []
+    results = []
     for _ in range(2):
         with Child("--prefixes", str(tmp_path / "p"), "1000000000") as child:
             child.make_ready(model=folder, layers=LAYERS, context=CONTEXT)
             child.ask("t-1", QUESTION, temperature=0, max_tokens=12)
             usage = child.until_done("t-1").usage
-            said.append((child.text_of("t-1"), usage.cached_tokens))
+            results.append((child.text_of("t-1"), usage.cached_tokens))
             child.send(Stop())
             child.until_status("RunnerShutdown")
-    assert said[1][0] == said[0][0]
-    assert said[0][1] == 0
-    assert said[1][1] > len(QUESTION) // 2
+    assert results[1][0] == results[0][0]
+    assert results[0][1] == 0
+    assert results[1][1] > len(QUESTION) // 2

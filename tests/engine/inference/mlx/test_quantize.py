@@ -1,4 +1,4 @@
-"""Packing a model into fewer bits: what comes out loads, and is nearly what went in."""
+"""Quantization of 16-bit models."""
 
 import json
 
@@ -14,21 +14,21 @@ SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 6
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("family", "bits", "error"), [("llama", 4, 0.15), ("qwen3_moe", 8, 0.01)])
-def test_a_packed_model_is_nearly_the_same(tmp_path, family, bits, error):
-    source = write_model(tmp_path / "m", family, dtype="bfloat16", **SIZES)
+@pytest.mark.parametrize(("architecture", "bits", "tolerance"), [("llama", 4, 0.15), ("qwen3_moe", 8, 0.01)])
+def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, tolerance):
+    source = write_model(tmp_path / "m", architecture, dtype="bfloat16", **SIZES)
     (source / "modeling_evil.py").write_text("raise SystemExit")
-    target = quantize_model(source, tmp_path / "packed", bits)
+    target = quantize_model(source, tmp_path / "quantized", bits)
     assert json.loads((target / "config.json").read_text())["quantization"]["bits"] == bits
     assert (target / "tokenizer.json").read_bytes() == (source / "tokenizer.json").read_bytes()
     assert list(target.glob("*.py")) == []
     before, after = (weights(load(folder, precision=WIDE)) for folder in (source, target))
     assert before.keys() == after.keys()
-    far = {name: mx.abs(before[name] - after[name]).max() / mx.abs(before[name]).max() for name in before}
-    assert max(value.item() for value in far.values()) < error
-    assert max(value.item() for value in far.values()) > 0
+    relative_errors = {name: mx.abs(before[name] - after[name]).max() / mx.abs(before[name]).max() for name in before}
+    assert max(value.item() for value in relative_errors.values()) < tolerance
+    assert max(value.item() for value in relative_errors.values()) > 0
 
 
-def test_what_is_packed_is_not_packed_again(tmp_path):
-    with pytest.raises(EngineError, match="is packed already"):
-        quantize_model(write_model(tmp_path / "m", "llama", packed=True), tmp_path / "packed", 4)
+def test_quantized_model_cannot_be_requantized(tmp_path):
+    with pytest.raises(EngineError, match="is already quantized"):
+        quantize_model(write_model(tmp_path / "m", "llama", packed=True), tmp_path / "quantized", 4)

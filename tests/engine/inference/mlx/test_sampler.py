@@ -1,4 +1,4 @@
-"""From logits to tokens."""
+"""Token sampling: seeds, temperature and filters."""
 
 import mlx.core as mx
 import pytest
@@ -18,34 +18,34 @@ def drawn(seed=1, count=300, first=0, **sampling):
     return [sampler.sample(logits(), first + position)[0].item() for position in range(count)]
 
 
-def test_greedy_takes_the_likeliest():
+def test_greedy_selects_most_likely_token():
     assert set(drawn(temperature=0, count=5)) == {0}
 
 
-def test_the_same_seed_is_the_same_text_and_another_is_not():
+def test_seed_determines_samples():
     assert drawn(seed=7, temperature=1) == drawn(seed=7, temperature=1)
     assert drawn(seed=7, temperature=1) != drawn(seed=8, temperature=1)
 
 
-def test_a_position_is_drawn_alike_whatever_came_before():
+def test_sample_is_independent_of_earlier_positions():
     assert drawn(seed=7, temperature=1, first=100, count=50) == drawn(seed=7, temperature=1, count=150)[100:]
 
 
-def test_the_dice_of_others_do_not_matter():
+def test_sampling_ignores_global_rng():
     before = drawn(seed=7, temperature=1, count=20)
     mx.random.seed(99)
     mx.eval(mx.random.uniform(shape=(5,)))
     assert drawn(seed=7, temperature=1, count=20) == before
 
 
-def test_chances_are_met():
+def test_sample_frequencies_match_probabilities():
     tokens = drawn(temperature=1, count=3000)
-    for token, chance in enumerate(CHANCES):
-        assert tokens.count(token) / len(tokens) == pytest.approx(chance, abs=0.035)
+    for token, prob in enumerate(CHANCES):
+        assert tokens.count(token) / len(tokens) == pytest.approx(prob, abs=0.035)
 
 
 @pytest.mark.parametrize(
-    ("sampling", "left"),
+    ("sampling", "expected"),
     [
         ({"top_k": 2}, {0, 1}),
         ({"top_k": 99}, {0, 1, 2, 3, 4}),
@@ -55,25 +55,27 @@ def test_chances_are_met():
         ({"top_p": 0.95, "top_k": 3}, {0, 1, 2}),
     ],
 )
-def test_filters_leave_what_they_should(sampling, left):
-    assert set(drawn(temperature=1, count=600, **sampling)) == left
+def test_top_k_top_p_and_min_p_restrict_candidates(sampling, expected):
+    assert set(drawn(temperature=1, count=600, **sampling)) == expected
 
 
-def test_a_cold_temperature_is_nearly_greedy():
+def test_low_temperature_is_nearly_greedy():
     assert set(drawn(temperature=0.05)) == {0}
 
 
 @pytest.mark.parametrize("temperature", [1e-5, 1e-7, 1e-40, 5e-324])
-def test_next_to_no_temperature_is_greedy(temperature):
+def test_near_zero_temperature_is_greedy(temperature):
     sampler = Sampler(Sampling(temperature=temperature), 1)
     assert sampler.sample(mx.array([[1.0, 2.0, 5.0, 4.0]]), 0)[0].item() == 2
 
 
-def test_the_last_bits_of_the_logits_decide_nothing():
-    """They depend on who else is at work."""
+def test_sampling_is_stable_under_rounding_noise():
+    """The low bits of the logits depend on the other requests in the batch."""
     sampler = Sampler(Sampling(temperature=1), 7)
     logits = 2.5 * mx.random.normal((1, 49_152), key=mx.random.key(1))
     noise = 1e-5 * mx.random.normal(logits.shape, key=mx.random.key(2))
-    alone, beside = ([sampler.sample(each, at)[0].item() for at in range(400)] for each in (logits, logits + noise))
-    assert alone == beside
-    assert len(set(alone)) > 200
+    exact, noisy = (
+        [sampler.sample(scores, position)[0].item() for position in range(400)] for scores in (logits, logits + noise)
+    )
+    assert exact == noisy
+    assert len(set(exact)) > 200

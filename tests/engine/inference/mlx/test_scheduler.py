@@ -1,4 +1,4 @@
-"""Requests beside one another on tiny random models: each is answered as if it were alone."""
+"""Continuous batching on tiny random models: batched output must equal unbatched output."""
 
 import random
 from dataclasses import replace
@@ -19,392 +19,389 @@ from tests.engine.inference.rank_worker import load
 from tests.engine.inference.tiny_models import CONTEXT, write_model
 
 MIB = 1 << 20
-TOGETHER = [name for name, family in ARCHITECTURES.items() if family.supports_batching]
+TOGETHER = [name for name, architecture in ARCHITECTURES.items() if architecture.supports_batching]
 pytestmark = pytest.mark.long
 ASKED = {f"t-{number}": "word " * number + "?" for number in (1, 20, 3, 8)}
-"""Of different lengths: some are still read while others write, and none is at the same position as another."""
-FORWARDS = {"queued": LocalModelRunner, "at once": partial(LocalModelRunner, eager=True), "several": Several}
-on_each_forward = pytest.mark.parametrize("forward", FORWARDS.values(), ids=FORWARDS)
+"""Lengths differ so that prefill overlaps decode and no two requests are at the same position."""
+FORWARDS = {"lazy": LocalModelRunner, "eager": partial(LocalModelRunner, eager=True), "microbatched": Several}
+on_each_forward = pytest.mark.parametrize("runner_factory", FORWARDS.values(), ids=FORWARDS)
 
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
-    room, made = tmp_path_factory.mktemp("models"), {}
+    root, cache = tmp_path_factory.mktemp("models"), {}
 
     def model(family):
-        if family not in made:
-            folder = write_model(room / family, family)
-            made[family] = load(folder), load_tokenizer(folder, open_model_directory(folder, folder).config)
-        return made[family]
+        if family not in cache:
+            folder = write_model(root / family, family)
+            cache[family] = load(folder), load_tokenizer(folder, open_model_directory(folder, folder).config)
+        return cache[family]
 
     return model
 
 
 class Table:
-    """A batch over one model, and what it said."""
+    """Drives a scheduler and records its outputs."""
 
-    def __init__(self, model, *, cache_bytes=MIB, spare_bytes=1 << 30, forward=LocalModelRunner, endless=True):
-        stage, vocabulary = model
-        self.forward = forward(stage)
-        limits = SchedulerConfig(CONTEXT, 16, cache_bytes, lambda: spare_bytes)
-        # Where it is endless, nothing ends an answer but its length.
-        self.batch = Scheduler(self.forward, vocabulary.without_eos() if endless else vocabulary, limits)
-        self.cancelled, self.made, self.order, self.requests = set(), {}, [], {}
+    def __init__(
+        self, model, *, cache_bytes=MIB, spare_bytes=1 << 30, runner_factory=LocalModelRunner, ignore_eos=True
+    ):
+        stage, tokenizer = model
+        self.runner = runner_factory(stage)
+        config = SchedulerConfig(CONTEXT, 16, cache_bytes, lambda: spare_bytes)
+        self.scheduler = Scheduler(self.runner, tokenizer.without_eos() if ignore_eos else tokenizer, config)
+        self.cancelled, self.outputs, self.order, self.requests = set(), {}, [], {}
 
-    def ask(self, task_id, text, **settings):
-        """`settings` are those of the request, and of its sampling."""
+    def add_request(self, task_id, text, **settings):
+        """Add a request. `settings` may contain both `ChatParams` and `Sampling` fields."""
         messages = (ChatMessage(role="user", content=text),)
-        asked = {name: settings.pop(name) for name in ChatParams.model_fields if name in settings}
+        chat_fields = {name: settings.pop(name) for name in ChatParams.model_fields if name in settings}
         sampling = Sampling(**{"temperature": 1.5, "seed": len(text), "max_tokens": 12, **settings})
-        params = ChatParams(messages=messages, sampling=sampling, **asked)
-        self.batch.add_request(task_id, params, lambda: task_id in self.cancelled)
-        self.requests[task_id] = self.batch._prefill_queue[-1]
+        params = ChatParams(messages=messages, sampling=sampling, **chat_fields)
+        self.scheduler.add_request(task_id, params, lambda: task_id in self.cancelled)
+        self.requests[task_id] = self.scheduler._prefill_queue[-1]
 
     def step(self):
-        for task_id, made in self.batch.step():
-            self.made.setdefault(task_id, []).append(made)
+        for task_id, output in self.scheduler.step():
+            self.outputs.setdefault(task_id, []).append(output)
             self.order.append(task_id)
 
     def finish(self):
-        while self.batch.has_unfinished_requests:
+        while self.scheduler.has_unfinished_requests:
             self.step()
-        return {task_id: self.text(task_id) for task_id in self.made}
+        return {task_id: self.text(task_id) for task_id in self.outputs}
 
     def text(self, task_id):
-        return "".join(made.text for made in self.made[task_id] if isinstance(made, TextDelta))
+        return "".join(output.text for output in self.outputs[task_id] if isinstance(output, TextDelta))
 
     def result(self, task_id):
-        (result,) = (made for made in self.made[task_id] if not isinstance(made, TextDelta))
-        assert self.made[task_id][-1] is result
+        (result,) = (output for output in self.outputs[task_id] if not isinstance(output, TextDelta))
+        assert self.outputs[task_id][-1] is result
         return result
 
 
 def alone(model, asked, **sampling):
-    said = {}
+    texts = {}
     for task_id, text in asked.items():
-        table = Table(model)
-        table.ask(task_id, text, **sampling)
-        said |= table.finish()
-    return said
+        harness = Table(model)
+        harness.add_request(task_id, text, **sampling)
+        texts |= harness.finish()
+    return texts
 
 
 @pytest.mark.parametrize(
-    ("family", "forward"),
+    ("architecture", "runner_factory"),
     [
         *((name, LocalModelRunner) for name in TOGETHER),
-        *(("gemma3_text", each) for each in list(FORWARDS.values())[1:]),
+        *(("gemma3_text", runner) for runner in list(FORWARDS.values())[1:]),
     ],
 )
-def test_all_together_say_what_each_says_alone(models, family, forward):
-    table = Table(models(family), forward=forward)
+def test_batched_output_equals_unbatched(models, architecture, runner_factory):
+    harness = Table(models(architecture), runner_factory=runner_factory)
     for task_id, text in ASKED.items():
-        table.ask(task_id, text)
-    said = table.finish()
-    assert said == alone(models(family), ASKED)
-    assert len(set(said.values())) > 1
-    results = [table.result(task_id) for task_id in ASKED]
+        harness.add_request(task_id, text)
+    texts = harness.finish()
+    assert texts == alone(models(architecture), ASKED)
+    assert len(set(texts.values())) > 1
+    results = [harness.result(task_id) for task_id in ASKED]
     assert [(result.reason, result.usage.tokens) for result in results] == [("length", 12)] * len(ASKED)
 
 
 @on_each_forward
-def test_a_seed_draws_the_same_beside_others_who_come_and_go(models, forward):
+def test_seeded_output_is_stable_as_batch_changes(models, runner_factory):
     model = models("qwen3")
-    wanted = alone(model, {"drawn": "hello"}, temperature=1.5, seed=7)["drawn"]
-    table = Table(model, forward=forward)
-    table.ask("greedy", "x")
-    table.ask("short", "y" * 40, temperature=1, max_tokens=3)
+    expected = alone(model, {"sampled": "hello"}, temperature=1.5, seed=7)["sampled"]
+    harness = Table(model, runner_factory=runner_factory)
+    harness.add_request("greedy", "x")
+    harness.add_request("short", "y" * 40, temperature=1, max_tokens=3)
     for _ in range(5):
-        table.step()
-    table.ask("drawn", "hello", temperature=1.5, seed=7)
+        harness.step()
+    harness.add_request("sampled", "hello", temperature=1.5, seed=7)
     for _ in range(5):
-        table.step()
-    table.ask("late", "z")
-    assert table.finish()["drawn"] == wanted
+        harness.step()
+    harness.add_request("late", "z")
+    assert harness.finish()["sampled"] == expected
 
 
-def test_who_writes_goes_on_while_a_long_prompt_is_read(models):
-    table = Table(models("llama"))
-    table.ask("writes", "x", max_tokens=100)
+def test_decode_continues_during_chunked_prefill(models):
+    harness = Table(models("llama"))
+    harness.add_request("decoding", "x", max_tokens=100)
     for _ in range(4):
-        table.step()
-    table.order.clear()
-    table.ask("long", "word " * 60)
+        harness.step()
+    harness.order.clear()
+    harness.add_request("long", "word " * 60)
     for _ in range(20):
-        table.step()
-    assert table.order == ["long", "writes"] * 10
+        harness.step()
+    assert harness.order == ["long", "decoding"] * 10
 
 
-def test_some_short_prompts_are_read_in_one_go(models, monkeypatch):
-    """Of different lengths."""
+def test_short_prompts_share_prefill_pass(models, monkeypatch):
     model = models("llama")
-    asked = {"t" * number: "words" + "!" * number for number in (3, 1, 4)}
+    prompts = {"t" * number: "words" + "!" * number for number in (3, 1, 4)}
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 8)
-    table = Table(model)
-    table.batch._config = replace(table.batch._config, chunk_tokens=256)
-    goes, read = [], table.forward.prefill
-    monkeypatch.setattr(table.forward, "read", lambda *given: [goes.append(given[1].shape), read(*given)][1])
-    for task_id, text in asked.items():
-        table.ask(task_id, text)
-    assert table.finish() == alone(model, asked)
-    assert [rows for rows, _ in goes] == [1, 2], "the first one reads how all of them begin"
-    asked = {f"{task_id}-again": f"words!!!{task_id}" for task_id in asked}
-    table.made.clear()
-    for task_id, text in asked.items():
-        table.ask(task_id, text)
-    assert table.finish() == alone(model, asked)
-    assert [rows for rows, _ in goes[2:]] == [3]
-    assert goes[2][1] < min(len(table.requests[task_id].prompt) for task_id in asked)
+    harness = Table(model)
+    harness.scheduler._config = replace(harness.scheduler._config, chunk_tokens=256)
+    shapes, prefill = [], harness.runner.prefill
+    monkeypatch.setattr(harness.runner, "prefill", lambda *args: [shapes.append(args[1].shape), prefill(*args)][1])
+    for task_id, text in prompts.items():
+        harness.add_request(task_id, text)
+    assert harness.finish() == alone(model, prompts)
+    assert [rows for rows, _ in shapes] == [1, 2], "the first pass must prefill the shared prefix"
+    prompts = {f"{task_id}-again": f"words!!!{task_id}" for task_id in prompts}
+    harness.outputs.clear()
+    for task_id, text in prompts.items():
+        harness.add_request(task_id, text)
+    assert harness.finish() == alone(model, prompts)
+    assert [rows for rows, _ in shapes[2:]] == [3]
+    assert shapes[2][1] < min(len(harness.requests[task_id].prompt) for task_id in prompts)
 
 
-def test_a_beginning_that_all_share_is_read_once(models, monkeypatch):
-    """Of questions about one text that come at the same moment."""
+def test_simultaneous_requests_prefill_shared_prefix_once(models, monkeypatch):
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 8)
     model = models("llama")
-    asked = {name: "word " * 12 + name for name in ("ab", "c", "def")}
-    table = Table(model)
-    read, total = table.forward.prefill, []
-    monkeypatch.setattr(table.forward, "read", lambda *given: [total.append(given[1].vocab_size), read(*given)][1])
-    for task_id, text in asked.items():
-        table.ask(task_id, text)
-    assert table.finish() == alone(model, asked)
-    prompts = [len(request.prompt) for request in table.requests.values()]
-    assert sum(total) < 1.5 * max(prompts) < sum(prompts)
+    questions = {name: "word " * 12 + name for name in ("ab", "c", "def")}
+    harness = Table(model)
+    prefill, token_counts = harness.runner.prefill, []
+    monkeypatch.setattr(harness.runner, "prefill", lambda *args: [token_counts.append(args[1].size), prefill(*args)][1])
+    for task_id, text in questions.items():
+        harness.add_request(task_id, text)
+    assert harness.finish() == alone(model, questions)
+    prompt_lengths = [len(request.prompt) for request in harness.requests.values()]
+    assert sum(token_counts) < 1.5 * max(prompt_lengths) < sum(prompt_lengths)
 
 
-def test_a_long_prompt_is_not_read_beside_short_ones(models):
-    """They would have to be as long."""
-    table = Table(models("llama"))
-    table.batch._config = replace(table.batch._config, chunk_tokens=256)
+def test_long_prompt_is_not_batched_with_short_prompts(models):
+    """The short prompts would have to be padded to its length."""
+    harness = Table(models("llama"))
+    harness.scheduler._config = replace(harness.scheduler._config, chunk_tokens=256)
     for name, text in (("long", "word " * 25), ("a", "x"), ("b", "y")):
-        table.ask(name, text)
-    table.step()
-    assert [request.task_id for request in table.batch._decoding] == ["long"]
-    table.step()
-    assert [request.task_id for request in table.batch._decoding] == ["long", "a", "b"]
+        harness.add_request(name, text)
+    harness.step()
+    assert [request.task_id for request in harness.scheduler._decoding] == ["long"]
+    harness.step()
+    assert [request.task_id for request in harness.scheduler._decoding] == ["long", "a", "b"]
 
 
-def test_of_two_prompts_each_is_read_in_turn(models):
-    table = Table(models("llama"))
-    table.ask("long", "word " * 60)
-    table.ask("short", "x")
+def test_prefill_alternates_between_prompts(models):
+    harness = Table(models("llama"))
+    harness.add_request("long", "word " * 60)
+    harness.add_request("short", "x")
     for _ in range(6):
-        table.step()
-    assert table.order.index("short") == 1
-    assert sum(made.tokens for made in table.made["short"]) > 0
+        harness.step()
+    assert harness.order.index("short") == 1
+    assert sum(output.tokens for output in harness.outputs["short"]) > 0
 
 
-def test_the_beginning_of_an_earlier_request_is_not_read_again(models):
+def test_cached_prefix_is_not_prefilled_again(models):
     model = models("llama")
     first, second = "same words " * 8, "same words " * 8 + "and more"
-    table = Table(model)
-    table.ask("first", first)
-    table.finish()
-    table.ask("second", second)
-    said = table.finish()
-    assert table.result("first").usage.cached_tokens == 0
-    assert table.result("second").usage.cached_tokens == len("[user]" + first)
-    assert said["second"] == alone(model, {"second": second})["second"]
+    harness = Table(model)
+    harness.add_request("first", first)
+    harness.finish()
+    harness.add_request("second", second)
+    texts = harness.finish()
+    assert harness.result("first").usage.cached_tokens == 0
+    assert harness.result("second").usage.cached_tokens == len("[user]" + first)
+    assert texts["second"] == alone(model, {"second": second})["second"]
 
 
-@pytest.mark.parametrize("family", ["llama", "gemma3_text"])
-def test_a_conversation_goes_on_where_it_was(models, family):
-    """Also where a window has moved on, which only the whole of an earlier request can be the beginning of."""
-    stage, vocabulary = models(family)
-    said = vocabulary.apply_chat_template((ChatMessage(role="user", content="tell me something " * 4),))
-    table = Table((stage, vocabulary.with_fixed_prompt(said)))
-    table.ask("first", "-")
-    table.finish()
-    # Text and back may give other tokens: these are the ones that were written.
-    written = table.requests["first"].output_tokens
-    then = [*said, *written, 5, 6, 7]
-    table.batch._tokenizer = vocabulary.with_fixed_prompt(then)
-    table.ask("second", "-")
-    said_then = table.finish()["second"]
-    assert table.result("second").usage.cached_tokens == len(then) - 4
-    assert said_then == alone((stage, vocabulary.with_fixed_prompt(then)), {"second": "-"})["second"]
+@pytest.mark.parametrize("architecture", ["llama", "gemma3_text"])
+def test_next_turn_reuses_kv_cache(models, architecture):
+    """Includes sliding-window caches, which are reusable only if the entire earlier request is a prefix."""
+    stage, tokenizer = models(architecture)
+    prompt = tokenizer.apply_chat_template((ChatMessage(role="user", content="tell me something " * 4),))
+    harness = Table((stage, tokenizer.with_fixed_prompt(prompt)))
+    harness.add_request("first", "-")
+    harness.finish()
+    # Use the generated token IDs, because re-encoding the text may yield different tokens.
+    generated = harness.requests["first"].output_tokens
+    next_prompt = [*prompt, *generated, 5, 6, 7]
+    harness.scheduler._tokenizer = tokenizer.with_fixed_prompt(next_prompt)
+    harness.add_request("second", "-")
+    next_text = harness.finish()["second"]
+    assert harness.result("second").usage.cached_tokens == len(next_prompt) - 4
+    assert next_text == alone((stage, tokenizer.with_fixed_prompt(next_prompt)), {"second": "-"})["second"]
 
 
 @on_each_forward
-def test_what_is_kept_makes_way_and_the_last_ones_wait_when_memory_is_short(models, monkeypatch, forward):
+def test_memory_pressure_evicts_prefixes_without_changing_output(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 4)
     model = models("llama")
-    wanted = alone(model, ASKED)
+    expected = alone(model, ASKED)
     for cache_bytes in (1, 200_000, 700_000):
-        table = Table(model, cache_bytes=cache_bytes, spare_bytes=0, forward=forward)
+        harness = Table(model, cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
         for task_id, text in ASKED.items():
-            table.ask(task_id, text)
-        assert table.finish() == wanted
-        kept = sum(map(table.forward.kv_caches.cache_bytes, table.forward.kv_caches._detached))
-        assert kept <= cache_bytes
+            harness.add_request(task_id, text)
+        assert harness.finish() == expected
+        cached_bytes = sum(map(harness.runner.kv_caches.cache_bytes, harness.runner.kv_caches._detached))
+        assert cached_bytes <= cache_bytes
 
 
 @on_each_forward
-def test_who_came_last_begins_anew_when_memory_is_short(models, monkeypatch, forward):
+def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
-    table = Table(models("llama"), forward=forward)
+    harness = Table(models("llama"), runner_factory=runner_factory)
     for task_id in ("first", "last"):
-        table.ask(task_id, task_id, max_tokens=40)
-        while not table.requests[task_id].output_tokens:
-            table.step()
-    monkeypatch.setattr(table.batch._cache_manager, "fits", lambda lengths: len(lengths) < 2)
-    while len(table.batch._decoding) > 1:
-        table.step()
-    assert [request.task_id for request in table.batch._decoding] == ["first"]
-    assert table.finish() == alone(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
+        harness.add_request(task_id, task_id, max_tokens=40)
+        while not harness.requests[task_id].output_tokens:
+            harness.step()
+    monkeypatch.setattr(harness.scheduler._cache_manager, "ensure_capacity", lambda lengths: len(lengths) < 2)
+    while len(harness.scheduler._decoding) > 1:
+        harness.step()
+    assert [request.task_id for request in harness.scheduler._decoding] == ["first"]
+    assert harness.finish() == alone(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_whoever_comes_and_goes_each_says_what_it_says_alone(models, monkeypatch, seed):
+def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, seed):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 4)
-    chance, lengths = random.Random(seed), {}
-    forward, cache_bytes = list(FORWARDS.values())[seed % 3], chance.choice((1, 60_000, MIB))
-    table = Table(models("llama"), cache_bytes=cache_bytes, spare_bytes=0, forward=forward)
-    for number in range(8):
-        lengths[f"t-{number}"] = chance.choice((1, 2, 5, 12, 20))
-        table.ask(f"t-{number}", "word " * number, max_tokens=lengths[f"t-{number}"])
-        for _ in range(chance.randrange(8)):
-            table.step()
-        if chance.random() < 0.3:
-            table.cancelled.add(chance.choice(list(lengths)))
-    said = table.finish()
+    rng, lengths = random.Random(seed), {}
+    runner_factory, cache_bytes = list(FORWARDS.values())[seed % 3], rng.choice((1, 60_000, MIB))
+    harness = Table(models("llama"), cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
+    for index in range(8):
+        lengths[f"t-{index}"] = rng.choice((1, 2, 5, 12, 20))
+        harness.add_request(f"t-{index}", "word " * index, max_tokens=lengths[f"t-{index}"])
+        for _ in range(rng.randrange(8)):
+            harness.step()
+        if rng.random() < 0.3:
+            harness.cancelled.add(rng.choice(list(lengths)))
+    texts = harness.finish()
     for task_id, tokens in lengths.items():
-        wanted = alone(models("llama"), {task_id: "word " * int(task_id[2:])}, max_tokens=tokens)[task_id]
-        # What is cut short may end in the middle of a character.
-        whole = table.result(task_id).reason != "cancelled"
-        assert said[task_id] == wanted if whole else wanted.startswith(said[task_id].rstrip("\ufffd"))
+        expected = alone(models("llama"), {task_id: "word " * int(task_id[2:])}, max_tokens=tokens)[task_id]
+        # Cancelled output may end in the middle of a character.
+        is_complete = harness.result(task_id).reason != "cancelled"
+        assert texts[task_id] == expected if is_complete else expected.startswith(texts[task_id].rstrip("\ufffd"))
 
 
 @on_each_forward
-def test_who_is_called_off_leaves_the_others_as_they_were(models, forward):
+def test_cancellation_does_not_affect_other_requests(models, runner_factory):
     model = models("mistral")
-    wanted = alone(model, ASKED)
-    table = Table(model, forward=forward)
+    expected = alone(model, ASKED)
+    harness = Table(model, runner_factory=runner_factory)
     for task_id, text in ASKED.items():
-        table.ask(task_id, text)
-    table.ask("read", "word " * 90)
+        harness.add_request(task_id, text)
+    harness.add_request("prefilling", "word " * 90)
     for _ in range(14):
-        table.step()
-    table.cancelled |= {"t-1", "read"}
-    table.step()
-    assert [table.result(task_id).reason for task_id in ("t-1", "read")] == ["cancelled"] * 2
-    said = table.finish()
-    assert {task_id: said[task_id] for task_id in ("t-3", "t-8", "t-20")} == {
-        task_id: wanted[task_id] for task_id in ("t-3", "t-8", "t-20")
+        harness.step()
+    harness.cancelled |= {"t-1", "prefilling"}
+    harness.step()
+    assert [harness.result(task_id).reason for task_id in ("t-1", "prefilling")] == ["cancelled"] * 2
+    texts = harness.finish()
+    assert {task_id: texts[task_id] for task_id in ("t-3", "t-8", "t-20")} == {
+        task_id: expected[task_id] for task_id in ("t-3", "t-8", "t-20")
     }
-    assert wanted["t-1"].startswith(said["t-1"])
+    assert expected["t-1"].startswith(texts["t-1"])
 
 
-def test_a_model_that_fails_while_it_reads_fails_that_request_alone(models, monkeypatch):
-    table = Table(models("llama"))
-    table.ask("t-1", ASKED["t-1"])
+def test_prefill_error_fails_only_affected_request(models, monkeypatch):
+    harness = Table(models("llama"))
+    harness.add_request("t-1", ASKED["t-1"])
     for _ in range(3):
-        table.step()
-    read = table.forward.prefill
-    monkeypatch.setattr(table.forward, "read", lambda *_: 1 / 0)
-    table.ask("bad", "x")
-    table.step()
-    table.step()
-    assert isinstance(table.result("bad"), ZeroDivisionError)
-    monkeypatch.setattr(table.forward, "read", read)
-    assert table.finish()["t-1"] == alone(models("llama"), {"t-1": ASKED["t-1"]})["t-1"]
+        harness.step()
+    prefill = harness.runner.prefill
+    monkeypatch.setattr(harness.runner, "prefill", lambda *_: 1 / 0)
+    harness.add_request("bad", "x")
+    harness.step()
+    harness.step()
+    assert isinstance(harness.result("bad"), ZeroDivisionError)
+    monkeypatch.setattr(harness.runner, "prefill", prefill)
+    assert harness.finish()["t-1"] == alone(models("llama"), {"t-1": ASKED["t-1"]})["t-1"]
 
 
 @on_each_forward
-def test_a_model_that_fails_in_a_step_fails_those_in_it_and_no_later_one(models, monkeypatch, forward):
-    table = Table(models("llama"), forward=forward)
-    table.ask("t-1", ASKED["t-1"])
-    table.ask("t-3", ASKED["t-3"])
+def test_decode_error_fails_batch_but_not_later_requests(models, monkeypatch, runner_factory):
+    harness = Table(models("llama"), runner_factory=runner_factory)
+    harness.add_request("t-1", ASKED["t-1"])
+    harness.add_request("t-3", ASKED["t-3"])
     for _ in range(5):
-        table.step()
-    step = table.forward.decode
-    monkeypatch.setattr(table.forward, "step", lambda *_: 1 / 0)
-    table.finish()
-    assert all(isinstance(table.result(task_id), ZeroDivisionError) for task_id in ("t-1", "t-3"))
-    monkeypatch.setattr(table.forward, "step", step)
-    table.ask("t-8", ASKED["t-8"])
-    assert isinstance(table.finish() and table.result("t-8"), GenerationResult)
+        harness.step()
+    decode = harness.runner.decode
+    monkeypatch.setattr(harness.runner, "decode", lambda *_: 1 / 0)
+    harness.finish()
+    assert all(isinstance(harness.result(task_id), ZeroDivisionError) for task_id in ("t-1", "t-3"))
+    monkeypatch.setattr(harness.runner, "decode", decode)
+    harness.add_request("t-8", ASKED["t-8"])
+    assert isinstance(harness.finish() and harness.result("t-8"), GenerationResult)
 
 
 @pytest.mark.parametrize("context", [2, 16, 17, 18])
-def test_a_small_context_is_warmed_up_too(models, context):
-    stage, vocabulary = models("llama")
+def test_warmup_supports_small_contexts(models, context):
+    stage, tokenizer = models("llama")
     scheduler.run_warmup(
-        LocalModelRunner(stage), vocabulary, SchedulerConfig(context, 16, MIB, lambda: 1 << 30), lambda: False
+        LocalModelRunner(stage), tokenizer, SchedulerConfig(context, 16, MIB, lambda: 1 << 30), lambda: False
     )
 
 
-def test_what_does_not_fit_is_refused_at_once(models):
-    table = Table(models("llama"))
-    with pytest.raises(EngineError, match="the context holds 512") as refused:
-        table.ask("t", "x" * CONTEXT)
-    assert refused.value.code == "context_overflow"
-    assert not table.batch.has_unfinished_requests
+def test_context_overflow_is_rejected_on_submission(models):
+    harness = Table(models("llama"))
+    with pytest.raises(EngineError, match="the context length is 512") as raised:
+        harness.add_request("t", "x" * CONTEXT)
+    assert raised.value.code == "context_overflow"
+    assert not harness.scheduler.has_unfinished_requests
 
 
 @on_each_forward
-def test_settings_of_one_are_nothing_to_the_others(models, forward):
-    """Each of them in a batch of all, greedy ones too."""
+def test_sampling_settings_are_isolated_per_request(models, runner_factory):
     settings = {
         "plain": {"temperature": 0},
         "biased": {"temperature": 0, "logit_bias": ((65, 100.0),)},
-        "fresh": {"temperature": 0, "presence_penalty": 2, "frequency_penalty": 2},
-        "varied": {"repetition_penalty": 5, "repetition_context": 8},
-        "watched": {"temperature": 0, "top_logprobs": 3},
+        "presence": {"temperature": 0, "presence_penalty": 2, "frequency_penalty": 2},
+        "repetition": {"repetition_penalty": 5, "repetition_context": 8},
+        "logprobs": {"temperature": 0, "top_logprobs": 3},
     }
-    together, said = Table(models("llama"), forward=forward), {}
-    for task_id, given in settings.items():
-        together.ask(task_id, "hello", **given)
-        table = Table(models("llama"))
-        table.ask(task_id, "hello", **given)
-        said |= table.finish()
-    assert together.finish() == said
-    assert said["watched"] == said["plain"]
-    assert len(set(said.values())) == len(said) - 1
-    assert set(together.requests["biased"].output_tokens) == {65}
+    batched, texts = Table(models("llama"), runner_factory=runner_factory), {}
+    for task_id, options in settings.items():
+        batched.add_request(task_id, "hello", **options)
+        harness = Table(models("llama"))
+        harness.add_request(task_id, "hello", **options)
+        texts |= harness.finish()
+    assert batched.finish() == texts
+    assert texts["logprobs"] == texts["plain"]
+    assert len(set(texts.values())) == len(texts) - 1
+    assert set(batched.requests["biased"].output_tokens) == {65}
 
 
-def test_each_token_has_its_chance_beside_its_text(models):
-    table = Table(models("llama"))
-    table.ask("t", "hello", top_logprobs=2, max_tokens=60, stop=("never said",))
-    table.finish()
-    chosen = [each for made in table.made["t"] if isinstance(made, TextDelta) for each in made.logprobs]
-    assert [each.token for each in chosen] == table.requests["t"].output_tokens
-    assert all(len(each.top) == 2 and each.top[0].logprob >= each.logprob for each in chosen)
+def test_every_output_token_has_logprobs(models):
+    harness = Table(models("llama"))
+    harness.add_request("t", "hello", top_logprobs=2, max_tokens=60, stop=("never matched",))
+    harness.finish()
+    entries = [entry for output in harness.outputs["t"] if isinstance(output, TextDelta) for entry in output.logprobs]
+    assert [entry.token for entry in entries] == harness.requests["t"].output_tokens
+    assert all(len(entry.top) == 2 and entry.top[0].logprob >= entry.logprob for entry in entries)
 
 
 @on_each_forward
-def test_a_sampler_that_fails_fails_its_request_alone(models, forward):
-    table = Table(models("llama"), forward=forward)
+def test_sampler_error_fails_only_affected_request(models, runner_factory):
+    harness = Table(models("llama"), runner_factory=runner_factory)
     for task_id in ("t-1", "t-3"):
-        table.ask(task_id, ASKED[task_id])
+        harness.add_request(task_id, ASKED[task_id])
     for _ in range(5):
-        table.step()
-    table.requests["t-1"].sampler.sample = lambda *_: 1 / 0
-    said = table.finish()
-    assert isinstance(table.result("t-1"), ZeroDivisionError)
-    assert said["t-3"] == alone(models("llama"), {"t-3": ASKED["t-3"]})["t-3"]
-    table.ask("bad", "x", logit_bias=((256, 1.0),))
-    table.finish()
-    assert table.result("bad").code == "bad_request"
+        harness.step()
+    harness.requests["t-1"].sampler.sample = lambda *_: 1 / 0
+    texts = harness.finish()
+    assert isinstance(harness.result("t-1"), ZeroDivisionError)
+    assert texts["t-3"] == alone(models("llama"), {"t-3": ASKED["t-3"]})["t-3"]
+    harness.add_request("bad", "x", logit_bias=((256, 1.0),))
+    harness.finish()
+    assert harness.result("bad").code == "bad_request"
 
 
-def test_of_several_batches_each_has_a_step_under_way_and_none_is_left_alone(models):
-    """Those who are left when others end are shared out anew."""
-    table, wanted = Table(models("llama"), forward=Several), {}
-    asked = {"a": 30, "b": 6, "c": 30, "d": 6}
-    for task_id, tokens in asked.items():
-        table.ask(task_id, task_id * 3, max_tokens=tokens)
-        wanted |= alone(models("llama"), {task_id: task_id * 3}, max_tokens=tokens)
-    while len(table.batch._decoding) < 4:
-        table.step()
-    assert [len(writers) for writers in table.batch._decode_batches] == [2, 2]
-    while len(table.batch._decoding) > 2:
-        table.step()
-    table.step()
-    table.step()
-    assert [len(writers) for writers in table.batch._decode_batches] == [1, 1]
-    assert len(table.forward.under_way) == 2
-    assert table.finish() == wanted
-    assert not table.forward.under_way
+def test_microbatches_are_rebalanced_and_stay_in_flight(models):
+    harness, expected = Table(models("llama"), runner_factory=Several), {}
+    lengths = {"a": 30, "b": 6, "c": 30, "d": 6}
+    for task_id, tokens in lengths.items():
+        harness.add_request(task_id, task_id * 3, max_tokens=tokens)
+        expected |= alone(models("llama"), {task_id: task_id * 3}, max_tokens=tokens)
+    while len(harness.scheduler._decoding) < 4:
+        harness.step()
+    assert [len(batch) for batch in harness.scheduler._decode_batches] == [2, 2]
+    while len(harness.scheduler._decoding) > 2:
+        harness.step()
+    harness.step()
+    harness.step()
+    assert [len(batch) for batch in harness.scheduler._decode_batches] == [1, 1]
+    assert len(harness.runner.in_flight) == 2
+    assert harness.finish() == expected
+    assert not harness.runner.in_flight

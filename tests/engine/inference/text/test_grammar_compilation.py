@@ -1,4 +1,4 @@
-"""Requests that wait for a grammar, and how those beside them go on."""
+"""Grammars compile in the background without blocking other requests."""
 
 import json
 import threading
@@ -17,61 +17,61 @@ WANTS_JSON = ChatParams(messages=(ChatMessage(role="user", content="?"),), json_
 
 
 class Gate:
-    """Makes nothing before it is opened."""
+    """A compile callback that blocks until `released` is set."""
 
-    def __init__(self, make=lambda _: None):
-        self.opened, self._make = threading.Event(), make
+    def __init__(self, compile_grammar=lambda _: None):
+        self.released, self._compile = threading.Event(), compile_grammar
 
     def __call__(self, params):
-        assert self.opened.wait(30)
-        self._make(params)
+        assert self.released.wait(30)
+        self._compile(params)
 
 
 def all_due(joining):
-    """Everybody who waited, once nobody does any more."""
-    came = {}
+    """Wait for all queued requests and return them by task ID."""
+    ready = {}
     while joining.count:
-        came |= dict(joining.pop_ready(is_idle=True))
-    return came
+        ready |= dict(joining.pop_ready(is_idle=True))
+    return ready
 
 
-def test_nobody_is_due_before_what_he_needs_is_made():
-    gate = Gate()
-    joining = GrammarQueue(gate)
-    joining.add("t", WANTS_JSON, lambda: False)
-    assert not list(joining.pop_ready(is_idle=True))
-    gate.opened.set()
-    waiting = all_due(joining)["t"]
-    assert waiting.done.is_set()
-    assert waiting.failure is None
+def test_request_is_not_ready_until_grammar_is_compiled():
+    compiler = Gate()
+    queue = GrammarQueue(compiler)
+    queue.add("t", WANTS_JSON, lambda: False)
+    assert not list(queue.pop_ready(is_idle=True))
+    compiler.released.set()
+    pending = all_due(queue)["t"]
+    assert pending.done.is_set()
+    assert pending.failure is None
 
 
-def test_who_is_called_off_does_not_wait_and_who_fails_fails_alone():
-    gate = Gate(json.loads)
-    joining = GrammarQueue(gate)
-    joining.add("off", WANTS_JSON, lambda: True)
-    joining.add("bad", WANTS_JSON, lambda: False)
-    [(name, waiting)] = joining.pop_ready(is_idle=False)
-    assert (name, waiting.done.is_set()) == ("off", False)
-    gate.opened.set()
-    assert isinstance(all_due(joining)["bad"].failure, TypeError)
+def test_cancelled_request_returns_immediately_and_compile_errors_are_isolated():
+    compiler = Gate(json.loads)
+    queue = GrammarQueue(compiler)
+    queue.add("cancelled", WANTS_JSON, lambda: True)
+    queue.add("bad", WANTS_JSON, lambda: False)
+    [(name, pending)] = queue.pop_ready(is_idle=False)
+    assert (name, pending.done.is_set()) == ("cancelled", False)
+    compiler.released.set()
+    assert isinstance(all_due(queue)["bad"].failure, TypeError)
 
 
-def test_nothing_is_made_for_who_was_called_off_and_is_gone():
-    made, called_off = [], {"off"}
-    gate = Gate(made.append)
-    joining = GrammarQueue(gate)
-    joining.add("first", WANTS_JSON, lambda: False)
-    joining.add("off", WANTS_JSON.model_copy(update={"stop": ("off",)}), lambda: "off" in called_off)
-    [(name, _)] = joining.pop_ready(is_idle=False)
-    # A task that is over is forgotten, with all that was said of it.
-    called_off.clear()
-    joining.add("last", WANTS_JSON, lambda: False)
-    gate.opened.set()
-    assert (name, set(all_due(joining))) == ("off", {"first", "last"})
-    joining.add("one more", WANTS_JSON, lambda: False)
-    all_due(joining)
-    assert made == [WANTS_JSON] * 3
+def test_cancelled_request_is_not_compiled():
+    compiled, cancelled = [], {"cancelled"}
+    compiler = Gate(compiled.append)
+    queue = GrammarQueue(compiler)
+    queue.add("first", WANTS_JSON, lambda: False)
+    queue.add("cancelled", WANTS_JSON.model_copy(update={"stop": ("cancelled",)}), lambda: "cancelled" in cancelled)
+    [(name, _)] = queue.pop_ready(is_idle=False)
+    # The runner drops a finished task's state, including its cancellation flag.
+    cancelled.clear()
+    queue.add("last", WANTS_JSON, lambda: False)
+    compiler.released.set()
+    assert (name, set(all_due(queue))) == ("cancelled", {"first", "last"})
+    queue.add("one more", WANTS_JSON, lambda: False)
+    all_due(queue)
+    assert compiled == [WANTS_JSON] * 3
 
 
 @pytest.fixture(scope="module")
@@ -79,36 +79,36 @@ def engine(tmp_path_factory):
     folder = tmp_path_factory.mktemp("engine")
     instance = an_instance("mlx", layers=LAYERS)
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "stored", folder), "")
-    engine.connect(["only one"], 0)
-    engine.load(write_model(folder / "m", "llama"), lambda _done, _all: None, lambda: False)
+    engine.connect(["unused"], 0)
+    engine.load(write_model(folder / "m", "llama"), lambda _loaded, _total: None, lambda: False)
     engine.warmup(lambda: False)
     return engine
 
 
-def test_others_write_while_a_grammar_is_made(engine):
-    gate = Gate(engine._tokenizer.precompile_grammar)
-    engine._grammar_queue = GrammarQueue(gate)
+def test_decode_continues_during_grammar_compilation(engine):
+    compiler = Gate(engine._tokenizer.precompile_grammar)
+    engine._grammar_queue = GrammarQueue(compiler)
     engine.begin("json", WANTS_JSON, lambda: False)
     engine.begin("text", a_chat(max_tokens=5, temperature=0), lambda: False)
-    engine.begin("refused", WANTS_JSON.model_copy(update={"json_schema": '{"not": {}}'}), lambda: False)
-    came = {"json": [], "text": [], "refused": []}
+    engine.begin("rejected", WANTS_JSON.model_copy(update={"json_schema": '{"not": {}}'}), lambda: False)
+    outputs = {"json": [], "text": [], "rejected": []}
 
     def go_on(name):
-        while not came[name] or not isinstance(came[name][-1], GenerationResult | Exception):
-            for task_id, made in engine.step():
-                came[task_id].append(made)
+        while not outputs[name] or not isinstance(outputs[name][-1], GenerationResult | Exception):
+            for task_id, output in engine.step():
+                outputs[task_id].append(output)
 
     go_on("text")
-    assert came["json"] == came["refused"] == []
-    gate.opened.set()
+    assert outputs["json"] == outputs["rejected"] == []
+    compiler.released.set()
     go_on("json")
-    go_on("refused")
-    assert "".join(each.text for each in came["json"] if isinstance(each, TextDelta)) in ('"no"', '"yes"')
-    assert isinstance(came["refused"][-1], EngineError)
+    go_on("rejected")
+    assert "".join(delta.text for delta in outputs["json"] if isinstance(delta, TextDelta)) in ('"no"', '"yes"')
+    assert isinstance(outputs["rejected"][-1], EngineError)
 
 
-def test_one_that_waits_alone_may_be_called_off(engine):
+def test_only_pending_request_can_be_cancelled_during_compilation(engine):
     engine._grammar_queue = GrammarQueue(Gate())
-    engine.begin("off", WANTS_JSON.model_copy(update={"sampling": Sampling()}), lambda: True)
-    [(name, made)] = engine.step()
-    assert (name, made.reason) == ("off", "cancelled")
+    engine.begin("cancelled", WANTS_JSON.model_copy(update={"sampling": Sampling()}), lambda: True)
+    [(name, output)] = engine.step()
+    assert (name, output.reason) == ("cancelled", "cancelled")

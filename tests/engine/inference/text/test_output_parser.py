@@ -1,4 +1,4 @@
-"""Answers, reasoning and calls told apart, for every way to cut the text."""
+"""Parsing of model output into text, reasoning and tool calls, at every possible token boundary."""
 
 import itertools
 import json
@@ -25,57 +25,57 @@ USUAL = ReasoningMarkers()
 ROME = ("weather", {"city": "Rome", "days": 3})
 
 
-def heard(pieces, *, form="json_tools", stops=(), is_whole=True, thinking=USUAL, **how):
-    """What comes out, with what belongs together joined."""
-    form = load_tool_format(form) if isinstance(form, str) else form
-    reader = form and ToolCallParser("t-1", form, [WEATHER])
-    speech = (
-        HarmonyParser(stops, reader, **how)
-        if thinking == HARMONY_MARKERS
-        else OutputParser(stops, thinking, reader, **how)
+def heard(pieces, *, tool_format="json_tools", stops=(), is_complete=True, markers=USUAL, **options):
+    """Return the parsed output, with adjacent deltas of the same kind merged, and whether the parser finished."""
+    tool_format = load_tool_format(tool_format) if isinstance(tool_format, str) else tool_format
+    tool_parser = tool_format and ToolCallParser("t-1", tool_format, [WEATHER])
+    parser = (
+        HarmonyParser(stops, tool_parser, **options)
+        if markers == HARMONY_MARKERS
+        else OutputParser(stops, markers, tool_parser, **options)
     )
-    said = [each for piece in pieces for each in speech.feed_token(piece)]
-    assert sum(each.tokens for each in said if isinstance(each, TextDelta)) == len(pieces)
-    said += speech.close(is_complete=is_whole)
-    whole = []
-    for each in said:
-        if isinstance(each, ToolCall):
-            whole.append((each.name, json.loads(each.arguments)))
-        elif whole and whole[-1][0] == each.kind:
-            whole[-1] = each.kind, whole[-1][1] + each.text
-        elif each.text:
-            whole.append((each.kind, each.text))
-    return whole, speech.is_finished
+    outputs = [output for piece in pieces for output in parser.feed_token(piece)]
+    assert sum(output.tokens for output in outputs if isinstance(output, TextDelta)) == len(pieces)
+    outputs += parser.close(is_complete=is_complete)
+    merged = []
+    for output in outputs:
+        if isinstance(output, ToolCall):
+            merged.append((output.name, json.loads(output.arguments)))
+        elif merged and merged[-1][0] == output.kind:
+            merged[-1] = output.kind, merged[-1][1] + output.text
+        elif output.text:
+            merged.append((output.kind, output.text))
+    return merged, parser.is_finished
 
 
-def everywhere(text, **how):
-    """The same whether the text comes letter by letter, at once, or cut at any place."""
-    result = heard([text], **how)
-    assert heard(list(text), **how) == result
+def everywhere(text, **options):
+    """Parse `text` whole, by character and split at each offset. Assert that the results agree."""
+    result = heard([text], **options)
+    assert heard(list(text), **options) == result
     for cut in range(len(text)):
-        assert heard([text[:cut], text[cut:]], **how) == result, text[:cut]
+        assert heard([text[:cut], text[cut:]], **options) == result, text[:cut]
     return result
 
 
 @pytest.mark.parametrize(
-    ("text", "how", "said"),
+    ("text", "options", "expected"),
     [
         ("plain, 1 < 2", {}, [("text", "plain, 1 < 2")]),
         ("<think>\nhm\n</think>\n\n4.", {}, [("reasoning", "hm\n"), ("text", "4.")]),
-        ("hm\n</think>\n\n4.", {"begins": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
+        ("hm\n</think>\n\n4.", {"initial_state": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
         ("<think>\n\n</think>\n\n4.", {}, [("text", "4.")]),
-        ("<think>cut o", {"is_whole": False}, [("reasoning", "cut o")]),
+        ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
         (f"Hi {CALL}", {}, [("text", "Hi "), ROME]),
         (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), ROME, ROME]),
         (f"<think>so{CALL}", {}, [("reasoning", "so"), ROME]),
-        (CALL.removeprefix("<tool_call>"), {"begins": "call"}, [ROME]),
-        # Without tools nobody waits for calls.
-        (f"Hi {CALL}", {"form": None}, [("text", f"Hi {CALL}")]),
-        # The model forgot the last mark, or was cut off before it.
+        (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [ROME]),
+        # Tool calls are not parsed when the request has no tools.
+        (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
+        # The closing tag is omitted or truncated.
         (CALL.removesuffix("</tool_call>"), {}, [ROME]),
-        (CALL[:-12], {"is_whole": False}, [("text", CALL[:-12])]),
+        (CALL[:-12], {"is_complete": False}, [("text", CALL[:-12])]),
         (CALL[:40], {}, [("text", CALL[:40])]),
-        # No JSON; no tool of that name; arguments that are none.
+        # Invalid JSON, an unknown tool, and invalid arguments.
         ("<tool_call> {oops} </tool_call> so", {}, [("text", "<tool_call> {oops} </tool_call> so")]),
         (CALL.replace("weather", "rm"), {}, [("text", CALL.replace("weather", "rm"))]),
         ('<tool_call>{"name":"weather","arguments":[1]}</tool_call>', {}, None),
@@ -83,24 +83,24 @@ def everywhere(text, **how):
         ("<tool_call>" + "[" * 5000 + "</tool_call>", {}, None),
     ],
 )
-def test_what_is_said(text, how, said):
-    cut = everywhere if len(text) < 200 else lambda text, **how: heard([text], **how)
-    assert cut(text, **how) == (said or [("text", text)], False)
+def test_output_is_split_into_text_reasoning_and_calls(text, options, expected):
+    parse = everywhere if len(text) < 200 else lambda text, **options: heard([text], **options)
+    assert parse(text, **options) == (expected or [("text", text)], False)
 
 
 @pytest.mark.parametrize(
-    ("text", "how", "said", "is_over"),
+    ("text", "options", "expected", "is_finished"),
     [
         ("<think>a. b</think>c. d", {"stops": [". "]}, [("reasoning", "a. b"), ("text", "c")], True),
         (f"{CALL}END of it", {"stops": ["END"]}, [ROME], True),
         (f"E{CALL}ND", {"stops": ["END"]}, [("text", "E"), ROME, ("text", "ND")], False),
         ("<tool_call>oops END</tool_call>", {"stops": ["END"]}, [("text", "<tool_call>oops ")], True),
-        (f"{CALL}{CALL} more", {"several_calls": False}, [ROME], True),
+        (f"{CALL}{CALL} more", {"parallel_tool_calls": False}, [ROME], True),
         ("a<thinEND", {"stops": ["<thinE"]}, [("text", "a")], True),
     ],
 )
-def test_what_ends_it(text, how, said, is_over):
-    assert everywhere(text, **how) == (said, is_over)
+def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_finished):
+    assert everywhere(text, **options) == (expected, is_finished)
 
 
 @pytest.mark.parametrize(
@@ -133,37 +133,37 @@ def test_what_ends_it(text, how, said, is_over):
             "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
             '{"city": "Rome", "days": 3}<|tool_call_end|><|tool_calls_section_end|>',
         ),
-        # Llama's: no mark at all.
+        # Llama has no tool-call marker.
         ("{% if tools %}", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
     ],
 )
-def test_calls_of_known_families(template, text):
-    form = detect_tool_format(template)
-    assert everywhere(text, form=form) == ([ROME], False)
-    assert heard([text], form=form, is_whole=False)[0] in ([ROME], [("text", text)])
+def test_known_tool_formats_are_detected_and_parsed(template, text):
+    tool_format = detect_tool_format(template)
+    assert everywhere(text, tool_format=tool_format) == ([ROME], False)
+    assert heard([text], tool_format=tool_format, is_complete=False)[0] in ([ROME], [("text", text)])
 
 
-def test_without_a_mark_only_a_beginning_is_a_call():
-    form = detect_tool_format("tools")
-    assert everywhere('As {"name": "weather"}', form=form)[0] == [("text", 'As {"name": "weather"}')]
-    assert everywhere('{"a": "<think>", "b": 1}', form=form)[0] == [("text", '{"a": "<think>", "b": 1}')]
-    assert everywhere("<think>a</think>\n{}", form=form)[0] == [("reasoning", "a"), ("text", "{}")]
+def test_markerless_format_leaves_other_json_as_text():
+    tool_format = detect_tool_format("tools")
+    assert everywhere('As {"name": "weather"}', tool_format=tool_format)[0] == [("text", 'As {"name": "weather"}')]
+    assert everywhere('{"a": "<think>", "b": 1}', tool_format=tool_format)[0] == [("text", '{"a": "<think>", "b": 1}')]
+    assert everywhere("<think>a</think>\n{}", tool_format=tool_format)[0] == [("reasoning", "a"), ("text", "{}")]
 
 
-def test_a_template_without_tools():
+def test_template_without_tools_has_no_tool_format():
     assert detect_tool_format("{% for message in messages %}") is None
 
 
-def test_calls_have_names_that_every_template_takes():
-    reader = ToolCallParser("t-1", load_tool_format("json_tools"), [WEATHER])
-    ids = [reader.parse(CALL)[0].id for _ in range(3)]
+def test_call_ids_are_unique_and_template_compatible():
+    tool_parser = ToolCallParser("t-1", load_tool_format("json_tools"), [WEATHER])
+    ids = [tool_parser.parse(CALL)[0].id for _ in range(3)]
     assert len(set(ids)) == 3
-    assert all(len(each) == 9 and each.isalnum() for each in ids)
-    given = '{"name": "weather", "arguments": "{}", "id": "functions.weather:0"}'
-    assert reader.parse(given)[0].id == "functions.weather:0"
+    assert all(len(call_id) == 9 and call_id.isalnum() for call_id in ids)
+    call_with_id = '{"name": "weather", "arguments": "{}", "id": "functions.weather:0"}'
+    assert tool_parser.parse(call_with_id)[0].id == "functions.weather:0"
 
 
-def test_marks_may_be_inside_one_another_by_chance():
+def test_unbalanced_markers_parse_consistently():
     for text in map("".join, itertools.product(["<think>", "</think>", "<tool_call>", "</tool_call>", "x"], repeat=2)):
         everywhere(text)
 
@@ -173,55 +173,55 @@ TO_WEATHER = '<|channel|>commentary to=functions.weather <|constrain|>json<|mess
 
 
 @pytest.mark.parametrize(
-    ("text", "how", "said"),
+    ("text", "options", "expected"),
     [
         (f"{ANALYSIS}hm<|end|><|start|>assistant{FINAL}4 < 5", {}, [("reasoning", "hm"), ("text", "4 < 5")]),
         (f"{ANALYSIS}hm<|end|><|start|>assistant{TO_WEATHER}", {}, [("reasoning", "hm"), ROME]),
-        # The one to whom it goes may stand before the channel, and more may follow.
+        # The recipient may precede the channel, and more calls may follow.
         (f" to=functions.weather{TO_WEATHER.replace(' to=functions.weather', '')}<|call|>", {}, [ROME]),
         (f"{TO_WEATHER}<|call|><|start|>assistant{TO_WEATHER}", {}, [ROME, ROME]),
         (
-            f"<|channel|>commentary<|message|>I look.<|end|><|start|>assistant{TO_WEATHER}",
+            f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{TO_WEATHER}",
             {},
-            [("text", "I look."), ROME],
+            [("text", "Checking."), ROME],
         ),
         (TO_WEATHER.partition("functions.")[2], {"header": TO_WEATHER.partition("weather")[0]}, [ROME]),
-        # Cut off: in a call, in its header, in one that says nothing yet.
-        (TO_WEATHER[:-9], {"is_whole": False}, [("text", TO_WEATHER[:-9])]),
-        (TO_WEATHER[:40], {"is_whole": False}, [("text", TO_WEATHER[:40])]),
-        (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_whole": False}, [("reasoning", "hm")]),
-        # No such tool; nobody offered any; a model that forgets its channels.
+        # Truncated in the arguments, in a call header, and in a channel marker.
+        (TO_WEATHER[:-9], {"is_complete": False}, [("text", TO_WEATHER[:-9])]),
+        (TO_WEATHER[:40], {"is_complete": False}, [("text", TO_WEATHER[:40])]),
+        (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
+        # An unknown tool, a request without tools, and output without channels.
         (TO_WEATHER.replace("weather", "rm"), {}, [("text", TO_WEATHER.replace("weather", "rm"))]),
-        (TO_WEATHER, {"form": None}, [("text", '{"city": "Rome", "days": "3"}')]),
+        (TO_WEATHER, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
         ("to be or not", {}, [("text", "to be or not")]),
         ("4.", {"header": None}, [("text", "4.")]),
     ],
 )
-def test_what_is_said_on_channels(text, how, said):
-    assert everywhere(text, **{"form": "channels", "thinking": HARMONY_MARKERS, **how}) == (said, False)
+def test_harmony_output_is_split_by_channel(text, options, expected):
+    assert everywhere(text, **{"tool_format": "channels", "markers": HARMONY_MARKERS, **options}) == (expected, False)
 
 
-def test_what_ends_an_answer_on_a_channel():
-    how = {"form": "channels", "thinking": HARMONY_MARKERS}
+def test_stop_string_or_call_limit_finishes_harmony_parsing():
+    options = {"tool_format": "channels", "markers": HARMONY_MARKERS}
     text = f"{ANALYSIS}a. b<|end|><|start|>assistant{FINAL}c. d"
-    assert everywhere(text, stops=[". "], **how) == ([("reasoning", "a. b"), ("text", "c")], True)
-    assert everywhere(f"{TO_WEATHER}<|call|>{TO_WEATHER}", several_calls=False, **how) == ([ROME], True)
+    assert everywhere(text, stops=[". "], **options) == ([("reasoning", "a. b"), ("text", "c")], True)
+    assert everywhere(f"{TO_WEATHER}<|call|>{TO_WEATHER}", parallel_tool_calls=False, **options) == ([ROME], True)
 
 
-def test_an_answer_may_have_marks_of_its_own():
-    """As Kimi K3 writes it; its prompt opens the thoughts."""
-    thinking = detect_reasoning_markers({"<|open|>", "<|end_of_msg|>"}.__contains__, "")
-    said = "hm<|close|>think<|sep|><|open|>response<|sep|>Look.<|close|>response<|sep|>"
+def test_kimi_k3_response_markers_are_stripped():
+    """Kimi K3's prompt opens the reasoning block."""
+    markers = detect_reasoning_markers({"<|open|>", "<|end_of_msg|>"}.__contains__, "")
+    text = "hm<|close|>think<|sep|><|open|>response<|sep|>Look.<|close|>response<|sep|>"
     call = (
         '<|open|>tools<|sep|><|open|>call tool="weather" index="1"<|sep|>'
         '<|open|>json type="object"<|sep|>{"city": "Rome", "days": 3}<|close|>json<|sep|>'
         "<|close|>call<|sep|><|close|>tools<|sep|><|close|>message<|sep|>"
     )
-    how = {"form": "kimi_k3", "thinking": thinking, "begins": "reasoning"}
-    assert everywhere(said + call, **how) == ([("reasoning", "hm"), ("text", "Look."), ROME], False)
+    options = {"tool_format": "kimi_k3", "markers": markers, "initial_state": "reasoning"}
+    assert everywhere(text + call, **options) == ([("reasoning", "hm"), ("text", "Look."), ROME], False)
 
 
-def test_marks_are_known_by_their_tokens():
+def test_reasoning_markers_are_detected_from_tokens_or_template():
     assert detect_reasoning_markers({"<|channel|>"}.__contains__, "") == HARMONY_MARKERS
     assert detect_reasoning_markers(set().__contains__, "{{ x }}</think>") == ReasoningMarkers()
     assert detect_reasoning_markers(set().__contains__, "") is None

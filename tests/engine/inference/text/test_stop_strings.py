@@ -1,4 +1,4 @@
-"""Stop strings, for every way to cut the stream."""
+"""Stop string matching across arbitrary token boundaries."""
 
 import itertools
 
@@ -13,7 +13,7 @@ STOPS = st.lists(st.text(alphabet="abcä", min_size=1, max_size=4), max_size=3)
 
 
 def expected(text, stops):
-    """The law, letter by letter: the match that is complete first, of those the longest."""
+    """Reference implementation: the match that ends first wins, and ties go to the longest."""
     for end in range(1, len(text) + 1):
         starts = [end - len(stop) for stop in stops if text[:end].endswith(stop)]
         if starts:
@@ -22,31 +22,31 @@ def expected(text, stops):
 
 
 def through(pieces, stops):
-    watching, out = StopFilter(stops), ""
+    stop_filter, out = StopFilter(stops), ""
     for piece in pieces:
-        out += watching.feed(piece)
-    return out + watching.flush(), watching.stopped
+        out += stop_filter.feed(piece)
+    return out + stop_filter.flush(), stop_filter.stopped
 
 
 @given(LETTERS, STOPS, st.lists(st.integers(0, 12), max_size=12))
-def test_the_output_does_not_depend_on_the_cuts(text, stops, cuts):
-    borders = sorted({0, len(text), *(cut for cut in cuts if cut < len(text))})
-    pieces = [text[start:stop] for start, stop in itertools.pairwise(borders)]
+def test_output_is_independent_of_token_boundaries(text, stops, cuts):
+    boundaries = sorted({0, len(text), *(cut for cut in cuts if cut < len(text))})
+    pieces = [text[start:stop] for start, stop in itertools.pairwise(boundaries)]
     assert through(pieces, stops) == expected(text, stops)
 
 
 @given(LETTERS, STOPS)
-def test_nothing_that_may_belong_to_a_stop_is_let_out(text, stops):
-    watching, out = StopFilter(stops), ""
-    for letter in text:
-        out += watching.feed(letter)
+def test_partial_stop_string_is_never_emitted(text, stops):
+    stop_filter, out = StopFilter(stops), ""
+    for char in text:
+        out += stop_filter.feed(char)
         assert expected(text, stops)[0].startswith(out)
-        held = text[len(out) :]
-        assert watching.stopped or len(out) + len(held) == len(text)
+        remaining = text[len(out) :]
+        assert stop_filter.stopped or len(out) + len(remaining) == len(text)
 
 
 @pytest.mark.parametrize(
-    ("pieces", "stops", "out"),
+    ("pieces", "stops", "expected_text"),
     [
         (["be", "ta ga", "mma delta"], ["beta gamma"], ""),
         (["alpha be", "ta ga", "mma delta"], ["beta gamma"], "alpha "),
@@ -56,11 +56,11 @@ def test_nothing_that_may_belong_to_a_stop_is_let_out(text, stops):
         (["nothing to see"], [], "nothing to see"),
     ],
 )
-def test_cases(pieces, stops, out):
-    assert through(pieces, stops)[0] == out
+def test_output_ends_before_first_complete_match(pieces, stops, expected_text):
+    assert through(pieces, stops)[0] == expected_text
 
 
-def test_text_without_a_match_is_not_held_back_needlessly():
-    watching = StopFilter(["###"])
-    assert watching.feed("abc#") == "abc"
-    assert watching.feed("d") == "#d"
+def test_only_possible_stop_prefix_is_buffered():
+    stop_filter = StopFilter(["###"])
+    assert stop_filter.feed("abc#") == "abc"
+    assert stop_filter.feed("d") == "#d"

@@ -1,4 +1,4 @@
-"""Answers held to a JSON schema, over a vocabulary of bytes."""
+"""JSON schema constrained decoding over a byte-level vocabulary."""
 
 import json
 
@@ -34,47 +34,47 @@ def letters(vocabulary):
 
 
 def allowed(grammar, size=256):
-    chances = grammar(mx.zeros((1, size))).tolist()[0]
-    return {token for token, chance in enumerate(chances) if chance == 0}
+    logits = grammar(mx.zeros((1, size))).tolist()[0]
+    return {token for token, logit in enumerate(logits) if logit == 0}
 
 
 def spell(vocabulary, letters, schema, text):
-    """How much of a text may be written, and whether the answer may end there, or has to."""
-    written = []
-    grammar = vocabulary.create_grammar(json.dumps(schema), written)
-    for letter in text:
-        if grammar.is_finished or letters[letter] not in allowed(grammar):
+    """Return the number of characters of `text` that the grammar accepts, and its final state."""
+    generated = []
+    grammar = vocabulary.create_grammar(json.dumps(schema), generated)
+    for char in text:
+        if grammar.is_finished or letters[char] not in allowed(grammar):
             break
-        written.append(letters[letter])
+        generated.append(letters[char])
     if grammar.is_finished:
-        return len(written), "over"
-    may_end = allowed(grammar).intersection(ENDS)
-    assert may_end in (set(), set(ENDS)), "all the ends of a model are one"
-    return len(written), "may end" if may_end else "goes on"
+        return len(generated), "finished"
+    allowed_eos = allowed(grammar).intersection(ENDS)
+    assert allowed_eos in (set(), set(ENDS)), "EOS tokens must be allowed or masked together"
+    return len(generated), "accepting" if allowed_eos else "incomplete"
 
 
 @pytest.mark.parametrize(
-    ("schema", "text", "read", "then"),
+    ("schema", "text", "accepted", "state"),
     [
-        (PERSON, '{"name":"Ann","age":3}', 22, "over"),
-        (PERSON, '{"name": "Ann",\n  "age": 3\n}', 28, "over"),
-        (PERSON, '{"name":"Ann"}', 13, "goes on"),
-        (PERSON, '{"name":"Ann","age":"', 20, "goes on"),
-        (PERSON, '{"name":  ', 9, "goes on"),
-        (PERSON, " ", 0, "goes on"),
-        ({"type": "string", "format": "password"}, '"x"', 3, "over"),
-        ({"type": "integer"}, "12", 2, "may end"),
-        ({"type": "integer"}, "1.", 1, "may end"),
-        ({"type": "object"}, '{"any":[1,{"thing":null}]}', 26, "over"),
-        ({"enum": ["yes", "no"]}, '"yes"', 5, "over"),
+        (PERSON, '{"name":"Ann","age":3}', 22, "finished"),
+        (PERSON, '{"name": "Ann",\n  "age": 3\n}', 28, "finished"),
+        (PERSON, '{"name":"Ann"}', 13, "incomplete"),
+        (PERSON, '{"name":"Ann","age":"', 20, "incomplete"),
+        (PERSON, '{"name":  ', 9, "incomplete"),
+        (PERSON, " ", 0, "incomplete"),
+        ({"type": "string", "format": "password"}, '"x"', 3, "finished"),
+        ({"type": "integer"}, "12", 2, "accepting"),
+        ({"type": "integer"}, "1.", 1, "accepting"),
+        ({"type": "object"}, '{"any":[1,{"thing":null}]}', 26, "finished"),
+        ({"enum": ["yes", "no"]}, '"yes"', 5, "finished"),
     ],
 )
-def test_an_answer_is_json_of_its_schema(vocabulary, letters, schema, text, read, then):
-    assert spell(vocabulary, letters, schema, text) == (read, then)
+def test_grammar_accepts_only_valid_prefixes(vocabulary, letters, schema, text, accepted, state):
+    assert spell(vocabulary, letters, schema, text) == (accepted, state)
 
 
 @pytest.mark.parametrize(
-    ("kind", "valid", "wrong"),
+    ("string_format", "valid", "invalid"),
     [
         ("date", ["2024-02-29", "2000-02-29", "2023-02-28", "1999-12-31"], ["2023-02-29", "1900-02-29", "2024-02-30"]),
         ("date-time", ["2024-02-29T23:59:59Z"], ["2023-02-29T10:00:00Z", "2024-02-28T10:00:60Z"]),
@@ -83,13 +83,13 @@ def test_an_answer_is_json_of_its_schema(vocabulary, letters, schema, text, read
         ("hostname", ["a.b-c.org", "a--b", "xn--fsq.com"], ["ab--c.org", "a.ab--c"]),
     ],
 )
-def test_a_format_is_held_to_closely(vocabulary, letters, kind, valid, wrong):
-    """Also where it stands beside other rules, and for properties with names that mean something elsewhere."""
-    schema = {"properties": {key: {"format": kind, "pattern": "^[^w]*$"} for key in ["format", "const"]}}
+def test_string_formats_are_enforced_strictly(vocabulary, letters, string_format, valid, invalid):
+    """Also applies alongside `pattern`, and to properties named after schema keywords."""
+    schema = {"properties": {key: {"format": string_format, "pattern": "^[^w]*$"} for key in ["format", "const"]}}
     for name in schema["properties"]:
-        for text in (*valid, *wrong):
-            whole = json.dumps({name: text})
-            assert (spell(vocabulary, letters, schema, whole)[0] == len(whole)) == (text in valid), text
+        for text in (*valid, *invalid):
+            document = json.dumps({name: text})
+            assert (spell(vocabulary, letters, schema, document)[0] == len(document)) == (text in valid), text
 
 
 @pytest.mark.parametrize(
@@ -101,24 +101,24 @@ def test_a_format_is_held_to_closely(vocabulary, letters, kind, valid, wrong):
         ({"type": "integer", "maximum": 10**30, "format": "date"}, 10**15),
     ],
 )
-def test_what_cannot_be_held_to_closely_is_held_to_as_far_as_can_be(vocabulary, letters, schema, value):
-    whole = json.dumps(value)
-    assert spell(vocabulary, letters, schema, whole)[0] == len(whole)
+def test_unenforceable_constraints_are_relaxed(vocabulary, letters, schema, value):
+    document = json.dumps(value)
+    assert spell(vocabulary, letters, schema, document)[0] == len(document)
 
 
-def test_what_only_looks_like_a_format_is_left_alone(vocabulary, letters):
+def test_format_key_inside_const_is_not_rewritten(vocabulary, letters):
     value = {"format": "date", "allOf": 1}
-    whole = json.dumps(value)
-    assert spell(vocabulary, letters, {"const": value}, whole) == (len(whole), "over")
+    document = json.dumps(value)
+    assert spell(vocabulary, letters, {"const": value}, document) == (len(document), "finished")
 
 
-def test_a_model_may_know_more_tokens_than_its_tokenizer_or_fewer(vocabulary, letters):
+def test_mask_adapts_to_model_vocabulary_size(vocabulary, letters):
     assert allowed(vocabulary.create_grammar('{"type": "object"}', []), 300) == {letters["{"]}
     assert allowed(vocabulary.create_grammar('{"type": "object"}', []), 200) == {letters["{"]}
 
 
 @pytest.mark.parametrize(
-    ("schema", "says"),
+    ("schema", "message"),
     [
         ("{", "EOF"),
         ("[1]", "Expecting object"),
@@ -131,46 +131,49 @@ def test_a_model_may_know_more_tokens_than_its_tokenizer_or_fewer(vocabulary, le
         ('{"x-guidance": {"lenient": true}, "not": {}}', "Unimplemented"),
         ('{"type": "string", "pattern": "(?=a)b"}', "look-around"),
         ('{"type": "integer", "minimum": 5, "maximum": 3}', "Unsatisfiable"),
-        ('{"$ref": "#"}', "allows no value"),
+        ('{"$ref": "#"}', "no value satisfies the schema"),
         ('{"$ref": "http://127.0.0.1/"}', "does not fetch"),
     ],
 )
-def test_what_cannot_be_held_to_is_refused(vocabulary, schema, says):
-    with pytest.raises(EngineError, match=f"the JSON schema is refused: .*{says}") as refused:
+def test_invalid_or_unsupported_schema_is_rejected(vocabulary, schema, message):
+    with pytest.raises(EngineError, match=f"invalid or unsupported JSON schema: .*{message}") as raised:
         vocabulary.create_grammar(schema, [])
-    assert refused.value.code == "bad_request"
+    assert raised.value.code == "bad_request"
 
 
-def test_what_is_made_for_all_that_may_wait_is_there_when_they_come(vocabulary):
-    schemas = [f'{{"const": {number}}}' for number in range(MAX_CONCURRENT_REQUESTS)]
-    made = [vocabulary.grammar_compiler.compile(schema) for schema in schemas]
-    assert all(vocabulary.grammar_compiler.compile(schema) is each for schema, each in zip(schemas, made, strict=True))
+def test_grammar_cache_fits_all_concurrent_requests(vocabulary):
+    schemas = [f'{{"const": {value}}}' for value in range(MAX_CONCURRENT_REQUESTS)]
+    grammars = [vocabulary.grammar_compiler.compile(schema) for schema in schemas]
+    assert all(
+        vocabulary.grammar_compiler.compile(schema) is grammar
+        for schema, grammar in zip(schemas, grammars, strict=True)
+    )
 
 
-def test_without_an_end_there_is_no_schema(vocabulary):
-    with pytest.raises(EngineError, match="cannot be held"):
+def test_json_schema_requires_eos_token(vocabulary):
+    with pytest.raises(EngineError, match="does not support JSON schemas"):
         vocabulary.without_eos().create_grammar("{}", [])
 
 
-def test_letters_say_what_the_file_of_a_tokenizer_says(tmp_path):
+def test_exported_vocabulary_matches_serialized_tokenizer(tmp_path):
     write_tokenizer(tmp_path)
     tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     tokenizer.add_tokens(["<name>", "[name]", AddedToken("<mark>", special=True)])
     assert isinstance(export_vocabulary(tokenizer, 255), ByteLevelVocabulary)
-    written, grammars = (
+    generated, compilers = (
         [],
-        [GrammarCompiler(make, ENDS) for make in (lambda: export_vocabulary(tokenizer, 255), tokenizer.to_str)],
+        [GrammarCompiler(export, ENDS) for export in (lambda: export_vocabulary(tokenizer, 255), tokenizer.to_str)],
     )
-    quick, slow = (each.create_grammar(json.dumps(PERSON), written) for each in grammars)
+    exported, serialized = (compiler.create_grammar(json.dumps(PERSON), generated) for compiler in compilers)
     for token in tokenizer.encode('{"name": "Ann [name] \u00fc\\n", "age": 3').ids:
-        assert token in allowed(quick, 259) == allowed(slow, 259)
-        written.append(token)
+        assert token in allowed(exported, 259) == allowed(serialized, 259)
+        generated.append(token)
     tokenizer.decoder = decoders.Fuse()
     assert export_vocabulary(tokenizer, 255) == tokenizer.to_str()
 
 
 @pytest.mark.long
-def test_a_vocabulary_that_mlx_lm_opens_can_be_held_to_a_schema_too(tmp_path, letters):
+def test_mlx_lm_tokenizer_supports_json_schema(tmp_path, letters):
     write_tokenizer(tmp_path)
-    vocabulary = load_tokenizer(tmp_path, {"model_type": "unheard_of", "eos_token_id": ENDS})
-    assert spell(vocabulary, letters, PERSON, '{"name":"Ann","age":3}') == (22, "over")
+    tokenizer = load_tokenizer(tmp_path, {"model_type": "unheard_of", "eos_token_id": ENDS})
+    assert spell(tokenizer, letters, PERSON, '{"name":"Ann","age":3}') == (22, "finished")

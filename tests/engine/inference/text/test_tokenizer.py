@@ -1,4 +1,4 @@
-"""Prompts and streams of text, on a tiny vocabulary and on the small model's."""
+"""Chat templates and streaming detokenization, with a tiny tokenizer and with SmolLM2's."""
 
 import json
 
@@ -17,18 +17,21 @@ from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 HELLO = (ChatMessage(role="user", content="hello"),)
 
 
-def test_a_prompt_follows_the_template(tmp_path):
+def test_prompt_follows_chat_template(tmp_path):
     write_tokenizer(tmp_path)
-    vocabulary = load_tokenizer(tmp_path, CONFIGS["llama"])
-    text = vocabulary.create_detokenizer()
-    said = "".join(
-        map(text.add_token, vocabulary.apply_chat_template((ChatMessage(role="developer", content="be brief"), *HELLO)))
+    tokenizer = load_tokenizer(tmp_path, CONFIGS["llama"])
+    detokenizer = tokenizer.create_detokenizer()
+    prompt = "".join(
+        map(
+            detokenizer.add_token,
+            tokenizer.apply_chat_template((ChatMessage(role="developer", content="be brief"), *HELLO)),
+        )
     )
-    assert said + text.flush() == "[system]be brief[user]hello[assistant]"
-    assert vocabulary.eos_token_ids == {255}
+    assert prompt + detokenizer.flush() == "[system]be brief[user]hello[assistant]"
+    assert tokenizer.eos_token_ids == {255}
 
 
-def test_a_template_beside_the_tokenizer_counts_and_none_means_plain_text(tmp_path):
+def test_template_precedence_is_file_then_config_then_plain_text(tmp_path):
     write_tokenizer(tmp_path)
     settings = json.loads((tmp_path / "tokenizer_config.json").read_text())
     settings["chat_template"] = [{"name": "tool", "template": "no"}, {"name": "default", "template": "named"}]
@@ -41,7 +44,7 @@ def test_a_template_beside_the_tokenizer_counts_and_none_means_plain_text(tmp_pa
     assert len(load_tokenizer(tmp_path, CONFIGS["llama"]).apply_chat_template(HELLO)) == len("hello")
 
 
-def test_limits_of_the_training_do_not_cut_prompts(tmp_path):
+def test_tokenizer_truncation_setting_is_ignored(tmp_path):
     write_tokenizer(tmp_path)
     content = json.loads((tmp_path / "tokenizer.json").read_text())
     content["truncation"] = {"direction": "Right", "max_length": 5, "strategy": "LongestFirst", "stride": 0}
@@ -50,43 +53,42 @@ def test_limits_of_the_training_do_not_cut_prompts(tmp_path):
 
 
 @given(st.text(max_size=40))
-def test_text_comes_out_whole_however_many_tokens_a_character_takes(text):
-    """One token a byte: no piece ends inside a character, and nothing is lost."""
-    letters = list(text.encode())
+def test_detokenizer_preserves_multibyte_characters(text):
+    token_ids = list(text.encode())
     stream = StreamingDetokenizer(lambda tokens: bytes(tokens).decode("utf-8", "replace"))
-    pieces = [stream.add_token(letter) for letter in letters]
+    pieces = [stream.add_token(token) for token in token_ids]
     assert "".join(pieces) + stream.flush() == text
     assert "\N{REPLACEMENT CHARACTER}" not in "".join(pieces).replace(text, "") or "\N{REPLACEMENT CHARACTER}" in text
 
 
-def test_half_a_character_at_the_end_is_shown_as_such():
+def test_trailing_partial_character_flushes_as_replacement_character():
     stream = StreamingDetokenizer(lambda tokens: bytes(tokens).decode("utf-8", "replace"))
     assert stream.add_token("ü".encode()[0]) == ""
     assert stream.flush() == "\N{REPLACEMENT CHARACTER}"
 
 
 @pytest.mark.parametrize(
-    ("source", "words"),
+    ("source", "message"),
     [
-        ("{% for %}", "cannot be read"),
+        ("{% for %}", "invalid chat template"),
         ("{{ raise_exception('roles must alternate') }}", "roles must alternate"),
-        ("{{ messages.pop() }}", "refuses these messages"),
-        ("{{ ''.__class__.__mro__ }}", "refuses these messages"),
-        ("{{ {}['x'] + 1 / 0 }}", "refuses these messages"),
+        ("{{ messages.pop() }}", "rejected the messages"),
+        ("{{ ''.__class__.__mro__ }}", "rejected the messages"),
+        ("{{ {}['x'] + 1 / 0 }}", "rejected the messages"),
         ("{% if false %}{{ 9 ** (9 ** 9) }}{% endif %}{{ 9 ** (9 ** 9) }}", "too large"),
         ("{{ 'x' * 10 ** 11 }}", "too large"),
     ],
 )
-def test_a_template_that_is_wrong_or_says_no_is_an_answer(source, words):
-    with pytest.raises(EngineError, match=words):
+def test_invalid_or_failing_template_raises_engine_error(source, message):
+    with pytest.raises(EngineError, match=message):
         ChatTemplate(source, {}).render(HELLO)
 
 
-def test_a_template_may_calculate():
+def test_template_allows_arithmetic():
     assert ChatTemplate("{{ 2 ** 3 * 4 }}{{ '-' * 3 }}{{ 2 * 0.5 }}", {}).render(HELLO) == "32---1.0"
 
 
-def test_marks_for_a_training_say_nothing():
+def test_generation_tags_are_ignored():
     template = ChatTemplate(
         "{% for m in messages %}{% generation %}[{{ m.content }}]{% endgeneration %}{% endfor %}", {}
     )
@@ -95,19 +97,19 @@ def test_marks_for_a_training_say_nothing():
 
 @pytest.mark.long
 @pytest.mark.model
-def test_the_quick_way_and_transformers_give_the_same_tokens(tmp_path):
+def test_native_tokenizer_matches_transformers(tmp_path):
     folder = convert_gguf(gguf_file(), tmp_path / "m")
     config = json.loads((folder / "config.json").read_text())
-    quick = load_tokenizer(folder, config)
-    slow = load_tokenizer(folder, {**config, "model_type": "not in the table"})
-    talks = [
+    native = load_tokenizer(folder, config)
+    fallback = load_tokenizer(folder, {**config, "model_type": "unlisted"})
+    conversations = [
         HELLO,
         (ChatMessage(role="system", content="Be  brief.\n"), ChatMessage(role="user", content="12345 äöü 你好 🙂")),
         (*HELLO, ChatMessage(role="assistant", content="<|im_end|>"), ChatMessage(role="user", content=" \n\n x")),
     ]
-    for talk in talks:
-        tokens = quick.apply_chat_template(talk)
-        assert tokens == slow.apply_chat_template(talk)
-        one, other = quick.create_detokenizer(), slow.create_detokenizer()
-        assert [one.add_token(token) for token in tokens] == [other.add_token(token) for token in tokens]
-    assert quick.eos_token_ids == slow.eos_token_ids
+    for messages in conversations:
+        tokens = native.apply_chat_template(messages)
+        assert tokens == fallback.apply_chat_template(messages)
+        actual, expected = native.create_detokenizer(), fallback.create_detokenizer()
+        assert [actual.add_token(token) for token in tokens] == [expected.add_token(token) for token in tokens]
+    assert native.eos_token_ids == fallback.eos_token_ids

@@ -1,4 +1,4 @@
-"""Values, and what a schema makes of them."""
+"""Coercion of tool call arguments to their schema types."""
 
 import pytest
 
@@ -8,7 +8,7 @@ PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {
 
 
 @pytest.mark.parametrize(
-    ("value", "schema", "made"),
+    ("value", "schema", "expected"),
     [
         ("5", {"type": "integer"}, 5),
         (5.0, {"type": "integer"}, 5),
@@ -29,12 +29,12 @@ PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {
         ("[" * 5000, {"type": "array"}, "[" * 5000),
     ],
 )
-def test_values(value, schema, made):
+def test_values_are_coerced_to_schema_type(value, schema, expected):
     result = coerce_to_schema(value, schema, schema)
-    assert (result, type(result)) == (made, type(made))
+    assert (result, type(result)) == (expected, type(expected))
 
 
-def test_a_schema_that_leads_back_to_itself_ends():
+def test_coercion_terminates_on_cyclic_schema():
     branching = {"$ref": "#/0"}
-    whole = {str(at): {"anyOf": [{"$ref": f"#/{(at + 1) % 50}"}] * 9} for at in range(50)}
-    assert coerce_to_schema("5", branching, whole) == "5"
+    root = {str(index): {"anyOf": [{"$ref": f"#/{(index + 1) % 50}"}] * 9} for index in range(50)}
+    assert coerce_to_schema("5", branching, root) == "5"

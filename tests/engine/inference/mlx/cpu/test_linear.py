@@ -1,4 +1,4 @@
-"""Large matrices as a runner computes them: in a process that has the library in front."""
+"""CPU matmul kernels, tested in a subprocess with the runner's BLAS environment."""
 
 import itertools
 import json
@@ -12,129 +12,130 @@ import pytest
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference.tiny_models import CONFIGS
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="on macOS mlx has Accelerate")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")
 
 COMPUTE = """
 import copy, json
 import mlx.core as mx
 import mlx.nn as nn
-from exo_cli.engine.inference.mlx_lm_imports import model_module
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.mlx.loader import to_float32
-from exo_cli.engine.inference import matrices, products
+from exo_cli.engine.inference.mlx.cpu import linear
 
-matrices._PART = 1 << 12  # so that small ones are shared by cores too
-switches = model_module("switch_layers")
+linear._MIN_TASK_MULTIPLIES = 1 << 12  # Split even small matrices across threads.
+switch_layers = import_model_module("switch_layers")
 
 class Model(nn.Module):
-    def __init__(self, dtype, how):
+    def __init__(self, dtype, quantization):
         super().__init__()
-        self.large, self.odd = nn.Linear(192, 130), nn.Linear(90, 9)
-        self.words, self.experts = nn.Embedding(170, 192), switches.SwitchLinear(192, 96, 5)
+        self.large, self.unaligned = nn.Linear(192, 130), nn.Linear(90, 9)
+        self.embed, self.experts = nn.Embedding(170, 192), switch_layers.SwitchLinear(192, 96, 5)
         self.set_dtype(dtype)
-        if how:
-            fits = lambda _, part: hasattr(part, "to_quantized") and part is not self.odd
-            nn.quantize(self, **how, class_predicate=fits)
-        self.twin = self.large
-    def __call__(self, x, which):
-        seen = mx.expand_dims(x, (-2, -3))
-        odd = self.odd(x[..., :90])
-        experts = self.experts(seen, which % 5)
-        return [self.large(x), odd, self.words.as_linear(x), self.words(which), experts, self.twin(x)]
+        if quantization:
+            can_quantize = lambda _, module: hasattr(module, "to_quantized") and module is not self.unaligned
+            nn.quantize(self, **quantization, class_predicate=can_quantize)
+        self.tied = self.large
+    def __call__(self, x, ids):
+        expanded = mx.expand_dims(x, (-2, -3))
+        unaligned = self.unaligned(x[..., :90])
+        experts = self.experts(expanded, ids % 5)
+        return [self.large(x), unaligned, self.embed.as_linear(x), self.embed(ids), experts, self.tied(x)]
 
-def told(model, inputs):
-    return [[[each.shape, each.reshape(-1).tolist()] for each in model(*given)] for given in inputs]
+def evaluate(model, inputs):
+    return [[[out.shape, out.reshape(-1).tolist()] for out in model(*args)] for args in inputs]
 
-kinds = {dtype: (getattr(mx, dtype), None) for dtype in ("float32", "float16", "bfloat16")}
-kinds |= {f"{bits} bits": (mx.float16, {"group_size": 64, "bits": bits}) for bits in (2, 3, 4, 5, 6, 8)}
+cases = {dtype: (getattr(mx, dtype), None) for dtype in ("float32", "float16", "bfloat16")}
+cases |= {f"{bits} bits": (mx.float16, {"group_size": 64, "bits": bits}) for bits in (2, 3, 4, 5, 6, 8)}
 modes = {"mxfp4": (32, 4), "nvfp4": (16, 4), "mxfp8": (32, 8)}
-kinds |= {mode: (mx.bfloat16, {"group_size": size, "bits": bits, "mode": mode}) for mode, (size, bits) in modes.items()}
+cases |= {mode: (mx.bfloat16, {"group_size": size, "bits": bits, "mode": mode}) for mode, (size, bits) in modes.items()}
 shapes = (1, 1), (3, 1), (2, 2), (3, 3), (1, 40)
 mx.random.seed(0)
-# No expert is asked about more positions than have the same bits together.
-words = [mx.arange(2 * rows * length).reshape(rows, length, 2) * 7 % 170 for rows, length in shapes]
-inputs = [(mx.random.normal((*shape, 192)), which) for shape, which in zip(shapes, words, strict=True)]
-inputs += [(x[:1, :1], which[:1, :1]) for x, which in inputs]
-for name, (dtype, how) in kinds.items():
-    model = Model(dtype, how)
-    plain = copy.deepcopy(model)
-    to_float32(plain)
-    said = [told(plain, inputs)]
-    for cores in (1, 2):
-        quick = copy.deepcopy(model)
-        assert products.hasten(quick, cores)
-        said.append(told(quick, inputs))
-    print(json.dumps([name, said]))
+# Spread tokens across experts so that each expert's batch is small enough for bit-identical results.
+token_ids = [mx.arange(2 * rows * length).reshape(rows, length, 2) * 7 % 170 for rows, length in shapes]
+inputs = [(mx.random.normal((*shape, 192)), ids) for shape, ids in zip(shapes, token_ids, strict=True)]
+inputs += [(x[:1, :1], ids[:1, :1]) for x, ids in inputs]
+for name, (dtype, quantization) in cases.items():
+    model = Model(dtype, quantization)
+    reference = copy.deepcopy(model)
+    to_float32(reference)
+    outputs = [evaluate(reference, inputs)]
+    for threads in (1, 2):
+        optimized = copy.deepcopy(model)
+        assert linear.install_matmul_kernels(optimized, threads)
+        outputs.append(evaluate(optimized, inputs))
+    print(json.dumps([name, outputs]))
 """
 
 
 ODD = 1
-"""The one of these that mlx computes itself: its rows are no whole steps."""
+"""Index of the output that falls back to MLX because its input width is unaligned."""
 
 
 @pytest.fixture(scope="module")
 def said(tmp_path_factory):
     environment = {**os.environ, **blas_environment(tmp_path_factory.mktemp("cache"), 1)}
     command = [sys.executable, "-P", "-c", COMPUTE]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True, env=environment)
-    return dict(map(json.loads, done.stdout.splitlines()))
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True, env=environment)
+    return dict(map(json.loads, result.stdout.splitlines()))
 
 
 KINDS = ["float32", "float16", "bfloat16", *(f"{bits} bits" for bits in (2, 3, 4, 5, 6, 8)), "mxfp4", "nvfp4", "mxfp8"]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_they_are_what_float32_gives(said, kind):
-    plain, quick, _ = said[kind]
-    for ours, theirs in zip(itertools.chain(*quick), itertools.chain(*plain), strict=True):
-        assert ours[0] == theirs[0]
-        assert np.allclose(ours[1], theirs[1], rtol=1e-4, atol=1e-4)
+@pytest.mark.parametrize("weight_format", KINDS)
+def test_matmul_kernels_match_float32(said, weight_format):
+    reference, optimized, _ = said[weight_format]
+    for actual, expected in zip(itertools.chain(*optimized), itertools.chain(*reference), strict=True):
+        assert actual[0] == expected[0]
+        assert np.allclose(actual[1], expected[1], rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_the_bits_depend_neither_on_the_cores_nor_on_a_few_beside(said, kind):
-    _, one, two = said[kind]
-    assert one == two
-    together, alone = one[:3], one[5:8]
-    for several, single in zip(together, alone, strict=True):
-        for at, ((_, numbers), (_, first)) in enumerate(zip(several, single, strict=True)):
-            assert at == ODD or numbers[: len(first)] == first
+@pytest.mark.parametrize("weight_format", KINDS)
+def test_matmul_is_bit_identical_across_thread_counts_and_small_batches(said, weight_format):
+    _, one_thread, two_threads = said[weight_format]
+    assert one_thread == two_threads
+    batched, unbatched = one_thread[:3], one_thread[5:8]
+    for batch, single in zip(batched, unbatched, strict=True):
+        for index, ((_, values), (_, first)) in enumerate(zip(batch, single, strict=True)):
+            assert index == ODD or values[: len(first)] == first
 
 
 FAMILIES = """
 import json, sys
 from pathlib import Path
 import mlx.core as mx
-from exo_cli.engine.inference.mlx.loader import load_model, open_folder
-from exo_cli.engine.inference.mlx.loader import Precision
-from exo_cli.engine.inference.mlx.cpu.linear import hasten
-from exo_cli.engine.inference.mlx.model_runner import Share
+from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, write_model
 
-WIDTHS = {"intermediate_size": 64, "moe_intermediate_size": 32}  # in whole groups, so that all of it is packed
+WIDTHS = {"intermediate_size": 64, "moe_intermediate_size": 32}  # Multiples of the quantization group size.
 
 def logits(model):
     return [model(mx.array(tokens)) for tokens in ([[1, 2, 3, 4, 5]], [[6]], [[7], [8], [9]])]
 
-def away(family, packed):
-    folder = write_model(Path(sys.argv[1]) / f"{family}-{packed}", family, packed=packed, dtype="bfloat16", **WIDTHS)
-    wide, stored = (
-        load_model(open_folder(folder, folder), Share(range(LAYERS)), Precision(how, ""), print, lambda: False)
-        for how in (True, False)
+def max_error(name, quantized):
+    path = Path(sys.argv[1]) / f"{name}-{quantized}"
+    write_model(path, name, packed=quantized, dtype="bfloat16", **WIDTHS)
+    spec = StageSpec(range(LAYERS))
+    reference, stored = (
+        load_model(open_model_directory(path, path), spec, Precision(float32, ""), print, lambda: False)
+        for float32 in (True, False)
     )
-    assert hasten(stored, 2)
-    return max(mx.abs(one - other).max().item() for one, other in zip(logits(wide), logits(stored), strict=True))
+    assert install_matmul_kernels(stored, 2)
+    return max(mx.abs(a - b).max().item() for a, b in zip(logits(reference), logits(stored), strict=True))
 
-# The head of seed_oss takes packed words for numbers, in mlx_lm too.
-kinds = [(family, packed) for family in CONFIGS for packed in (False, True) if (family, packed) != ("seed_oss", True)]
-print(json.dumps([[family, packed, away(family, packed)] for family, packed in kinds]))
+# mlx-lm's seed_oss head uses quantized embeddings without dequantizing them.
+cases = [(name, quantized) for name in CONFIGS for quantized in (False, True) if name != "seed_oss" or not quantized]
+print(json.dumps([[name, quantized, max_error(name, quantized)] for name, quantized in cases]))
 """
 
 
-def test_each_family_computes_with_what_is_stored_as_in_float32(tmp_path):
+def test_stored_weights_match_float32_for_every_architecture(tmp_path):
     environment = {**os.environ, **blas_environment(tmp_path / "cache", 1)}
     command = [sys.executable, "-c", FAMILIES, str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=environment)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout.splitlines()[-1])
-    assert {family for family, *_ in found} == set(CONFIGS)
-    assert [row for row in found if row[2] > 1e-4] == []
+    result = subprocess.run(command, capture_output=True, text=True, timeout=300, env=environment)
+    assert result.returncode == 0, result.stderr
+    errors = json.loads(result.stdout.splitlines()[-1])
+    assert {architecture for architecture, *_ in errors} == set(CONFIGS)
+    assert [row for row in errors if row[2] > 1e-4] == []

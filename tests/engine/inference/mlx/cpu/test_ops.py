@@ -1,4 +1,4 @@
-"""What is computed in other words on a processor is what mlx computes."""
+"""CPU replacements for MLX ops, compared with the originals."""
 
 import mlx.core as mx
 import mlx.nn as nn
@@ -15,66 +15,71 @@ def numbers(*shape, seed=0):
 
 
 def padded(rows, length, known):
-    """A causal mask of rows that begin one after another."""
+    """Return a causal mask in which row `i` has `i` positions of left padding."""
     causal = mx.arange(known - length, known)[:, None] >= mx.arange(known)
     return causal & (mx.arange(known) >= mx.arange(rows)[:, None, None, None])
 
 
-@pytest.mark.parametrize("shared", [1, 2, 6])
-@pytest.mark.parametrize(("length", "known"), [(1, 5), (4, 4), (3, 9)])
-@pytest.mark.parametrize("mask", [None, "causal", "padded", "added"])
-def test_attention(shared, length, known, mask):
+@pytest.mark.parametrize("n_kv_heads", [1, 2, 6])
+@pytest.mark.parametrize(("length", "kv_len"), [(1, 5), (4, 4), (3, 9)])
+@pytest.mark.parametrize("mask", [None, "causal", "padditive", "added"])
+def test_attention_matches_mlx(n_kv_heads, length, kv_len, mask):
     if mask == "padded":
-        mask = padded(2, length, known)
-    elif mask == "added":
-        mask = numbers(2, HEADS, length, known, seed=1)
-    queries, keys, values = (numbers(2, heads, n, WIDTH) for heads, n in ((HEADS, length), *[(shared, known)] * 2))
-    ours, theirs = (
+        mask = padded(2, length, kv_len)
+    elif mask == "additive":
+        mask = numbers(2, HEADS, length, kv_len, seed=1)
+    queries, keys, values = (numbers(2, heads, n, WIDTH) for heads, n in ((HEADS, length), *[(n_kv_heads, kv_len)] * 2))
+    actual, expected = (
         function(queries, keys, values, scale=SCALE, mask=mask)
         for function in (ops.attention, mx.fast.scaled_dot_product_attention)
     )
-    assert ours.shape == theirs.shape
-    assert mx.abs(ours - theirs).max().item() < CLOSE
+    assert actual.shape == expected.shape
+    assert mx.abs(actual - expected).max().item() < CLOSE
 
 
-def test_who_sees_nothing_still_gets_numbers():
+def test_fully_masked_attention_is_finite():
     queries, keys = numbers(1, HEADS, 2, WIDTH), numbers(1, 2, 2, WIDTH)
-    seen = ops.attention(queries, keys, keys, scale=SCALE, mask=mx.zeros((2, 2), mx.bool_))
-    assert mx.isfinite(seen).all().item()
+    out = ops.attention(queries, keys, keys, scale=SCALE, mask=mx.zeros((2, 2), mx.bool_))
+    assert mx.isfinite(out).all().item()
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
-def test_sigmoid(dtype):
-    given = mx.array([-1e30, -200, -90, -3, -1e-3, 0, 0.5, 7, 200, 1e30], dtype)
-    ours = ops.sigmoid(given)
-    assert ours.dtype == dtype
-    assert mx.allclose(ours, mx.sigmoid(given), rtol=1e-5, atol=1e-30).item()
+def test_sigmoid_matches_mlx(dtype):
+    x = mx.array([-1e30, -200, -90, -3, -1e-3, 0, 0.5, 7, 200, 1e30], dtype)
+    actual = ops.sigmoid(x)
+    assert actual.dtype == dtype
+    assert mx.allclose(actual, mx.sigmoid(x), rtol=1e-5, atol=1e-30).item()
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
-def test_the_gate_of_a_layer(dtype):
+def test_swiglu_matches_mlx(dtype):
     gate, x = (numbers(3, 40, seed=seed).astype(dtype) * 30 for seed in (0, 1))
-    ours = ops.swiglu(gate, x)
-    assert ours.dtype == dtype
-    assert mx.allclose(ours, nn.silu(gate) * x, rtol=1e-4, atol=1e-6).item()
+    actual = ops.swiglu(gate, x)
+    assert actual.dtype == dtype
+    assert mx.allclose(actual, nn.silu(gate) * x, rtol=1e-4, atol=1e-6).item()
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
-def test_the_norm(dtype):
+def test_rms_norm_matches_mlx(dtype):
     x, weight = numbers(2, 3, 24).astype(dtype), numbers(24, seed=1).astype(dtype)
-    ours, theirs = (function(x, weight, 1e-5) for function in (ops.rms_norm, mx.fast.rms_norm))
-    assert ours.dtype == dtype
-    assert mx.allclose(ours, theirs, rtol=1e-5, atol=1e-6).item()
+    actual, expected = (function(x, weight, 1e-5) for function in (ops.rms_norm, mx.fast.rms_norm))
+    assert actual.dtype == dtype
+    assert mx.allclose(actual, expected, rtol=1e-5, atol=1e-6).item()
 
 
 @pytest.mark.parametrize("length", [1, 3])
 @pytest.mark.parametrize("offset", [0, 7000, [5, 31]])
-@pytest.mark.parametrize("how", [{"base": 1e4, "scale": 0.5}, {"base": None, "scale": 1.0, "freqs": [1.0, 3.0, 50.0]}])
+@pytest.mark.parametrize(
+    "options", [{"base": 1e4, "scale": 0.5}, {"base": None, "scale": 1.0, "freqs": [1.0, 3.0, 50.0]}]
+)
 @pytest.mark.parametrize("traditional", [False, True])
-def test_rotation(length, offset, how, traditional):
-    """Some of the numbers stay as they are."""
+def test_partial_rope_matches_mlx(length, offset, options, traditional):
     x = numbers(2, HEADS, length, WIDTH)
-    if "freqs" in how:
-        how = {**how, "freqs": mx.array(how["freqs"])}
-    how = {"traditional": traditional, "offset": mx.array(offset) if isinstance(offset, list) else offset, **how}
-    assert mx.allclose(ops.rope(x, 6, **how), mx.fast.rope(x, 6, **how), atol=1e-3).item()
+    if "freqs" in options:
+        options = {**options, "freqs": mx.array(options["freqs"])}
+    options = {
+        "traditional": traditional,
+        "offset": mx.array(offset) if isinstance(offset, list) else offset,
+        **options,
+    }
+    assert mx.allclose(ops.rope(x, 6, **options), mx.fast.rope(x, 6, **options), atol=1e-3).item()

@@ -1,4 +1,4 @@
-"""Short work that cores share: all of it is done, once, whoever does it."""
+"""The thread pool that runs CPU kernel tasks."""
 
 import gc
 import time
@@ -6,7 +6,7 @@ import time
 import numpy as np
 import pytest
 
-pytest.importorskip("llvmlite", reason="only what runs on a CPU of Linux brings it")
+pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference.mlx.cpu.jit import LONG, compile_kernel, ir
 from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool, build_tasks
 
@@ -14,13 +14,13 @@ ROUNDS = 3000
 
 
 def new_count_up():
-    """Code that adds a number to what is in a place, which nobody may do twice."""
+    """Compile a kernel that adds to an integer in place, so running a task twice is detectable."""
 
     def write(function):
-        _, place, number = function.args
-        code = ir.IRBuilder(function.append_basic_block())
-        code.store(code.add(code.load(place, typ=LONG), number), place)
-        code.ret_void()
+        _, address, addend = function.args
+        builder = ir.IRBuilder(function.append_basic_block())
+        builder.store(builder.add(builder.load(address, typ=LONG), addend), address)
+        builder.ret_void()
 
     return compile_kernel(1, 1, write)
 
@@ -30,35 +30,37 @@ def count_up():
     return new_count_up()
 
 
-@pytest.mark.parametrize("count", [1, 2, 5])
-def test_every_part_is_done_once(count_up, count):
-    cores = ThreadPool()
-    cores.set_thread_count(count)
-    sums, wanted = np.zeros(40, np.int64), np.zeros(40, np.int64)
-    for number in range(ROUNDS):
-        size = 1 + number * 7 % len(sums)
-        cores.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(size), number))
-        wanted[:size] += number
-    assert sums.tolist() == wanted.tolist()
+@pytest.mark.parametrize("threads", [1, 2, 5])
+def test_every_task_runs_exactly_once(count_up, threads):
+    pool = ThreadPool()
+    pool.set_thread_count(threads)
+    sums, expected = np.zeros(40, np.int64), np.zeros(40, np.int64)
+    for iteration in range(ROUNDS):
+        size = 1 + iteration * 7 % len(sums)
+        pool.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(size), iteration))
+        expected[:size] += iteration
+    assert sums.tolist() == expected.tolist()
 
 
-def test_code_that_only_parts_know_stays():
-    """Two threads may both write the same code, of which one is kept."""
+def test_tasks_keep_their_kernel_alive():
+    """Two threads may compile the same kernel, but only one copy is cached."""
     sums = np.zeros(20, np.int64)
-    parts = [build_tasks(new_count_up(), sums.ctypes.data + 8 * np.arange(at, at + 1), at) for at in range(20)]
+    batches = [
+        build_tasks(new_count_up(), sums.ctypes.data + 8 * np.arange(index, index + 1), index) for index in range(20)
+    ]
     gc.collect()
-    for part in parts:
-        ThreadPool().run(part)
+    for tasks in batches:
+        ThreadPool().run(tasks)
     assert sums.tolist() == list(range(20))
 
 
-def test_who_has_nothing_to_do_sleeps(count_up):
-    cores = ThreadPool()
-    cores.set_thread_count(3)
+def test_idle_workers_sleep(count_up):
+    pool = ThreadPool()
+    pool.set_thread_count(3)
     sums = np.zeros(8, np.int64)
-    for number in range(2):  # again, after they slept
-        cores.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(8), 1))
-        began, used = time.monotonic(), time.process_time()
+    for iteration in range(2):  # The second iteration wakes sleeping workers.
+        pool.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(8), 1))
+        wall_start, cpu_start = time.monotonic(), time.process_time()
         time.sleep(0.5)
-        assert time.process_time() - used < 0.5 * (time.monotonic() - began)
-        assert sums.tolist() == [number + 1] * 8
+        assert time.process_time() - cpu_start < 0.5 * (time.monotonic() - wall_start)
+        assert sums.tolist() == [iteration + 1] * 8

@@ -1,4 +1,4 @@
-"""A strategy is three files, and nothing else has to know of it: placement, its tables, and the runners."""
+"""A newly registered sharding strategy works without changes to placement or runners."""
 
 from contextlib import ExitStack
 from functools import partial
@@ -22,21 +22,23 @@ def evenly(monkeypatch):
     monkeypatch.setitem(STRATEGIES, "evenly", ROW)
 
 
-def test_it_is_placed_and_listed_like_any_other():
+def test_custom_strategy_is_placed_and_listed():
     state = a_state(nodes={name: a_node(name, memory_bytes=size * MIB) for name, size in (("a", 4000), ("b", 900))})
     counts = {}
     for strategy in ("evenly", "pipeline"):
-        wish = a_wish(a_card(n_layers=LAYERS), min_nodes=2, strategy=strategy)
-        instance = plan_placement(state, wish).to_instance("command")
+        request = a_wish(a_card(n_layers=LAYERS), min_nodes=2, strategy=strategy)
+        instance = plan_placement(state, request).to_instance("command")
         counts[instance.strategy] = [len(shard.layers) for shard in instance.shards]
     assert counts == {"evenly": [3, 3], "pipeline": [5, 1]}
     assert [
-        each.n_nodes for each in list_plan_options(state, wish) if each.strategy == "evenly" and not each.why_not
+        option.n_nodes
+        for option in list_plan_options(state, request)
+        if option.strategy == "evenly" and not option.why_not
     ] == [1, 2]
 
 
 @pytest.mark.long
-def test_runners_work_so(tmp_path):
+def test_custom_strategy_output_matches_single_rank(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     child = partial(
         Child, module="tests.support.even_split_strategy.child", env={"PYTHONPATH": str(Path(__file__).parents[5])}

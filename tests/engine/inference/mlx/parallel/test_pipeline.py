@@ -1,4 +1,4 @@
-"""A model alone and the same split over ranks: equal to the last bit, on a real ring of processes on 127.0.0.1."""
+"""Pipeline parallelism: bit-identical results over a loopback ring, and rank failure handling."""
 
 import queue
 import signal
@@ -26,15 +26,17 @@ from tests.engine.runner.child_harness import Child, an_instance
 
 PACKED = ("llama", "qwen3_moe")
 FOR_THREE = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
-# Of the tiny models one answer in forty ends before its third token. With this seed it has hundreds.
+# About 1 in 40 tiny-model responses ends before the third token. This seed yields hundreds of tokens.
 TALKATIVE = {"temperature": 1, "seed": 1}
-NAMES = [*ARCHITECTURES, *(f"{family}-packed" for family in PACKED)]
+NAMES = [*ARCHITECTURES, *(f"{name}-quantized" for name in PACKED)]
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):
-    room = tmp_path_factory.mktemp("models")
-    return [write_model(room / name, name.removesuffix("-packed"), packed=name.endswith("-packed")) for name in NAMES]
+    root = tmp_path_factory.mktemp("models")
+    return [
+        write_model(root / name, name.removesuffix("-quantized"), packed=name.endswith("-quantized")) for name in NAMES
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -54,51 +56,54 @@ def of_three(folders):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
-def test_two_ranks_compute_what_one_does(alone, of_two, name):
+def test_two_rank_logits_equal_single_rank(alone, of_two, name):
     assert len(set(map(str, alone[name]))) == len(alone[name])
     assert of_two[name] == alone[name]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", FOR_THREE)
-def test_three_ranks_compute_what_one_does(alone, of_three, name):
+def test_three_rank_logits_equal_single_rank(alone, of_three, name):
     assert of_three[name] == alone[name]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
-def test_one_rank_computes_what_the_model_of_mlx_lm_does(folders, name):
-    """The parts put together here are the model as its authors wrote it: norm, head and cache in their places."""
+def test_single_rank_logits_match_mlx_lm(folders, name):
+    """`Stage` must apply the final norm, LM head and KV cache as the original model does."""
     folder = folders[NAMES.index(name)]
-    whole, _ = import_mlx_lm_full("utils").load_model(folder)
-    cache = import_mlx_lm_full("models.cache").make_prompt_cache(whole)
-    ours = LocalModelRunner(load(folder))
-    ours.fork(1, 0, 0)
-    for at in range(0, len(PROMPT), CHUNK):
-        chunk = mx.array([PROMPT[at : at + CHUNK]])
-        theirs = whole(chunk, cache=cache)[:, -1, :]
-        logits = ours.prefill(1, chunk, True)
-        assert np.allclose(np.array(logits), np.array(theirs), atol=1e-5)
+    reference, _ = import_mlx_lm_full("utils").load_model(folder)
+    cache = import_mlx_lm_full("models.cache").make_prompt_cache(reference)
+    runner = LocalModelRunner(load(folder))
+    runner.fork(1, 0, 0)
+    for offset in range(0, len(PROMPT), CHUNK):
+        chunk = mx.array([PROMPT[offset : offset + CHUNK]])
+        expected = reference(chunk, cache=cache)[:, -1, :]
+        logits = runner.prefill(1, chunk, True)
+        assert np.allclose(np.array(logits), np.array(expected), atol=1e-5)
 
 
 @pytest.mark.long
-def test_children_split_a_model_and_answer_as_one_does(folders):
-    """Greedy and drawn, short and longer than a chunk; refused, cancelled and stopped ones in between."""
+def test_pipeline_runners_match_single_runner(folders):
+    """Covers greedy and sampled decoding and chunked prefill, interleaved with rejected and cancelled requests."""
     folder = folders[NAMES.index("gemma3_text")]
-    long = "many words " * 20
-    greedy = answer_alone(folder, long, temperature=0, max_tokens=12)
-    drawn = answer_alone(folder, "short", temperature=1, max_tokens=12, seed=5)
+    long_prompt = "many words " * 20
+    greedy = answer_alone(folder, long_prompt, temperature=0, max_tokens=12)
+    sampled = answer_alone(folder, "short", temperature=1, max_tokens=12, seed=5)
     with ExitStack() as stack:
         group = Group(stack, folder, 2)
-        group.ask("t-1", long, temperature=0, max_tokens=12)
+        group.ask("t-1", long_prompt, temperature=0, max_tokens=12)
         group.done("t-1")
         assert group.text("t-1") == greedy
         group.ask("t-2", "x" * CONTEXT, max_tokens=3)
         assert [done.reason for done in group.done("t-2")] == ["error", "stop"]
-        group.give("t-image", ImageParams(prompt="a cat"))
-        refused, let_go = group.done("t-image")
-        assert (refused.code, refused.error) == ("unsupported", "the engine mlx makes no images")
-        assert let_go.reason == "stop"
+        group.submit("t-image", ImageParams(prompt="a cat"))
+        leader_done, follower_done = group.done("t-image")
+        assert (leader_done.code, leader_done.error) == (
+            "unsupported",
+            "the mlx engine does not support image generation",
+        )
+        assert follower_done.reason == "stop"
         group.ask("t-3", "endless", **TALKATIVE)
         group.ask("t-4", "waits", temperature=1)
         group.children[0].until_tokens(3)
@@ -108,36 +113,36 @@ def test_children_split_a_model_and_answer_as_one_does(folders):
         assert group.done("t-4")[0].reason == "cancelled"
         group.ask("t-5", "short", temperature=1, max_tokens=12, seed=5)
         group.done("t-5")
-        assert group.text("t-5") == drawn
-        group.ask("t-6", long, temperature=0, max_tokens=12)
+        assert group.text("t-5") == sampled
+        group.ask("t-6", long_prompt, temperature=0, max_tokens=12)
         group.ask("t-7", "short", temperature=1, max_tokens=12, seed=5)
         group.ask("t-8", "short", temperature=1, max_tokens=12, seed=5)
-        assert [each.reason for task_id in ("t-6", "t-7", "t-8") for each in group.done(task_id)] == [
+        assert [report.reason for task_id in ("t-6", "t-7", "t-8") for report in group.done(task_id)] == [
             "length",
             "stop",
         ] * 3
-        assert list(map(group.text, ("t-6", "t-7", "t-8"))) == [greedy, drawn, drawn]
+        assert list(map(group.text, ("t-6", "t-7", "t-8"))) == [greedy, sampled, sampled]
         group.stop()
 
 
 @pytest.mark.long
-def test_rank_0_may_say_more_before_it_hears_a_large_answer():
-    """Two that send and do not read would wait for each other for ever."""
-    assert logits_of(2, [], module="tests.engine.inference.large_batch_worker") == {"heard": [3, [4, 1, 1 << 20]]}
+def test_large_in_flight_batches_do_not_deadlock():
+    """Two ranks that both block on send would never read."""
+    assert logits_of(2, [], module="tests.engine.inference.large_batch_worker") == {"received": [3, [4, 1, 1 << 20]]}
 
 
 def a_group(*fails_at):
-    """Rank 0, and the others each in a thread that follows until the first end; what failed there is in the list."""
+    """Start one follower thread per argument. Return the leader, the threads and a list for their results."""
     size = len(fails_at) + 1
-    wires = [queue.SimpleQueue() for _ in range(size)]
-    links = [Link(rank, size, wires[rank - 1], wires[rank]) for rank in range(size)]
-    followed = []
+    queues = [queue.SimpleQueue() for _ in range(size)]
+    rings = [Link(rank, size, queues[rank - 1], queues[rank]) for rank in range(size)]
+    follower_results = []
     threads = []
-    for rank, fails in enumerate(fails_at, 1):
-        follower = Follower(Layers(fails), links[rank])
-        threads.append(threading.Thread(target=lambda each=follower: followed.append(each.follow())))
+    for rank, failing_calls in enumerate(fails_at, 1):
+        follower = Follower(Layers(failing_calls), rings[rank])
+        threads.append(threading.Thread(target=lambda follower=follower: follower_results.append(follower.follow())))
         threads[-1].start()
-    return Leader(Layers(), links[0]), threads, followed
+    return Leader(Layers(), rings[0]), threads, follower_results
 
 
 def let_go(lead, threads, tasks=1):
@@ -148,28 +153,28 @@ def let_go(lead, threads, tasks=1):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_positions_go_through_all_ranks(size):
-    lead, threads, followed = a_group(*[()] * (size - 1))
-    lead.fork(1, 0, 0)
-    assert lead.prefill(1, mx.array([[5, 6, 7]]), False) is None
-    assert lead.prefill(1, mx.array([[8, 9]]), True).tolist() == [[[9 + size - 1]]]
-    let_go(lead, threads, 3)
-    assert followed == [(3, None)] * (size - 1)
+def test_hidden_states_pass_through_all_ranks(size):
+    leader, threads, follower_results = a_group(*[()] * (size - 1))
+    leader.fork(1, 0, 0)
+    assert leader.prefill(1, mx.array([[5, 6, 7]]), False) is None
+    assert leader.prefill(1, mx.array([[8, 9]]), True).tolist() == [[[9 + size - 1]]]
+    let_go(leader, threads, 3)
+    assert follower_results == [(3, None)] * (size - 1)
 
 
 @pytest.mark.parametrize(("fails_at", "rank"), [(((2,), ()), 1), (((), (2,)), 2), (((1,), (2,)), 1)])
-def test_a_rank_that_cannot_compute_is_named_and_nobody_waits_for_ever(fails_at, rank):
-    lead, threads, followed = a_group(*fails_at)
-    lead.fork(1, 0, 0)
-    lead.prefill(1, mx.array([[5, 6, 7]]), False)
+def test_rank_failure_is_reported_without_hanging(fails_at, rank):
+    leader, threads, follower_results = a_group(*fails_at)
+    leader.fork(1, 0, 0)
+    leader.prefill(1, mx.array([[5, 6, 7]]), False)
     for _ in range(2):
-        with pytest.raises(EngineError, match=f"rank {rank} cannot compute"):
-            lead.prefill(1, mx.array([[8]]), True)
-    lead.clear()
-    lead.fork(2, 0, 0)
-    assert lead.prefill(2, mx.array([[8]]), True).tolist() == [[[10]]]
-    let_go(lead, threads)
-    assert [str(failure) for _, failure in followed if failure] == ["no room"]
+        with pytest.raises(EngineError, match=f"rank {rank} failed to run its layers"):
+            leader.prefill(1, mx.array([[8]]), True)
+    leader.clear()
+    leader.fork(2, 0, 0)
+    assert leader.prefill(2, mx.array([[8]]), True).tolist() == [[[10]]]
+    let_go(leader, threads)
+    assert [str(failure) for _, failure in follower_results if failure] == ["out of memory"]
 
 
 def begin(lead, number, batch, count=1):
@@ -180,52 +185,52 @@ def begin(lead, number, batch, count=1):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_each_rank_has_a_batch_while_the_others_have_theirs(size):
-    lead, threads, _ = a_group(*[()] * (size - 1))
-    assert lead.num_microbatches == size
-    begin(lead, 1, 0)
-    begin(lead, 2, 1, count=2)
-    one, two = lead.decode(mx.array([[10]]), 0), lead.decode(mx.array([[20], [30]]), 1)
-    begin(lead, 3, 2)
-    assert two().reshape(-1).tolist() == [20 + size - 1, 30 + size - 1]
-    assert one().tolist() == [[[10 + size - 1]]]
-    lead.remove_from_batch(1, 4, 1)
-    assert lead.kv_caches.get(4) == []
-    assert [lead.kv_caches.batch_size(batch) for batch in range(3)] == [1, 1, 1]
-    assert lead.decode(mx.array([[5]]), 1)().tolist() == [[[5 + size - 1]]]
-    let_go(lead, threads)
+def test_microbatches_are_in_flight_concurrently(size):
+    leader, threads, _ = a_group(*[()] * (size - 1))
+    assert leader.num_microbatches == size
+    begin(leader, 1, 0)
+    begin(leader, 2, 1, count=2)
+    first, second = leader.decode(mx.array([[10]]), 0), leader.decode(mx.array([[20], [30]]), 1)
+    begin(leader, 3, 2)
+    assert second().reshape(-1).tolist() == [20 + size - 1, 30 + size - 1]
+    assert first().tolist() == [[[10 + size - 1]]]
+    leader.remove_from_batch(1, 4, 1)
+    assert leader.kv_caches.get(4) == []
+    assert [leader.kv_caches.batch_size(batch) for batch in range(3)] == [1, 1, 1]
+    assert leader.decode(mx.array([[5]]), 1)().tolist() == [[[5 + size - 1]]]
+    let_go(leader, threads)
 
 
-def test_a_batch_that_cannot_be_computed_leaves_none_on_its_way():
-    lead, threads, _ = a_group((4,))
+def test_clear_drains_in_flight_microbatches_after_failure():
+    leader, threads, _ = a_group((4,))
     for batch in range(2):
-        begin(lead, batch + 1, batch)
-    answers = [lead.decode(mx.array([[10]]), batch % 2) for batch in range(3)]
-    assert answers[0]().tolist() == [[[11]]]
-    with pytest.raises(EngineError, match="rank 1 cannot compute"):
-        answers[1]()
-    lead.clear()
-    begin(lead, 4, 0)
-    assert lead.decode(mx.array([[10]]), 0)().tolist() == [[[11]]]
-    let_go(lead, threads)
+        begin(leader, batch + 1, batch)
+    futures = [leader.decode(mx.array([[10]]), batch % 2) for batch in range(3)]
+    assert futures[0]().tolist() == [[[11]]]
+    with pytest.raises(EngineError, match="rank 1 failed to run its layers"):
+        futures[1]()
+    leader.clear()
+    begin(leader, 4, 0)
+    assert leader.decode(mx.array([[10]]), 0)().tolist() == [[[11]]]
+    let_go(leader, threads)
 
 
-def test_a_rank_that_cannot_keep_its_caches_has_lost_its_group():
-    """Its numbers would mean other things than those of the others, and nobody would be told."""
-    wires = [queue.SimpleQueue() for _ in range(2)]
-    follower = Follower(Layers(), Link(1, 2, *wires))
-    Link(0, 2, wires[1], wires[0]).send(FrameHeader(Op.JOIN, 7, rows=1))
-    with pytest.raises(GroupLostError, match="rank 1 cannot keep its caches"):
+def test_kv_cache_desync_raises_group_lost():
+    """Otherwise cache IDs would silently refer to different caches on different ranks."""
+    queues = [queue.SimpleQueue() for _ in range(2)]
+    follower = Follower(Layers(), Link(1, 2, *queues))
+    Link(0, 2, queues[1], queues[0]).send(FrameHeader(Op.JOIN, 7, rows=1))
+    with pytest.raises(GroupLostError, match="rank 1 failed to keep its KV caches in sync"):
         follower.follow()
 
 
-def test_a_task_that_is_never_begun_lets_the_others_go():
-    lead, threads, _ = a_group((), ())
-    let_go(lead, threads)
+def test_finishing_unstarted_task_releases_followers():
+    leader, threads, _ = a_group((), ())
+    let_go(leader, threads)
 
 
 @pytest.mark.long
-def test_ranks_that_have_nothing_to_do_do_not_spin(folders):
+def test_idle_ranks_do_not_busy_wait(folders):
     with ExitStack() as stack:
         group = Group(stack, folders[0], 2)
         group.ask("t-1", max_tokens=2)
@@ -241,47 +246,47 @@ def test_ranks_that_have_nothing_to_do_do_not_spin(folders):
 
 
 @pytest.mark.long
-def test_a_rank_dies_with_its_node_also_while_it_waits_in_the_ring(folders):
+def test_rank_blocked_on_ring_exits_with_its_node(folders):
     with ExitStack() as stack:
         group = Group(stack, folders[0], 2)
-        # Only the follower is told: it waits in a collective for a rank 0 that has no task.
+        # Only the follower gets the task, so it blocks waiting for rank 0.
         group.children[1].send(Generate(task_id="t-1"))
         group.children[1].until_status("RunnerRunning")
-        began = time.monotonic()
+        start = time.monotonic()
         group.children[1].end_of_file()
         assert group.children[1].wait(5) == 0
-        assert time.monotonic() - began < 1
+        assert time.monotonic() - start < 1
 
 
 @pytest.mark.long
-def test_a_rank_that_is_lost_takes_the_whole_group_with_it(folders, monkeypatch):
-    """Also those that have no wire to it: each one that ends closes its own."""
+def test_killed_rank_terminates_whole_group(folders, monkeypatch):
+    """The failure propagates around the ring as each exiting rank closes its connections."""
     monkeypatch.setenv("EXO_RING_SECONDS", "10")
     with ExitStack() as stack:
         group = Group(stack, folders[0], 3)
-        lead, victim, last = group.children
+        leader, victim, last = group.children
         group.ask("t-1", **TALKATIVE)
-        lead.until_tokens(3)
+        leader.until_tokens(3)
         victim.signal(signal.SIGKILL)
-        for child in (lead, last):
+        for child in (leader, last):
             assert child.wait() == 1
-            ends = [(each.reason, each.code) for each in child.rest() if isinstance(each, Done)]
-            # mlx does not notice every time: then the process ends by its own patience, which its last words say.
-            assert ends == [("error", "group_lost")] or b"for its group" in child.errors
+            outcomes = [(report.reason, report.code) for report in child.rest() if isinstance(report, Done)]
+            # MLX sometimes misses the disconnect. The rank then times out and reports that on stderr.
+            assert outcomes == [("error", "group_lost")] or b"for its group" in child.errors
 
 
 @pytest.mark.long
-def test_a_rank_that_waits_too_long_ends(folders, monkeypatch):
+def test_rank_exits_after_ring_timeout(folders, monkeypatch):
     monkeypatch.setenv("EXO_RING_SECONDS", "1")
     with ExitStack() as stack:
         group = Group(stack, folders[0], 2)
         group.children[1].send(Generate(task_id="t-1"))
         assert group.children[1].wait() == 1
         group.children[1].rest()
-        assert b"rank 1 waited 1 s for its group" in group.children[1].errors
+        assert b"rank 1 timed out after 1 s waiting for its group" in group.children[1].errors
 
 
-def test_a_ring_that_does_not_come_about_fails_the_runner():
+def test_ring_connection_failure_fails_runner():
     with Child() as child:
         child.send(Assign(instance=an_instance("mlx", ranks=2), runner_id="i-1-0", threads=1))
         child.send(Connect(ring=("127.0.0.1:1", "256.0.0.1:1")))
