@@ -29,6 +29,7 @@ from exo_cli.engine.core.protocol.log_format import (
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.reader import ScannedLine, SkippedLine, TornTail, list_segments, scan_log
+from exo_cli.engine.system.installation import upgrade_command
 
 FIRST = f"{0:020}.log"
 
@@ -340,7 +341,7 @@ class TestNewerLogs:
         refuses(path)
         with pytest.raises(BadDataError, match="format 99") as caught:
             list(scan_log(path, skip_bad=True, skip_unknown=True))
-        assert "upgrade" in caught.value.hints[0]
+        assert caught.value.hints[0] == upgrade_command()
 
 
 class TestSegments:

@@ -35,7 +35,7 @@ async def test_fitting_models_are_listed_with_their_placement():
 async def test_query_also_lists_models_that_do_not_fit():
     [small, *large] = await fits({"a": {"memory_bytes": 48 * GIB, "backends": ("mlx_metal",)}}, "llama3.3")
     assert (small["name"], small["why_not"]) == ("llama3.3-70b", None)
-    assert [item["why_not"].partition(" ")[2] for item in large] == ["GiB more than available"]
+    assert [item["why_not"] for item in large] == ["needs 23.1 GiB more memory"]
 
 
 async def test_fit_fails_without_backend():

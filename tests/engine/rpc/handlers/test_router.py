@@ -148,10 +148,10 @@ async def found(node, wanted=None, **options):
 async def test_missing_model_is_placed_only_when_allowed():
     node = Node()
     assert await found(node) == ("no_instance", [])
-    assert (await found(node, ImageParams(prompt="a cat"), places_for="me"))[0] == "no_image_engine"
-    model, [text] = await found(node, places_for="me")
+    assert (await found(node, ImageParams(prompt="a cat"), auto_place_client="me"))[0] == "no_image_engine"
+    model, [text] = await found(node, auto_place_client="me")
     assert (model, text.startswith("waiting for i-")) == ("org/m", True)
-    assert await found(node, places_for="me") == ("org/m", [])
+    assert await found(node, auto_place_client="me") == ("org/m", [])
     assert {*node.by} == {"me"}
     assert len(node.state.instances) == 1
 
@@ -161,7 +161,7 @@ async def test_missing_model_is_placed_only_when_allowed():
 )
 async def test_model_is_placed_again_unless_user_deleted_instance(reason, expected):
     node = Node(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
-    assert (await found(node, places_for="me"))[0] == expected
+    assert (await found(node, auto_place_client="me"))[0] == expected
 
 
 async def test_placement_is_queued_while_busy_instance_holds_memory():
@@ -171,7 +171,7 @@ async def test_placement_is_queued_while_busy_instance_holds_memory():
     node.state.runners |= a_state(runners={"other-0": "Ready"}).runners
     work(node.state, "other", 1)
     node.events["org/other"] = lambda _: InstanceDeleted(instance_id="other", reason=DeleteReason.IDLE)
-    model, messages = await found(node, places_for="me")
+    model, messages = await found(node, auto_place_client="me")
     assert model == "org/m"
     assert messages[0] == "m is queued: waiting for other to become idle"
 
@@ -179,7 +179,7 @@ async def test_placement_is_queued_while_busy_instance_holds_memory():
 async def test_oversized_model_is_rejected():
     node = Node()
     node.resolve = node.store.resolve = lambda _name: huge()
-    assert (await found(node, places_for="me"))[0] == "infeasible"
+    assert (await found(node, auto_place_client="me"))[0] == "infeasible"
 
 
 async def huge():

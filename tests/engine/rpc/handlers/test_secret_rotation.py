@@ -184,7 +184,7 @@ async def test_node_without_secret_exposes_no_prepare_or_commit_method(rotating)
 
 async def test_version_mismatch_aborts_before_contacting_peers(rotating):
     rotation, node = rotating(version="0.0.9", b=FINE)
-    with pytest.raises(ConflictError, match=r"b \(b\) has 0.0.9"):
+    with pytest.raises(ConflictError, match=r"b \(b\) runs 0.0.9"):
         await rotation.rotate({}, tell)
     assert node.peers.asked == []
 
