@@ -60,9 +60,9 @@ class Group:
             child.until_status("RunnerReady", RING_SECONDS)
 
     def ask(self, task_id, text="hello", **sampling):
-        self.submit(task_id, a_chat(text, **sampling))
+        self.submit_params(task_id, a_chat(text, **sampling))
 
-    def submit(self, task_id, params):
+    def submit_params(self, task_id, params):
         self.children[0].send(Generate(task_id=task_id, params=params))
         for child in self.children[1:]:
             child.send(Generate(task_id=task_id))
@@ -78,7 +78,7 @@ class Group:
     def text(self, task_id):
         return self.children[0].text_of(task_id)
 
-    def held_bytes(self):
+    def weight_bytes(self):
         """Return the size of the weights loaded on each rank."""
         return [
             next(report.model_bytes for report in child.reports if isinstance(report, Memory))

@@ -245,7 +245,7 @@ def test_sharded_smollm_matches_single_rank(answer, cache, size, split):
         group.ask("t", smollm.QUESTION, temperature=0, max_tokens=40)
         assert [done.reason for done in group.done("t")] == ["stop"] * size
         assert group.text("t") == answer[1]
-        weight_bytes = group.held_bytes()
+        weight_bytes = group.weight_bytes()
         assert max(weight_bytes[1:]) < weight_bytes[0] < answer[2][0].model_bytes
         group.stop()
 

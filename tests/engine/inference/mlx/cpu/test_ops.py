@@ -22,7 +22,7 @@ def padded(rows, length, known):
 
 @pytest.mark.parametrize("n_kv_heads", [1, 2, 6])
 @pytest.mark.parametrize(("length", "kv_len"), [(1, 5), (4, 4), (3, 9)])
-@pytest.mark.parametrize("mask", [None, "causal", "padditive", "added"])
+@pytest.mark.parametrize("mask", [None, "causal", "padded", "additive"])
 def test_attention_matches_mlx(n_kv_heads, length, kv_len, mask):
     if mask == "padded":
         mask = padded(2, length, kv_len)

@@ -97,7 +97,7 @@ def test_pipeline_runners_match_single_runner(folders):
         assert group.text("t-1") == greedy
         group.ask("t-2", "x" * CONTEXT, max_tokens=3)
         assert [done.reason for done in group.done("t-2")] == ["error", "stop"]
-        group.submit("t-image", ImageParams(prompt="a cat"))
+        group.submit_params("t-image", ImageParams(prompt="a cat"))
         leader_done, follower_done = group.done("t-image")
         assert (leader_done.code, leader_done.error) == (
             "unsupported",
