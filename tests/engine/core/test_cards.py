@@ -1,4 +1,4 @@
-"""Cards from config.json: the facts, their defaults, and refusals that name the key."""
+"""Model cards from config.json: fields, defaults and validation."""
 
 from itertools import product
 
@@ -19,7 +19,7 @@ CONFIG = {
 }
 
 
-def test_the_facts_of_a_plain_model():
+def test_card_from_unquantized_config():
     card = card_from_config("a/b", CONFIG, 269_060_552)
     assert (card.n_layers, card.head_dim, card.family, card.bits) == (30, 64, "llama", None)
     assert card.embedding_bytes == 49152 * 576 * 2
@@ -27,20 +27,20 @@ def test_the_facts_of_a_plain_model():
     assert card.kv_bytes(1000, 30) == 2 * 1000 * 30 * 3 * 64 * 4
 
 
-def test_quantised_untied_and_with_its_own_head_size():
-    changed = {"quantization": {"bits": 4, "group_size": 64}, "tie_word_embeddings": False, "head_dim": 128}
-    card = card_from_config("a/b@main", CONFIG | changed, 1 << 30)
+def test_card_from_quantized_untied_config_with_head_dim():
+    overrides = {"quantization": {"bits": 4, "group_size": 64}, "tie_word_embeddings": False, "head_dim": 128}
+    card = card_from_config("a/b@main", CONFIG | overrides, 1 << 30)
     assert (card.bits, card.head_dim, card.group_size) == (4, 128, 64)
     assert card.embedding_bytes == 2 * 49152 * 576 * 4 // 8
 
 
-def test_the_text_part_of_a_model_that_also_sees():
+def test_multimodal_card_uses_text_config():
     card = card_from_config("a/b", {"model_type": "gemma3", "text_config": CONFIG}, 1 << 30)
     assert (card.n_layers, card.family) == (30, "gemma3")
 
 
 @pytest.mark.parametrize(
-    ("sizes", "common"),
+    ("sizes", "expected"),
     [
         ({}, None),
         ({"intermediate_size": 1536}, 1536),
@@ -49,15 +49,15 @@ def test_the_text_part_of_a_model_that_also_sees():
         ({"intermediate_size": -3}, None),
     ],
 )
-def test_what_is_between_the_matrices_has_a_size_where_it_makes_sense(sizes, common):
-    assert card_from_config("a/b", CONFIG | sizes, 1).inner_size == common
+def test_intermediate_size_is_set_only_when_valid(sizes, expected):
+    assert card_from_config("a/b", CONFIG | sizes, 1).inner_size == expected
 
 
-def test_an_embedding_is_never_more_than_the_model():
+def test_embedding_size_is_capped_at_model_size():
     assert card_from_config("a/b", CONFIG, 1000).embedding_bytes == 1000
 
 
-def test_families_that_call_it_otherwise():
+def test_alternative_config_key_names_are_accepted():
     gpt2 = {"model_type": "gpt2", "n_embd": 768, "n_head": 12, "n_layer": 6, "n_ctx": 1024, "vocab_size": 50257}
     card = card_from_config("a/b", gpt2, 1)
     assert (card.n_layers, card.hidden_size, card.n_heads, card.head_dim) == (6, 768, 12, 64)
@@ -72,12 +72,12 @@ NO_NUMBERS = [0, -1, 1.5, "30", True, [30]]
 @pytest.mark.parametrize(
     ("key", "value"), [*product(NEEDED, [None, *NO_NUMBERS]), *product(["num_attention_heads"], NO_NUMBERS)]
 )
-def test_a_needed_key_that_is_no_number_is_named(key, value):
-    with pytest.raises(ValueError, match=f"config.json: {key} is"):
+def test_invalid_required_value_error_names_key(key, value):
+    with pytest.raises(ValueError, match=f"config.json: {key} must be a positive integer"):
         card_from_config("a/b", CONFIG | {key: value}, 1)
 
 
 @pytest.mark.parametrize("name", NO_MODEL_NAMES)
-def test_names_that_are_none(name):
+def test_invalid_model_name_is_rejected(name):
     with pytest.raises(ValueError, match="model name"):
         card_from_config(name, CONFIG, 1)

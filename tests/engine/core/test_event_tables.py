@@ -1,4 +1,4 @@
-"""Tables over events that stand beside a match for speed: each is held against what the match does."""
+"""Consistency of the per-event dispatch tables with the reducer."""
 
 import json
 import re
@@ -22,7 +22,7 @@ from tests.support.builders import a_state, a_status, an_instance
 
 
 def states():
-    """The empty one, and one that has everything that the examples name."""
+    """Return an empty state and a state containing every entity in the example events."""
     full = State()
     for event in EXAMPLES:
         if event.type.endswith(("Created", "Joined", "Updated", "Progress", "Info")):
@@ -31,32 +31,31 @@ def states():
 
 
 def names_in(state):
-    """Everything that has a place in the state."""
     downloads = (f"{node_id}/{model_id}" for node_id, models in state.downloads.items() for model_id in models)
     return {*state.runners, *state.tasks, *state.instances, *state.nodes, *downloads}
 
 
 @pytest.mark.parametrize("event", EXAMPLES, ids=lambda event: event.type)
-def test_what_no_table_has_does_nothing_there(event):
+def test_events_absent_from_a_table_need_no_handler(event):
     for state in states():
-        later = state.copy()
-        fold_event(later, event, 0, None)
-        gone = names_in(state) - names_in(later)
-        assert gone <= {name for _, name in REMOVED_ENTITIES.get(type(event), lambda *_: ())(state, event)}
+        next_state = state.copy()
+        fold_event(next_state, event, 0, None)
+        removed = names_in(state) - names_in(next_state)
+        assert removed <= {name for _, name in REMOVED_ENTITIES.get(type(event), lambda *_: ())(state, event)}
         if type(event) not in INDEX_UPDATERS:
-            before, after = ReverseIndex(state), ReverseIndex(later)
+            before, after = ReverseIndex(state), ReverseIndex(next_state)
             assert (after.runners_by_node, after.tasks_by_instance) == (
                 before.runners_by_node,
                 before.tasks_by_instance,
             )
         if type(event) not in timeline._TIMELINE_EVENTS:
-            drawn = TimelineBuilder()
-            drawn.observe(state, IndexedEvent(0, event))
-            told = drawn.to_dict((), (), state)["lanes"]
-            assert all(span["row"] is None for lane in told for span in lane["spans"])
+            builder = TimelineBuilder()
+            builder.observe(state, IndexedEvent(0, event))
+            lanes = builder.to_dict((), (), state)["lanes"]
+            assert all(span["row"] is None for lane in lanes for span in lane["spans"])
 
 
-def test_a_routine_status_is_none_of_any_rule():
+def test_routine_status_update_affects_no_rule():
     for earlier, later in product(TRANSITIONS, repeat=2):
         state = a_state(instances=[an_instance()], runners={"i-0": earlier.removeprefix("Runner")})
         event = RunnerStatusUpdated(runner_id="i-0", runner_status=a_status(later.removeprefix("Runner")))
@@ -68,10 +67,10 @@ def test_a_routine_status_is_none_of_any_rule():
             assert REMOVED_ENTITIES[type(event)](state, event) == ()
 
 
-def test_each_status_has_its_ink_and_its_colour_in_one_order():
+def test_terminal_and_html_timelines_list_same_statuses():
     css, js = (Path(f"exo_cli/pages/replay.{name}").read_text() for name in ("css", "js"))
     statuses = [name.removeprefix("Runner") for name in TRANSITIONS if name != "RunnerShutdown"]
-    drawn = [*(name for name in STATUS_GLYPHS if name not in statuses), *statuses]
+    expected = [*(name for name in STATUS_GLYPHS if name not in statuses), *statuses]
     [order] = re.findall(r"const order = (\[.*?\]);", js)
-    assert json.loads(order) == drawn == list(STATUS_GLYPHS)
-    assert set(re.findall(r'\[data-status="(\w+)"\] \{ fill', css)) == set(drawn)
+    assert json.loads(order) == expected == list(STATUS_GLYPHS)
+    assert set(re.findall(r'\[data-status="(\w+)"\] \{ fill', css)) == set(expected)

@@ -1,4 +1,4 @@
-"""The GGUF header: a card from good bytes, one error from bad ones, and never more work than the bytes are worth."""
+"""GGUF header parsing: model cards from valid files, and bounded work on malformed ones."""
 
 import contextlib
 import struct
@@ -34,8 +34,8 @@ def tensor(name, dimensions, kind, offset):
     return text(name) + struct.pack(f"<I{len(dimensions)}QIQ", len(dimensions), *dimensions, kind, offset)
 
 
-def facts(**changed):
-    found = {
+def facts(**overrides):
+    entries = {
         "general.architecture": (STRING, "llama"),
         "llama.block_count": (UINT32, 2),
         "llama.embedding_length": (UINT32, 64),
@@ -43,9 +43,9 @@ def facts(**changed):
         "llama.attention.head_count_kv": (UINT32, 2),
         "llama.context_length": (UINT32, 512),
         "tokenizer.ggml.tokens": (ARRAY, strings("a", "b", "c")),
-        **{name.replace("__", "."): value for name, value in changed.items()},
+        **{name.replace("__", "."): value for name, value in overrides.items()},
     }
-    return [fact(name, *value) for name, value in found.items() if value is not None]
+    return [fact(name, *value) for name, value in entries.items() if value is not None]
 
 
 TENSORS = [
@@ -55,15 +55,15 @@ TENSORS = [
 ]
 
 
-def a_file(some_facts=None, some_tensors=None, version=3, weights=224 + 2 * 2560):
-    some_facts = facts() if some_facts is None else some_facts
-    some_tensors = TENSORS if some_tensors is None else some_tensors
-    head = struct.pack("<4sIQQ", b"GGUF", version, len(some_tensors), len(some_facts))
-    head += b"".join(some_facts) + b"".join(some_tensors)
+def a_file(metadata=None, tensors=None, version=3, weights=224 + 2 * 2560):
+    metadata = facts() if metadata is None else metadata
+    tensors = TENSORS if tensors is None else tensors
+    head = struct.pack("<4sIQQ", b"GGUF", version, len(tensors), len(metadata))
+    head += b"".join(metadata) + b"".join(tensors)
     return head + bytes(-len(head) % 32 + weights)
 
 
-def test_a_card_has_what_placement_needs():
+def test_card_has_all_placement_fields():
     card = card_from_gguf("tiny", a_file(), len(a_file()), path="/m/tiny.gguf")
     assert card.model_dump() == {
         "model_id": "tiny",
@@ -87,7 +87,7 @@ def test_a_card_has_what_placement_needs():
     }
 
 
-def test_values_by_layer_and_missing_ones():
+def test_per_layer_arrays_and_missing_keys_are_handled():
     by_layer = struct.pack("<IQII", UINT32, 2, 4, 4)
     file = a_file(
         facts(
@@ -100,7 +100,7 @@ def test_values_by_layer_and_missing_ones():
     assert (card.n_heads, card.n_kv_heads, card.context_length) == (4, 4, 2048)
 
 
-def test_more_of_the_file_is_asked_for():
+def test_partial_header_raises_short_header_error():
     file = a_file()
     for length in range(24, len(file) - 6000, 7):
         with pytest.raises(ShortHeaderError):
@@ -108,29 +108,29 @@ def test_more_of_the_file_is_asked_for():
 
 
 @pytest.mark.parametrize(
-    ("file", "fault"),
+    ("file", "message"),
     [
         (b"", "not a GGUF file"),
         (b"GGML" + bytes(100), "not a GGUF file"),
         (a_file(version=1), "version 1"),
         (a_file(version=3 << 24), "version"),
-        (a_file()[:-1], "cut off: 1 bytes"),
-        (a_file()[:200], "says more than the file has"),
-        (a_file(some_tensors=[]), "0 tensors"),
-        (struct.pack("<4sIQQ", b"GGUF", 3, 1, 1 << 63) + bytes(64), "facts"),
+        (a_file()[:-1], "truncated: 1 bytes"),
+        (a_file()[:200], "extends past the end of the file"),
+        (a_file(tensors=[]), "0 tensors"),
+        (struct.pack("<4sIQQ", b"GGUF", 3, 1, 1 << 63) + bytes(64), "metadata entries"),
         (struct.pack("<4sIQQ", b"GGUF", 3, 1 << 63, 0) + bytes(64), "tensors"),
-        (struct.pack("<4sIQQQ", b"GGUF", 3, 1, 1, 1 << 62) + bytes(64), "says more than the file has"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", UINT32, 1 << 62))]), "says more than the file has"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 20))]), "says more than the file has"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 62))]), "an array of"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", ARRAY, 1) * 100)]), "an array of"),
-        (a_file([text("a") + struct.pack("<I", 99)]), "unknown kind 99"),
-        (a_file(some_tensors=[tensor("t", (64,), 77, 0)]), "unknown kind 77"),
-        (a_file(some_tensors=[tensor("t", (1,) * 9, 0, 0)]), "9 dimensions"),
-        (a_file(some_tensors=[*TENSORS, tensor("t", (1 << 63,) * 8, 0, 0)]), "cut off"),
-        (a_file(some_tensors=[*TENSORS, tensor("t", (64,), 0, 1 << 63)]), "cut off"),
-        (a_file(facts(general__architecture=None)), "no name of an architecture"),
-        (a_file(facts(general__architecture=(STRING, "../x"))), "no name of an architecture"),
+        (struct.pack("<4sIQQQ", b"GGUF", 3, 1, 1, 1 << 62) + bytes(64), "extends past the end of the file"),
+        (a_file([fact("a", ARRAY, struct.pack("<IQ", UINT32, 1 << 62))]), "extends past the end of the file"),
+        (a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 20))]), "extends past the end of the file"),
+        (a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 62))]), "unsupported array of"),
+        (a_file([fact("a", ARRAY, struct.pack("<IQ", ARRAY, 1) * 100)]), "unsupported array of"),
+        (a_file([text("a") + struct.pack("<I", 99)]), "unknown type 99"),
+        (a_file(tensors=[tensor("t", (64,), 77, 0)]), "unknown type 77"),
+        (a_file(tensors=[tensor("t", (1,) * 9, 0, 0)]), "9 dimensions"),
+        (a_file(tensors=[*TENSORS, tensor("t", (1 << 63,) * 8, 0, 0)]), "truncated"),
+        (a_file(tensors=[*TENSORS, tensor("t", (64,), 0, 1 << 63)]), "truncated"),
+        (a_file(facts(general__architecture=None)), "no valid architecture name"),
+        (a_file(facts(general__architecture=(STRING, "../x"))), "no valid architecture name"),
         (a_file(facts(llama__block_count=(UINT32, 0))), "block_count"),
         (a_file(facts(llama__block_count=(UINT32, 4_000_000_000))), "4000000000 layers"),
         (a_file(facts(llama__embedding_length=(STRING, "64"))), "embedding_length"),
@@ -138,47 +138,47 @@ def test_more_of_the_file_is_asked_for():
         (a_file(facts(tokenizer__ggml__tokens=None)), "vocab_size"),
     ],
 )
-def test_bad_files_are_one_error(file, fault):
-    with pytest.raises(ValueError, match=fault) as raised:
+def test_malformed_file_raises_value_error(file, message):
+    with pytest.raises(ValueError, match=message) as raised:
         card_from_gguf("tiny", file, len(file))
     assert not isinstance(raised.value, ShortHeaderError)
 
 
-def test_a_name_that_is_none_is_refused():
+def test_invalid_model_name_is_rejected():
     with pytest.raises(ValueError, match="is not a model name"):
         card_from_gguf("..", a_file(), len(a_file()))
 
 
 @settings(deadline=None, max_examples=200)
 @given(st.data())
-def test_damage_anywhere_is_a_card_or_a_value_error(data):
+def test_random_corruption_raises_only_value_error(data):
     file = bytearray(a_file())
     for _ in range(data.draw(st.integers(1, 4))):
-        at = data.draw(st.integers(0, len(file) - 5500))
-        file[at : at + 1] = data.draw(st.binary(min_size=1, max_size=9))
+        offset = data.draw(st.integers(0, len(file) - 5500))
+        file[offset : offset + 1] = data.draw(st.binary(min_size=1, max_size=9))
     with contextlib.suppress(ValueError):
         card_from_gguf("tiny", bytes(file), len(file))
 
 
-def test_the_most_a_hostile_file_can_cost():
+def test_worst_case_header_parses_in_bounded_time():
     empty = bytes(8 * (1 << 21))
     file = a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 21) + empty)])
-    began = time.perf_counter()
+    start = time.perf_counter()
     with pytest.raises(ValueError, match="architecture"):
         card_from_gguf("tiny", file, len(file))
-    assert time.perf_counter() - began < 5
+    assert time.perf_counter() - start < 5
 
 
-def test_arrays_are_told_whole_to_who_asks_for_them():
-    kinds = struct.pack("<IQ3I", UINT32, 3, 1, 1, 3)
-    file = a_file(facts(tokenizer__ggml__token_type=(ARRAY, kinds)))
+def test_only_requested_arrays_are_fully_parsed():
+    token_types = struct.pack("<IQ3I", UINT32, 3, 1, 1, 3)
+    file = a_file(facts(tokenizer__ggml__token_type=(ARRAY, token_types)))
     names = ("tokenizer.ggml.tokens", "tokenizer.ggml.token_type")
-    said = parse_gguf_metadata(file, len(file), names)
-    assert [said[name] for name in names] == [["a", "b", "c"], [1, 1, 3]]
-    assert said["llama.block_count"] == 2
+    metadata = parse_gguf_metadata(file, len(file), names)
+    assert [metadata[name] for name in names] == [["a", "b", "c"], [1, 1, 3]]
+    assert metadata["llama.block_count"] == 2
     assert parse_gguf_metadata(file, len(file), ())[names[0]] == (3, None)
-    long = a_file(facts(tokenizer__ggml__tokens=(ARRAY, strings("a", "b" * (1 << 17)))))
-    assert parse_gguf_metadata(long, len(long), names)[names[0]] == ["a", ""]
-    endless = struct.pack("<IQ", UINT32, 1 << 60)
-    with pytest.raises(ValueError, match="more than the file has"):
-        parse_gguf_metadata(a_file(facts(x=(ARRAY, endless))), len(file), ("x",))
+    long_token_file = a_file(facts(tokenizer__ggml__tokens=(ARRAY, strings("a", "b" * (1 << 17)))))
+    assert parse_gguf_metadata(long_token_file, len(long_token_file), names)[names[0]] == ["a", ""]
+    huge_array = struct.pack("<IQ", UINT32, 1 << 60)
+    with pytest.raises(ValueError, match="extends past the end of the file"):
+        parse_gguf_metadata(a_file(facts(x=(ARRAY, huge_array))), len(file), ("x",))

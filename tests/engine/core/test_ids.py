@@ -1,4 +1,4 @@
-"""Ids: an id in a sentence is found as a word, and never as a part of another one."""
+"""Extraction of IDs from free text."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from exo_cli.engine.core.ids import extract_ids
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "is_there"),
+    ("name", "text", "expected"),
     [
         ("i-0", "runner i-0 cannot be reported", True),
         ("i-0", "of i-0.", True),
@@ -20,5 +20,5 @@ from exo_cli.engine.core.ids import extract_ids
         ("a.b", "axb", False),
     ],
 )
-def test_an_id_is_a_word(name, text, is_there):
-    assert (name in extract_ids(text)) == is_there
+def test_extract_ids_matches_only_whole_ids(name, text, expected):
+    assert (name in extract_ids(text)) == expected

@@ -1,4 +1,4 @@
-"""Laws of the core, over any events and any commands: folding, deciding and planning are functions and nothing else."""
+"""Property tests: the reducer, decider and planner are deterministic for arbitrary events and commands."""
 
 from dataclasses import fields
 
@@ -44,7 +44,7 @@ from tests.support.hypothesis_strategies import (
 COMMANDS = st.one_of(
     st.builds(
         a_wish,
-        st.sampled_from([a_card(each) for each in MODELS]),
+        st.sampled_from([a_card(model_id) for model_id in MODELS]),
         new=st.booleans(),
         evict=st.booleans(),
         min_nodes=st.integers(1, 2),
@@ -76,60 +76,60 @@ def fold(records: list[Record], state: State | None = None) -> State:
 
 
 def same(one: State, other: State) -> bool:
-    """Equal in every field, and in the order of every map."""
-    pairs = [(getattr(one, each.name), getattr(other, each.name)) for each in fields(State)]
+    """Compare every field, including the key order of mappings."""
+    pairs = [(getattr(one, field.name), getattr(other, field.name)) for field in fields(State)]
     return all(a == b and (not isinstance(a, dict) or list(a) == list(b)) for a, b in pairs)
 
 
 def resolved(state: State, command: protocol_commands.Command, pick: int) -> protocol_commands.Command:
-    """Commands name `i` and `j`; let them mean what the state has, so that they often hit."""
-    known = [*state.instances, *state.past_instances]
-    if not known:
+    """Point the command at a current or past instance, so that it is not always rejected."""
+    instance_ids = [*state.instances, *state.past_instances]
+    if not instance_ids:
         return command
-    chosen = known[pick % len(known)]
-    named = {"instance_id": chosen, "runner_id": f"{chosen}-{pick % 2}"}
-    told = {name: value for name, value in named.items() if hasattr(command, name)}
+    instance_id = instance_ids[pick % len(instance_ids)]
+    ids = {"instance_id": instance_id, "runner_id": f"{instance_id}-{pick % 2}"}
+    updates = {name: value for name, value in ids.items() if hasattr(command, name)}
     if isinstance(command, protocol_commands.ReportTask):
-        told = {"task": command.task.model_copy(update={"instance_id": chosen})}
-    return command.model_copy(update=told)
+        updates = {"task": command.task.model_copy(update={"instance_id": instance_id})}
+    return command.model_copy(update=updates)
 
 
-# Folding -------------------------------------------------------------------------------------------------------------
+# Folding
 
 
 @quick
 @given(LOGS, st.integers(0, 25))
-def test_a_prefix_and_then_the_rest_is_the_whole(records, cut):
+def test_incremental_fold_matches_full_fold(records, cut):
     assert same(fold(records[cut:], fold(records[:cut])), fold(records))
 
 
 @quick
 @given(LOGS, st.integers(0, 25))
-def test_a_snapshot_and_the_tail_is_the_whole(records, cut):
+def test_snapshot_plus_tail_matches_full_fold(records, cut):
     snapshot = load(fold(records[:cut]).dump())
     assert fold(records[cut:], snapshot).hash() == fold(records).hash()
 
 
 @quick
 @given(LOGS)
-def test_dump_and_load_keep_everything_and_the_hash(records):
+def test_state_round_trips_with_same_hash(records):
     state = fold(records)
-    again = load(state.dump())
-    assert same(again, state)
-    assert again.hash() == state.hash() == state.copy().hash()
-    assert again.dump() == state.dump()
+    restored = load(state.dump())
+    assert same(restored, state)
+    assert restored.hash() == state.hash() == state.copy().hash()
+    assert restored.dump() == state.dump()
 
 
 @quick
 @given(LOGS)
-def test_what_is_written_folds_as_what_was_said(records):
-    read = [decode_line(encode_record(record)) for record in records]
-    assert same(fold([each for each in read if isinstance(each, Record)]), fold(records))
+def test_decoded_records_fold_to_same_state(records):
+    decoded = [decode_line(encode_record(record)) for record in records]
+    assert same(fold([line for line in decoded if isinstance(line, Record)]), fold(records))
 
 
 @quick
 @given(LOGS)
-def test_applied_leaves_its_input_alone(records):
+def test_apply_to_copy_does_not_mutate_input(records):
     state = State()
     for record in records:
         before, copied = state.dump(), state.copy()
@@ -142,8 +142,8 @@ def test_applied_leaves_its_input_alone(records):
 
 @quick
 @given(LOGS, EVENTS)
-def test_an_event_twice_changes_nothing_more(records, event):
-    """What an event says is so, not how it changed. Failures alone count, which the sequencer never lets in twice."""
+def test_events_are_idempotent(records, event):
+    """Failures are the exception: they increment a counter, so the master never appends one twice."""
     once = apply_to_copy(fold(records), a_record(event, 100))
     twice = apply_to_copy(once, a_record(event, 100))
     is_failure = isinstance(event, RunnerStatusUpdated) and isinstance(event.runner_status, RunnerFailed)
@@ -153,17 +153,17 @@ def test_an_event_twice_changes_nothing_more(records, event):
 
 @quick
 @given(LOGS)
-def test_the_hash_does_not_hang_on_clocks(records):
-    shifted = [each.model_copy(update={"at": each.at.replace(year=2031)}) for each in records]
+def test_state_hash_ignores_timestamps(records):
+    shifted = [record.model_copy(update={"at": record.at.replace(year=2031)}) for record in records]
     assert fold(records).hash() == fold(shifted).hash()
 
 
-# Deciding ------------------------------------------------------------------------------------------------------------
+# Deciding
 
 
 @quick
 @given(LOGS, COMMANDS, st.integers(0, 7))
-def test_deciding_is_a_function_and_leaves_the_state_alone(records, command, pick):
+def test_decide_is_deterministic_and_does_not_mutate_state(records, command, pick):
     state = fold(records)
     command, before = resolved(state, command, pick), state.dump()
     first = decide(state, command, "c")
@@ -176,10 +176,10 @@ def test_deciding_is_a_function_and_leaves_the_state_alone(records, command, pic
 
 @settings(max_examples=120, deadline=None)
 @given(st.lists(st.tuples(COMMANDS, st.integers(0, 7)), max_size=30))
-def test_what_is_decided_never_makes_stale_state(commands):
-    """From an empty cluster on, whatever is asked: only legal steps, and everything refers to something that is."""
+def test_decider_never_produces_stale_state(commands):
+    """Any command sequence yields only valid transitions and no dangling references."""
     state = fold(
-        [a_record(NodeJoined(node_id=each, facts=a_node(each), incarnation=0), at) for at, each in enumerate("ab")]
+        [a_record(NodeJoined(node_id=name, facts=a_node(name), incarnation=0), i) for i, name in enumerate("ab")]
     )
     terminal: dict[str, int] = {}
     for number, (command, pick) in enumerate(commands):
@@ -192,25 +192,25 @@ def test_what_is_decided_never_makes_stale_state(commands):
                 terminal[event.task_id] = 0
             state = apply_to_copy(state, a_record(event, state.index + 1))
         assert all(count <= 1 for count in terminal.values())
-        assert all(set(each.node_ids) <= state.nodes.keys() for each in state.instances.values())
+        assert all(set(instance.node_ids) <= state.nodes.keys() for instance in state.instances.values())
         assert state.failures.keys() <= state.instances.keys()
         assert state.downloads.keys() <= state.nodes.keys()
-        open_tasks = [each for each in state.tasks.values() if each.task_status in ACTIVE_TASK_STATUSES]
-        assert all(each.instance_id in state.instances for each in open_tasks)
+        open_tasks = [task for task in state.tasks.values() if task.task_status in ACTIVE_TASK_STATUSES]
+        assert all(task.instance_id in state.instances for task in open_tasks)
 
 
 def _is_legal(state: State, event: object) -> None:
     match event:
         case RunnerStatusUpdated():
-            known = state.runners.get(event.runner_id)
+            runner = state.runners.get(event.runner_id)
             if isinstance(event.runner_status, RunnerShutdown):
-                assert known is not None
+                assert runner is not None
                 return
             assert state.instance_of_runner(event.runner_id) is not None
-            if known is not None and known.attempt == event.attempt:
-                assert is_valid_transition(known.status.type, event.runner_status.type)
-            elif known is not None and known.attempt is not None and event.attempt is not None:
-                assert event.attempt > known.attempt
+            if runner is not None and runner.attempt == event.attempt:
+                assert is_valid_transition(runner.status.type, event.runner_status.type)
+            elif runner is not None and runner.attempt is not None and event.attempt is not None:
+                assert event.attempt > runner.attempt
         case InstanceCreated():
             assert event.instance.instance_id not in state.instances
             assert event.instance.instance_id not in state.past_instances
@@ -226,8 +226,7 @@ def _is_legal(state: State, event: object) -> None:
 
 @quick
 @given(LOGS, COMMANDS, st.integers(0, 7))
-def test_a_report_that_is_in_the_log_is_no_news(records, command, pick):
-    """Deciding the same report again gives nothing more, or a refusal; never a second record."""
+def test_repeated_command_produces_no_events(records, command, pick):
     state = fold(records)
     command = resolved(state, command, pick)
     if isinstance(
@@ -237,42 +236,42 @@ def test_a_report_that_is_in_the_log_is_no_news(records, command, pick):
         | protocol_commands.RestartInstance
         | protocol_commands.MigrateInstance,
     ):
-        return  # these are remembered by their id
+        return  # deduplicated by command ID instead
     decision = decide(state, command, "c")
     if isinstance(decision, Rejection):
         return
     for event in decision:
         state = apply_to_copy(state, a_record(event, state.index + 1))
-    again = decide(state, command, "c")
-    assert isinstance(again, Rejection) or again == ()
+    second_decision = decide(state, command, "c")
+    assert isinstance(second_decision, Rejection) or second_decision == ()
 
 
-# Planning ------------------------------------------------------------------------------------------------------------
+# Planning
 
 
 @quick
 @given(LOGS, NODE, st.floats(0, 100))
-def test_the_planner_comes_to_rest_on_any_state(records, node_id, now):
-    """Whatever the state, a step asks for finitely many actions, each once, and leaves the state alone."""
+def test_planner_converges_on_any_state(records, node_id, now):
+    """A step plans a bounded number of actions, never repeats them, and does not mutate the state."""
     state = fold(records)
-    before, tending = state.dump(), Reconciler(node_id)
+    before, reconciler = state.dump(), Reconciler(node_id)
     actions = []
-    for action in tending.plan_actions(state, now):
+    for action in reconciler.plan_actions(state, now):
         actions.append(action)
         assert len(actions) < 20
-    assert list(tending.plan_actions(state, now)) == []
+    assert list(reconciler.plan_actions(state, now)) == []
     assert state.dump() == before
-    assert all(each.type == "CreateRunner" for each in actions)
+    assert all(action.type == "CreateRunner" for action in actions)
 
 
 @quick
-@given(st.lists(PLACED, max_size=2, unique_by=lambda each: each.instance_id))
-def test_the_planner_is_idle_when_all_is_ready(instances):
+@given(st.lists(PLACED, max_size=2, unique_by=lambda instance: instance.instance_id))
+def test_planner_is_idle_when_all_runners_are_ready(instances):
     state = a_state(
         instances=instances,
-        runners={each: "Ready" for instance in instances for each in instance.runner_ids},
+        runners={runner_id: "Ready" for instance in instances for runner_id in instance.runner_ids},
         downloads=[a_download(node_id, model_id) for node_id in NODES for model_id in MODELS],
     )
     for node_id in NODES:
-        mine = [shard.runner_id for each in instances if (shard := each.shard_on_node(node_id))]
-        assert plan_next_action(a_local(node_id, state, dict.fromkeys(mine, "Ready")), state, {}, 0.0) is None
+        local_runners = [shard.runner_id for instance in instances if (shard := instance.shard_on_node(node_id))]
+        assert plan_next_action(a_local(node_id, state, dict.fromkeys(local_runners, "Ready")), state, {}, 0.0) is None

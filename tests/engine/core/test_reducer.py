@@ -1,4 +1,4 @@
-"""The reducer: what each event does, as plain as the log (A1 to A15 as far as the events exist here)."""
+"""The effect of each event on the cluster state."""
 
 from typing import get_args
 
@@ -40,33 +40,33 @@ def fold(state, *events, seconds=0.0, step=1.0, **by):
     return state
 
 
-# Runners -------------------------------------------------------------------------------------------------------------
+# Runners
 
 
-def test_a1_shutdown_removes_the_runner():
+def test_shutdown_removes_runner():
     state = a_state(runners={"i-0": "Idle", "j-0": "Ready"})
     assert list(fold(state, status("Shutdown")).runners) == ["j-0"]
 
 
-def test_a2_any_other_status_adds_or_updates_it():
+def test_other_statuses_add_or_update_runner():
     assert list(fold(State(), status("Idle")).runners) == ["i-0"]
     for name in TRANSITIONS.keys() - {"RunnerShutdown"}:
         state = fold(State(), status("Idle"), status(name.removeprefix("Runner")))
         assert state.runners["i-0"].status.type == name
 
 
-def test_shutdown_of_one_that_is_unknown_changes_nothing():
+def test_shutdown_of_unknown_runner_is_ignored():
     assert fold(a_state(), status("Shutdown")).runners == {}
 
 
-def test_foreign_logs_fold_backwards_too():
-    """The reducer judges nothing, so that stale state shows: a runner revived after its end, or without an instance."""
+def test_reducer_applies_invalid_transitions():
+    """The reducer does not validate, so replaying an upstream log exposes revived and orphaned runners."""
     state = fold(State(), status("Ready"), status("Shutdown"), status("Loading"), status("Idle", attempt=None))
     assert state.runners["i-0"].status.type == "RunnerIdle"
     assert state.runners["i-0"].attempt is None
 
 
-def test_since_is_when_the_status_began():
+def test_since_index_marks_start_of_status():
     state = fold(State(), status("Loading", layers_loaded=1), status("Loading", layers_loaded=2), status("Loaded"))
     assert state.runners["i-0"].since_index == 2
     state = fold(State(), status("Loading", layers_loaded=1), status("Loading", layers_loaded=2))
@@ -74,13 +74,13 @@ def test_since_is_when_the_status_began():
     assert fold(state, status("Loading", attempt=2)).runners["i-0"].since_index == 2
 
 
-def test_the_ring_endpoint_stays_known_within_an_attempt():
+def test_ring_endpoint_persists_within_attempt():
     state = fold(State(), status("Idle", ring_endpoint="h:1"), status("Connecting"))
     assert state.runners["i-0"].ring_endpoint == "h:1"
     assert fold(state, status("Idle", attempt=2)).runners["i-0"].ring_endpoint is None
 
 
-# Failures ------------------------------------------------------------------------------------------------------------
+# Failures
 
 
 def failed(runner_id="i-0", attempt=1):
@@ -91,17 +91,17 @@ def test_failures_are_counted_and_the_fifth_is_terminal():
     state = a_state(instances=[an_instance()])
     for attempt in range(1, FAILURES_MAX + 1):
         fold(state, status("Idle", attempt=attempt), failed(attempt=attempt))
-        known = state.failures["i"]
-        assert (known.count, known.terminal) == (attempt, attempt == FAILURES_MAX)
-        assert (known.last_error, known.phase, known.runner_id) == ("boom", "RunnerLoading", "i-0")
+        failures = state.failures["i"]
+        assert (failures.count, failures.terminal) == (attempt, attempt == FAILURES_MAX)
+        assert (failures.last_error, failures.phase, failures.runner_id) == ("boom", "RunnerLoading", "i-0")
         if attempt < FAILURES_MAX:
             fold(state, status("Shutdown", attempt=attempt))
-            assert state.failures["i"].count == attempt, "a shutdown forgets nothing"
-    assert "i" not in fold(state, status("Shutdown", attempt=5)).failures, "but that of a terminal one gives another go"
+            assert state.failures["i"].count == attempt, "shutdown keeps the count"
+    assert "i" not in fold(state, status("Shutdown", attempt=5)).failures, "shutdown resets a terminal failure"
 
 
-def test_a_sibling_does_not_clear_a_terminal_failure():
-    """It is shut down because of it: clearing there made a split model fail for ever (sim seed 4)."""
+def test_sibling_shutdown_keeps_terminal_failure():
+    """The failure itself shuts down the sibling; resetting then would restart a sharded model forever."""
     state = a_state(instances=[an_instance("i", ("a", "b"))])
     for attempt in range(1, FAILURES_MAX + 1):
         fold(state, failed("i-1", attempt), *([] if attempt == FAILURES_MAX else [status("Shutdown", "i-1", attempt)]))
@@ -110,21 +110,21 @@ def test_a_sibling_does_not_clear_a_terminal_failure():
     assert "i" not in fold(state, status("Shutdown", "i-1", 5)).failures
 
 
-def test_one_fault_seen_by_two_ranks_counts_once():
+def test_failure_reported_by_two_ranks_counts_once():
     state = a_state(instances=[an_instance("i", ("a", "b"))])
     assert fold(state, failed("i-0"), failed("i-1")).failures["i"].count == 1
 
 
-@pytest.mark.parametrize(("held", "count"), [(59.0, 2), (60.0, 1)])
-def test_a_ready_held_for_a_minute_clears_what_went_before(held, count):
+@pytest.mark.parametrize(("ready_seconds", "count"), [(59.0, 2), (60.0, 1)])
+def test_failure_count_resets_after_a_minute_ready(ready_seconds, count):
     state = a_state(instances=[an_instance()])
     fold(state, failed(), status("Shutdown"), status("Ready", attempt=2), seconds=0.0, step=0.0)
-    fold(state, failed(attempt=2), seconds=held)
+    fold(state, failed(attempt=2), seconds=ready_seconds)
     assert state.failures["i"].count == count
 
 
-def test_work_does_not_keep_an_old_failure_alive():
-    """Who is always asked something is never ready for a whole minute."""
+def test_running_time_counts_toward_failure_reset():
+    """A busy runner never stays in RunnerReady for a full minute."""
     state = a_state(instances=[an_instance()])
     fold(state, failed(), status("Shutdown"), status("Ready", attempt=2), seconds=0.0, step=0.0)
     fold(state, status("Running", attempt=2), status("Ready", attempt=2), seconds=40.0, step=0.0)
@@ -132,27 +132,27 @@ def test_work_does_not_keep_an_old_failure_alive():
     assert fold(state, status("Running", attempt=2), seconds=60.0).failures == {}
 
 
-def test_a_sibling_that_is_shut_down_does_not_clear_the_fault_for_which_it_is():
+def test_stopping_healthy_sibling_keeps_failure_count():
     state = a_state(instances=[an_instance("i", ("a", "b"))])
     fold(state, status("Ready", "i-0"), status("Ready", "i-1"), seconds=0.0)
     fold(state, failed("i-0"), status("Shutdown", "i-0"), status("ShuttingDown", "i-1"), seconds=100.0)
     assert (state.failures["i"].count, state.failures["i"].last_error) == (1, "boom")
 
 
-def test_failures_of_an_unknown_instance_are_nobodys():
+def test_failure_of_unknown_instance_is_not_counted():
     assert fold(State(), failed()).failures == {}
 
 
-# Instances, nodes, downloads ----------------------------------------------------------------------------------------
+# Instances, nodes, downloads
 
 
-def test_instances_come_and_go():
+def test_instance_deletion_clears_failures_but_keeps_runners():
     state = fold(State(), InstanceCreated(instance=an_instance()), failed())
     assert list(state.instances) == ["i"]
     fold(state, InstanceDeleted(instance_id="i", reason=DeleteReason.NODE_LOST))
     assert (state.instances, state.failures) == ({}, {})
     assert state.past_instances == {"i": 2}
-    assert list(state.runners) == ["i-0"], "runners end by statuses of their own"
+    assert list(state.runners) == ["i-0"], "only RunnerShutdown removes a runner"
 
 
 def test_past_instances_are_bounded():
@@ -163,20 +163,23 @@ def test_past_instances_are_bounded():
     assert "i0" not in state.past_instances
 
 
-def test_why_and_how_a_model_was_placed_before_is_kept_for_a_while():
+def test_tombstones_keep_recent_delete_reasons_and_options():
     state = State()
     for number in range(MAX_TOMBSTONES + 5):
-        placed = an_instance(f"i{number}", keep_alive_seconds=number + 1)
-        fold(state, InstanceCreated(instance=placed), InstanceDeleted(instance_id=f"i{number}", reason="idle"))
+        instance = an_instance(f"i{number}", keep_alive_seconds=number + 1)
+        fold(state, InstanceCreated(instance=instance), InstanceDeleted(instance_id=f"i{number}", reason="idle"))
     assert len(state.endings) == MAX_TOMBSTONES
-    assert state.latest_tombstone(placed.model_card.model_id).keep_alive_seconds == MAX_TOMBSTONES + 5
+    assert state.latest_tombstone(instance.model_card.model_id).keep_alive_seconds == MAX_TOMBSTONES + 5
     assert state.latest_tombstone("other") is None
-    assert (state.was_deleted_automatically(placed.instance_id), state.was_deleted_automatically("i0")) == (True, False)
-    fold(state, InstanceCreated(instance=placed), InstanceDeleted(instance_id=placed.instance_id))
-    assert not state.was_deleted_automatically(placed.instance_id)
+    assert (state.was_deleted_automatically(instance.instance_id), state.was_deleted_automatically("i0")) == (
+        True,
+        False,
+    )
+    fold(state, InstanceCreated(instance=instance), InstanceDeleted(instance_id=instance.instance_id))
+    assert not state.was_deleted_automatically(instance.instance_id)
 
 
-def test_a9_a10_downloads_keep_their_order():
+def test_downloads_keep_insertion_order():
     state = State()
     for model_id in ("M_A", "M_B"):
         fold(state, NodeDownloadProgress(download_progress=a_download("node-1", model_id)))
@@ -186,7 +189,7 @@ def test_a9_a10_downloads_keep_their_order():
     assert state.downloads["node-1"]["M_A"].kind == "DownloadFailed"
 
 
-def test_nodes():
+def test_node_facts_update_keeps_incarnation():
     state = fold(State(), NodeJoined(node_id="a", facts=a_node("a"), incarnation=3))
     assert state.nodes["a"].incarnation == 3
     fold(state, NodeGatheredInfo(node_id="a", facts=a_node("renamed")))
@@ -195,19 +198,19 @@ def test_nodes():
     assert state.nodes["foreign"].incarnation == 0
 
 
-def test_a_lost_node_takes_everything_keyed_by_it():
-    edges = [Edge(source=one, sink=other, address="x:1") for one, other in ("ab", "ba", "bc")]
+def test_node_timeout_removes_its_downloads_and_edges():
+    edges = [Edge(source=source, sink=sink, address="x:1") for source, sink in ("ab", "ba", "bc")]
     state = fold(
         a_state(nodes="abc", downloads=[a_download("a"), a_download("b")], instances=[an_instance()]),
         *(TopologyEdgeCreated(edge=edge) for edge in edges),
         NodeTimedOut(node_id="a"),
     )
     assert (list(state.nodes), list(state.downloads), len(state.edges)) == (["b", "c"], ["b"], 1)
-    assert list(state.instances) == ["i"], "instances end by events of their own"
+    assert list(state.instances) == ["i"], "only InstanceDeleted removes an instance"
     fold(state, NodeTimedOut(node_id="never-seen"))
 
 
-def test_a14_a15_edges():
+def test_parallel_edges_are_stored_and_deleted_separately():
     first = Edge(source="a", sink="b", address="x:1")
     second = Edge(source="a", sink="b", address="y:1")
     state = fold(State(), TopologyEdgeCreated(edge=first), TopologyEdgeCreated(edge=second))
@@ -216,15 +219,15 @@ def test_a14_a15_edges():
     assert list(state.edges.values()) == [second]
 
 
-def test_terms_and_voters():
+def test_term_and_voter_events_update_state():
     state = fold(State(), TermStarted(master="b", cluster_id="c-1"), VotersChanged(voters=("b", "c")))
     assert (state.master, state.cluster_id, state.voters, state.term, state.index) == ("b", "c-1", ("b", "c"), 1, 1)
 
 
-# Tasks ---------------------------------------------------------------------------------------------------------------
+# Tasks
 
 
-def test_tasks():
+def test_task_is_created_updated_and_deleted():
     state = fold(State(), TaskCreated(task_id="t", task=a_task()))
     fold(state, TaskStatusUpdated(task_id="t", task_status=TaskStatus.COMPLETE, tokens=7, finish_reason="stop"))
     task = state.tasks["t"]
@@ -232,21 +235,21 @@ def test_tasks():
     assert fold(state, TaskDeleted(task_id="t"), TaskDeleted(task_id="t")).tasks == {}
 
 
-def test_a_status_of_an_unknown_task_changes_nothing():
+def test_status_of_unknown_task_is_ignored():
     assert fold(State(), TaskStatusUpdated(task_id="t", task_status=TaskStatus.FAILED)).tasks == {}
 
 
-def test_steps_of_foreign_logs_have_no_tokens():
+def test_upstream_worker_task_ignores_token_count():
     step = CreateRunner(instance_id="i", task_id="s", runner_id="i-0")
     state = fold(State(), TaskCreated(task_id="s", task=step))
     fold(state, TaskStatusUpdated(task_id="s", task_status=TaskStatus.COMPLETE, tokens=1))
     assert state.tasks["s"].task_status == "Complete"
 
 
-# Outcomes, copies ----------------------------------------------------------------------------------------------------
+# Outcomes, copies
 
 
-def test_a_command_is_remembered_with_what_it_did():
+def test_command_outcome_is_recorded():
     state = fold(State(), InstanceCreated(instance=an_instance()), command_id="c1")
     assert (state.outcomes["c1"].subject, state.outcomes["c1"].changed) == ("i", "created")
     fold(state, InstanceDeleted(instance_id="i"), command_id="c2")
@@ -265,7 +268,7 @@ def test_outcomes_are_bounded():
     assert "c2" not in state.outcomes
 
 
-def test_applied_leaves_its_input_alone():
+def test_apply_to_copy_does_not_mutate_input():
     state = a_state(instances=[an_instance()], runners={"i-0": "Ready"}, downloads=[a_download("a")])
     before = state.dump()
     after = apply_to_copy(state, a_record(status("Shutdown"), 101))
@@ -273,14 +276,14 @@ def test_applied_leaves_its_input_alone():
     assert (after.index, after.runners) == (101, {})
 
 
-def test_the_table_has_every_event():
+def test_every_event_has_a_handler():
     assert set(_EVENT_HANDLERS) == set(get_args(get_args(Event)[0]))
 
 
-def test_a_changed_value_is_what_pydantic_makes_of_it():
-    task, told = a_task("t"), {"tokens": 3, "task_status": TaskStatus.COMPLETE}
-    ours, theirs = copy_with(task, told), task.model_copy(update=told)
-    assert ours == theirs
-    assert (ours.model_fields_set, repr(ours)) == (theirs.model_fields_set, repr(theirs))
-    assert ours.model_dump_json() == theirs.model_dump_json()
+def test_copy_with_matches_pydantic_model_copy():
+    task, updates = a_task("t"), {"tokens": 3, "task_status": TaskStatus.COMPLETE}
+    actual, expected = copy_with(task, updates), task.model_copy(update=updates)
+    assert actual == expected
+    assert (actual.model_fields_set, repr(actual)) == (expected.model_fields_set, repr(expected))
+    assert actual.model_dump_json() == expected.model_dump_json()
     assert task.task_status is TaskStatus.PENDING

@@ -1,4 +1,4 @@
-"""Exporting: the same state and the same findings, of our own logs and of recordings, in part and redacted."""
+"""Export preserves state and findings for native and upstream logs, including ranges and redaction."""
 
 import json
 import stat
@@ -21,65 +21,68 @@ from exo_cli.engine.replay.export import export_log
 from exo_cli.engine.replay.source import SkipPolicy
 
 RECORDINGS = Path("tests/data/recordings")
-LOGS = sorted(each for each in RECORDINGS.iterdir() if ".bin" in each.name)
+LOGS = sorted(path for path in RECORDINGS.iterdir() if ".bin" in path.name)
 STRICT = SkipPolicy(skip_bad=False, skip_unknown=False)
-COMMAND = "orphan_task"  # its remedy there names a command, which is in no event of ours
+COMMAND = "orphan_task"  # its upstream remedy cites a command ID, which native events lack
 
 
 def exported(path, file, **options):
-    options = {"redact": False, "lenient": STRICT, **options}
+    options = {"redact": False, "skip_policy": STRICT, **options}
     return export_log(str(path), str(file), **options)["events"]
 
 
 def found(path, **options):
     item = replay(str(path), check=True, **options)["item"]
     return item["state_hash"], [
-        {**each, "remedy": "", "look": ""} if each["kind"] == COMMAND else each for each in item["findings"]
+        {**finding, "remedy": "", "look": ""} if finding["kind"] == COMMAND else finding for finding in item["findings"]
     ]
 
 
 def kinds(path):
-    return [(each["kind"], each["since_index"], each["until_index"], each["events"]) for each in found(path)[1]]
+    return [
+        (finding["kind"], finding["since_index"], finding["until_index"], finding["events"])
+        for finding in found(path)[1]
+    ]
 
 
 @pytest.fixture(scope="module")
 def own(tmp_path_factory):
-    """Several segments, packed and not."""
-    folder = tmp_path_factory.mktemp("own") / "log"
-    return write_segments(folder, generate_events(4000), LogLimits(segment_bytes=1 << 17))
+    """Return a log with both compressed and uncompressed segments."""
+    directory = tmp_path_factory.mktemp("own") / "log"
+    return write_segments(directory, generate_events(4000), LogLimits(segment_bytes=1 << 17))
 
 
 @pytest.mark.parametrize("path", LOGS, ids=lambda path: path.name)
-def test_a_recording_exported_is_what_it_was(tmp_path, path):
+def test_upstream_export_preserves_state_and_findings(tmp_path, path):
     n_events = exported(path, tmp_path / "out.log")
     assert found(tmp_path / "out.log") == found(path)
     assert n_events == replay(str(path))["item"]["events"]
 
 
 @pytest.mark.parametrize("path", LOGS, ids=lambda path: path.name)
-def test_a_recording_redacted_has_the_same_findings(tmp_path, path):
+def test_redacted_upstream_export_preserves_findings(tmp_path, path):
     exported(path, tmp_path / "out.log", redact=True)
     assert kinds(tmp_path / "out.log") == kinds(path)
 
 
-def test_our_own_log_exported_is_what_it_was(tmp_path, own):
+def test_native_export_preserves_state_and_findings(tmp_path, own):
     assert exported(own, tmp_path / "out.log.zst") == 4000
     assert found(tmp_path / "out.log.zst") == found(own)
 
 
 @pytest.mark.long
-def test_our_own_log_redacted_has_the_same_findings_and_right_hashes(tmp_path, own):
+def test_redacted_native_export_has_same_findings_and_valid_hashes(tmp_path, own):
     exported(own, tmp_path / "out.log", redact=True)
     assert kinds(tmp_path / "out.log") == kinds(own)
     lines = map(decode_line, (tmp_path / "out.log").read_bytes().splitlines())
-    closings = [each for each in lines if isinstance(each, SegmentFooter)]
-    assert all(each.state_hash for each in closings)
-    assert closings
+    footers = [line for line in lines if isinstance(line, SegmentFooter)]
+    assert all(line.state_hash for line in footers)
+    assert footers
 
 
 @pytest.mark.parametrize("redact", [False, True])
 @pytest.mark.parametrize(("first", "last"), [(1000, 1100), (None, 700), (3990, None), (-5, None), (0, -10)])
-def test_a_part_begins_with_the_state_before_it(tmp_path, own, first, last, redact):
+def test_range_export_starts_from_preceding_state(tmp_path, own, first, last, redact):
     n_events = exported(own, tmp_path / "out.log", first=first, last=last, redact=redact)
     begin = 0 if first is None else first % 4000
     end = 3999 if last is None else last % 4000
@@ -90,14 +93,14 @@ def test_a_part_begins_with_the_state_before_it(tmp_path, own, first, last, reda
         assert item["state"] == replay(str(own), at=end)["item"]["state"]
 
 
-def test_a_part_of_a_recording(tmp_path):
+def test_upstream_range_export_preserves_state(tmp_path):
     path = RECORDINGS / "node-lost.bin.zst"
     exported(path, tmp_path / "out.log", first=50, last=80)
     assert replay(str(tmp_path / "out.log"))["item"]["state"] == replay(str(path), at=80)["item"]["state"]
 
 
-def test_a_hash_that_was_wrong_is_wrong_in_the_export(tmp_path, own):
-    lines = [each for path in sorted(own.glob("*.log")) for each in path.read_bytes().splitlines(keepends=True)]
+def test_export_preserves_hash_mismatch(tmp_path, own):
+    lines = [line for path in sorted(own.glob("*.log")) for line in path.read_bytes().splitlines(keepends=True)]
     last = decode_line(lines[-1])
     lines[-1] = encode_footer(last.model_copy(update={"state_hash": "1" * 64}))
     (tmp_path / "in.log").write_bytes(b"".join(lines))
@@ -107,34 +110,34 @@ def test_a_hash_that_was_wrong_is_wrong_in_the_export(tmp_path, own):
         assert replay(str(out))["exit_code"] == replay(str(tmp_path / "in.log"))["exit_code"] == 13
 
 
-def test_untimed_events_have_no_time_to_stop_at(tmp_path):
+def test_untimed_export_rejects_timestamp_lookup(tmp_path):
     exported(LOGS[0], tmp_path / "out.log")
-    with pytest.raises(UsageError, match="no times"):
+    with pytest.raises(UsageError, match="no timestamps"):
         replay(str(tmp_path / "out.log"), at="2026-01-01T00:00:00Z")
 
 
-def test_a_file_that_is_there_stays_as_it_is(tmp_path):
+def test_export_does_not_overwrite_existing_file(tmp_path):
     (tmp_path / "out.log").write_text("mine")
-    with pytest.raises(UsageError, match="is there already"):
+    with pytest.raises(UsageError, match="already exists"):
         exported(LOGS[0], tmp_path / "out.log")
     assert (tmp_path / "out.log").read_text() == "mine"
 
 
-def test_only_its_owner_reads_it(tmp_path):
+def test_export_is_readable_only_by_owner(tmp_path):
     exported(LOGS[0], tmp_path / "out.log")
     assert stat.S_IMODE((tmp_path / "out.log").stat().st_mode) == 0o600
 
 
-def test_nothing_is_left_of_what_failed(tmp_path, own):
-    with pytest.raises(BadDataError, match="holds no records"):
+def test_failed_export_leaves_no_files(tmp_path, own):
+    with pytest.raises(BadDataError, match="has no records in the requested range"):
         exported(own, tmp_path / "out.log", first=9000)
-    with pytest.raises(FailedError, match="cannot be written"):
+    with pytest.raises(FailedError, match="cannot write"):
         exported(own, tmp_path / "none" / "out.log")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_header_is_older_than_times(tmp_path):
-    """What has times says nothing of it, so that versions before this one read it."""
+def test_header_omits_timed_flag_when_true(tmp_path):
+    """Older versions do not know the flag and must still be able to read timed logs."""
     state = replay(str(LOGS[0]))["item"]["state"]
     header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=-1, base_term=0, state_hash="", state=state, timed=True

@@ -1,6 +1,6 @@
-"""Following: the lines of a log as it is written, through rotation, restart and a torn end; and what is told of it.
+"""Following a live log across rotation, restart and torn tails.
 
-The wait between two looks is where the test writes on: nothing here depends on time.
+Tests write to the log from the polling callback, so they do not depend on timing.
 """
 
 from contextlib import suppress
@@ -28,15 +28,15 @@ from tests.support.builders import a_download, a_node, a_record, a_status, an_in
 
 
 class EnoughError(Exception):
-    """The test has seen all."""
+    """Raised to stop following once the writer has no steps left."""
 
 
 class Writer:
-    """A node's log that goes on, one step at each wait."""
+    """A log writer that runs one scripted step each time the reader waits."""
 
-    def __init__(self, folder):
-        self.folder, self.state = folder, State()
-        self.log = DiskLog.open_or_create(folder, self.header)
+    def __init__(self, directory):
+        self.directory, self.state = directory, State()
+        self.log = DiskLog.open_or_create(directory, self.header)
         self.steps = []
 
     def header(self):
@@ -71,9 +71,9 @@ class Writer:
 
 @pytest.fixture
 def writer(tmp_path):
-    made = Writer(tmp_path / "log")
-    yield made
-    made.log.close()
+    scripted_writer = Writer(tmp_path / "log")
+    yield scripted_writer
+    scripted_writer.log.close()
 
 
 def joined(name):
@@ -85,24 +85,24 @@ def status(name, **fields):
 
 
 def newest(writer):
-    return max(writer.folder.glob("*.log"))
+    return max(writer.directory.glob("*.log"))
 
 
-def seen(writer, *, path=None, folder=True):
+def seen(writer, *, path=None, directory=True):
     lines = []
     with suppress(EnoughError):
-        for line, _ in tail_log(path or newest(writer), writer.folder if folder else None, writer.wait):
+        for line, _ in tail_log(path or newest(writer), writer.directory if directory else None, writer.wait):
             lines.append(line.index if isinstance(line, Record) else type(line).__name__)
     return lines
 
 
-def test_lines_as_they_come(writer):
+def test_tail_yields_appended_lines(writer):
     writer.append(joined("a"))
     writer.steps = [lambda: writer.append(joined("b"), joined("c")), lambda: None, lambda: writer.append(joined("d"))]
     assert seen(writer) == ["SegmentHeader", 0, 1, 2, 3]
 
 
-def test_across_rotations_also_when_two_came_at_once(writer):
+def test_tail_follows_two_rotations_between_polls(writer):
     def twice():
         writer.append(joined("b"))
         writer.rotate()
@@ -114,102 +114,105 @@ def test_across_rotations_also_when_two_came_at_once(writer):
     assert seen(writer) == ["SegmentHeader", 0, 1, "SegmentHeader", 2, "SegmentHeader", 3]
 
 
-def test_across_a_restart(writer):
+def test_tail_follows_log_restart(writer):
     writer.append(joined("a"), joined("b"))
     writer.steps = [writer.restart, lambda: writer.append(joined("c"))]
     assert seen(writer) == ["SegmentHeader", 0, 1, "SegmentHeader", 0]
 
 
 @pytest.mark.parametrize("cut", [1, 20, 100])
-def test_half_a_line_waits_and_one_that_is_cut_off_is_forgotten(writer, cut):
+def test_tail_waits_on_partial_line_and_discards_it_if_truncated(writer, cut):
     writer.append(joined("a"))
     raw = encode_record(a_record(joined("b"), 1, seconds=1))
-    file, whole = newest(writer), newest(writer).stat().st_size
+    file, intact_bytes = newest(writer), newest(writer).stat().st_size
 
     def add(piece):
-        with file.open("ab") as end:
-            end.write(piece)
+        with file.open("ab") as stream:
+            stream.write(piece)
 
     def cut_and_go_on():
-        with file.open("r+b") as end:
-            end.truncate(whole)
+        with file.open("r+b") as stream:
+            stream.truncate(intact_bytes)
         add(raw)
 
     writer.steps = [lambda: add(raw[:cut]), lambda: None, cut_and_go_on]
     assert seen(writer) == ["SegmentHeader", 0, 1]
 
 
-def test_a_file_alone_ends_when_it_is_gone(writer):
+def test_tail_of_single_file_ends_on_deletion(writer):
     writer.append(joined("a"))
     path = newest(writer)
     writer.steps = [lambda: path.unlink()]
     assert len(list(tail_log(path, None, writer.wait))) == 2
 
 
-def test_a_damaged_line_and_one_without_an_end(writer):
+def test_tail_rejects_corrupt_or_unterminated_line(writer):
     path = newest(writer)
-    for rubbish in (b"{}\n", b"\0" * (40 << 20)):
-        with path.open("ab") as end:
-            end.write(rubbish)
-        with pytest.raises(BadDataError, match="line 2 is damaged"):
+    for garbage in (b"{}\n", b"\0" * (40 << 20)):
+        with path.open("ab") as stream:
+            stream.write(garbage)
+        with pytest.raises(BadDataError, match="line 2 is corrupt"):
             list(tail_log(path, None, writer.wait))
 
 
-def told(path, writer, **asked):
-    rows, found = [], []
-    questions = ReplayQuery(on_event=lambda row: rows.append(row["index"]), **asked)
+def told(path, writer, **options):
+    rows, findings = [], []
+    query = ReplayQuery(on_event=lambda row: rows.append(row["index"]), **options)
     with pytest.raises(EnoughError):
         follow_log(
-            str(path), questions, lambda each: found.append((each["kind"], each["until_index"])), wait=writer.wait
+            str(path),
+            query,
+            lambda finding: findings.append((finding["kind"], finding["until_index"])),
+            wait=writer.wait,
         )
-    return rows, found
+    return rows, findings
 
 
-def test_the_last_ten_are_told_and_then_each_that_comes(writer):
+def test_follow_emits_last_ten_records_then_new_ones(writer):
     writer.append(*(joined(f"n{n}") for n in range(30)))
     writer.steps = [lambda: writer.append(joined("x"))]
-    assert told(writer.folder, writer)[0] == [*range(20, 30), 30]
+    assert told(writer.directory, writer)[0] == [*range(20, 30), 30]
     writer.steps = [lambda: writer.append(joined("y"))]
-    assert told(writer.folder, writer, first=-3)[0] == [*range(28, 32)]
-    assert told(writer.folder, writer, filters=("id=y",))[0] == [31]
+    assert told(writer.directory, writer, first=-3)[0] == [*range(28, 32)]
+    assert told(writer.directory, writer, filters=("id=y",))[0] == [31]
 
 
-def test_the_last_ten_are_told_when_the_newest_segment_has_none(writer):
+def test_follow_emits_last_ten_records_when_newest_segment_is_empty(writer):
     writer.append(*(joined(f"n{n}") for n in range(30)))
     writer.rotate()
-    assert told(writer.folder, writer)[0] == [*range(20, 30)]
+    assert told(writer.directory, writer)[0] == [*range(20, 30)]
 
 
-def test_it_begins_in_the_segment_that_has_what_is_told(writer):
+def test_follow_starts_in_segment_containing_first_index(writer):
     for n in range(5):
         writer.append(joined(f"n{n}"), joined(f"m{n}"))
         writer.rotate()
-    assert told(writer.folder, writer, first=3)[0] == [*range(3, 10)]
+    assert told(writer.directory, writer, first=3)[0] == [*range(3, 10)]
 
 
-def test_a_finding_is_told_when_it_begins_and_when_it_is_over(writer):
+def test_follow_reports_finding_start_and_resolution(writer):
     writer.append(joined("a"), InstanceCreated(instance=an_instance("i", ("a",))), status("Idle"), status("Ready"))
     writer.append(status("Running"), InstanceDeleted(instance_id="i"))
-    # The clock of this machine is far ahead of the records: what is not settled by now nobody settles.
+    # The wall clock is far ahead of the record timestamps, so the convergence timeout has already expired.
     writer.steps = [lambda: None, lambda: writer.append(status("Shutdown")), lambda: None]
-    rows, found = told(writer.folder, writer)
+    rows, findings = told(writer.directory, writer)
     assert rows == [*range(7)]
-    assert found == [("stale_runner", None), ("stale_runner", 6)]
+    assert findings == [("stale_runner", None), ("stale_runner", 6)]
 
 
-def test_of_very_many_findings_each_is_told(writer):
+def test_follow_reports_findings_beyond_retention_limit(writer):
     def step_back():
         writer.append(*[status(name) for _ in range(MAX_RESOLVED_FINDINGS + 5) for name in ("Ready", "Loading")])
 
     writer.append(joined("a"), InstanceCreated(instance=an_instance("i", ("a",))), status("Idle"))
     writer.steps = [lambda: None, step_back, lambda: writer.append(status("Idle"))]
-    found = told(writer.folder, writer)[1]
-    assert found == [("illegal_transition", 4 + 2 * n) for n in range(MAX_RESOLVED_FINDINGS + 5)] + [
+    findings = told(writer.directory, writer)[1]
+    assert findings == [("illegal_transition", 4 + 2 * n) for n in range(MAX_RESOLVED_FINDINGS + 5)] + [
         ("illegal_transition", writer.state.index)
     ]
 
 
-def test_a_standstill_is_told_while_it_lasts(writer):
+def test_follow_reports_deadlock_start_and_resolution(writer):
     failed = a_download("a", "tiny", "Failed", error_message="404", permanent=True)
     writer.append(joined("a"), InstanceCreated(instance=an_instance("i", ("a",))), status("Idle"))
     writer.steps = [
@@ -218,10 +221,10 @@ def test_a_standstill_is_told_while_it_lasts(writer):
         lambda: writer.append(NodeDownloadProgress(download_progress=a_download("a"))),
         lambda: None,
     ]
-    assert told(writer.folder, writer)[1] == [("no_progress", None), ("no_progress", 4)]
+    assert told(writer.directory, writer)[1] == [("no_progress", None), ("no_progress", 4)]
 
 
-def test_what_does_not_grow(tmp_path):
+def test_follow_rejects_upstream_logs_and_stdin(tmp_path):
     recording = tmp_path / "events.bin"
     recording.write_bytes(b"\0\0\0\x0c\x81\xa9TestEvent\x80")
     for path in (str(recording), "-"):

@@ -1,4 +1,4 @@
-"""The sidecar of a long log: every answer that comes from it is the one that the whole fold gives."""
+"""The sidecar index gives the same results as a full fold."""
 
 import os
 import random
@@ -36,8 +36,8 @@ def healthy(tmp_path_factory):
 @pytest.fixture(scope="module")
 def faulty(tmp_path_factory):
     """Every third runner never shuts down."""
-    number = count()
-    events = [each for each in generate_events(EVENTS) if not is_shutdown(each) or next(number) % 3]
+    counter = count()
+    events = [event for event in generate_events(EVENTS) if not is_shutdown(event) or next(counter) % 3]
     return write_segments(tmp_path_factory.mktemp("logs") / "log", events, LogLimits(segment_bytes=150_000))
 
 
@@ -48,9 +48,9 @@ def _short_logs_too(monkeypatch):
     monkeypatch.setattr(index, "CHECKPOINT_INTERVAL", 512)
 
 
-def answer(path, cache, at=None, **asked):
+def answer(path, cache, at=None, **options):
     try:
-        return replay(str(path), at=at, query=ReplayQuery(**asked), cache=cache)
+        return replay(str(path), at=at, query=ReplayQuery(**options), cache=cache)
     except ExoError as error:
         return type(error), str(error), error.hints
 
@@ -61,13 +61,13 @@ def names_in(path):
 
 
 @pytest.mark.long
-def test_every_answer_is_that_of_the_whole_fold(healthy, tmp_path):
-    cache, dice = tmp_path / "cache", random.Random(1)
-    for at in (0, 1, 511, 512, 513, EVENTS - 1, EVENTS, 1 << 70, -1, -EVENTS, *dice.sample(range(EVENTS), 5)):
+def test_indexed_queries_match_full_fold(healthy, tmp_path):
+    cache, rng = tmp_path / "cache", random.Random(1)
+    for at in (0, 1, 511, 512, 513, EVENTS - 1, EVENTS, 1 << 70, -1, -EVENTS, *rng.sample(range(EVENTS), 5)):
         assert answer(healthy, cache, at) == answer(healthy, None, at), at
     for at in ("2025-01-01T00:00:00Z", "2026-01-01T00:03:20.1Z", "2026-01-01T00:03:20.2Z", "2030-01-01"):
         assert answer(healthy, cache, at) == answer(healthy, None, at), at
-    for name in [*dice.sample(names_in(healthy), 8), "tiny", "t-", "i-", "n-0", "t-000000000900", "nothing", ""]:
+    for name in [*rng.sample(names_in(healthy), 8), "tiny", "t-", "i-", "n-0", "t-000000000900", "nothing", ""]:
         assert answer(healthy, cache, explain=name) == answer(healthy, None, explain=name), name
         assert answer(healthy, cache, why=name) == answer(healthy, None, why=name), name
     bounded = {"explain": "n-0", "first": 100, "last": -100}
@@ -76,17 +76,17 @@ def test_every_answer_is_that_of_the_whole_fold(healthy, tmp_path):
 
 
 @pytest.mark.long
-def test_what_is_wrong_is_told_from_it_too(faulty, tmp_path):
-    found = replay(str(faulty), check=True)["item"]["findings"]
-    assert found
-    for each in found[:5]:
-        told = answer(faulty, tmp_path, explain=each["id"])
-        assert told == answer(faulty, None, explain=each["id"])
-        assert told["item"]["story"]["findings"] == [each]
+def test_indexed_explain_includes_findings(faulty, tmp_path):
+    findings = replay(str(faulty), check=True)["item"]["findings"]
+    assert findings
+    for finding in findings[:5]:
+        result = answer(faulty, tmp_path, explain=finding["id"])
+        assert result == answer(faulty, None, explain=finding["id"])
+        assert result["item"]["story"]["findings"] == [finding]
 
 
-def test_a_log_that_ends_where_a_state_is_kept_anyhow(tmp_path):
-    """At a multiple of STRIDE, with a closing behind it, whose hash is wrong: who stops before that is not told."""
+def test_index_handles_log_ending_on_checkpoint(tmp_path):
+    """A footer with a wrong hash follows the last checkpoint. Queries that stop before it must not report it."""
     path, cache = (
         write_segments(tmp_path / "log", generate_events(1025), LogLimits(segment_bytes=100_000)),
         tmp_path / "cache",
@@ -101,24 +101,24 @@ def test_a_log_that_ends_where_a_state_is_kept_anyhow(tmp_path):
 
 
 @pytest.mark.long
-def test_however_a_log_is_called_it_has_one_sidecar(healthy, tmp_path, monkeypatch):
+def test_equivalent_paths_share_one_index(healthy, tmp_path, monkeypatch):
     monkeypatch.chdir(healthy.parent)
     (tmp_path / "link").symlink_to(healthy)
-    cache, made = tmp_path / "cache", set()
-    for called in (healthy, healthy.name, f"./{healthy.name}", tmp_path / "link"):
-        assert answer(called, cache, 2000) == answer(called, None, 2000)
-        made |= {each.stat().st_ino for each in cache.iterdir()}
-    assert len(made) == 1
+    cache, inodes = tmp_path / "cache", set()
+    for path in (healthy, healthy.name, f"./{healthy.name}", tmp_path / "link"):
+        assert answer(path, cache, 2000) == answer(path, None, 2000)
+        inodes |= {file.stat().st_ino for file in cache.iterdir()}
+    assert len(inodes) == 1
 
 
-@pytest.mark.skipif(sys.platform == "darwin", reason="names of files are text there")
-def test_a_log_whose_name_is_no_text_has_one(healthy, tmp_path):
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS requires UTF-8 file names")
+def test_log_with_non_utf8_path_is_indexed(healthy, tmp_path):
     log, cache = shutil.copytree(healthy, tmp_path / os.fsdecode(b"l\xff")), tmp_path / "cache"
     assert answer(log, cache, 2000) == answer(log, cache, 2000) == answer(healthy, None, 2000)
     assert len(list(cache.iterdir())) == 1
 
 
-def test_a_log_with_a_hole_has_none(healthy, tmp_path):
+def test_log_with_gap_is_not_indexed(healthy, tmp_path):
     path, cache = tmp_path / "events.log", tmp_path / "cache"
     lines = max(healthy.iterdir()).read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[:9] + lines[10:]))
@@ -127,7 +127,7 @@ def test_a_log_with_a_hole_has_none(healthy, tmp_path):
 
 
 @pytest.mark.long
-def test_it_is_made_anew_when_the_log_is_another(healthy, tmp_path):
+def test_index_is_rebuilt_when_log_changes(healthy, tmp_path):
     copy, cache = tmp_path / "log", tmp_path / "cache"
     shutil.copytree(healthy, copy)
     before = answer(copy, cache, -1)
@@ -137,13 +137,13 @@ def test_it_is_made_anew_when_the_log_is_another(healthy, tmp_path):
     assert answer(copy, cache, -1) == answer(copy, None, -1) != before
     os.utime(newest, (1, 1))
     [sidecar] = cache.iterdir()
-    made = sidecar.stat().st_ino
+    inode = sidecar.stat().st_ino
     answer(copy, cache, -1)
-    assert [each.stat().st_ino for each in cache.iterdir()] != [made]
+    assert [file.stat().st_ino for file in cache.iterdir()] != [inode]
 
 
 @pytest.mark.long
-def test_a_sidecar_that_is_damaged_is_made_anew(healthy, tmp_path):
+def test_corrupt_index_is_rebuilt(healthy, tmp_path):
     cache = tmp_path / "cache"
     first = answer(healthy, cache, 2000)
     [sidecar] = cache.iterdir()
@@ -155,21 +155,23 @@ def test_a_sidecar_that_is_damaged_is_made_anew(healthy, tmp_path):
 
 
 @pytest.mark.long
-def test_one_that_is_damaged_in_the_middle_is_told_by_the_log_and_made_anew(healthy, tmp_path):
+def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy, tmp_path):
     cache = tmp_path / "cache"
     first = answer(healthy, cache, 2000)
     [sidecar] = cache.iterdir()
-    with closing(sqlite3.connect(sidecar)) as base:
-        [(state,)] = base.execute("SELECT state FROM checkpoint WHERE record <= 2000 ORDER BY record DESC LIMIT 1")
-        base.execute("UPDATE checkpoint SET state = ?", (state[:-9] + bytes([state[-9] ^ 4]) + state[-8:],))
-        base.commit()
+    with closing(sqlite3.connect(sidecar)) as connection:
+        [(state,)] = connection.execute(
+            "SELECT state FROM checkpoint WHERE record <= 2000 ORDER BY record DESC LIMIT 1"
+        )
+        connection.execute("UPDATE checkpoint SET state = ?", (state[:-9] + bytes([state[-9] ^ 4]) + state[-8:],))
+        connection.commit()
     assert answer(healthy, cache, 2000) == first
     assert not sidecar.exists()
     assert answer(healthy, cache, 2000) == first
     assert sidecar.exists()
 
 
-def test_a_log_of_which_only_a_part_can_be_read_has_none(healthy, tmp_path):
+def test_partly_corrupt_log_is_not_indexed(healthy, tmp_path):
     broken, cache = shutil.copytree(healthy, tmp_path / "log"), tmp_path / "cache"
     last = max(broken.iterdir())
     last.write_bytes(last.read_bytes().replace(b'{"index":2990,', b'{"index":29x0,'))
@@ -177,13 +179,13 @@ def test_a_log_of_which_only_a_part_can_be_read_has_none(healthy, tmp_path):
     assert list(cache.iterdir()) == []
 
 
-def test_a_cache_that_cannot_be_written_costs_only_time(healthy, tmp_path):
+def test_unwritable_cache_falls_back_to_full_fold(healthy, tmp_path):
     cache = tmp_path / "file"
-    cache.write_text("no folder")
+    cache.write_text("not a directory")
     assert answer(healthy, cache, 17) == answer(healthy, None, 17)
 
 
-def test_a_log_that_was_just_written_to_is_folded(healthy, tmp_path, monkeypatch):
+def test_recently_written_log_is_not_indexed(healthy, tmp_path, monkeypatch):
     monkeypatch.setattr(index, "QUIET_SECONDS", 1e9)
     assert answer(healthy, tmp_path / "cache", 17) == answer(healthy, None, 17)
     assert not (tmp_path / "cache").exists()

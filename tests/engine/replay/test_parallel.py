@@ -1,4 +1,4 @@
-"""Parts: folded side by side a log is what it is when it is folded from one end to the other, whatever is in it."""
+"""A parallel fold gives the same result as a sequential fold, including on corrupt logs."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ from exo_cli.engine.replay.source import LogSource
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    """Segments, packed and not."""
+    """Return a log with both compressed and uncompressed segments."""
     return write_segments(
         tmp_path_factory.mktemp("log") / "log", generate_events(5000), LogLimits(segment_bytes=1 << 17)
     )
@@ -24,7 +24,7 @@ def whole(tmp_path_factory):
 
 @pytest.fixture
 def log(whole, tmp_path, monkeypatch):
-    """A copy in which something can be changed, taken for long enough."""
+    """Return a mutable copy of the log, with the size threshold for parallel folds disabled."""
     monkeypatch.setattr(parallel, "MIN_PARALLEL_BYTES", 0)
     monkeypatch.setattr(parallel, "usable_cpu_count", lambda: 3)
     return shutil.copytree(whole, tmp_path / "log")
@@ -83,32 +83,34 @@ def told(log):
 
 @pytest.mark.long
 @pytest.mark.parametrize("change", [*FITTING, *OTHERS])
-def test_it_is_what_one_fold_says(log, monkeypatch, change):
+def test_parallel_fold_matches_sequential_fold(log, monkeypatch, change):
     change(log)
     with LogSource(str(log)) as source:
         assert (parallel.fold_in_parallel(source) is not None) == (change in FITTING)
-    side_by_side = told(log)
+    parallel_result = told(log)
     monkeypatch.setattr(engine_replay, "fold_in_parallel", lambda _source: None)
-    assert side_by_side == told(log)
+    assert parallel_result == told(log)
 
 
-def test_where_no_process_can_be_had_it_is_one_fold(log, monkeypatch):
+def test_spawn_failure_falls_back_to_sequential_fold(log, monkeypatch):
     monkeypatch.setattr(parallel.sys, "executable", "/nonexistent")
     with LogSource(str(log)) as source:
         assert parallel.fold_in_parallel(source) is None
 
 
-def test_somebody_is_told_how_far_it_is(monkeypatch):
-    told = []
-    monkeypatch.setattr(LogSource, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
-    ticks, tick = os.pipe()
-    os.write(tick, b"...")
-    os.close(tick)
-    parallel._relay_progress(ticks)
-    os.close(ticks)
-    assert told == [(3 * 4096, None)]
+def test_worker_progress_is_relayed(monkeypatch):
+    updates = []
+    monkeypatch.setattr(
+        LogSource, "on_progress", staticmethod(lambda lines, fraction: updates.append((lines, fraction)))
+    )
+    read_fd, write_fd = os.pipe()
+    os.write(write_fd, b"...")
+    os.close(write_fd)
+    parallel._relay_progress(read_fd)
+    os.close(read_fd)
+    assert updates == [(3 * 4096, None)]
 
 
-def test_a_short_log_is_not_worth_it(whole):
+def test_short_log_is_not_folded_in_parallel(whole):
     with LogSource(str(whole)) as source:
         assert parallel.fold_in_parallel(source) is None

@@ -1,4 +1,4 @@
-"""Remote: a running public system, played by a small server with what one has recorded."""
+"""Replay from a running upstream exo node, emulated by an HTTP server that serves recordings."""
 
 import json
 import threading
@@ -18,7 +18,7 @@ from tests.engine.replay.test_upstream_recordings import EXPECTED, events_in, fi
 
 @contextmanager
 def serving(pages):
-    """A server on loopback; a page is a code and bytes, `None` in front of bytes promises more than comes."""
+    """Serve `{path: (status, body)}` on loopback. A status of None sends a 200 response with a truncated body."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
@@ -42,77 +42,77 @@ def serving(pages):
         server.server_close()
 
 
-def pages_of(name, more=0, **changed):
-    state = json.loads(final_state(name).read_text()) | changed
+def pages_of(name, n_extra=0, **overrides):
+    state = json.loads(final_state(name).read_text()) | overrides
     events = events_in(name)
     return {
         "/state": (200, json.dumps(state).encode()),
-        "/events": (200, json.dumps([*events, *events[-1:] * more]).encode()),
+        "/events": (200, json.dumps([*events, *events[-1:] * n_extra]).encode()),
     }
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_its_log_adds_up_to_its_state(name):
+def test_remote_events_fold_to_remote_state(name):
     with serving(pages_of(name)) as url:
-        answer = replay(url, check=True)
-        assert answer["item"]["compared"] == []
-        assert findings(answer) == EXPECTED[name]
-        assert answer["exit_code"] == (1 if EXPECTED[name] else 0)
+        result = replay(url, check=True)
+        assert result["item"]["compared"] == []
+        assert findings(result) == EXPECTED[name]
+        assert result["exit_code"] == (1 if EXPECTED[name] else 0)
         assert replay(f"{url}/")["exit_code"] == 0
 
 
-def test_events_that_came_since_it_told_its_state_are_left_out():
-    with serving(pages_of("clean.bin", more=5)) as url:
-        answer = replay(url)
-        assert (answer["revision"], answer["item"]["compared"]) == (77, [])
+def test_events_newer_than_remote_state_are_ignored():
+    with serving(pages_of("clean.bin", n_extra=5)) as url:
+        result = replay(url)
+        assert (result["revision"], result["item"]["compared"]) == (77, [])
         assert "compared" not in replay(url, at=80)["item"]
 
 
-def test_where_its_state_is_another():
+def test_remote_state_mismatch_is_reported():
     with serving(pages_of("stale-after-crash.bin", runners={})) as url:
-        answer = replay(url, check=True)
-        [difference] = answer["item"]["compared"]
-        assert answer["exit_code"] == 10
+        result = replay(url, check=True)
+        [difference] = result["item"]["compared"]
+        assert result["exit_code"] == 10
         assert difference["path"] == "runners.runner-2217beaddbc496cb"
         assert (difference["ours"][0], difference["theirs"]) == ("RunnerFailed", None)
 
 
 @pytest.mark.parametrize(
-    ("changed", "says"),
+    ("overrides", "message"),
     [
         ({"/state": (500, b"")}, "HTTP 500"),
-        ({"/state": (200, b"<html>")}, "is not what"),
-        ({"/state": (200, b"[" * 100_000)}, "is not what"),
-        ({"/state": (200, b"[]")}, "no object"),
+        ({"/state": (200, b"<html>")}, "did not return a valid"),
+        ({"/state": (200, b"[" * 100_000)}, "did not return a valid"),
+        ({"/state": (200, b"[]")}, "expected a JSON object"),
         ({"/state": (200, b"{}")}, "lastEventAppliedIdx"),
-        ({"/state": (200, b'{"lastEventAppliedIdx": 77}')}, "is missing"),
-        ({"/state": (200, b'{"lastEventAppliedIdx": 77, "runners": [1]}')}, "is missing"),
+        ({"/state": (200, b'{"lastEventAppliedIdx": 77}')}, "missing or invalid field"),
+        ({"/state": (200, b'{"lastEventAppliedIdx": 77, "runners": [1]}')}, "missing or invalid field"),
         ({"/events": (404, b"")}, "HTTP 404"),
         ({"/events": (200, b"<html>")}, "header|no log"),
-        ({"/events": (200, b"[7]")}, "is damaged"),
+        ({"/events": (200, b"[7]")}, "is corrupt"),
     ],
 )
-def test_somebody_else_who_answers(changed, says):
-    with serving(pages_of("clean.bin") | changed) as url, pytest.raises(BadDataError, match=says):
+def test_invalid_response_is_rejected(overrides, message):
+    with serving(pages_of("clean.bin") | overrides) as url, pytest.raises(BadDataError, match=message):
         replay(url)
 
 
-def test_an_answer_that_breaks_off(tmp_path):
-    pages = pages_of("clean.bin")
-    cut = {"/events": (None, pages["/events"][1][:2000])}
-    with serving(pages | cut) as url:
-        for ask in (
+def test_truncated_response_raises_unavailable(tmp_path):
+    responses = pages_of("clean.bin")
+    truncated = {"/events": (None, responses["/events"][1][:2000])}
+    with serving(responses | truncated) as url:
+        for operation in (
             replay,
             load_log,
             lambda url: export_log(url, str(tmp_path / "out.log"), redact=False, skip_policy=STRICT),
         ):
             with pytest.raises(UnavailableError, match=r"/events ended after event [0-9]+ of 77"):
-                ask(url)
+                operation(url)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_nobody_there():
-    with pytest.raises(UnavailableError, match="does not answer"):
+def test_unreachable_or_hostless_url_is_rejected():
+    with pytest.raises(UnavailableError, match="cannot reach"):
         replay(f"http://127.0.0.1:{free_port()}")
     for url in ("http://", "http:///x"):
         with pytest.raises(UsageError, match="no host"):

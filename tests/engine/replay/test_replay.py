@@ -1,4 +1,4 @@
-"""Replayer: logs on disk and from a pipe, whole, torn, cut anywhere and damaged; exit codes; nothing is written."""
+"""Replay of files, directories and stdin: torn tails, corruption, stop points and exit codes."""
 
 import io
 import json
@@ -69,7 +69,7 @@ UNKNOWN = append_crc(
 
 @pytest.fixture
 def log(tmp_path):
-    """A log of one file, written as it is asked for."""
+    """Return a function that writes lines to a single-file log and returns its path."""
     file = tmp_path / "some.log"
 
     def write(*lines):
@@ -83,12 +83,12 @@ def item_of(path, **options):
     return replay(path, **options)["item"]
 
 
-def test_a_file(log):
-    answer = replay(log(*LINES))
-    assert (answer["revision"], answer["exit_code"]) == (5, 0)
-    assert answer["item"]["state"] == state_at(5).dump()
-    assert answer["item"]["state_hash"] == state_at(5).hash()
-    assert json.loads(json.dumps(answer)) == answer, "all of it is plain"
+def test_replay_reads_single_file(log):
+    result = replay(log(*LINES))
+    assert (result["revision"], result["exit_code"]) == (5, 0)
+    assert result["item"]["state"] == state_at(5).dump()
+    assert result["item"]["state_hash"] == state_at(5).hash()
+    assert json.loads(json.dumps(result)) == result, "the result must be JSON-serializable"
 
 
 def segments(folder):
@@ -101,59 +101,59 @@ def segments(folder):
     (folder / "new.tmp").write_bytes(b"{")
 
 
-@pytest.mark.parametrize("below", ["", "log", "data/log"])
-def test_a_folder_of_segments_and_what_a_node_calls_home(tmp_path, below):
-    segments(tmp_path / "home" / below if below else tmp_path / "home")
+@pytest.mark.parametrize("subdirectory", ["", "log", "data/log"])
+def test_replay_finds_segments_in_log_or_home_directory(tmp_path, subdirectory):
+    segments(tmp_path / "home" / subdirectory if subdirectory else tmp_path / "home")
     assert item_of(str(tmp_path / "home"), check=True) == item_of(str(tmp_path / "home"))
     assert item_of(str(tmp_path / "home"))["state"] == state_at(5).dump()
 
 
-def test_the_standard_input(tmp_path, monkeypatch):
+def test_replay_reads_stdin(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(b"".join(LINES) + b'{"index":6,"te')))
-    answer = replay("-")
-    assert answer["revision"] == 5
-    assert answer["item"]["torn_tail"] == {"path": "<stdin>", "offset": len(b"".join(LINES)), "bytes": 14}
+    result = replay("-")
+    assert result["revision"] == 5
+    assert result["item"]["torn_tail"] == {"path": "<stdin>", "offset": len(b"".join(LINES)), "bytes": 14}
 
 
-def test_no_log_there(tmp_path):
-    with pytest.raises(NotFoundError, match="there is no log"):
+def test_missing_file_and_empty_directory_are_rejected(tmp_path):
+    with pytest.raises(NotFoundError, match="log not found"):
         replay(str(tmp_path / "none.log"))
     (tmp_path / "empty").mkdir()
-    with pytest.raises(BadDataError, match="holds no event log"):
+    with pytest.raises(BadDataError, match="contains no event log"):
         replay(str(tmp_path / "empty"))
 
 
-def test_of_a_folder_with_several_homes_all_are_named(tmp_path):
+def test_hint_lists_all_homes_in_parent_directory(tmp_path):
     for name in ("b 1", "a"):
         (tmp_path / "all" / name / "data" / "log").mkdir(parents=True)
         (tmp_path / "all" / name / "data" / "log" / f"{0:020}.log").write_bytes(WHOLE)
     (tmp_path / "all" / "other").mkdir()
-    with pytest.raises(BadDataError, match="but folders in it do") as caught:
+    with pytest.raises(BadDataError, match="but its subdirectories do") as caught:
         replay(str(tmp_path / "all"))
     assert caught.value.hints == (f"exo replay {tmp_path}/all/a '{tmp_path}/all/b 1' --check",)
 
 
 @pytest.mark.parametrize("path", ["/dev/null", "some.log", "-", "seg"])
-def test_nothing_at_all_is_no_log(tmp_path, monkeypatch, path):
+def test_empty_input_is_rejected(tmp_path, monkeypatch, path):
     (tmp_path / "some.log").write_bytes(b"")
     (tmp_path / "seg").mkdir()
     (tmp_path / "seg" / f"{0:020}.log").write_bytes(b"")
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO()))
-    with pytest.raises(BadDataError, match="holds no event log") as caught:
+    with pytest.raises(BadDataError, match="contains no event log") as caught:
         replay(path if path == "-" else str(tmp_path / path), at=None, check=True)
     assert caught.value.hints
 
 
 @pytest.mark.long
-def test_what_never_gives_a_line_is_given_up(monkeypatch):
+def test_skip_bad_gives_up_on_endless_garbage(monkeypatch):
     endless = io.BufferedReader(io.BytesIO(b"y\n" * 200_000))
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=endless))
-    with pytest.raises(BadDataError, match="holds no event log"):
+    with pytest.raises(BadDataError, match="is not an event log"):
         replay("-", skip_bad=True)
-    assert endless.read(), "the rest of it was left"
+    assert endless.read(), "replay must stop before the end of the input"
 
 
-# Torn tails ----------------------------------------------------------------------------------------------------------
+# Torn tails
 
 TWO_LAST = len(LINES[-2]) + len(LINES[-1])
 WHOLE = b"".join(LINES)
@@ -161,16 +161,16 @@ WHOLE = b"".join(LINES)
 
 @pytest.mark.long
 @pytest.mark.parametrize("zeros", [0, 4096])
-def test_every_cut_of_the_last_two_records_is_a_torn_tail(tmp_path, zeros):
+def test_truncation_in_last_two_records_is_a_torn_tail(tmp_path, zeros):
     file = tmp_path / "some.log"
     ends = [len(WHOLE) - TWO_LAST, len(WHOLE) - len(LINES[-1]), len(WHOLE)]
     for cut in range(ends[0], len(WHOLE) + 1):
         file.write_bytes(WHOLE[:cut] + b"\0" * zeros)
-        answer = replay(str(file), check=True)
-        item, whole = answer["item"], sum(cut >= end - 1 for end in ends)
-        assert answer["exit_code"] == 0
-        assert item["last_index"] == 2 + whole
-        assert item["state"] == state_at(2 + whole).dump()
+        result = replay(str(file), check=True)
+        item, n_complete = result["item"], sum(cut >= end - 1 for end in ends)
+        assert result["exit_code"] == 0
+        assert item["last_index"] == 2 + n_complete
+        assert item["state"] == state_at(2 + n_complete).dump()
         if cut in ends and not zeros:
             assert item["torn_tail"] is None
         else:
@@ -178,42 +178,42 @@ def test_every_cut_of_the_last_two_records_is_a_torn_tail(tmp_path, zeros):
             assert torn["path"] == str(file)
             assert torn["offset"] + torn["bytes"] == cut + zeros
             assert replay(str(file), strict=True)["exit_code"] == 12
-    assert file.read_bytes() == WHOLE + b"\0" * zeros, "it is never written to"
+    assert file.read_bytes() == WHOLE + b"\0" * zeros, "replay must not modify the log"
 
 
-def test_an_empty_newest_segment(tmp_path):
+def test_empty_newest_segment_is_a_torn_tail(tmp_path):
     segments(tmp_path / "log")
     (tmp_path / "log" / f"{6:020}.log").write_bytes(b"")
-    answer = replay(str(tmp_path / "log"))
-    assert answer["exit_code"] == 0
-    assert answer["item"]["torn_tail"] == {"path": str(tmp_path / "log" / f"{6:020}.log"), "offset": 0, "bytes": 0}
-    assert answer["item"]["last_index"] == 5
+    result = replay(str(tmp_path / "log"))
+    assert result["exit_code"] == 0
+    assert result["item"]["torn_tail"] == {"path": str(tmp_path / "log" / f"{6:020}.log"), "offset": 0, "bytes": 0}
+    assert result["item"]["last_index"] == 5
 
 
-# Damage --------------------------------------------------------------------------------------------------------------
+# Corruption
 
 
 @pytest.mark.parametrize("number", range(1, 5))
-def test_a_flipped_byte_in_the_middle_is_refused_with_its_place(log, number):
+def test_corruption_error_includes_record_and_offset(log, number):
     offset = len(b"".join(LINES[:number]))
-    for at in range(offset, offset + len(LINES[number]) - 1, 7):
-        damaged = bytearray(WHOLE)
-        damaged[at] ^= 1
-        path = log(bytes(damaged))
+    for position in range(offset, offset + len(LINES[number]) - 1, 7):
+        corrupt = bytearray(WHOLE)
+        corrupt[position] ^= 1
+        path = log(bytes(corrupt))
         with pytest.raises(BadDataError) as caught:
             replay(path)
         assert caught.value.exit_code == 12
         assert caught.value.details["record"] == number - 1
         assert caught.value.details["byte"] == offset
         assert f"record {number - 1} " in str(caught.value)
-    answer = replay(path, skip_bad=True, check=True)
-    assert answer["item"]["notes"]["damaged_lines"] == 1
-    assert [each["kind"] for each in answer["item"]["findings"]][:1] == ["index_gap"]
-    assert answer["exit_code"] == 1
-    assert answer["item"]["events"] == 5, "what is behind it is read"
+    result = replay(path, skip_bad=True, check=True)
+    assert result["item"]["notes"]["damaged_lines"] == 1
+    assert [finding["kind"] for finding in result["item"]["findings"]][:1] == ["index_gap"]
+    assert result["exit_code"] == 1
+    assert result["item"]["events"] == 5, "later records are still read"
 
 
-def test_a_header_that_cannot_be_used_is_refused(log):
+def test_invalid_header_is_rejected_unless_skipped(log):
     bad = encode_header(
         SegmentHeader(
             version="1", cluster_id="c", node_id="a", base_index=3, base_term=0, state_hash="", state={"index": 2}
@@ -224,37 +224,39 @@ def test_a_header_that_cannot_be_used_is_refused(log):
     assert item_of(log(bad, *LINES[1:]), skip_bad=True)["state"] == state_at(5).dump()
 
 
-def test_an_unknown_event_stops_it_until_it_is_told_to_go_on(log):
+def test_unknown_event_is_rejected_unless_skipped(log):
     path = log(*LINES, UNKNOWN, encode_record(a_record(LATE, 7, seconds=7)))
     with pytest.raises(BadDataError, match="unknown event type 'Moon'"):
         replay(path)
-    answer = replay(path, skip_unknown=True, check=True)
-    assert [(each["kind"], each["since_index"]) for each in answer["item"]["findings"]] == [("unknown_event", 6)]
-    assert (answer["revision"], answer["exit_code"]) == (7, 1)
+    result = replay(path, skip_unknown=True, check=True)
+    assert [(finding["kind"], finding["since_index"]) for finding in result["item"]["findings"]] == [
+        ("unknown_event", 6)
+    ]
+    assert (result["revision"], result["exit_code"]) == (7, 1)
 
 
-# Where to stop -------------------------------------------------------------------------------------------------------
+# Stop points
 
 
 @pytest.mark.parametrize("at", range(6))
-def test_the_state_at_an_index(tmp_path, log, at):
+def test_replay_returns_state_at_index(tmp_path, log, at):
     segments(tmp_path / "log")
     for path in (log(*LINES), str(tmp_path / "log")):
-        answer = replay(path, at=at)
-        assert answer["revision"] == at
-        assert answer["item"]["state"] == state_at(at).dump()
+        result = replay(path, at=at)
+        assert result["revision"] == at
+        assert result["item"]["state"] == state_at(at).dump()
 
 
-def test_an_index_that_the_log_does_not_have(log):
-    with pytest.raises(NotFoundError, match="has no record 6, its last one is 5"):
+def test_missing_index_raises_not_found(log):
+    with pytest.raises(NotFoundError, match="has no record 6; the last record is 5"):
         replay(log(*LINES), at=6)
-    with pytest.raises(NotFoundError, match="has no record 2: it has a gap behind record 1"):
+    with pytest.raises(NotFoundError, match="has no record 2: it has a gap after record 1"):
         replay(log(*LINES[:3], *LINES[4:]), at=2)
     with pytest.raises(NotFoundError, match="begins at record 3, after 1"):
         replay(log(header(state_at(2)), *LINES[4:]), at=1)
 
 
-# Exit codes ----------------------------------------------------------------------------------------------------------
+# Exit codes
 
 WRONG = [closing(state_at(5), "0" * 64)]
 STALE = [encode_record(a_record(LATE, 6, seconds=600))]
@@ -275,11 +277,11 @@ TORN = [b'{"index":']
         ([], {"strict": True}, 0),
     ],
 )
-def test_the_exit_code_is_the_first_of_12_13_and_1(log, lines, options, code):
+def test_exit_code_precedence_is_bad_data_diverged_failed(log, lines, options, code):
     assert replay(log(*LINES, *lines), **options)["exit_code"] == code
 
 
-def test_findings_name_the_runner_that_was_left_behind(log):
+def test_check_reports_stale_runner(log):
     (finding,) = item_of(log(*LINES, *STALE), check=True)["findings"]
     assert finding["kind"] == "stale_runner"
     assert (finding["id"], finding["since_index"], finding["until_index"]) == ("i-0", 5, None)
@@ -287,7 +289,7 @@ def test_findings_name_the_runner_that_was_left_behind(log):
     assert finding["remedy"] == "exo runners forget i-0"
 
 
-def test_a_remedy_runs_nothing_that_the_log_says(log):
+def test_remedy_shell_quotes_ids_from_log(log):
     state, name = state_at(3), "x;touch PWNED;#"
     state.runners = {name: state.runners["i-0"]}
     late = [encode_record(a_record(LATE, index, seconds=index * 100)) for index in (4, 5)]
@@ -295,6 +297,6 @@ def test_a_remedy_runs_nothing_that_the_log_says(log):
     assert finding["remedy"] == f"exo runners forget '{name}'"
 
 
-def test_what_is_nothing_but_damage_is_no_log_even_for_who_skips_it(log):
-    with pytest.raises(BadDataError, match="holds no event log"):
+def test_fully_corrupt_log_is_rejected_despite_skip_bad(log):
+    with pytest.raises(BadDataError, match="contains no event log"):
         replay(log(b"\x80garbage\n", b"more\n"), skip_bad=True)

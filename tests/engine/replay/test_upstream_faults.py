@@ -1,7 +1,6 @@
-"""What the public system's reducer lets through: each gap as a small recording, and the finding or the note that it is.
+"""Invariants that upstream exo's reducer does not enforce, each as a small log with its expected finding or note.
 
-The numbers are those of the list of what its reducer does not enforce. What no log can show is said in
-exo-recordings(7).
+exo-recordings(7) lists the faults that a log cannot reveal.
 """
 
 import copy
@@ -28,8 +27,8 @@ def failed(runner_id):
     return status(runner_id, "RunnerFailed", error_message="Terminated (signal 9)")
 
 
-def gone(*runners):
-    return [status(each, name) for each in runners for name in ("RunnerShuttingDown", "RunnerShutdown")]
+def gone(*runner_ids):
+    return [status(runner_id, name) for runner_id in runner_ids for name in ("RunnerShuttingDown", "RunnerShutdown")]
 
 
 def task(name):
@@ -43,56 +42,56 @@ def changed(event, old, new):
 DELETED = {"InstanceDeleted": {"instance_id": INSTANCE}}
 TIMED_OUT = {"NodeTimedOut": {"node_id": B}}
 FINDINGS = {
-    "S1: a failed runner outlives its instance": (
+    "a failed runner outlives its instance": (
         [*BUSY, failed(FIRST), task("Cancelled"), DELETED, *gone(SECOND)],
         [("stale_runner", FIRST, 47)],
     ),
-    "S2: the runners of a lost node stay": (
+    "the runners of a lost node stay": (
         [*UP, TIMED_OUT, DELETED, *gone(FIRST)],
         [("stale_runner", SECOND, 41)],
     ),
-    "S4: a chat of an instance that the master ended stays": (
+    "a task outlives its instance": (
         [*BUSY, TIMED_OUT, DELETED, *gone(FIRST), status(SECOND, "RunnerShutdown")],
         [("orphan_task", CHAT, 46)],
     ),
-    "S6: a chat of a runner that failed stays": ([*BUSY, failed(FIRST)], [("orphan_task", CHAT, 45)]),
-    "S7: a late status brings a runner back": (
+    "a task stays open on a failed runner": ([*BUSY, failed(FIRST)], [("orphan_task", CHAT, 45)]),
+    "a late status revives a runner": (
         [*UP, DELETED, *gone(FIRST, SECOND), status(FIRST, "RunnerIdle")],
         [("stale_runner", FIRST, 46)],
     ),
-    "S7: a late progress brings a download back": (
+    "late progress revives a download": (
         [*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT, ON_B],
         [("ghost_download", f"{B}/{LLAMA}", 47)],
     ),
-    "S7: a late edge brings a node back": (
+    "a late edge revives a node": (
         [*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT, EDGE],
         [("ghost_node", B, 47)],
     ),
-    "S9: an instance is created over itself": ([*UP, PLACED], [("overwritten_instance", INSTANCE, 41)]),
-    "S9: a task names an instance that never was": (
+    "an instance is created twice": ([*UP, PLACED], [("overwritten_instance", INSTANCE, 41)]),
+    "a task refers to an unknown instance": (
         [*UP, changed(TASK, INSTANCE, "instance-none")],
         [("orphan_task", CHAT, 41)],
     ),
-    "S9: a status names a runner of no instance": (
+    "a status refers to an unknown runner": (
         [*UP, status("runner-none", "RunnerIdle")],
         [("stale_runner", "runner-none", 41)],
     ),
-    "S10: a runner goes back": ([*UP, status(FIRST, "RunnerLoading")], [("illegal_transition", FIRST, 41)]),
-    "S10: a task goes on after its end": (
+    "a runner transitions backward": ([*UP, status(FIRST, "RunnerLoading")], [("illegal_transition", FIRST, 41)]),
+    "a finished task resumes": (
         [*BUSY, task("Complete"), task("Running"), task("Complete")],
         [("illegal_transition", CHAT, 46)],
     ),
 }
 OTHER_SHARD = copy.deepcopy(ON_B)
 NOTES = {
-    "S3: identities of lost nodes stay": ([*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT], "identities_left", 1),
-    "S5: the worker's own tasks stay": (UP, "worker_tasks", 2),
-    "S11: downloads of two shards are one entry": (
+    "identities of lost nodes stay": ([*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT], "identities_left", 1),
+    "the worker's own tasks stay": (UP, "worker_tasks", 2),
+    "downloads of two shards are one entry": (
         [*UP, changed(OTHER_SHARD, '"start_layer": 8', '"start_layer": 4')],
         "downloads_merged",
         1,
     ),
-    "S13: the port of a runner that is ready again stays": (
+    "a stale prefill port stays": (
         [
             *UP,
             status(FIRST, "RunnerRunning"),
@@ -103,7 +102,7 @@ NOTES = {
         "ports_left",
         1,
     ),
-    "S14: cancelled chats stay": ([*BUSY, task("Cancelled")], "cancelled_tasks", 1),
+    "cancelled chats stay": ([*BUSY, task("Cancelled")], "cancelled_tasks", 1),
 }
 
 
@@ -114,19 +113,21 @@ def answer_to(tmp_path, events):
 
 
 @pytest.mark.parametrize(("events", "expected"), FINDINGS.values(), ids=FINDINGS)
-def test_a_gap_is_a_finding(tmp_path, events, expected):
-    answer = answer_to(tmp_path, events)
-    assert [(each["kind"], each["id"], each["since_index"]) for each in answer["item"]["findings"]] == expected
-    assert answer["exit_code"] == 1
+def test_upstream_fault_yields_finding(tmp_path, events, expected):
+    result = answer_to(tmp_path, events)
+    assert [
+        (finding["kind"], finding["id"], finding["since_index"]) for finding in result["item"]["findings"]
+    ] == expected
+    assert result["exit_code"] == 1
 
 
 @pytest.mark.parametrize(("events", "note", "n_times"), NOTES.values(), ids=NOTES)
-def test_a_gap_that_harms_nobody_is_a_note(tmp_path, events, note, n_times):
-    answer = answer_to(tmp_path, events)
-    assert answer["item"]["notes"][note] == n_times
-    assert (answer["item"]["findings"], answer["exit_code"]) == ([], 0)
+def test_harmless_upstream_fault_yields_note(tmp_path, events, note, n_times):
+    result = answer_to(tmp_path, events)
+    assert result["item"]["notes"][note] == n_times
+    assert (result["item"]["findings"], result["exit_code"]) == ([], 0)
 
 
-@pytest.mark.parametrize("events", [UP, BUSY, CLEAN], ids=["up", "busy", "whole"])
-def test_what_they_are_made_of_is_clean(tmp_path, events):
+@pytest.mark.parametrize("events", [UP, BUSY, CLEAN], ids=["ready", "busy", "full"])
+def test_base_logs_have_no_findings(tmp_path, events):
     assert answer_to(tmp_path, events)["item"]["findings"] == []

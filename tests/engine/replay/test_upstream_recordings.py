@@ -1,6 +1,6 @@
-"""Recordings of the public system: the faults they were made with are found, and the state is what its own reducer had.
+"""Upstream exo recordings: replay finds their known faults and reproduces upstream's final state.
 
-What is expected comes from how each log was made (its README) and from the state beside it, never from our output.
+Expected values come from the recordings' README and final-state files, never from our own output.
 """
 
 import io
@@ -44,34 +44,34 @@ def frames(events):
 def events_in(name):
     raw = (RECORDINGS / name).read_bytes()
     raw = zstandard.ZstdDecompressor().decompressobj().decompress(raw) if name.endswith(".zst") else raw
-    events, at = [], 0
-    while at < len(raw):
-        size = int.from_bytes(raw[at : at + 4], "big")
-        events.append(msgpack.unpackb(raw[at + 4 : at + 4 + size]))
-        at += 4 + size
+    events, offset = [], 0
+    while offset < len(raw):
+        size = int.from_bytes(raw[offset : offset + 4], "big")
+        events.append(msgpack.unpackb(raw[offset + 4 : offset + 4 + size]))
+        offset += 4 + size
     return events
 
 
 def findings(answer):
-    return [(each["kind"], each["id"], each["since_index"]) for each in answer["item"]["findings"]]
+    return [(finding["kind"], finding["id"], finding["since_index"]) for finding in answer["item"]["findings"]]
 
 
 @pytest.mark.parametrize(("name", "expected"), EXPECTED.items())
-def test_the_faults_of_a_recording_are_found_and_nothing_else(name, expected):
-    answer = replay(str(RECORDINGS / name), check=True)
-    assert findings(answer) == expected
-    assert answer["exit_code"] == (1 if expected else 0)
-    assert all(each["until_index"] is None for each in answer["item"]["findings"])
-    for each in answer["item"]["findings"]:
-        assert (each["look"] or each["remedy"]).startswith("curl ")
-        assert "#" not in each["remedy"]
+def test_check_finds_exactly_the_known_faults(name, expected):
+    result = replay(str(RECORDINGS / name), check=True)
+    assert findings(result) == expected
+    assert result["exit_code"] == (1 if expected else 0)
+    assert all(finding["until_index"] is None for finding in result["item"]["findings"])
+    for finding in result["item"]["findings"]:
+        assert (finding["look"] or finding["remedy"]).startswith("curl ")
+        assert "#" not in finding["remedy"]
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_the_state_is_what_its_own_reducer_made(name):
-    answer = replay(str(RECORDINGS / name))
-    assert ours(answer["item"]["state"]) == theirs(json.loads(final_state(name).read_text()))
-    assert answer["revision"] == json.loads(final_state(name).read_text())["lastEventAppliedIdx"]
+def test_replayed_state_matches_upstream_final_state(name):
+    result = replay(str(RECORDINGS / name))
+    assert ours(result["item"]["state"]) == theirs(json.loads(final_state(name).read_text()))
+    assert result["revision"] == json.loads(final_state(name).read_text())["lastEventAppliedIdx"]
 
 
 def final_state(name):
@@ -81,24 +81,27 @@ def final_state(name):
 def ours(state):
     return {
         "runners": {
-            runner_id: (each["status"]["type"], each["status"].get("error_message"))
-            for runner_id, each in state["runners"].items()
+            runner_id: (entry["status"]["type"], entry["status"].get("error_message"))
+            for runner_id, entry in state["runners"].items()
         },
         "instances": {
             instance_id: (
-                each["model_card"]["model_id"],
-                {s["node_id"]: (s["runner_id"], s["start_layer"], s["end_layer"]) for s in each["shards"]},
+                entry["model_card"]["model_id"],
+                {
+                    shard["node_id"]: (shard["runner_id"], shard["start_layer"], shard["end_layer"])
+                    for shard in entry["shards"]
+                },
             )
-            for instance_id, each in state["instances"].items()
+            for instance_id, entry in state["instances"].items()
         },
         "downloads": {
-            (node_id, model_id): (each["kind"], each["downloaded_bytes"], each["total_bytes"])
+            (node_id, model_id): (entry["kind"], entry["downloaded_bytes"], entry["total_bytes"])
             for node_id, models in state["downloads"].items()
-            for model_id, each in models.items()
+            for model_id, entry in models.items()
         },
         "tasks": {
-            task_id: (each["type"], each["task_status"], each["instance_id"])
-            for task_id, each in state["tasks"].items()
+            task_id: (entry["type"], entry["task_status"], entry["instance_id"])
+            for task_id, entry in state["tasks"].items()
         },
         "nodes": set(state["nodes"]),
     }
@@ -110,9 +113,9 @@ def theirs(state):
         return kind, inner
 
     def shards(instance):
-        assigned = instance["shardAssignments"]
-        for node_id, runner_id in assigned["nodeToRunner"].items():
-            _, shard = only(assigned["runnerToShard"][runner_id])
+        assignments = instance["shardAssignments"]
+        for node_id, runner_id in assignments["nodeToRunner"].items():
+            _, shard = only(assignments["runnerToShard"][runner_id])
             yield node_id, (runner_id, shard["startLayer"], shard["endLayer"])
 
     def bytes_of(kind, inner):
@@ -120,53 +123,55 @@ def theirs(state):
         done = total if kind == "DownloadCompleted" else inner.get("downloadProgress", inner)["downloaded"]["inBytes"]
         return (kind, done, total)
 
-    downloads = [(node, *only(each)) for node, all_of_it in state["downloads"].items() for each in all_of_it]
+    downloads = [(node, *only(entry)) for node, entries in state["downloads"].items() for entry in entries]
     return {
         "runners": {
-            runner_id: (only(each)[0], only(each)[1].get("errorMessage"))
-            for runner_id, each in state["runners"].items()
+            runner_id: (only(entry)[0], only(entry)[1].get("errorMessage"))
+            for runner_id, entry in state["runners"].items()
         },
         "instances": {
-            instance_id: (only(each)[1]["shardAssignments"]["modelId"], dict(shards(only(each)[1])))
-            for instance_id, each in state["instances"].items()
+            instance_id: (only(entry)[1]["shardAssignments"]["modelId"], dict(shards(only(entry)[1])))
+            for instance_id, entry in state["instances"].items()
         },
         "downloads": {
             (node, only(inner["shardMetadata"])[1]["modelCard"]["modelId"]): bytes_of(kind, inner)
             for node, kind, inner in downloads
         },
         "tasks": {
-            task_id: (only(each)[0], only(each)[1]["taskStatus"], only(each)[1]["instanceId"])
-            for task_id, each in state["tasks"].items()
+            task_id: (only(entry)[0], only(entry)[1]["taskStatus"], only(entry)[1]["instanceId"])
+            for task_id, entry in state["tasks"].items()
         },
         "nodes": set(state["topology"]["nodes"]),
     }
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-@pytest.mark.parametrize("form", ["array", "pretty array", "packed array", "packed frames", "two frames", "piped"])
-def test_the_same_however_it_comes(name, form, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "form", ["array", "pretty array", "compressed array", "compressed frames", "two frames", "piped"]
+)
+def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypatch):
     events = events_in(name)
     text = json.dumps(events, indent=2 if form == "pretty array" else None).encode()
-    packed = frames(events)
-    halves = [zstandard.compress(packed[: len(packed) // 3]), zstandard.compress(packed[len(packed) // 3 :])]
+    framed = frames(events)
+    halves = [zstandard.compress(framed[: len(framed) // 3]), zstandard.compress(framed[len(framed) // 3 :])]
     contents = {
-        "array": text, "pretty array": text, "packed array": zstandard.compress(text),
-        "packed frames": zstandard.compress(packed), "two frames": b"".join(halves), "piped": packed,
+        "array": text, "pretty array": text, "compressed array": zstandard.compress(text),
+        "compressed frames": zstandard.compress(framed), "two frames": b"".join(halves), "piped": framed,
     }[form]  # fmt: skip
     path = tmp_path / "whatever.txt"
     path.write_bytes(contents)
     if form == "piped":
         monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BufferedReader(io.BytesIO(contents))))
-    answer = replay("-" if form == "piped" else str(path), check=True)
-    whole = replay(str(RECORDINGS / name), check=True)
-    assert (findings(answer), answer["item"]["state_hash"]) == (EXPECTED[name], whole["item"]["state_hash"])
+    result = replay("-" if form == "piped" else str(path), check=True)
+    reference = replay(str(RECORDINGS / name), check=True)
+    assert (findings(result), result["item"]["state_hash"]) == (EXPECTED[name], reference["item"]["state_hash"])
 
 
-def test_every_kind_of_the_public_system_is_known():
+def test_every_upstream_event_type_is_known():
     assert len(UPSTREAM_EVENT_TYPES) == 23, "22 of version 0.3.70, and RunnerDeleted of older logs"
     translator = UpstreamTranslator()
-    for kind, (use, _) in UPSTREAM_EVENT_TYPES.items():
-        if use == "counted":
+    for kind, (handling, _) in UPSTREAM_EVENT_TYPES.items():
+        if handling == "counted":
             assert translator.translate(kind, {}) is None
             assert translator.counters[f"{kind}_events"] == 1
         else:
@@ -176,40 +181,40 @@ def test_every_kind_of_the_public_system_is_known():
         translator.translate("Moon", {})
 
 
-def test_the_deletion_of_a_runner_in_old_logs_is_its_shutdown(tmp_path):
+def test_legacy_runner_deleted_event_is_a_shutdown(tmp_path):
     events = events_in("stale-after-crash.bin")
     path = tmp_path / "events.bin"
     path.write_bytes(frames([*events, {"RunnerDeleted": {"runner_id": "runner-2217beaddbc496cb"}}]))
-    answer = replay(str(path), check=True)
-    assert answer["item"]["state"]["runners"] == {}
-    assert (answer["item"]["findings"], answer["exit_code"]) == ([], 0)
+    result = replay(str(path), check=True)
+    assert result["item"]["state"]["runners"] == {}
+    assert (result["item"]["findings"], result["exit_code"]) == ([], 0)
 
 
-def test_what_has_no_place_in_our_state_is_counted():
+def test_untranslated_data_is_counted_in_notes():
     notes = replay(str(RECORDINGS / "node-lost.bin.zst"), check=True)["item"]["notes"]
     assert (notes["identities_left"], notes["ChunkGenerated_events"], notes["worker_tasks"]) == (1, 20, 3)
 
 
-def test_unknown_kinds_are_counted_and_refused_when_asked(tmp_path):
+def test_unknown_events_are_counted_or_rejected_when_strict(tmp_path):
     path = tmp_path / "events.bin"
     path.write_bytes(frames([*events_in("clean.bin")[:5], {"Moon": {}}, *events_in("clean.bin")[5:]]))
-    answer = replay(str(path), check=True)
-    assert (answer["item"]["notes"]["unknown_events"], answer["revision"]) == (1, 78)
+    result = replay(str(path), check=True)
+    assert (result["item"]["notes"]["unknown_events"], result["revision"]) == (1, 78)
     with pytest.raises(BadDataError, match=r"record 5 .*'Moon'"):
         replay(str(path), strict=True)
 
 
-def test_at_each_index_it_is_the_fold_to_there(tmp_path):
+def test_replay_at_index_matches_fold_of_prefix(tmp_path):
     events = events_in("node-lost.bin.zst")
     path = tmp_path / "cut.bin"
     for index in range(0, len(events), 7):
         path.write_bytes(frames(events[: index + 1]))
-        at = replay(str(RECORDINGS / "node-lost.bin.zst"), at=index)["item"]
-        assert at["state_hash"] == replay(str(path))["item"]["state_hash"]
+        item = replay(str(RECORDINGS / "node-lost.bin.zst"), at=index)["item"]
+        assert item["state_hash"] == replay(str(path))["item"]["state_hash"]
 
 
 @pytest.mark.parametrize("cut", [1, 3, 4, 5, 100])
-def test_a_cut_end_is_torn_and_what_came_before_is_used(tmp_path, cut):
+def test_truncated_recording_is_read_up_to_torn_tail(tmp_path, cut):
     events = events_in("clean.bin")
     path = tmp_path / "events.bin"
     path.write_bytes(frames(events) + frames(events[:1])[:cut])
@@ -221,27 +226,27 @@ def test_a_cut_end_is_torn_and_what_came_before_is_used(tmp_path, cut):
 
 @pytest.mark.parametrize("record", [0, 10, 77])
 @pytest.mark.parametrize("bit", [16, 20, 22, 28])
-def test_a_flipped_bit_in_a_length_is_no_cut_end(tmp_path, record, bit):
+def test_corrupt_length_prefix_is_not_a_torn_tail(tmp_path, record, bit):
     events = events_in("clean.bin")
-    raw, place = bytearray(frames(events)), len(frames(events[:record]))
-    raw[place + 3 - bit // 8] ^= 1 << bit % 8
+    raw, offset = bytearray(frames(events)), len(frames(events[:record]))
+    raw[offset + 3 - bit // 8] ^= 1 << bit % 8
     path = tmp_path / "events.bin"
     path.write_bytes(raw)
-    with pytest.raises(BadDataError, match=f"byte {place}"):
+    with pytest.raises(BadDataError, match=f"byte {offset}"):
         replay(str(path))
 
 
-def test_a_long_event_is_read_in_few_looks(tmp_path, monkeypatch):
-    looks = []
+def test_large_event_needs_few_decode_attempts(tmp_path, monkeypatch):
+    attempts = []
     decode = json.JSONDecoder.raw_decode
-    monkeypatch.setattr(json.JSONDecoder, "raw_decode", lambda *given: looks.append(1) or decode(*given))
+    monkeypatch.setattr(json.JSONDecoder, "raw_decode", lambda *args: attempts.append(1) or decode(*args))
     path = tmp_path / "events.json"
     path.write_text(json.dumps([{"Moon": {"text": "a" * (4 << 20)}}, {"Moon": {}}]))
     assert replay(str(path))["revision"] == 1
-    assert len(looks) < 12
+    assert len(attempts) < 12
 
 
-def test_half_a_surrogate_pair_is_a_mark(tmp_path):
+def test_lone_surrogate_becomes_replacement_character(tmp_path):
     text = json.dumps(events_in("stale-after-crash.bin")).replace("Terminated (signal 9)", r"\ud800 \ud83d\ude00")
     path = tmp_path / "events.json"
     path.write_text(text)
@@ -260,17 +265,17 @@ GARBAGE = {
     "numbers": b"[1, 2, 3]",
     "zeros": bytes(100_000),
     "half a record": frames([{"TestEvent": {}}])[:-3],
-    "spaces without an end": b"[" + b" " * (9 << 20),
+    "endless whitespace": b"[" + b" " * (9 << 20),
     "half a header": b'{"kind":"exo-log","format":1',
-    "a text without an end": b'[{"Moon": {"text": "' + b"a" * (20 << 20),
-    "many parts": frames([{"Moon": {"parts": [[]] * (2 << 20)}}]),
+    "unterminated string": b'[{"Moon": {"text": "' + b"a" * (20 << 20),
+    "huge array": frames([{"Moon": {"parts": [[]] * (2 << 20)}}]),
     "not utf-8": b'[{"TestEvent": "\xff\xfe"}]',
     "no comma": b'[{"TestEvent": {}} {"TestEvent": {}}]',
     "truncated zstd": zstandard.compress(bytes(1000))[:-5],
     "damaged zstd": b"\x28\xb5\x2f\xfd" + b"\xff" * 100,
     "a state": b'{"lastEventAppliedIdx": 5}',
     "newer": b'{"kind":"exo-log","format":99,"crc":"00000000"}\n',
-    "half a character": append_crc(
+    "lone surrogate": append_crc(
         b'{"kind":"exo-log","version":"1","cluster_id":"\\ud800","node_id":"a","base_index":-1,"base_term":0,'
         b'"state_hash":"","state":{}}'
     ),
@@ -279,7 +284,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("raw", GARBAGE.values(), ids=GARBAGE)
-def test_garbage_is_refused_in_one_line(tmp_path, raw):
+def test_garbage_is_rejected_with_one_line_error(tmp_path, raw):
     path = tmp_path / "log"
     path.write_bytes(raw)
     with pytest.raises(BadDataError) as caught:
@@ -290,7 +295,7 @@ def test_garbage_is_refused_in_one_line(tmp_path, raw):
 
 
 @pytest.mark.long
-def test_a_bomb_costs_little_memory(tmp_path):
+def test_decompression_bomb_uses_bounded_memory(tmp_path):
     path = tmp_path / "bomb"
     path.write_bytes(zstandard.compress(bytes(1 << 30)))
     import tracemalloc
@@ -307,18 +312,18 @@ def test_a_bomb_costs_little_memory(tmp_path):
 @pytest.mark.parametrize(
     ("kind", "field"), [("NodeDownloadProgress", "in_bytes"), ("InstanceCreated", "context_length")]
 )
-def test_a_number_without_end_is_passed_over_as_any_bad_event(tmp_path, kind, field):
+def test_infinite_number_is_a_skippable_bad_event(tmp_path, kind, field):
     events = events_in("clean.bin")
-    place = next(n for n, each in enumerate(events) if kind in each)
-    bad = re.sub(rf'"{field}": [0-9]+', f'"{field}": 1e999', json.dumps(events[place]))
+    index = next(n for n, event in enumerate(events) if kind in event)
+    bad = re.sub(rf'"{field}": [0-9]+', f'"{field}": 1e999', json.dumps(events[index]))
     path = tmp_path / "events.json"
     path.write_text(f"[{', '.join([bad, *map(json.dumps, events)])}]")
-    with pytest.raises(BadDataError, match=f"record 0 .*{kind} without what belongs to it"):
+    with pytest.raises(BadDataError, match=f"record 0 .*{kind} has a missing or invalid field"):
         replay(str(path))
     assert replay(str(path), skip_bad=True)["item"]["notes"]["damaged_events"] == 1
 
 
-def test_a_name_nested_without_end_is_passed_over_too(tmp_path):
+def test_deeply_nested_node_id_is_a_skippable_bad_event(tmp_path):
     path = tmp_path / "events.bin"
     for depth in range(850, 1020, 10):
         body = b"\x81\xacNodeTimedOut\x81\xa7node_id" + b"\x91" * depth + b"\x00"
@@ -326,20 +331,20 @@ def test_a_name_nested_without_end_is_passed_over_too(tmp_path):
         assert replay(str(path), skip_bad=True)["revision"] == 78
 
 
-def test_facts_that_are_none_are_forgotten(tmp_path):
+def test_invalid_node_facts_do_not_affect_later_events(tmp_path):
     events = events_in("clean.bin")
-    gathered = next(each for each in events if "ram_total" in json.dumps(each))
-    bad = json.loads(re.sub(r'"in_bytes": [0-9]+', '"in_bytes": "much"', json.dumps(gathered)))
+    facts_event = next(event for event in events if "ram_total" in json.dumps(event))
+    bad = json.loads(re.sub(r'"in_bytes": [0-9]+', '"in_bytes": "much"', json.dumps(facts_event)))
     path = tmp_path / "events.bin"
     path.write_bytes(frames([bad, *events]))
     assert replay(str(path), skip_bad=True)["item"]["notes"]["damaged_events"] == 1
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_no_bytes_bring_it_down(tmp_path, seed):
+def test_random_corruption_raises_only_bad_data_error(tmp_path, seed):
     rng = random.Random(seed)
-    whole = frames(events_in("late-status.bin")) if seed % 3 else json.dumps(events_in("clean.bin")).encode()
-    raw = bytearray(whole if seed % 4 else zstandard.compress(whole))
+    original = frames(events_in("late-status.bin")) if seed % 3 else json.dumps(events_in("clean.bin")).encode()
+    raw = bytearray(original if seed % 4 else zstandard.compress(original))
     for _ in range(rng.randint(1, 8)):
         start = rng.randrange(len(raw))
         match rng.randrange(4):
@@ -358,23 +363,23 @@ def test_no_bytes_bring_it_down(tmp_path, seed):
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_what_comes_up_is_never_taken_for_stuck(name):
+def test_normal_startup_is_never_reported_as_deadlock(name):
     last = replay(str(RECORDINGS / name))["revision"]
     for index in range(last + 1):
-        found = replay(str(RECORDINGS / name), at=index, check=True)["item"]["findings"]
-        assert "no_progress" not in {each["kind"] for each in found}, index
+        reported = replay(str(RECORDINGS / name), at=index, check=True)["item"]["findings"]
+        assert "no_progress" not in {finding["kind"] for finding in reported}, index
 
 
-def test_the_dead_lock_of_the_planner_is_found(tmp_path):
-    """Its section 4: a sibling that failed began anew while this one was busy; no rule ever fires again."""
+def test_upstream_planner_deadlock_is_detected(tmp_path):
+    """A rank fails and restarts while its sibling is busy, after which no planner rule applies."""
     events = events_in("stale-after-crash.bin")[:73]
     runner = "runner-2217beaddbc496cb"
     idle = {"RunnerStatusUpdated": {"runner_id": runner, "runner_status": {"RunnerIdle": {}}}}
     shutdown = {"RunnerStatusUpdated": {"runner_id": runner, "runner_status": {"RunnerShutdown": {}}}}
     path = tmp_path / "events.bin"
     path.write_bytes(frames([*events, shutdown, idle]))
-    answer = replay(str(path), check=True)
-    assert [(each["kind"], each["id"]) for each in answer["item"]["findings"]] == [
+    result = replay(str(path), check=True)
+    assert [(finding["kind"], finding["id"]) for finding in result["item"]["findings"]] == [
         ("no_progress", "instance-3898d190f9ebdacc")
     ]
-    assert answer["exit_code"] == 1
+    assert result["exit_code"] == 1

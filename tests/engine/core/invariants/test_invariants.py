@@ -1,4 +1,4 @@
-"""Invariants: each kind of finding from a small log, healthy logs without any, and the laws of the pairs."""
+"""Invariant checker: a minimal log per finding kind, healthy logs, and incremental checks versus a full scan."""
 
 from itertools import count
 
@@ -85,67 +85,69 @@ def lost(node_id="a"):
 
 
 def checked(*events, timed=True, state=None):
-    """Findings of a log, as (kind, id, since, until). A number among the events lets so many seconds pass."""
+    """Return a log's findings as (kind, id, since, until). A number in `events` advances the clock by that many
+    seconds.
+    """
     return [
-        (each.kind, each.id, each.since_index, each.until_index)
-        for each in findings_of(*events, timed=timed, state=state).sorted_by_index()
+        (finding.kind, finding.id, finding.since_index, finding.until_index)
+        for finding in findings_of(*events, timed=timed, state=state).sorted_by_index()
     ]
 
 
 def findings_of(*events, timed=True, state=None):
     state = state or State()
     findings = Findings()
-    checks = InvariantChecker(state, findings, timed=timed)
+    checker = InvariantChecker(state, findings, timed=timed)
     seconds = 0.0
     for event in events:
         if isinstance(event, int | float):
             seconds += event
             continue
         index, at = state.index + 1, time_at(seconds) if timed else None
-        touched = checks.before_apply(state, event, index, at)
+        affected = checker.before_apply(state, event, index, at)
         state.index = index
         fold_event(state, event, index, at)
-        checks.after_apply(state, touched, event, index, at)
-        assert checks.violations == scan_violations(state)
-    checks.finish(state)
+        checker.after_apply(state, affected, event, index, at)
+        assert checker.violations == scan_violations(state)
+    checker.finish(state)
     return findings
 
 
 UP = [joined("a"), joined("b"), placed(), status("Ready")]  # records 0 to 3
 
 LASTING = {
-    "a runner that failed and never shut down": (
+    "failed runner never shuts down": (
         [*UP, status("Failed"), deleted(), LONG, gathered()],
         ("stale_runner", "i-0", 5, None),
     ),
-    "a runner whose node was lost and never spoken for": (
+    "runner on a lost node never shuts down": (
         [*UP, lost("a"), deleted(), LONG, gathered("b")],
         ("stale_runner", "i-0", 4, None),
     ),
-    "a runner that comes back when all is over": (
+    "runner revived after shutdown": (
         [*UP, deleted(), status("Shutdown"), status("Idle")],
         ("stale_runner", "i-0", 6, None),
     ),
-    "a runner that nothing explains": ([joined(), status("Ready", "x-0")], ("stale_runner", "x-0", 1, None)),
-    "a runner that was asked to end and does not": (
+    "runner without an instance": ([joined(), status("Ready", "x-0")], ("stale_runner", "x-0", 1, None)),
+    "runner stuck in shutdown": (
         [*UP, status("ShuttingDown"), LONG, gathered()],
         ("overdue_runner", "i-0", 4, None),
     ),
-    "a task whose instance went": (
+    "task on a deleted instance": (
         [*UP, task(), deleted(), status("Shutdown"), LONG, gathered()],
         ("orphan_task", "t", 5, None),
     ),
-    "a task whose runner failed and that nobody ended": (
+    "open task on a failed runner": (
         [*UP, task(), status("Failed"), LONG, gathered()],
         ("orphan_task", "t", 5, None),
     ),
-    "a task on an instance that never was": ([*UP, task(instance_id="j")], ("orphan_task", "t", 4, None)),
-    "a record of a node that is gone": (
+    "task on an unknown instance": ([*UP, task(instance_id="j")], ("orphan_task", "t", 4, None)),
+    "download on a lost node": (
         [joined("a"), joined("b"), download(), lost(), download(), LONG, gathered("b")],
         ("ghost_download", "a/tiny", 4, None),
     ),
-    "facts of a node that is gone": ([joined("a"), joined("b"), lost(), gathered()], ("ghost_node", "a", 3, None)),
-    "a connection to a node that is gone": (
+    "facts from a lost node": ([joined("a"), joined("b"), lost(), gathered()], ("ghost_node", "a", 3, None)),
+    "edge to a lost node": (
         [joined("a"), joined("b"), lost("b"), edge(), LONG, gathered()],
         ("ghost_node", "b", 3, None),
     ),
@@ -153,33 +155,33 @@ LASTING = {
 
 
 @pytest.mark.parametrize(("log", "finding"), LASTING.values(), ids=LASTING)
-def test_what_lasts_is_one_finding(log, finding):
+def test_persistent_violation_yields_one_finding(log, finding):
     assert checked(*log) == [finding]
 
 
 HARD = {
-    "backwards": ([*UP, status("Idle")], ("illegal_transition", "i-0", 4, 4)),
-    "to life": ([*UP, status("Failed"), status("Ready")], ("illegal_transition", "i-0", 5, 5)),
-    "an older attempt": ([*UP, status("Ready", attempt=2), status("Ready")], ("attempt_regression", "i-0", 5, 5)),
-    "a task that had ended": (
+    "backward transition": ([*UP, status("Idle")], ("illegal_transition", "i-0", 4, 4)),
+    "ready after failure": ([*UP, status("Failed"), status("Ready")], ("illegal_transition", "i-0", 5, 5)),
+    "older attempt": ([*UP, status("Ready", attempt=2), status("Ready")], ("attempt_regression", "i-0", 5, 5)),
+    "finished task resumes": (
         [*UP, task(), ended(), ended(state=TaskStatus.RUNNING)],
         ("illegal_transition", "t", 6, 6),
     ),
-    "over itself": ([*UP, placed()], ("overwritten_instance", "i", 4, 4)),
+    "instance created twice": ([*UP, placed()], ("overwritten_instance", "i", 4, 4)),
 }
 
 
 @pytest.mark.parametrize(("log", "finding"), HARD.values(), ids=HARD)
-def test_a_wrong_event_is_a_finding_at_its_index(log, finding):
+def test_safety_violation_is_reported_at_its_index(log, finding):
     findings = findings_of(*log)
-    assert [(each.kind, each.id, each.since_index, each.until_index) for each in findings.sorted_by_index()] == [
-        finding
-    ]
+    assert [
+        (actual.kind, actual.id, actual.since_index, actual.until_index) for actual in findings.sorted_by_index()
+    ] == [finding]
     assert findings.fails_check
 
 
 HEALTHY = {
-    "a delete, whose runners end after it": [
+    "runners shut down after a delete": [
         *UP,
         task(),
         ended(state=TaskStatus.CANCELLED),
@@ -189,8 +191,8 @@ HEALTHY = {
         LONG,
         gathered(),
     ],
-    "a delete that the log ends behind": [*UP, deleted(), 59, gathered()],
-    "a delete that the master finishes after it came back": [
+    "log ends within the convergence timeout": [*UP, deleted(), 59, gathered()],
+    "master completes a delete after downtime": [
         *UP,
         deleted(),
         86400,
@@ -199,8 +201,8 @@ HEALTHY = {
         status("Shutdown"),
         gathered(),
     ],
-    "a lost node, in one batch": [*UP, lost(), status("Shutdown"), deleted()],
-    "a chat told late, when its instance is gone": [
+    "node loss in one batch": [*UP, lost(), status("Shutdown"), deleted()],
+    "task reported after its instance was deleted": [
         *UP,
         deleted(),
         status("Shutdown"),
@@ -221,7 +223,7 @@ HEALTHY = {
     ],
     "a new attempt": [*UP, status("Failed"), status("Idle", attempt=2), LONG, gathered()],
     "a restart": [*UP, status("ShuttingDown"), 8, status("Shutdown"), status("Idle", attempt=2), LONG, gathered()],
-    "a node that comes back": [
+    "node rejoins": [
         *UP,
         download(),
         lost(),
@@ -233,23 +235,23 @@ HEALTHY = {
         LONG,
         gathered(),
     ],
-    "connections that end": [joined("a"), joined("b"), edge(), edge("b", "a"), lost("b"), LONG, gathered()],
+    "edges removed with their node": [joined("a"), joined("b"), edge(), edge("b", "a"), lost("b"), LONG, gathered()],
 }
 
 
 @pytest.mark.parametrize("log", HEALTHY.values(), ids=HEALTHY)
-def test_a_healthy_log_has_no_findings(log):
+def test_healthy_log_has_no_findings(log):
     assert checked(*log) == []
 
 
-def test_what_was_late_is_over_and_fails_no_check():
+def test_resolved_convergence_finding_does_not_fail_check():
     findings = findings_of(*UP, deleted(), LONG, gathered(), status("Shutdown"))
     (finding,) = findings.sorted_by_index()
     assert (finding.kind, finding.since_index, finding.until_index) == ("stale_runner", 4, 6)
     assert not findings.fails_check
 
 
-def test_a_finding_says_which_events_name_it_why_and_what_to_run():
+def test_finding_includes_events_reason_and_remedy():
     findings = findings_of(*UP, status("Failed"), deleted(), LONG, gathered())
     assert findings.sorted_by_index()[0].to_dict() == {
         "kind": "stale_runner",
@@ -257,7 +259,7 @@ def test_a_finding_says_which_events_name_it_why_and_what_to_run():
         "since_index": 5,
         "until_index": None,
         "events": [2, 3, 4],
-        "why": "runner i-0 failed at record 4, its instance was deleted, and no RunnerShutdown came",
+        "why": "runner i-0 failed at record 4, its instance was deleted, and no RunnerShutdown followed",
         "remedy": "exo runners forget i-0",
         "look": None,
     }
@@ -266,63 +268,65 @@ def test_a_finding_says_which_events_name_it_why_and_what_to_run():
 KILLED = RunnerStatusUpdated(
     runner_id="i-0", runner_status=a_status("Failed", error_message=f"killed\n{'x' * 999}"), attempt=1
 )
-BROUGHT_BACK = "had shut down at record 5, and a late RunnerIdle brought it back"
+BROUGHT_BACK = "had shut down at record 5, and a late RunnerIdle revived it"
 SAID = [
     ([*UP, KILLED, deleted()], "runner i-0 failed at record 4 (killed), its instance was deleted, and no"),
     ([*UP, deleted(), KILLED], "runner i-0 failed at record 5 (killed), after its instance was deleted, and no"),
-    ([*UP, lost(), deleted()], "runner i-0 was RunnerReady when its node was lost, and no RunnerShutdown came"),
+    ([*UP, lost(), deleted()], "runner i-0 was RunnerReady when its node was lost, and no RunnerShutdown followed"),
     ([*UP, lost(), status("Running")], "runner i-0 reported RunnerRunning at record 5, after its node was lost, and"),
     (
         [joined(), placed(nodes=("a", "a")), status("Ready", "i-1"), placed()],
-        "runner i-1 was RunnerReady when its instance was placed anew without it",
+        "runner i-1 was RunnerReady when its instance was recreated without it",
     ),
     ([*UP, deleted(), status("Shutdown"), status("Idle")], f"runner i-0 {BROUGHT_BACK}"),
     ([*UP, status("Shutdown"), deleted(), lost(), status("Idle")], "runner i-0 had shut down at record 4, and a late"),
     ([*UP[:3], deleted(), status("Idle")], "runner i-0 reported RunnerIdle after its instance was deleted at record 3"),
     ([*UP[:3], lost(), status("Idle")], "runner i-0 reported RunnerIdle after its node was lost at record 3"),
-    ([placed(), status("Idle")], "runner i-0 reported RunnerIdle, and its node is no member"),
-    ([status("Ready", "x-0")], "runner x-0 reported RunnerReady, and no instance has it"),
-    ([*UP, status("ShuttingDown")], "runner i-0 was asked to end, and no RunnerShutdown came"),
-    ([*UP, task(), deleted(), status("Shutdown")], "task t is Running, and nothing ended it when its instance i was"),
-    ([*UP, deleted(), status("Shutdown"), task()], "task t is Running, and its instance i was deleted at record 4"),
-    ([*UP, task(instance_id="j")], "task t is Running, and its instance j was never placed"),
-    ([*UP, task(), KILLED], "task t is Running, and runner i-0 failed (killed)"),
-    ([*UP, KILLED, task()], "task t is Running, and runner i-0 failed at record 4 (killed)"),
+    ([placed(), status("Idle")], "runner i-0 reported RunnerIdle, but its node is not a cluster member"),
+    ([status("Ready", "x-0")], "runner x-0 reported RunnerReady, but belongs to no instance"),
+    ([*UP, status("ShuttingDown")], "runner i-0 started shutting down, but no RunnerShutdown followed"),
+    ([*UP, task(), deleted(), status("Shutdown")], "task t is Running, and was left open when its instance i was"),
+    ([*UP, deleted(), status("Shutdown"), task()], "task t is Running, but its instance i was deleted at record 4"),
+    ([*UP, task(instance_id="j")], "task t is Running, but its instance j was never placed"),
+    ([*UP, task(), KILLED], "task t is Running, but runner i-0 failed (killed)"),
+    ([*UP, KILLED, task()], "task t is Running, but runner i-0 failed at record 4 (killed)"),
     ([joined(), lost(), download()], "download a/tiny was reported after its node was lost at record 1"),
-    ([download()], "download a/tiny was reported, and its node is no member"),
-    ([joined("a"), joined("b"), lost("b"), edge()], "node b has connections, and it was lost at record 2"),
-    ([joined("a"), edge()], "node b has connections, and it is gone or never joined"),
-    ([joined("a"), lost(), gathered()], "node a sent facts, and it was lost at record 1"),
+    ([download()], "download a/tiny was reported, but its node is not a cluster member"),
+    ([joined("a"), joined("b"), lost("b"), edge()], "node b has connections, but it was lost at record 2"),
+    ([joined("a"), edge()], "node b has connections, but it left or never joined"),
+    ([joined("a"), lost(), gathered()], "node a sent facts, but it was lost at record 1"),
 ]
 
 
-@pytest.mark.parametrize(("log", "sentence"), SAID, ids=[sentence for _, sentence in SAID])
-def test_a_finding_says_how_it_came_to_that(log, sentence):
+@pytest.mark.parametrize(("log", "prefix"), SAID, ids=[prefix for _, prefix in SAID])
+def test_finding_explains_its_cause(log, prefix):
     [finding] = [
-        each for each in findings_of(*log, LONG, gathered("z")).sorted_by_index() if each.why.startswith(sentence)
+        candidate
+        for candidate in findings_of(*log, LONG, gathered("z")).sorted_by_index()
+        if candidate.why.startswith(prefix)
     ]
-    assert f"record {finding.since_index}" not in finding.why, "that stands beside it"
+    assert f"record {finding.since_index}" not in finding.why, "since_index is displayed separately"
     assert len(finding.why) < 200
 
 
-def test_what_was_wrong_before_the_log_has_no_event_to_name():
+def test_violation_in_base_state_cites_no_record():
     base = State()
     findings_of(*UP, deleted(), state=base)
     [finding] = findings_of(gathered(), LONG, gathered(), state=base).sorted_by_index()
-    assert finding.why == "runner i-0 was RunnerReady when its instance had gone, and no RunnerShutdown came"
+    assert finding.why == "runner i-0 was RunnerReady when its instance was removed, and no RunnerShutdown followed"
 
 
-def test_what_comes_back_has_its_past_with_it():
+def test_revived_runner_keeps_its_event_trace():
     (finding,) = findings_of(*UP, deleted(), status("Shutdown"), status("Idle")).sorted_by_index()
     assert finding.events == [2, 3, 5, 6]
 
 
-def test_the_kind_follows_what_is_wrong_now():
+def test_finding_kind_tracks_current_violation():
     log = [*UP, status("ShuttingDown"), LONG, deleted(), LONG, gathered()]
     assert checked(*log) == [("overdue_runner", "i-0", 4, 5), ("stale_runner", "i-0", 5, None)]
 
 
-def test_a_remedy_is_a_command_that_mends_or_a_sentence_with_one_that_shows():
+def test_remedy_is_a_command_or_comes_with_a_diagnostic_command():
     for log, _ in [*LASTING.values(), *HARD.values()]:
         for finding in findings_of(*log).sorted_by_index():
             assert (finding.look is None) == finding.remedy.startswith("exo ")
@@ -330,19 +334,19 @@ def test_a_remedy_is_a_command_that_mends_or_a_sentence_with_one_that_shows():
             assert "{" not in finding.remedy
 
 
-# Logs without times --------------------------------------------------------------------------------------------------
+# Logs without timestamps
 
 TIMELESS = {
-    "a proper delete": ([*UP, deleted(), status("ShuttingDown"), status("Shutdown")], []),
-    "a delete that is on its way": ([*UP, deleted(), status("ShuttingDown")], []),
-    "another status instead": ([*UP, deleted(), status("Failed")], [("stale_runner", "i-0", 4, None)]),
-    "another status after": (
+    "completed delete": ([*UP, deleted(), status("ShuttingDown"), status("Shutdown")], []),
+    "delete in progress": ([*UP, deleted(), status("ShuttingDown")], []),
+    "failure instead of shutdown": ([*UP, deleted(), status("Failed")], [("stale_runner", "i-0", 4, None)]),
+    "failure during shutdown": (
         [*UP, deleted(), status("ShuttingDown"), status("Failed")],
         [("stale_runner", "i-0", 4, None)],
     ),
-    "nothing more": ([*UP, deleted()], [("stale_runner", "i-0", 4, None)]),
-    "a finding that mends": ([*UP, deleted(), status("Failed"), status("Shutdown")], [("stale_runner", "i-0", 4, 6)]),
-    "asked to end at the end": ([*UP, status("ShuttingDown")], []),
+    "no status after delete": ([*UP, deleted()], [("stale_runner", "i-0", 4, None)]),
+    "resolved finding": ([*UP, deleted(), status("Failed"), status("Shutdown")], [("stale_runner", "i-0", 4, 6)]),
+    "shutting down at the end": ([*UP, status("ShuttingDown")], []),
     "an open task at the end": (
         [*UP, task(), deleted(), status("Shutdown")],
         [("orphan_task", "t", 5, None)],
@@ -352,7 +356,7 @@ TIMELESS = {
         [],
     ),
     "a node known by its facts": ([gathered("a"), placed(), status("Idle", attempt=None)], []),
-    "a process started again": (
+    "restarted process": (
         [joined(), placed(), status("Failed", attempt=None), status("Idle", attempt=None)],
         [],
     ),
@@ -360,14 +364,14 @@ TIMELESS = {
 
 
 @pytest.mark.parametrize(("log", "findings"), TIMELESS.values(), ids=TIMELESS)
-def test_without_times_the_next_status_decides(log, findings):
+def test_untimed_log_is_checked_by_next_status(log, findings):
     assert checked(*log, timed=False) == findings
 
 
-# Where a log begins --------------------------------------------------------------------------------------------------
+# Base state and snapshots
 
 
-def test_what_was_wrong_before_the_log_has_its_deadline_from_its_first_record():
+def test_base_state_violation_timeout_starts_at_first_record():
     base = State()
     findings_of(*UP, deleted(), state=base)
     assert checked(state=base) == []
@@ -375,55 +379,55 @@ def test_what_was_wrong_before_the_log_has_its_deadline_from_its_first_record():
     assert checked(gathered(), LONG, gathered(), state=base) == [("stale_runner", "i-0", 6, None)]
 
 
-def test_another_state_ends_what_it_does_not_have():
+def test_snapshot_resolves_findings_for_absent_entities():
     findings, state = Findings(), State()
-    checks = InvariantChecker(state, findings)
+    checker = InvariantChecker(state, findings)
     for index, event in enumerate([joined(), status("Ready", "x-0"), gathered("z")]):
-        touched = checks.before_apply(state, event, index, time_at(0))
+        affected = checker.before_apply(state, event, index, time_at(0))
         apply(state, a_record(event, index))
-        checks.after_apply(state, touched, event, index, time_at(0))
+        checker.after_apply(state, affected, event, index, time_at(0))
     assert len(findings.active) == 2
-    checks.install_snapshot(State(index=9))
+    checker.install_snapshot(State(index=9))
     assert not findings.active
-    assert [each.until_index for each in findings.sorted_by_index()] == [9, 9]
+    assert [finding.until_index for finding in findings.sorted_by_index()] == [9, 9]
 
 
-# Memory --------------------------------------------------------------------------------------------------------------
+# Memory bounds
 
 
-def test_findings_that_are_over_are_kept_up_to_a_number_and_counted_from_there():
+def test_resolved_findings_are_capped_and_overflow_is_counted():
     findings = findings_of(*UP, *[status("Idle"), status("Ready")] * (MAX_RESOLVED_FINDINGS + 5))
     assert len(findings.resolved) == MAX_RESOLVED_FINDINGS
     assert findings.n_omitted == 5
     assert findings.fails_check
 
 
-def test_a_story_keeps_its_beginning_and_its_end():
-    stories = EventTraces()
+def test_trace_keeps_first_and_last_events():
+    traces = EventTraces()
     for index in range(10_000):
-        stories.add(("runner", "r"), index)
-    story = stories.get_trace(("runner", "r"))
-    assert len(story) <= MAX_TRACE_EVENTS
-    assert story[:16] == list(range(16))
-    assert story[-32:] == list(range(10_000 - 32, 10_000))
+        traces.add(("runner", "r"), index)
+    trace = traces.get_trace(("runner", "r"))
+    assert len(trace) <= MAX_TRACE_EVENTS
+    assert trace[:16] == list(range(16))
+    assert trace[-32:] == list(range(10_000 - 32, 10_000))
 
 
-def test_only_the_last_ended_stories_are_remembered():
-    stories = EventTraces()
+def test_only_recently_removed_traces_are_retained():
+    traces = EventTraces()
     for number in range(MAX_REMOVED_TRACES + 10):
-        stories.add(("task", str(number)), number)
-        stories.mark_removed([("task", str(number))], number)
-    assert stories.get_trace(("task", "9")) == []
-    assert stories.get_trace(("task", "10")) == [10]
-    stories.add(("task", "10"), 5000)
-    assert stories.get_trace(("task", "10")) == [10, 5000]
+        traces.add(("task", str(number)), number)
+        traces.mark_removed([("task", str(number))], number)
+    assert traces.get_trace(("task", "9")) == []
+    assert traces.get_trace(("task", "10")) == [10]
+    traces.add(("task", "10"), 5000)
+    assert traces.get_trace(("task", "10")) == [10, 5000]
 
 
-# Laws ----------------------------------------------------------------------------------------------------------------
+# Properties
 
 NODES, INSTANCES = ("a", "b"), ("i", "j")
 STATUSES = ("Idle", "Loading", "Ready", "Failed", "ShuttingDown", "Shutdown")
-RUNNERS = st.sampled_from([f"{each}-{rank}" for each in INSTANCES for rank in range(2)])
+RUNNERS = st.sampled_from([f"{instance_id}-{rank}" for instance_id in INSTANCES for rank in range(2)])
 TASKS = st.sampled_from(["t", "u"])
 ANY_EVENT = st.one_of(
     st.builds(joined, st.sampled_from(NODES)),
@@ -448,20 +452,20 @@ ANY_EVENT = st.one_of(
 
 @settings(max_examples=150, deadline=None, database=None)
 @given(st.lists(ANY_EVENT | st.integers(1, 90), max_size=40), st.booleans())
-def test_what_is_touched_and_the_full_scan_agree_after_every_event(log, timed):
+def test_incremental_check_matches_full_scan(log, timed):
     state = State()
     findings = findings_of(*log, timed=timed, state=state)
-    of_the_state = {key for key in findings.active if key in scan_violations(state)}
-    by_facts_alone = {key for key in findings.active if key[0] == "ghost_node"}
-    assert set(findings.active) <= of_the_state | by_facts_alone, "only what is still wrong lasts"
-    links, read = ReverseIndex(State()), ReverseIndex(state)
-    follow = State()
+    still_violated = {key for key in findings.active if key in scan_violations(state)}
+    ghost_nodes = {key for key in findings.active if key[0] == "ghost_node"}
+    assert set(findings.active) <= still_violated | ghost_nodes, "only current violations stay active"
+    incremental, rebuilt = ReverseIndex(State()), ReverseIndex(state)
+    replayed = State()
     for event in log:
         if not isinstance(event, int):
-            INDEX_UPDATERS.get(type(event), lambda *_: None)(links, follow, event)
-            fold_event(follow, event, 0, None)
-    assert links.tasks_by_instance == read.tasks_by_instance
-    assert links.runners_by_node == read.runners_by_node
+            INDEX_UPDATERS.get(type(event), lambda *_: None)(incremental, replayed, event)
+            fold_event(replayed, event, 0, None)
+    assert incremental.tasks_by_instance == rebuilt.tasks_by_instance
+    assert incremental.runners_by_node == rebuilt.runners_by_node
 
 
 SOME = "i-which"
@@ -501,59 +505,63 @@ WISHES = st.one_of(
 
 @settings(max_examples=80, deadline=None, database=None)
 @given(st.lists(st.tuples(REPORTS, REPORTS, WISHES, st.integers(0, 9), st.integers(0, 9)), min_size=3, max_size=40))
-def test_no_log_of_our_decider_has_findings(steps):
-    state, findings, numbers = State(), Findings(), count()
-    checks = InvariantChecker(state, findings)
+def test_decider_never_produces_findings(steps):
+    state, findings, command_ids = State(), Findings(), count()
+    checker = InvariantChecker(state, findings)
     seconds, since = 0.0, {}
 
     def say(command):
-        decision = decide(state, command, f"c-{next(numbers)}")
+        decision = decide(state, command, f"c-{next(command_ids)}")
         for event in () if isinstance(decision, Rejection) else decision:
             record = a_record(event, state.index + 1, seconds=seconds)
-            touched = checks.before_apply(state, event, record.index, record.at)
+            affected = checker.before_apply(state, event, record.index, record.at)
             apply(state, record)
-            checks.after_apply(state, touched, event, record.index, record.at)
+            checker.after_apply(state, affected, event, record.index, record.at)
 
     for node in NODES:
         say(protocol_commands.ReportNode(node_id=node, incarnation=1, facts=a_node(node)))
     say(a_wish(min_nodes=2))
     for *commands, pause, pick in steps:
         seconds += pause
-        # What the master and the supervisors see to: nothing stays on its way out for ever.
-        going = {each for _, each in scan_violations(state) if each in state.runners}
-        since = {each: since.get(each, seconds) for each in going}
-        for each, began in list(since.items()):
-            if seconds - began > SETTLE_SECONDS and each in state.runners:
-                instance = state.instance_of_runner(each)
+        # Emulate the master and the supervisors, which eventually remove every stopping runner.
+        stopping = {runner_id for _, runner_id in scan_violations(state) if runner_id in state.runners}
+        since = {runner_id: since.get(runner_id, seconds) for runner_id in stopping}
+        for runner_id, started_at in list(since.items()):
+            if seconds - started_at > SETTLE_SECONDS and runner_id in state.runners:
+                instance = state.instance_of_runner(runner_id)
                 if instance is None:
-                    say(protocol_commands.ForgetRunner(runner_id=each))
+                    say(protocol_commands.ForgetRunner(runner_id=runner_id))
                 else:
-                    node_id, attempt = instance.shard_for_runner(each).node_id, state.runners[each].attempt
+                    node_id, attempt = instance.shard_for_runner(runner_id).node_id, state.runners[runner_id].attempt
                     say(
                         protocol_commands.ReportRunner(
-                            node_id=node_id, runner_id=each, attempt=attempt, status=a_status("Shutdown")
+                            node_id=node_id, runner_id=runner_id, attempt=attempt, status=a_status("Shutdown")
                         )
                     )
         for command in commands:
             say(aimed(command, state, pick))
-        assert not [each.to_dict() for each in findings.sorted_by_index()]
+        assert not [finding.to_dict() for finding in findings.sorted_by_index()]
 
 
 def aimed(command, state, pick):
-    """The command, for an instance that is or was there instead of SOME; a runner mostly reports from its own node."""
-    known = [*state.instances, *state.instances, *state.past_instances] or ["i-none"]
-    plain = type(command).model_validate_json(command.model_dump_json().replace(SOME, known[pick % len(known)]))
-    if not isinstance(plain, protocol_commands.ReportRunner) or pick == 9:
-        return plain
-    instance = state.instance_of_runner(plain.runner_id)
+    """Replace PLACEHOLDER_ID with a current or past instance. Most runner reports also get the runner's own node."""
+    instance_ids = [*state.instances, *state.instances, *state.past_instances] or ["i-none"]
+    retargeted = type(command).model_validate_json(
+        command.model_dump_json().replace(SOME, instance_ids[pick % len(instance_ids)])
+    )
+    if not isinstance(retargeted, protocol_commands.ReportRunner) or pick == 9:
+        return retargeted
+    instance = state.instance_of_runner(retargeted.runner_id)
     return (
-        plain.model_copy(update={"node_id": instance.shard_for_runner(plain.runner_id).node_id}) if instance else plain
+        retargeted.model_copy(update={"node_id": instance.shard_for_runner(retargeted.runner_id).node_id})
+        if instance
+        else retargeted
     )
 
 
-def test_the_master_settles_before_the_deadline():
+def test_master_settles_before_convergence_timeout():
     assert CONVERGENCE_TIMEOUT.total_seconds() >= SETTLE_SECONDS * 2
 
 
-def test_every_rule_can_be_found_by_a_table_above():
+def test_every_convergence_rule_has_a_test_case():
     assert {rule.kind for rule in CONVERGENCE_RULES} <= {kind for _, (kind, *_) in LASTING.values()}

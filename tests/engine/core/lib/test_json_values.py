@@ -1,4 +1,4 @@
-"""What stands at a path in plain values."""
+"""Dotted-path lookup in JSON values."""
 
 import pytest
 
@@ -8,7 +8,7 @@ THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7
 
 
 @pytest.mark.parametrize(
-    ("path", "found"),
+    ("path", "expected"),
     [
         ("", THING),
         (".", THING),
@@ -22,5 +22,5 @@ THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7
         ("a.b.0.c.d", None),
     ],
 )
-def test_it_is_found(path, found):
-    assert get_json_path(THING, path) == found
+def test_get_json_path_resolves_keys_and_indexes(path, expected):
+    assert get_json_path(THING, path) == expected

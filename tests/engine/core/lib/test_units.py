@@ -1,4 +1,4 @@
-"""Quantities as people write them."""
+"""Parsing of human-readable sizes."""
 
 import pytest
 
@@ -12,5 +12,5 @@ from exo_cli.engine.core.lib.units import parse_bytes
         ("0GB", None), ("2", None), ("GB", None), ("-1GB", None), ("1e9B", None), ("2gb", None), ("2GB ", None),
     ],
 )  # fmt: skip
-def test_bytes_are_read_as_people_write_them(text, size):
+def test_parse_bytes_requires_positive_number_and_unit(text, size):
     assert parse_bytes(text) == size

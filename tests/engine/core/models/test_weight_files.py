@@ -1,4 +1,4 @@
-"""Which files a shard needs, by the names of the weights in them."""
+"""Selection of a shard's weight files from tensor names."""
 
 import pytest
 
@@ -23,30 +23,31 @@ from exo_cli.engine.core.models.weight_files import (
         ("model.players.4.w", 0),
     ],
 )
-def test_what_is_in_no_layer_goes_with_the_first(weight, layer):
+def test_layer_index_is_parsed_and_defaults_to_zero(weight, layer):
     assert parse_layer_index(weight) == layer
 
 
-def test_a_shard_needs_the_files_that_have_one_of_its_layers():
-    held = layers_by_file({"embed": "a", "layers.0.w": "a", "layers.1.w": "a", "layers.1.v": "b", "norm": "c"})
-    assert held == {"a": [0, 1], "b": [1], "c": [0]}
+def test_selection_includes_files_containing_shard_layers():
+    file_layers = layers_by_file({"embed": "a", "layers.0.w": "a", "layers.1.w": "a", "layers.1.v": "b", "norm": "c"})
+    assert file_layers == {"a": [0, 1], "b": [1], "c": [0]}
     for layers, files in ((range(1), "ac"), (range(1, 2), "ab"), (range(2), "abc"), (None, "abc"), (range(5, 9), "")):
-        assert "".join(file for file in held if FileSelection(layers).includes(file, held[file])) == files
-        assert FileSelection(layers).includes("config.json"), "whoever has no weights"
+        assert "".join(file for file in file_layers if FileSelection(layers).includes(file, file_layers[file])) == files
+        assert FileSelection(layers).includes("config.json"), "files without weights are always included"
 
 
 @pytest.mark.parametrize(
-    "need", [FileSelection(), FileSelection(range(3, 40)), FileSelection(code=True), FileSelection(range(1), code=True)]
+    "selection",
+    [FileSelection(), FileSelection(range(3, 40)), FileSelection(code=True), FileSelection(range(1), code=True)],
 )
-def test_a_need_survives_its_word(need):
-    assert parse_file_selection(need.argument) == need
+def test_file_selection_round_trips_through_argument(selection):
+    assert parse_file_selection(selection.argument) == selection
 
 
-def test_another_word_is_no_need():
-    with pytest.raises(ValueError, match="no need"):
+def test_malformed_file_selection_is_rejected():
+    with pytest.raises(ValueError, match="invalid file selection"):
         parse_file_selection("3:")
 
 
-def test_layers_are_told_as_runs():
+def test_layers_are_merged_into_ranges():
     assert to_layer_ranges({4, 0, 1, 2, 6, 7}) == ((0, 3), (4, 5), (6, 8))
     assert to_layer_ranges([]) == ()

@@ -1,4 +1,4 @@
-"""Which engine a placement gets, where it can go, and what it is charged."""
+"""Engine selection, node eligibility and per-engine memory accounting."""
 
 import pytest
 
@@ -14,17 +14,17 @@ BOTH = ("llamacpp", "mlx", "scripted")
 
 
 def a_cluster(**backends):
-    """Nodes by name, each with its first backend; all have the extra."""
-    return {name: a_node(name, backends=(each,), engines=BOTH) for name, each in backends.items()}
+    """Build node facts from name=backend pairs, with all engines installed."""
+    return {name: a_node(name, backends=(backend,), engines=BOTH) for name, backend in backends.items()}
 
 
 def chosen(nodes, wish, *instances):
     return select_engine(a_state(nodes=nodes, instances=instances), wish).engine
 
 
-def test_a_whole_gguf_file_goes_to_llamacpp_where_no_gpu_is():
+def test_unsharded_gguf_uses_llamacpp_on_cpu_nodes():
     assert chosen(a_cluster(a="mlx_cpu"), a_wish(CARD)) == "llamacpp"
-    assert chosen({"a": a_node(engines=("mlx", "scripted"))}, a_wish(CARD)) == "mlx", "the extra is not there"
+    assert chosen({"a": a_node(engines=("mlx", "scripted"))}, a_wish(CARD)) == "mlx", "llamacpp is missing"
     assert chosen(a_cluster(a="mlx_cpu"), a_wish(a_card())) == "mlx", "no GGUF file"
     assert chosen(a_cluster(a="mlx_cpu", b="mlx_cuda"), a_wish(CARD)) == "mlx"
     assert chosen(a_cluster(a="mlx_cpu", b="mlx_cuda"), a_wish(CARD, nodes=("a",))) == "llamacpp"
@@ -59,61 +59,61 @@ def test_only_a_gpu_build_of_llamacpp_is_charged_against_vram(build, uses_vram):
 
 
 @pytest.mark.parametrize("split", [{"min_nodes": 2}, {"strategy": "tensor"}, {"nodes": ("a", "b"), "layers": (6, 6)}])
-def test_who_asks_for_a_split_gets_mlx(split):
+def test_sharded_request_uses_mlx(split):
     assert chosen(a_cluster(a="mlx_cpu", b="mlx_cpu"), a_wish(CARD, **split)) == "mlx"
 
 
-def test_what_no_node_can_hold_alone_is_split():
+def test_model_too_large_for_one_node_uses_mlx():
     nodes = {name: a_node(name, engines=BOTH, memory_bytes=0, memory_available_bytes=170 * MIB) for name in ("a", "b")}
     large = a_card(source="gguf", path="/m.gguf", n_layers=20, layer_bytes=9 * MIB)
     assert chosen(nodes, a_wish(large)) == "mlx"
 
 
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
-def test_what_is_placed_already_stays_with_its_engine(engine):
+def test_placed_model_keeps_its_engine(engine):
     assert chosen(a_cluster(a="mlx_cpu"), a_wish(CARD), an_instance(card=CARD, engine=engine)) == engine
 
 
 def reason(wish, **facts):
-    refusal = choose_plan(a_state(nodes={"a": a_node(**facts)}), wish)
-    assert isinstance(refusal, Rejection)
-    return refusal.reason, refusal.hint
+    rejection = choose_plan(a_state(nodes={"a": a_node(**facts)}), wish)
+    assert isinstance(rejection, Rejection)
+    return rejection.reason, rejection.hint
 
 
-def test_a_node_without_the_engine_is_no_candidate():
-    wish = a_wish(CARD, engine="llamacpp")
-    assert reason(wish, engines=("mlx",)) == ("no node has the engine llamacpp", "pip install 'exo-cli[llamacpp]'")
+def test_node_without_engine_is_ineligible():
+    request = a_wish(CARD, engine="llamacpp")
+    assert reason(request, engines=("mlx",)) == ("no node has the llamacpp engine", "pip install 'exo-cli[llamacpp]'")
     nodes = {"a": a_node("a"), **a_cluster(b="mlx_cpu")}
-    plan = choose_plan(a_state(nodes=nodes), wish)
-    assert [part.node_id for part in plan.shards] == ["b"]
+    plan = choose_plan(a_state(nodes=nodes), request)
+    assert [shard.node_id for shard in plan.shards] == ["b"]
 
 
-def test_an_engine_that_cannot_split_is_offered_one_node():
-    wish = a_wish(CARD, engine="llamacpp")
+def test_engine_without_sharding_is_limited_to_one_node():
+    request = a_wish(CARD, engine="llamacpp")
     state = a_state(nodes=a_cluster(a="mlx_cpu", b="mlx_cpu"))
-    assert "cannot split" in choose_plan(state, wish.model_copy(update={"min_nodes": 2})).reason
-    told = {(kind.strategy, kind.n_nodes): kind.why_not for kind in list_plan_options(state, wish)}
-    assert told["pipeline", 1] is None
-    assert "cannot split" in told["pipeline", 2]
+    assert "cannot split" in choose_plan(state, request.model_copy(update={"min_nodes": 2})).reason
+    reasons = {(option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, request)}
+    assert reasons["pipeline", 1] is None
+    assert "cannot split" in reasons["pipeline", 2]
 
 
-def test_an_engine_of_another_package_goes_where_a_node_says_it_is():
-    wish = a_wish(CARD, engine="theirs:x")
+def test_plugin_engine_is_placed_on_nodes_that_advertise_it():
+    request = a_wish(CARD, engine="theirs:x")
     assert engine_profile("theirs:x") is PLUGIN_PROFILE
-    assert reason(wish)[0] == "there is no engine 'theirs': no node has it"
+    assert reason(request)[0] == "unknown engine 'theirs': no node has it"
     assert runs_on("theirs:x", a_node(engines=("theirs",)))
-    assert len(choose_plan(a_state(nodes={"a": a_node(engines=("theirs",))}), wish).shards) == 1
+    assert len(choose_plan(a_state(nodes={"a": a_node(engines=("theirs",))}), request).shards) == 1
 
 
-def test_the_cache_of_llamacpp_is_charged_with_its_room_for_others_and_what_they_leave():
-    one, two = (estimate_memory(CARD, engine, 512).layer_bytes for engine in ("mlx", "llamacpp"))
-    assert two - one == CARD.kv_bytes(3 * 512, 1, 2) - CARD.kv_bytes(512, 1, 4)
+def test_llamacpp_kv_cache_estimate_covers_three_contexts():
+    mlx_bytes, llamacpp_bytes = (estimate_memory(CARD, engine, 512).layer_bytes for engine in ("mlx", "llamacpp"))
+    assert llamacpp_bytes - mlx_bytes == CARD.kv_bytes(3 * 512, 1, 2) - CARD.kv_bytes(512, 1, 4)
 
 
-def test_the_nearest_thing_keeps_the_engine():
-    wish = a_wish(CARD, engine="llamacpp", min_nodes=2)
-    near = suggest_alternative(a_state(nodes=a_cluster(a="mlx_cpu")), wish)
-    assert near.command == "exo place tiny --engine llamacpp"
+def test_suggested_alternative_keeps_engine():
+    request = a_wish(CARD, engine="llamacpp", min_nodes=2)
+    alternative = suggest_alternative(a_state(nodes=a_cluster(a="mlx_cpu")), request)
+    assert alternative.command == "exo place tiny --engine llamacpp"
 
 
 def test_cpu_working_memory_has_a_floor_for_short_contexts():

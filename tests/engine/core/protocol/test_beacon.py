@@ -1,4 +1,4 @@
-"""Beacons: what who has the secret says is heard for a while, and nothing else ever."""
+"""Authentication and expiry of discovery beacons."""
 
 import pytest
 from hypothesis import given
@@ -18,31 +18,31 @@ KEY, OTHER = derive_beacon_key(Secret(b"a" * SECRET_BYTES)), derive_beacon_key(S
 NOW = 1_800_000_000.0
 
 
-def test_it_says_where_its_sender_is_as_long_as_it_is_fresh():
+def test_beacon_is_valid_only_within_clock_skew():
     datagram = encode_beacon(KEY, "[fe80::1]:7101", NOW)
     assert decode_beacon(KEY, datagram, NOW + MAX_CLOCK_SKEW_SECONDS - 1) == "[fe80::1]:7101"
-    for late in (NOW + MAX_CLOCK_SKEW_SECONDS + 1, NOW - MAX_CLOCK_SKEW_SECONDS - 1):
+    for skewed_time in (NOW + MAX_CLOCK_SKEW_SECONDS + 1, NOW - MAX_CLOCK_SKEW_SECONDS - 1):
         with pytest.raises(InvalidMessageError, match="beacon_old"):
-            decode_beacon(KEY, datagram, late)
+            decode_beacon(KEY, datagram, skewed_time)
 
 
-def test_another_secret_and_any_change_make_it_foreign():
+def test_wrong_key_or_tampering_is_rejected():
     datagram = encode_beacon(KEY, "a:1", NOW)
     with pytest.raises(InvalidMessageError, match="beacon_other_cluster"):
         decode_beacon(OTHER, datagram, NOW)
-    for place in range(len(datagram)):
-        changed = datagram[:place] + bytes([datagram[place] ^ 1]) + datagram[place + 1 :]
+    for offset in range(len(datagram)):
+        tampered = datagram[:offset] + bytes([datagram[offset] ^ 1]) + datagram[offset + 1 :]
         with pytest.raises(InvalidMessageError):
-            decode_beacon(KEY, changed, NOW)
+            decode_beacon(KEY, tampered, NOW)
 
 
-def test_a_time_that_is_no_number_is_old():
+def test_nan_timestamp_is_treated_as_expired():
     with pytest.raises(InvalidMessageError, match="beacon_old"):
         decode_beacon(KEY, encode_beacon(KEY, "a:1", float("nan")), NOW)
 
 
 @given(st.binary(max_size=2 * MAX_BEACON_BYTES))
-def test_anything_else_is_refused(datagram):
-    for begun in (datagram, encode_beacon(KEY, "", NOW)[:12] + datagram):
+def test_random_datagram_is_rejected(datagram):
+    for payload in (datagram, encode_beacon(KEY, "", NOW)[:12] + datagram):
         with pytest.raises(InvalidMessageError):
-            decode_beacon(KEY, begun, NOW)
+            decode_beacon(KEY, payload, NOW)

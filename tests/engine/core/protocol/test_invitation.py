@@ -1,4 +1,4 @@
-"""Who is let in, and when a code counts no more."""
+"""Join codes: parsing, single use, attempt limits and expiry."""
 
 import pytest
 
@@ -16,30 +16,30 @@ FIRST, SECOND = JoinCode("k7mr3xwt"), JoinCode("bcdfghjk")
 
 
 def drawn(*codes):
-    left = iter(codes)
-    return lambda: next(left)
+    remaining = iter(codes)
+    return lambda: next(remaining)
 
 
-def test_a_code_is_read_as_people_type_it():
+def test_join_code_parsing_ignores_case_and_separators():
     assert FIRST.display_text == "k7mr-3xwt"
-    for typed in ("k7mr-3xwt", "K7MR3XWT", " k7-mr 3x-wt\n"):
-        assert parse_join_code(typed) == FIRST
+    for text in ("k7mr-3xwt", "K7MR3XWT", " k7-mr 3x-wt\n"):
+        assert parse_join_code(text) == FIRST
     assert not set(JOIN_CODE_ALPHABET) & set("aeiou01lq25")
 
 
-@pytest.mark.parametrize("typed", ["", "k7mq-3xw", "k7mr-3xwtt", "k7mr-3xwa", "k7mr-3xw\u0661"])
-def test_what_is_no_code_is_refused_without_a_word_of_it(typed):
-    with pytest.raises(ValueError, match="a code has 8 letters and digits") as raised:
-        parse_join_code(typed)
-    assert not typed or typed not in str(raised.value)
+@pytest.mark.parametrize("text", ["", "k7mq-3xw", "k7mr-3xwtt", "k7mr-3xwa", "k7mr-3xw\u0661"])
+def test_invalid_join_code_is_rejected_without_echo(text):
+    with pytest.raises(ValueError, match="a join code must have 8 letters and digits") as raised:
+        parse_join_code(text)
+    assert not text or text not in str(raised.value)
 
 
-def test_a_code_is_not_shown():
+def test_repr_hides_join_code():
     assert "3xwt" not in repr(FIRST)
     assert "3xwt" not in repr(InvitationManager().invite(drawn(FIRST), 0.0))
 
 
-def test_the_right_code_works_once():
+def test_join_code_is_single_use():
     invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
     assert invitations.begin_attempt(FIRST.invitation_id, 1.0) is invitation
@@ -48,7 +48,7 @@ def test_the_right_code_works_once():
     assert invitations.begin_attempt(FIRST.invitation_id, 3.0) == PairingRejection(closed="used")
 
 
-def test_of_two_with_the_right_code_at_once_one_is_let_in():
+def test_only_first_concurrent_valid_attempt_succeeds():
     invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
     assert [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(2)] == [invitation, invitation]
@@ -56,50 +56,50 @@ def test_of_two_with_the_right_code_at_once_one_is_let_in():
     assert invitations.finish_attempt(invitation, 2.0, is_verified=True) == PairingRejection(closed="used")
 
 
-def test_three_wrong_tries_close_the_door():
+def test_three_failed_attempts_close_invitation():
     invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    for left in reversed(range(MAX_PAIRING_ATTEMPTS)):
+    for remaining in reversed(range(MAX_PAIRING_ATTEMPTS)):
         assert invitations.begin_attempt(FIRST.invitation_id, 1.0) is invitation
         assert invitations.finish_attempt(invitation, 1.0, is_verified=False) == PairingRejection(
-            closed="wrong", tries=left
+            closed="wrong", tries=remaining
         )
     assert invitations.get_active(1.0) is None
     assert invitations.begin_attempt(FIRST.invitation_id, 1.0) == PairingRejection(closed="closed")
 
 
-def test_no_more_than_three_are_answered_however_many_try_at_once():
+def test_attempt_limit_applies_to_concurrent_attempts():
     invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
-    answers = [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(MAX_PAIRING_ATTEMPTS + 2)]
-    assert answers == [invitation] * MAX_PAIRING_ATTEMPTS + [PairingRejection(closed="closed")] * 2
+    results = [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(MAX_PAIRING_ATTEMPTS + 2)]
+    assert results == [invitation] * MAX_PAIRING_ATTEMPTS + [PairingRejection(closed="closed")] * 2
     assert [
         invitations.finish_attempt(invitation, 1.0, is_verified=False) is None for _ in range(MAX_PAIRING_ATTEMPTS - 1)
     ] == [False, False]
     assert invitations.finish_attempt(invitation, 1.0, is_verified=True) is None
 
 
-def test_an_invitation_grows_old_and_a_newer_one_ends_it():
+def test_invitation_expires_or_is_superseded():
     invitations = InvitationManager()
     first = invitations.invite(drawn(FIRST), 0.0)
     assert invitations.get_active(INVITATION_TTL_SECONDS - 0.1) is first
     assert invitations.get_active(INVITATION_TTL_SECONDS) is None
     assert invitations.begin_attempt(FIRST.invitation_id, INVITATION_TTL_SECONDS) == PairingRejection(closed="old")
-    # A name says which invitation is meant, so it does not come again soon.
+    # Recent invitation IDs are not reused, so that an ID is unambiguous.
     second = invitations.invite(drawn(FIRST, SECOND), INVITATION_TTL_SECONDS)
     assert second.code == SECOND
     invitations.invite(drawn(FIRST, JoinCode("zzzzzzzz")), INVITATION_TTL_SECONDS)
     assert invitations.begin_attempt(SECOND.invitation_id, INVITATION_TTL_SECONDS) == PairingRejection(closed="old")
 
 
-def test_who_means_another_invitation_costs_no_try():
+def test_unknown_invitation_id_consumes_no_attempt():
     invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
     assert invitations.begin_attempt(SECOND.invitation_id, 0.0) == PairingRejection(closed="wrong")
     assert invitation.attempts_left == MAX_PAIRING_ATTEMPTS
 
 
-def test_a_try_that_takes_longer_than_the_invitation_lets_nobody_in():
+def test_attempt_finishing_after_expiry_is_rejected():
     invitations = InvitationManager()
     invitation = invitations.invite(drawn(FIRST), 0.0)
     assert invitations.begin_attempt(FIRST.invitation_id, INVITATION_TTL_SECONDS - 1) is invitation

@@ -1,4 +1,4 @@
-"""The written forms: what is written comes back the same, and what is not ours gives one error and nothing else."""
+"""Log and wire formats: round trips, and a single error type for invalid input."""
 
 import json
 import types
@@ -61,12 +61,12 @@ TIMES = st.datetimes(datetime(1970, 1, 1), datetime(2200, 1, 1)).map(
 
 
 def values_of(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]:
-    """Values of a field's type. A new event or message is covered without a word here."""
+    """Build a Hypothesis strategy from a type annotation, so new events and messages are covered automatically."""
     origin, args = get_origin(kind), get_args(kind)
     if origin is Annotated:
         return values_of(args[0], (*args[1:], *metadata))
     if origin in {Union, types.UnionType}:
-        return st.one_of([values_of(each, metadata) for each in args])
+        return st.one_of([values_of(member, metadata) for member in args])
     if origin is Literal:
         return st.sampled_from(args)
     if origin is tuple and args[-1] is not Ellipsis:
@@ -85,8 +85,8 @@ def values_of(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchStrategy[An
 
 def scalars_of(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
     bounds = limits(metadata)
-    if judges := [note.func for note in metadata if isinstance(note, AfterValidator)]:
-        return STRATEGY_NAMES if validate_strategy in judges else MODEL_NAMES
+    if validators := [annotation.func for annotation in metadata if isinstance(annotation, AfterValidator)]:
+        return STRATEGY_NAMES if validate_strategy in validators else MODEL_NAMES
     if kind is str:
         return (
             IDS if bounds["pattern"] else st.text(min_size=bounds["min_length"], max_size=min(bounds["max_length"], 40))
@@ -109,41 +109,41 @@ def scalars_of(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
 
 
 def limits(metadata: tuple[Any, ...]) -> dict[str, Any]:
-    """The bounds among pydantic's and annotated_types' notes."""
-    found: dict[str, Any] = {
+    """Collect the bounds from pydantic and annotated_types metadata."""
+    constraints: dict[str, Any] = {
         "ge": -(2**53), "le": 2**53, "exclusive": False, "min_length": 0, "max_length": 40, "pattern": None,
     }  # fmt: skip
-    for note in metadata:
-        for part in note.metadata if isinstance(note, FieldInfo) else [note]:
-            match part:
+    for annotation in metadata:
+        for constraint in annotation.metadata if isinstance(annotation, FieldInfo) else [annotation]:
+            match constraint:
                 case annotated_types.Ge(ge=bound):
-                    found["ge"] = bound
+                    constraints["ge"] = bound
                 case annotated_types.Gt(gt=bound):
-                    found |= {"ge": bound, "exclusive": True}
+                    constraints |= {"ge": bound, "exclusive": True}
                 case annotated_types.Le(le=bound):
-                    found["le"] = bound
+                    constraints["le"] = bound
                 case annotated_types.Lt(lt=bound):
-                    found["le"] = bound - 1
+                    constraints["le"] = bound - 1
                 case annotated_types.MinLen(min_length=bound):
-                    found["min_length"] = bound
+                    constraints["min_length"] = bound
                 case annotated_types.MaxLen(max_length=bound):
-                    found["max_length"] = bound
+                    constraints["max_length"] = bound
                 case StringConstraints(pattern=pattern):
-                    found["pattern"] = pattern
-                case _ if getattr(part, "pattern", None):
-                    found["pattern"] = part.pattern
-    return found
+                    constraints["pattern"] = pattern
+                case _ if getattr(constraint, "pattern", None):
+                    constraints["pattern"] = constraint.pattern
+    return constraints
 
 
 @cache
 def models_of(model: type[BaseModel]) -> st.SearchStrategy[Any]:
     fields = {name: values_of(field.annotation, tuple(field.metadata)) for name, field in model.model_fields.items()}
-    return st.fixed_dictionaries(fields).map(lambda plain: model(**plain))
+    return st.fixed_dictionaries(fields).map(lambda data: model(**data))
 
 
 EVENTS = get_args(get_args(Event)[0])
 MESSAGES = get_args(get_args(Message)[0])
-JUNK = st.binary(max_size=80) | PLAIN.map(lambda plain: json.dumps(plain).encode())
+JUNK = st.binary(max_size=80) | PLAIN.map(lambda data: json.dumps(data).encode())
 
 
 def a_record() -> Record:
@@ -152,7 +152,7 @@ def a_record() -> Record:
 
 
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
-def test_a_record_comes_back_as_it_was_written(event):
+def test_record_round_trips(event):
     @settings(max_examples=25, deadline=None, database=None)
     @given(models_of(event), models_of(By), TIMES, st.integers(0, 2**53), st.none() | st.integers(0, 9))
     def law(event, by, at, index, cause):
@@ -160,7 +160,7 @@ def test_a_record_comes_back_as_it_was_written(event):
         line = encode_record(record)
         assert line.endswith(b"\n")
         assert line.count(b"\n") == 1
-        assert b"\0" not in line, "zeros mark what was never written"
+        assert b"\0" not in line, "NUL bytes mark unwritten space"
         assert decode_line(line) == record
         assert decode_line(line.rstrip(b"\n")) == record
 
@@ -168,7 +168,7 @@ def test_a_record_comes_back_as_it_was_written(event):
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: message.__name__)
-def test_a_message_comes_back_as_it_was_packed(message):
+def test_message_round_trips(message):
     @settings(max_examples=15, deadline=None, database=None)
     @given(models_of(message), IDS, st.text(max_size=9))
     def law(body, source, cluster):
@@ -181,19 +181,19 @@ def test_a_message_comes_back_as_it_was_packed(message):
 
 
 @pytest.mark.parametrize("content", [b"", b"\0", b"{}\0\xff" * 3])
-def test_bytes_come_back_as_they_were_sent(content):
-    sent = encode_envelope(Envelope(source="n-1", body=FileChunk(content=content, wait_seconds=0.5)))
-    assert decode_envelope(sent).body == FileChunk(content=content, wait_seconds=0.5)
-    for other in (
-        sent.partition(b"\0")[0],
+def test_binary_payload_round_trips(content):
+    encoded = encode_envelope(Envelope(source="n-1", body=FileChunk(content=content, wait_seconds=0.5)))
+    assert decode_envelope(encoded).body == FileChunk(content=content, wait_seconds=0.5)
+    for invalid in (
+        encoded.partition(b"\0")[0],
         encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())) + b"\0" + content,
     ):
-        with pytest.raises(InvalidMessageError, match="bytes behind"):
-            decode_envelope(other)
+        with pytest.raises(InvalidMessageError, match="unexpected or missing binary payload"):
+            decode_envelope(invalid)
 
 
 def without_none(value: Any) -> Any:
-    """Nothing is written for a None in a mapping, so it is no difference."""
+    """Recursively drop None values from mappings, as the encoder does."""
     if isinstance(value, dict):
         return {key: without_none(inner) for key, inner in value.items() if inner is not None}
     return [without_none(inner) for inner in value] if isinstance(value, list | tuple) else value
@@ -201,13 +201,13 @@ def without_none(value: Any) -> Any:
 
 @settings(max_examples=50, deadline=None, database=None)
 @given(models_of(SegmentHeader), models_of(SegmentFooter))
-def test_headers_and_closings_come_back(header, closing):
+def test_header_and_footer_round_trip(header, footer):
     header = header.model_copy(update={"format": LOG_FORMAT_VERSION})
     assert decode_line(encode_header(header)) == header
-    assert decode_line(encode_footer(closing)) == closing
+    assert decode_line(encode_footer(footer)) == footer
 
 
-def test_the_crc_is_zlibs_over_what_stands_before_it():
+def test_checksum_is_crc32_of_preceding_bytes():
     line = encode_record(a_record())
     head, _, tail = line.partition(b',"crc":"')
     assert tail == b'%08x"}\n' % zlib.crc32(head)
@@ -215,22 +215,22 @@ def test_the_crc_is_zlibs_over_what_stands_before_it():
 
 
 @pytest.mark.parametrize("bit", [0, 5, 7])
-def test_a_flipped_bit_is_seen_wherever_it_is(bit):
+def test_bit_flip_is_detected_at_any_offset(bit):
     line = encode_record(a_record()).rstrip(b"\n")
-    for place in range(len(line)):
-        damaged = line[:place] + bytes([line[place] ^ 1 << bit]) + line[place + 1 :]
+    for offset in range(len(line)):
+        corrupt = line[:offset] + bytes([line[offset] ^ 1 << bit]) + line[offset + 1 :]
         with pytest.raises(BadLineError):
-            decode_line(damaged)
+            decode_line(corrupt)
 
 
-def test_a_cut_line_is_seen_wherever_it_is_cut():
+def test_truncation_is_detected_at_any_offset():
     line = encode_record(a_record()).rstrip(b"\n")
     for end in range(len(line)):
         with pytest.raises(BadLineError):
             decode_line(line[:end])
 
 
-def test_an_unknown_event_is_told_apart_from_damage():
+def test_unknown_event_is_distinguished_from_corruption():
     body = json.loads(encode_record(a_record()))
     del body["crc"]
     body["event"] = {"type": "CoffeeMade", "cups": 2}
@@ -243,8 +243,8 @@ def test_an_unknown_event_is_told_apart_from_damage():
 
 
 @pytest.mark.parametrize("name", NO_MODEL_NAMES)
-def test_a_name_that_no_model_has_is_refused_in_a_log_and_from_another_node(name):
-    hostile = json.dumps(name).encode()
+def test_invalid_model_name_is_rejected_in_logs_and_messages(name):
+    invalid_name = json.dumps(name).encode()
     for event in (
         InstanceCreated(instance=an_instance()),
         NodeDownloadProgress(download_progress=a_download("a")),
@@ -253,23 +253,23 @@ def test_a_name_that_no_model_has_is_refused_in_a_log_and_from_another_node(name
         body = line.partition(b',"crc":')[0] + b"}"
         assert decode_line(append_crc(body)) == decode_line(line)
         with pytest.raises(BadLineError, match="model name"):
-            decode_line(append_crc(body.replace(b'"tiny"', hostile)))
-    wish = Submission(command_id="c", by=By(node="n-1"), command=a_wish())
-    sent = encode_envelope(Envelope(source="n-1", body=SubmitRequest(term=1, submissions=(wish,))))
-    assert b'"tiny"' in sent
+            decode_line(append_crc(body.replace(b'"tiny"', invalid_name)))
+    submission = Submission(command_id="c", by=By(node="n-1"), command=a_wish())
+    encoded = encode_envelope(Envelope(source="n-1", body=SubmitRequest(term=1, submissions=(submission,))))
+    assert b'"tiny"' in encoded
     with pytest.raises(InvalidMessageError, match="model name"):
-        decode_envelope(sent.replace(b'"tiny"', hostile))
+        decode_envelope(encoded.replace(b'"tiny"', invalid_name))
 
 
-def test_a_newer_format_is_named():
-    plain = {"kind": "exo-log", "format": LOG_FORMAT_VERSION + 1, "anything": "else"}
+def test_newer_log_format_error_includes_version():
+    data = {"kind": "exo-log", "format": LOG_FORMAT_VERSION + 1, "anything": "else"}
     with pytest.raises(NewerFormatError, match=str(LOG_FORMAT_VERSION + 1)):
-        decode_line(append_crc(json.dumps(plain).encode()))
+        decode_line(append_crc(json.dumps(data).encode()))
 
 
 @settings(max_examples=300, deadline=None, database=None)
 @given(JUNK)
-def test_junk_is_a_bad_line_and_nothing_else(junk):
+def test_junk_line_raises_only_bad_line_error(junk):
     for line in (
         junk,
         append_crc(junk + b"}"),
@@ -282,7 +282,7 @@ def test_junk_is_a_bad_line_and_nothing_else(junk):
 
 @settings(max_examples=300, deadline=None, database=None)
 @given(JUNK)
-def test_junk_is_a_foreign_message_and_nothing_else(junk):
+def test_junk_message_raises_only_invalid_message_error(junk):
     for payload in (junk, b'{"v":1,"source":"n-1","body":' + junk + b"}"):
         with pytest.raises(InvalidMessageError) as caught:
             decode_envelope(payload)
@@ -290,7 +290,7 @@ def test_junk_is_a_foreign_message_and_nothing_else(junk):
 
 
 @pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":2,"a":' + b"[" * 200_000])
-def test_a_depth_bomb_is_refused_like_anything_else(bomb):
+def test_deeply_nested_json_is_rejected(bomb):
     with pytest.raises(InvalidMessageError):
         decode_envelope(bomb)
     with pytest.raises(BadLineError):
@@ -301,7 +301,7 @@ def test_a_depth_bomb_is_refused_like_anything_else(bomb):
         decode_line(append_crc(b'{"kind":"exo-log","state":' + bomb + b"}"))
 
 
-def test_another_protocol_is_named():
+def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     envelope |= {"v": 2, "more": True}
     with pytest.raises(InvalidMessageError, match="protocol 2") as caught:
@@ -309,18 +309,18 @@ def test_another_protocol_is_named():
     assert caught.value.reason == "protocol"
 
 
-def test_another_protocol_is_refused_though_its_fields_fit():
+def test_protocol_mismatch_is_rejected_despite_valid_fields():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     with pytest.raises(InvalidMessageError) as caught:
         decode_envelope(json.dumps(envelope | {"v": 2}).encode())
     assert caught.value.reason == "protocol"
 
 
-def test_a_number_without_end_is_a_bad_line():
+def test_oversized_integer_is_a_bad_line():
     with pytest.raises(BadLineError):
         decode_line(append_crc(b'{"kind":"exo-log","format":' + b"9" * 5000 + b"}"))
 
 
-def test_ids_from_outside_are_judged():
+def test_envelope_source_id_is_validated():
     with pytest.raises(InvalidMessageError):
         decode_envelope(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())).replace(b'"n-1"', b'"../../etc"'))

@@ -1,4 +1,4 @@
-"""Walking: every place has the state and the neighbours that it has in the log, from wherever it is reached."""
+"""LogCursor and the replay stepper: the state and surrounding rows at each log position."""
 
 import pytest
 from hypothesis import given, settings
@@ -19,26 +19,26 @@ from tests.support.hypothesis_strategies import LOGS
 
 
 def a_walk(records, findings=()):
-    placed = [IndexedEvent(each.index, each.event, each.at, each.term, each.by) for each in records]
-    return LogCursor(InMemoryLog(placed=placed), findings)
+    events = [IndexedEvent(record.index, record.event, record.at, record.term, record.by) for record in records]
+    return LogCursor(InMemoryLog(placed=events), findings)
 
 
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
-def test_each_place_is_the_fold_to_there(records):
-    before, cursor.CHECKPOINT_INTERVAL = cursor.CHECKPOINT_INTERVAL, 4
+def test_view_matches_fold_at_every_position(records):
+    original_interval, cursor.CHECKPOINT_INTERVAL = cursor.CHECKPOINT_INTERVAL, 4
     try:
-        walk, state = a_walk(records), State()
-        for place, record in enumerate(records):
+        log_cursor, state = a_walk(records), State()
+        for position, record in enumerate(records):
             fold_event(state, record.event, record.index, record.at)
             state.index = record.index
-            stand = walk.view_at(place, 2)
-            assert stand.state == state
-            assert stand.rows[stand.selected_row]["index"] == record.index
-            around = range(max(0, place - 2), min(len(records), place + 3))
-            assert [each["index"] for each in stand.rows] == list(around)
+            view = log_cursor.view_at(position, 2)
+            assert view.state == state
+            assert view.rows[view.selected_row]["index"] == record.index
+            neighbors = range(max(0, position - 2), min(len(records), position + 3))
+            assert [row["index"] for row in view.rows] == list(neighbors)
     finally:
-        cursor.CHECKPOINT_INTERVAL = before
+        cursor.CHECKPOINT_INTERVAL = original_interval
 
 
 EVENTS = [
@@ -52,47 +52,47 @@ PLACED = [IndexedEvent(index, event) for index, event in enumerate(EVENTS, 10)]
 
 @pytest.fixture
 def walk():
-    recorded = InMemoryLog(timed=False, base=State(index=9, nodes={"a": Node(facts=a_node("a"))}), placed=PLACED)
-    return LogCursor(recorded, recorded.check_invariants(PLACED).sorted_by_index())
+    log = InMemoryLog(timed=False, base=State(index=9, nodes={"a": Node(facts=a_node("a"))}), placed=PLACED)
+    return LogCursor(log, log.check_invariants(PLACED).sorted_by_index())
 
 
-@pytest.mark.parametrize(("index", "place"), [(0, 0), (10, 0), (12, 2), (13, 3), (99, None)])
-def test_the_place_of_an_index(walk, index, place):
-    assert walk.find_position(index) == place
+@pytest.mark.parametrize(("index", "position"), [(0, 0), (10, 0), (12, 2), (13, 3), (99, None)])
+def test_find_position_maps_record_index(walk, index, position):
+    assert walk.find_position(index) == position
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "step", "found"),
+    ("text", "position", "step", "expected"),
     [("Ready", 0, 1, 1), ("Deleted", 3, 1, 2), ("Idle", 0, -1, 3), ("i-0", 1, 1, 3), ("Moon", 0, 1, None)],
 )
-def test_what_is_looked_for_is_found_round_the_end(walk, text, place, step, found):
-    assert walk.search(text, place, step) == found
+def test_search_wraps_around(walk, text, position, step, expected):
+    assert walk.search(text, position, step) == expected
 
 
-def test_findings_are_told_where_they_hold(walk):
-    assert [[each.kind for each in walk.view_at(place, 0).findings] for place in range(4)] == [
+def test_view_lists_findings_active_at_position(walk):
+    assert [[finding.kind for finding in walk.view_at(position, 0).findings] for position in range(4)] == [
         [], [], ["stale_runner"], ["stale_runner"],
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("lines", [6, 12, 40])
-def test_the_view_fits_and_names_what_the_record_is_about(walk, lines):
-    shown = render_stepper(walk.view_at(3, 1), "record 13", 100, lines, None)
-    assert len(shown) == lines
-    text = "\n".join(shown)
+def test_stepper_fits_screen_and_highlights_affected_entity(walk, lines):
+    screen = render_stepper(walk.view_at(3, 1), "record 13", 100, lines, None)
+    assert len(screen) == lines
+    text = "\n".join(screen)
     assert "record 13" in text
     if lines == 40:
-        assert "*   runner i-0, which nothing places: RunnerIdle since record 13" in text
+        assert "*   runner i-0 (orphaned): RunnerIdle since record 13" in text
         assert "stale_runner i-0" in text
-        assert "\x1b[7m" in next(each for each in shown if "RunnerReady -> RunnerIdle" in each)
+        assert "\x1b[7m" in next(line for line in screen if "RunnerReady -> RunnerIdle" in line)
 
 
-def test_what_is_hostile_is_printed_as_text(walk):
+def test_stepper_escapes_control_sequences(walk):
     assert "\x1b]" not in "".join(render_stepper(walk.view_at(0, 1), "\x1b]0;x", 80, 20, "\x1b]0;x"))
 
 
-def test_what_a_header_brings_behind_a_gap_counts_from_there():
-    """Records 3 and 4 are missing: what they did is in the header behind them."""
+def test_header_state_applies_after_gap():
+    """Records 3 and 4 are missing; the next header contains their effects."""
     missing = [RunnerStatusUpdated(runner_id="i-0", runner_status=a_status("Loaded"), attempt=1), EVENTS[2]]
     before = [*EVENTS[:2], RunnerStatusUpdated(runner_id="i-0", runner_status=a_status("Running"), attempt=1)]
     after = [RunnerStatusUpdated(runner_id="i-0", runner_status=a_status("Shutdown"), attempt=1)]
@@ -103,14 +103,14 @@ def test_what_a_header_brings_behind_a_gap_counts_from_there():
     header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=4, base_term=1, state_hash=state.hash(), state=state.dump()
     )
-    fold, recorded, lanes = LogFold(), InMemoryLog(), TimelineBuilder()
-    fold.add_observer(recorded.observe)
-    fold.add_observer(lambda met, placed, _size: lanes.observe(met, placed))
+    fold, log, timeline = LogFold(), InMemoryLog(), TimelineBuilder()
+    fold.add_observer(log.observe)
+    fold.add_observer(lambda prior_state, indexed_event, _size: timeline.observe(prior_state, indexed_event))
     for line in (*records[:3], header, records[5]):
         fold.feed(line)
-    walk = LogCursor(recorded)
-    assert walk.view_at(3, 0).state == fold.state
-    assert walk.view_at(2, 0).state.instances
-    drawn = {each["id"]: each["spans"] for each in lanes.to_dict((), (), fold.state)["lanes"]}
-    assert [(each["status"], each["from_index"], each["to_index"]) for each in drawn["i"]] == [("Placed", 0, 5)]
-    assert [each["to_index"] for each in drawn["i-0"]] == [2, 5, 5]
+    log_cursor = LogCursor(log)
+    assert log_cursor.view_at(3, 0).state == fold.state
+    assert log_cursor.view_at(2, 0).state.instances
+    spans = {lane["id"]: lane["spans"] for lane in timeline.to_dict((), (), fold.state)["lanes"]}
+    assert [(span["status"], span["from_index"], span["to_index"]) for span in spans["i"]] == [("Placed", 0, 5)]
+    assert [span["to_index"] for span in spans["i-0"]] == [2, 5, 5]

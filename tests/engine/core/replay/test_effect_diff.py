@@ -21,7 +21,9 @@ from tests.support.builders import at
 
 
 def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", task_id="t", reason="left", digest="0"):
-    refusal = ErrorResponse(code=code, reason=text, hint=text, details={"nearest": {"what": text, "command": command}})
+    rejection = ErrorResponse(
+        code=code, reason=text, hint=text, details={"nearest": {"what": text, "command": command}}
+    )
     events = [
         TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.FAILED, error_message=text),
         NodeTimedOut(node_id="b", reason=reason),
@@ -36,12 +38,14 @@ def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", ta
         ],
         records=records,
         messages=[
-            SendResponse(0, refusal),
-            Publish("events", LogBatch(term=1, lines=tuple(encode_record(each).decode().rstrip() for each in records))),
+            SendResponse(0, rejection),
+            Publish(
+                "events", LogBatch(term=1, lines=tuple(encode_record(record).decode().rstrip() for record in records))
+            ),
             Publish("events", Heartbeat(term=1, master="a", head=1, state_hash=digest)),
         ],
         actions=[EndTask(task_id, code, text)],
-        responses=[ClientResponse(1, CommandResult(command_id="c", status="refused", refusal=refusal))],
+        responses=[ClientResponse(1, CommandResult(command_id="c", status="refused", refusal=rejection))],
         stop=StopNode(text, text),
     )
     return serialize_effects(effects, ReplyHandleIds())

@@ -1,4 +1,4 @@
-"""Replay: the fold of lines, what headers and closings are compared with, and where it stops."""
+"""LogFold: replay of log lines, hash verification, ordering checks and stop points."""
 
 import pytest
 from hypothesis import given, settings
@@ -33,7 +33,7 @@ def state_at(index, records=RECORDS):
     return state
 
 
-def a_header(state=None, /, **other):
+def a_header(state=None, /, **overrides):
     state = state or State()
     fields = {
         "version": "1",
@@ -44,11 +44,13 @@ def a_header(state=None, /, **other):
         "state_hash": state.hash(),
         "state": state.dump(),
     }
-    return SegmentHeader.model_validate(fields | other)
+    return SegmentHeader.model_validate(fields | overrides)
 
 
-def a_closing(state, /, **other):
-    return SegmentFooter.model_validate({"index": state.index, "term": state.term, "state_hash": state.hash()} | other)
+def a_closing(state, /, **overrides):
+    return SegmentFooter.model_validate(
+        {"index": state.index, "term": state.term, "state_hash": state.hash()} | overrides
+    )
 
 
 def folded(*lines, check=True):
@@ -59,10 +61,10 @@ def folded(*lines, check=True):
 
 
 def kinds(fold):
-    return [(each["kind"], each["since_index"]) for each in fold.result()["findings"]]
+    return [(finding["kind"], finding["since_index"]) for finding in fold.result()["findings"]]
 
 
-def test_a_log_adds_up_to_its_state():
+def test_fold_reconstructs_state():
     fold = folded(a_header(), *RECORDS, a_closing(state_at(6)))
     assert fold.result() == {
         "format": "exo-log/1",
@@ -78,7 +80,7 @@ def test_a_log_adds_up_to_its_state():
     assert not fold.diverged
 
 
-def test_a_log_without_records_is_the_state_it_begins_with():
+def test_empty_log_yields_header_state():
     result = folded(a_header(state_at(4))).result()
     assert (result["events"], result["first_index"], result["last_index"]) == (0, None, 4)
     assert load(result["state"]) == state_at(4)
@@ -86,8 +88,8 @@ def test_a_log_without_records_is_the_state_it_begins_with():
 
 @settings(max_examples=40, deadline=None, database=None)
 @given(st.integers(-1, 6), st.integers(-1, 6))
-def test_segments_add_up_to_the_same_wherever_they_are_cut(one, other):
-    first, second = sorted([one, other])
+def test_state_is_independent_of_segment_boundaries(cut_a, cut_b):
+    first, second = sorted([cut_a, cut_b])
     lines = [a_header(), *RECORDS[: first + 1]]
     lines += [a_header(state_at(first)), *RECORDS[first + 1 : second + 1], a_closing(state_at(second))]
     lines += [a_header(state_at(second)), *RECORDS[second + 1 :]]
@@ -100,7 +102,7 @@ def test_segments_add_up_to_the_same_wherever_they_are_cut(one, other):
 
 @pytest.mark.parametrize("index", range(-1, 7))
 @pytest.mark.parametrize("check", [True, False])
-def test_it_stops_where_it_is_told_to(index, check):
+def test_fold_stops_at_requested_index(index, check):
     fold = LogFold(check=check)
     fold.stop_at(index)
     for line in [a_header(), *RECORDS[:3], a_header(state_at(2)), *RECORDS[3:], a_closing(state_at(6))]:
@@ -110,7 +112,7 @@ def test_it_stops_where_it_is_told_to(index, check):
     assert fold.result()["state_hash"] == state_at(index).hash()
 
 
-def test_a_gap_never_passes_the_place_to_stop_at():
+def test_gap_does_not_overshoot_stop_index():
     fold = LogFold()
     fold.stop_at(3)
     for line in [a_header(), *RECORDS[:3], RECORDS[5]]:
@@ -119,13 +121,13 @@ def test_a_gap_never_passes_the_place_to_stop_at():
     assert fold.state == state_at(2)
 
 
-# The order of the log ------------------------------------------------------------------------------------------------
+# Record ordering
 
 ORDER = {
     "a record is missing": ([a_header(), *RECORDS[:3], *RECORDS[4:]], [("index_gap", 4)]),
-    "a record comes twice": ([a_header(), *RECORDS[:3], *RECORDS[2:]], [("index_gap", 2)]),
+    "duplicate record": ([a_header(), *RECORDS[:3], *RECORDS[2:]], [("index_gap", 2)]),
     "the beginning is missing": (RECORDS[2:], [("index_gap", 2)]),
-    "an index without end": (
+    "huge index": (
         [a_header(), *RECORDS[:3], RECORDS[3].model_copy(update={"index": 1 << 70})],
         [("index_gap", 1 << 70)],
     ),
@@ -141,65 +143,68 @@ ORDER = {
 
 @pytest.mark.parametrize(("lines", "expected"), ORDER.values(), ids=ORDER)
 @pytest.mark.parametrize("check", [True, False])
-def test_what_is_out_of_order_is_found_without_being_asked_for(lines, expected, check):
+def test_ordering_errors_are_reported_even_without_check(lines, expected, check):
     fold = folded(*lines, check=check)
-    found = [each for each in kinds(fold) if each[0] in {"index_gap", "term_regression"}]
-    assert found == expected
+    actual = [finding for finding in kinds(fold) if finding[0] in {"index_gap", "term_regression"}]
+    assert actual == expected
     assert fold.findings.fails_check
-    assert not fold.diverged, "it is the gap that is told, not what follows from it"
+    assert not fold.diverged, "a gap must not also be reported as divergence"
 
 
-def test_a_gap_says_what_is_missing():
+def test_gap_finding_names_missing_records():
     (finding,) = folded(a_header(), *RECORDS[:3], *RECORDS[5:]).result()["findings"]
-    assert finding["why"] == "record 5 came after record 2: records 3 to 4 are missing"
-    assert finding["remedy"].startswith("take the log of another node")
+    assert finding["why"] == "record 5 appears after record 2: records 3 to 4 are missing"
+    assert finding["remedy"].startswith("replay another node's log")
 
 
-def test_behind_a_gap_a_header_brings_the_whole_state_again():
+def test_header_restores_state_after_gap():
     fold = folded(a_header(), RECORDS[0], *RECORDS[2:4], a_header(state_at(3)), *RECORDS[4:], a_closing(state_at(6)))
     assert fold.state == state_at(6)
     assert ("index_gap", 2) in kinds(fold)
 
 
-def test_another_history_that_says_so_is_no_gap():
+def test_adopted_snapshot_is_not_a_gap():
     header = a_header(state_at(4), adopted_from={"term": 1, "index": 6})
     fold = folded(a_header(), *RECORDS[:2], header, *RECORDS[5:])
     assert kinds(fold) == []
     assert fold.state == state_at(6)
 
 
-# Recorded hashes -----------------------------------------------------------------------------------------------------
+# Recorded hashes
 
 DIVERGED = {
-    "a closing": [a_header(), *RECORDS, a_closing(state_at(6), state_hash="0" * 64)],
+    "a footer": [a_header(), *RECORDS, a_closing(state_at(6), state_hash="0" * 64)],
     "a later header": [a_header(), *RECORDS[:3], a_header(state_at(2), state_hash="0" * 64), *RECORDS[3:]],
     "the first header": [a_header(state_hash="0" * 64), *RECORDS],
 }
 
 
 @pytest.mark.parametrize("lines", DIVERGED.values(), ids=DIVERGED)
-def test_another_hash_than_recorded_is_told_once(lines):
+def test_hash_mismatch_is_reported_once(lines):
     fold = folded(*lines, a_closing(state_at(6), state_hash="1" * 64), check=False)
     assert fold.diverged
-    assert [each["kind"] for each in fold.result()["findings"]] == ["diverged"]
+    assert [finding["kind"] for finding in fold.result()["findings"]] == ["diverged"]
     assert fold.state == state_at(6)
 
 
-def test_clock_times_make_no_difference_to_the_hash():
+def test_state_hash_ignores_timestamps():
     later = [record.model_copy(update={"at": record.at.replace(year=2030)}) for record in RECORDS]
     assert not folded(a_header(), *later, a_closing(state_at(6))).diverged
 
 
-@pytest.mark.parametrize("other", [{"state": {"runners": 3}}, {"base_index": 7}])
-def test_a_header_whose_state_is_none_is_refused(other):
-    with pytest.raises(BadLineError, match="the header's state"):
-        folded(a_header(**other))
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [({"state": {"runners": 3}}, "invalid state in header"), ({"base_index": 7}, "header state is at index -1")],
+)
+def test_header_with_invalid_state_is_rejected(overrides, message):
+    with pytest.raises(BadLineError, match=message):
+        folded(a_header(**overrides))
 
 
-# Lines passed over ---------------------------------------------------------------------------------------------------
+# Skipped lines
 
 
-def test_an_unknown_event_keeps_its_place():
+def test_skipped_unknown_event_consumes_its_index():
     fold = folded(a_header(), *RECORDS[:3])
     fold.skip_line(unknown=True)
     for line in [*RECORDS[4:], a_closing(state_at(6))]:
@@ -209,7 +214,7 @@ def test_an_unknown_event_keeps_its_place():
     assert not fold.diverged
 
 
-def test_damage_leaves_a_gap():
+def test_skipped_corrupt_line_leaves_gap():
     fold = folded(a_header(), *RECORDS[:3])
     fold.skip_line(unknown=False)
     for line in RECORDS[4:]:
@@ -218,7 +223,7 @@ def test_damage_leaves_a_gap():
     assert fold.result()["notes"] == {"damaged_lines": 1}
 
 
-def test_notes_count_what_is_no_finding():
+def test_harmless_leftover_tasks_are_counted_in_notes():
     tasks = [
         TaskCreated(task_id="t", task=a_task("t", status=TaskStatus.CANCELLED)),
         TaskCreated(task_id="u", task=a_task("u", status=TaskStatus.COMPLETE)),
@@ -230,7 +235,7 @@ def test_notes_count_what_is_no_finding():
     assert fold.result()["notes"] == {"worker_tasks": 1, "cancelled_tasks": 1, "finished_tasks": 1}
 
 
-def test_findings_come_in_the_order_in_which_they_began():
+def test_findings_are_sorted_by_start_index():
     records = [
         a_record(event, index, seconds=40 * index)
         for index, event in enumerate([*EVENTS[:5], EVENTS[5], EVENTS[0], EVENTS[1], EVENTS[0], EVENTS[1]])
@@ -238,7 +243,7 @@ def test_findings_come_in_the_order_in_which_they_began():
     assert kinds(folded(a_header(), *records)) == [("stale_runner", 5), ("overwritten_instance", 9)]
 
 
-# Laws over any log ---------------------------------------------------------------------------------------------------
+# Properties
 
 
 def whole(*lines):
@@ -250,29 +255,29 @@ def whole(*lines):
 
 @settings(max_examples=100, deadline=None, database=None)
 @given(LOGS, st.integers(0, 25))
-def test_a_snapshot_anywhere_changes_nothing(records, cut):
+def test_inserted_snapshot_does_not_change_result(records, cut):
     middle = state_at(cut - 1, records)
-    parted = [*records[:cut], a_closing(middle), a_header(middle), *records[cut:]]
-    assert whole(a_header(), *parted) == whole(a_header(), *records)
+    segmented = [*records[:cut], a_closing(middle), a_header(middle), *records[cut:]]
+    assert whole(a_header(), *segmented) == whole(a_header(), *records)
 
 
 @settings(max_examples=100, deadline=None, database=None)
 @given(LOGS, st.integers(0, 25))
-def test_a_fold_that_goes_on_from_a_mark_ends_as_the_whole(records, cut):
-    first, second, one = LogFold(), LogFold(), LogFold()
+def test_resumed_fold_matches_full_fold(records, cut):
+    first, second, full = LogFold(), LogFold(), LogFold()
     for line in (a_header(), *records[:cut]):
         first.feed(line)
     second.resume(load(first.state.dump()), first.checkpoint())
     for line in records[cut:]:
         second.feed(line)
     for line in (a_header(), *records):
-        one.feed(line)
-    assert second.result() == one.result()
+        full.feed(line)
+    assert second.result() == full.result()
 
 
 @settings(max_examples=50, deadline=None, database=None)
 @given(LOGS)
-def test_at_every_index_it_is_the_fold_to_there(records):
+def test_stop_at_matches_fold_of_prefix(records):
     for index in range(len(records)):
         fold = LogFold(check=True)
         fold.stop_at(index)

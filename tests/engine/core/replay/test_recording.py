@@ -1,4 +1,4 @@
-"""Steps as lines: all inputs and effects come back, in their order, without what chats say; the rest is refused."""
+"""Recording format: round trips of inputs and effects, removal of chat content, and invalid input."""
 
 import json
 from dataclasses import fields, is_dataclass
@@ -69,15 +69,15 @@ NOW = Now(1.5, at(2.0))
 
 
 class Waits:
-    """Somebody who waits for an answer."""
+    """An opaque stand-in for a caller awaiting a response."""
 
 
 def dataclasses_of(kind: type) -> st.SearchStrategy[Any]:
-    """Values of a dataclass of the core. A new input or effect is covered without a word here."""
+    """Build a Hypothesis strategy for a dataclass, so new inputs and effects are covered automatically."""
     if not is_dataclass(kind):
         return models_of(kind)
     hints = get_type_hints(kind)
-    return st.builds(kind, **{each.name: _field(hints[each.name]) for each in fields(kind)})
+    return st.builds(kind, **{field.name: _field(hints[field.name]) for field in fields(kind)})
 
 
 def _field(hint: Any) -> st.SearchStrategy[Any]:
@@ -89,42 +89,42 @@ def _field(hint: Any) -> st.SearchStrategy[Any]:
 
 
 def effect_types() -> list[type]:
-    """Every class that stands in a field of Effects, by itself, in a list or in a union."""
-    found: dict[type, None] = {}
+    """Return every class used by a field of Effects, directly or inside a list or union."""
+    types: dict[type, None] = {}
 
     def visit(hint: Any) -> None:
-        for each in get_args(hint):
-            visit(each)
+        for arg in get_args(hint):
+            visit(arg)
         if isinstance(hint, type) and not get_args(hint) and hint is not type(None):
-            found[hint] = None
+            types[hint] = None
 
     for hint in get_type_hints(Effects).values():
         visit(hint)
-    return list(found)
+    return list(types)
 
 
 def alike(one: object, other: object) -> bool:
-    """Equal, but for a None in a map, for which nothing is written."""
+    """Compare two values, ignoring None entries in mappings, which the encoder omits."""
     if isinstance(one, BaseModel) and isinstance(other, BaseModel):
         return type(one) is type(other) and without_none(one.model_dump()) == without_none(other.model_dump())
     return one == other
 
 
 @pytest.mark.parametrize("kind", [Start, *get_args(Input)], ids=lambda kind: kind.__name__)
-def test_an_input_comes_back(kind):
+def test_input_round_trips(kind):
     @settings(max_examples=40, deadline=None, database=None)
     @given(dataclasses_of(kind), TIMES, st.floats(0, 1e9), st.none() | st.integers(0, 99))
     def law(told, when, seconds, streams):
         line = encode_step(told, Now(seconds, when), streams, {}, ReplyHandleIds())
         assert line.endswith(b"}\n")
         assert line.count(b"\n") == 1
-        step, back = decode_step(line)
+        step, decoded = decode_step(line)
         assert (step.now, step.open_streams, step.effects) == (Now(seconds, when), streams, {})
-        assert type(back) is kind
-        assert encode_step(back, step.now, streams, {}, ReplyHandleIds()) == line
-        for each in fields(kind):
-            before, after = getattr(told, each.name), getattr(back, each.name)
-            if each.name == "reply_to":
+        assert type(decoded) is kind
+        assert encode_step(decoded, step.now, streams, {}, ReplyHandleIds()) == line
+        for field in fields(kind):
+            before, after = getattr(told, field.name), getattr(decoded, field.name)
+            if field.name == "reply_to":
                 assert after == 0
             elif not isinstance(before, Envelope) or type(before.body) not in {
                 ControlRequest,
@@ -138,15 +138,15 @@ def test_an_input_comes_back(kind):
 
 
 @pytest.mark.parametrize("kind", effect_types(), ids=lambda kind: kind.__name__)
-def test_an_effect_is_plain_and_another_one_is_another(kind):
+def test_effects_serialize_to_equal_json_only_if_equal(kind):
     @settings(max_examples=25, deadline=None, database=None)
     @given(dataclasses_of(kind), dataclasses_of(kind))
     def law(one, other):
-        tokens = ReplyHandleIds()
-        texts = [to_json_value(each, tokens) for each in (one, other)]
-        assert json.loads(json.dumps(texts)) == texts
-        assert not is_dataclass(kind) or texts[0]["type"] == ENCODINGS[kind].tag
-        is_same = list(diff_json(*texts)) == []
+        handle_ids = ReplyHandleIds()
+        serialized = [to_json_value(effect, handle_ids) for effect in (one, other)]
+        assert json.loads(json.dumps(serialized)) == serialized
+        assert not is_dataclass(kind) or serialized[0]["type"] == ENCODINGS[kind].tag
+        is_same = list(diff_json(*serialized)) == []
         assert is_same == (without_none(_shown(one)) == without_none(_shown(other)))
 
     law()
@@ -155,17 +155,17 @@ def test_an_effect_is_plain_and_another_one_is_another(kind):
 def _shown(value: Any) -> object:
     if isinstance(value, BaseModel):
         return value.model_dump()
-    return {each.name: _shown(getattr(value, each.name)) for each in fields(value)} if is_dataclass(value) else value
+    return {field.name: _shown(getattr(value, field.name)) for field in fields(value)} if is_dataclass(value) else value
 
 
-def test_effects_come_back_from_a_line():
+def test_effects_round_trip():
     @settings(max_examples=25, deadline=None, database=None)
     @given(st.builds(Effects, **{name: _part(hint) for name, hint in get_type_hints(Effects).items()}))
     def law(effects):
-        tokens = ReplyHandleIds()
-        written = serialize_effects(effects, tokens)
-        step, _ = decode_step(encode_step(Tick(), NOW, None, written, tokens))
-        assert list(diff_json(step.effects, written)) == []
+        handle_ids = ReplyHandleIds()
+        serialized = serialize_effects(effects, handle_ids)
+        step, _ = decode_step(encode_step(Tick(), NOW, None, serialized, handle_ids))
+        assert list(diff_json(step.effects, serialized)) == []
 
     law()
 
@@ -173,67 +173,74 @@ def test_effects_come_back_from_a_line():
 def _part(hint: Any) -> st.SearchStrategy[Any]:
     if get_origin(hint) is list:
         inner = get_args(get_args(hint)[0]) or get_args(hint)
-        return st.lists(st.one_of([dataclasses_of(each) for each in inner]), max_size=2)
-    return st.none() | dataclasses_of(next(each for each in get_args(hint) if each is not type(None)))
+        return st.lists(st.one_of([dataclasses_of(member) for member in inner]), max_size=2)
+    return st.none() | dataclasses_of(next(member for member in get_args(hint) if member is not type(None)))
 
 
-def test_who_waits_is_the_same_number_in_input_and_effects():
-    tokens, first, second = ReplyHandleIds(), Waits(), Waits()
+def test_reply_handle_has_same_id_in_input_and_effects():
+    handle_ids, first, second = ReplyHandleIds(), Waits(), Waits()
     envelope = Envelope(source="n", body=GetSnapshot())
-    for who, number in ((first, 0), (second, 1), (first, 0)):
-        effects = serialize_effects(Effects(messages=[SendResponse(who, ErrorResponse(code="c", reason="r"))]), tokens)
-        step, told = decode_step(encode_step(RequestReceived(envelope, who), NOW, None, effects, tokens))
-        assert told == RequestReceived(envelope, number)
-        assert step.effects["send"][0]["reply_to"] == number
+    for handle, handle_id in ((first, 0), (second, 1), (first, 0)):
+        effects = serialize_effects(
+            Effects(messages=[SendResponse(handle, ErrorResponse(code="c", reason="r"))]), handle_ids
+        )
+        step, step_input = decode_step(encode_step(RequestReceived(envelope, handle), NOW, None, effects, handle_ids))
+        assert step_input == RequestReceived(envelope, handle_id)
+        assert step.effects["send"][0]["reply_to"] == handle_id
 
 
-def test_maps_of_an_input_keep_their_order():
+def test_input_mappings_keep_key_order():
     state = {"nodes": {"b": 1, "a": 2}}
     snapshot = Envelope(source="n", body=Snapshot(index=1, term=1, state=state, state_hash=""))
-    _, told = decode_step(encode_step(ResponseReceived(1, snapshot), NOW, None, {}, ReplyHandleIds()))
-    assert list(told.envelope.body.state["nodes"]) == ["b", "a"]
+    _, step_input = decode_step(encode_step(ResponseReceived(1, snapshot), NOW, None, {}, ReplyHandleIds()))
+    assert list(step_input.envelope.body.state["nodes"]) == ["b", "a"]
 
 
-def test_the_beginning_is_what_a_replica_is_made_of():
-    assert RecordingHeader.model_fields.keys() - {"kind", "format"} == signature(Replica).parameters.keys()
-    beginning = RecordingHeader(
+def test_header_holds_all_replica_arguments():
+    arguments = {"last_vote" if name == "voted" else name for name in RecordingHeader.model_fields}
+    assert arguments - {"kind", "format"} == signature(Replica).parameters.keys()
+    header = RecordingHeader(
         version="1", node_id="n", incarnation=3, address="n:1", facts=a_node("n"), seeds=("m:1",), state=State().dump()
     )
-    assert decode_recording_header(encode_recording_header(beginning)) == (beginning, State())
+    assert decode_recording_header(encode_recording_header(header)) == (header, State())
 
 
-def test_what_chats_say_is_left_out_even_where_it_does_not_belong():
+def test_chat_content_is_stripped_from_misrouted_messages():
     params = ChatParams(messages=(ChatMessage(role="user", content=CANARY),), stop=(CANARY,))
     chunk = TokenChunk(task_id="t", sequence=0, text=CANARY)
     call = CallChunk(task_id="t", sequence=2, call=ToolCall(id=CANARY, name=CANARY, arguments=f'{{"a": "{CANARY}"}}'))
     image = ImageChunk(task_id="t", sequence=1, image=Image(number=0, data=CANARY))
-    strays = (
+    messages = (
         StartGeneration(task_id="t", instance_id="i", params=params),
         StartGeneration(task_id="t", instance_id="i", params=ImageParams(prompt=CANARY, image=CANARY)),
         PollResponse(frames={"t": (chunk, image, call)}, control={"s": ({"text": CANARY},)}),
         ControlRequest(method="chat", params={"text": CANARY}),
         ControlResponse(result={"text": CANARY}),
     )
-    for stray in strays:
-        envelope = Envelope(source="n", body=stray)
-        for told in (MessageReceived(envelope), RequestReceived(envelope, Waits()), ResponseReceived(1, envelope)):
-            line = encode_step(told, NOW, None, {}, ReplyHandleIds())
+    for message in messages:
+        envelope = Envelope(source="n", body=message)
+        for step_input in (
+            MessageReceived(envelope),
+            RequestReceived(envelope, Waits()),
+            ResponseReceived(1, envelope),
+        ):
+            line = encode_step(step_input, NOW, None, {}, ReplyHandleIds())
             assert CANARY.encode() not in line
-            _, back = decode_step(line)
-            assert type(back.envelope.body) is type(stray)
-    # The messages in which such a thing can stand are these.
-    said = {ChatParams, ImageParams, TokenChunk, CallChunk, ImageChunk, Finish}
-    assert {kind for kind in MESSAGES if reaches(kind, said)} == {StartGeneration, PollResponse}
+            _, decoded = decode_step(line)
+            assert type(decoded.envelope.body) is type(message)
+    # No other message type can carry chat content.
+    content_types = {ChatParams, ImageParams, TokenChunk, CallChunk, ImageChunk, Finish}
+    assert {kind for kind in MESSAGES if reaches(kind, content_types)} == {StartGeneration, PollResponse}
 
 
 def reaches(hint: Any, wanted: set[type]) -> bool:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
-        return hint in wanted or any(reaches(each.annotation, wanted) for each in hint.model_fields.values())
-    return any(reaches(each, wanted) for each in get_args(hint))
+        return hint in wanted or any(reaches(child.annotation, wanted) for child in hint.model_fields.values())
+    return any(reaches(child, wanted) for child in get_args(hint))
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         (b"", "Invalid JSON"),
         (b"[]", "an object"),
@@ -246,27 +253,27 @@ def reaches(hint: Any, wanted: set[type]) -> bool:
         (b"[" * 100_000, "recursion"),
     ],
 )
-def test_what_is_no_step_is_refused(line, says):
-    with pytest.raises(BadLineError, match=says):
+def test_malformed_step_is_rejected(line, message):
+    with pytest.raises(BadLineError, match=message):
         decode_step(line)
 
 
-def test_a_newer_format_is_told_from_damage():
+def test_newer_format_is_distinguished_from_corruption():
     with pytest.raises(NewerFormatError, match=f"reads up to {RECORD_FORMAT}"):
         decode_recording_header(b'{"kind":"exo-record","format":2,"more":1}')
-    with pytest.raises(BadLineError, match="no recording"):
+    with pytest.raises(BadLineError, match="not a recording"):
         decode_recording_header(b'{"kind":"exo-log","format":1}')
 
 
 @settings(max_examples=200, deadline=None, database=None)
 @given(JUNK)
-def test_junk_gives_one_error(line):
+def test_junk_raises_only_bad_line_error(line):
     for decode in (decode_step, decode_recording_header):
         with pytest.raises(BadLineError):
             decode(line)
 
 
-def test_every_input_has_its_name():
+def test_every_input_type_has_a_tag():
     assert list(INPUT_TYPES.values()) == [Start, *get_args(Input)]
     assert all(name == ENCODINGS[kind].tag for name, kind in INPUT_TYPES.items())
 
@@ -317,10 +324,10 @@ def test_released_tags_and_keys_are_unchanged():
     assert list(EFFECT_KEYS.values()) == ["note", "vote", "restart", "append", "send", "act", "answer", "leave"]
 
 
-def test_changes_have_their_paths():
+def test_diff_json_reports_changed_paths():
     before = {"act": [{"type": "A", "n": 1}, {"type": "B"}], "same": [1], "gone": {"x": 1}}
-    now = {"act": [{"type": "A", "n": 2}], "same": [1], "new": True}
-    assert list(diff_json(before, now)) == [
+    after = {"act": [{"type": "A", "n": 2}], "same": [1], "new": True}
+    assert list(diff_json(before, after)) == [
         ("act[0].n", 1, 2),
         ("act[1]", {"type": "B"}, None),
         ("gone", {"x": 1}, None),

@@ -1,4 +1,4 @@
-"""Redaction: nothing that somebody wrote gets through, and what is wrong in the log is as wrong as before."""
+"""Redaction removes all user-provided text and preserves the log's findings."""
 
 import re
 import typing
@@ -29,105 +29,113 @@ def members(union):
 
 
 def filled(kind, secrets):
-    """A value of this type in which every string that may be anything is a secret of its own."""
+    """Build a value of type `kind` with a unique secret in every free-form string."""
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Annotated:
         return filled(arguments[0], secrets)
     if origin is typing.Literal:
         return arguments[0]
     if origin is tuple:
-        return tuple(filled(each, secrets) for each in arguments if each is not Ellipsis)
+        return tuple(filled(child, secrets) for child in arguments if child is not Ellipsis)
     if arguments:
         return filled(arguments[0], secrets)
     if isinstance(kind, type) and issubclass(kind, BaseModel):
-        fields = {name: filled(each.annotation, secrets) for name, each in kind.model_fields.items()}
+        fields = {name: filled(child.annotation, secrets) for name, child in kind.model_fields.items()}
         return kind.model_validate(fields | ({"strategy": "pipeline"} if "strategy" in fields else {}))
     if isinstance(kind, type) and issubclass(kind, Enum):
         return next(iter(kind))
-    made = {str: lambda: f"{SECRET}{next(secrets)}", datetime: lambda: datetime.fromisoformat("2026-01-01T00:00:00Z")}
-    return made.get(kind, lambda: kind(1))()
+    factories = {
+        str: lambda: f"{SECRET}{next(secrets)}",
+        datetime: lambda: datetime.fromisoformat("2026-01-01T00:00:00Z"),
+    }
+    return factories.get(kind, lambda: kind(1))()
 
 
 def examples():
-    """Every event, and where one holds a union every member of it."""
+    """Yield an example of every event type, and of every runner status and task type."""
     secrets = count()
     for kind in members(Event):
         event = filled(kind, secrets)
-        inner = {"runner_status": RunnerStatus, "task": Task}
-        held = next((name for name in inner if name in kind.model_fields), None)
-        if held is None:
+        unions = {"runner_status": RunnerStatus, "task": Task}
+        union_field = next((name for name in unions if name in kind.model_fields), None)
+        if union_field is None:
             yield event
         else:
-            yield from (event.model_copy(update={held: filled(each, secrets)}) for each in members(inner[held]))
+            yield from (
+                event.model_copy(update={union_field: filled(member, secrets)})
+                for member in members(unions[union_field])
+            )
 
 
 EXAMPLES = list(examples())
 
 
 @pytest.mark.parametrize("event", EXAMPLES, ids=lambda event: event.type)
-def test_nothing_that_somebody_wrote_gets_through(event):
+def test_no_free_form_string_survives_redaction(event):
     record = filled(Record, count(1000)).model_copy(update={"event": event, "index": 0})
     state = apply_to_copy(State(), record)
-    redaction = Redactor()
+    redactor = Redactor()
     header = SegmentHeader(
         version="1", cluster_id="SecretC", node_id="SecretN", base_index=0, base_term=1, state_hash="", state={}
     )
     assert SECRET.encode() in encode_record(record)
-    assert SECRET.encode() not in encode_record(redaction.redact_record(record))
-    assert SECRET.encode() not in encode_header(redaction.redact_header(header, state))
+    assert SECRET.encode() not in encode_record(redactor.redact_record(record))
+    assert SECRET.encode() not in encode_header(redactor.redact_header(header, state))
 
 
-def test_the_examples_have_every_event():
-    assert {type(each) for each in EXAMPLES} == set(members(Event))
+def test_examples_cover_every_event_type():
+    assert {type(event) for event in EXAMPLES} == set(members(Event))
 
 
 @settings(max_examples=100, deadline=None)
 @given(LOGS)
-def test_redacting_and_folding_is_folding_and_redacting(records):
-    redaction, state, redacted = Redactor(), State(), State()
+def test_redaction_commutes_with_fold(records):
+    redactor, state, redacted = Redactor(), State(), State()
     for record in records:
         apply(state, record)
-        apply(redacted, redaction.redact_record(record))
-    assert redaction.redact_state(state).dump() == redacted.dump()
+        apply(redacted, redactor.redact_record(record))
+    assert redactor.redact_state(state).dump() == redacted.dump()
 
 
 @pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(LOGS)
-def test_the_findings_stay_the_same_but_for_the_names(records):
-    redaction, fold, redacted = Redactor(), LogFold(check=True), LogFold(check=True)
+def test_redaction_preserves_findings_up_to_aliases(records):
+    redactor, fold, redacted = Redactor(), LogFold(check=True), LogFold(check=True)
     for record in records:
         fold.feed(record)
-        redacted.feed(redaction.redact_record(record))
-    ours = sorted(
+        redacted.feed(redactor.redact_record(record))
+    original_findings = sorted(
         fold.result()["findings"],
-        key=lambda each: (each["since_index"], each["kind"], renamed(each["id"], redaction.aliases)),
+        key=lambda finding: (finding["since_index"], finding["kind"], renamed(finding["id"], redactor.aliases)),
     )
-    theirs = sorted(redacted.result()["findings"], key=lambda each: (each["since_index"], each["kind"], each["id"]))
-    assert len(ours) == len(theirs)
-    for one, other in zip(ours, theirs, strict=True):
-        assert {**one, "id": "", "why": "", "remedy": ""} == {**other, "id": "", "why": "", "remedy": ""}
+    redacted_findings = sorted(
+        redacted.result()["findings"], key=lambda finding: (finding["since_index"], finding["kind"], finding["id"])
+    )
+    assert len(original_findings) == len(redacted_findings)
+    for before, after in zip(original_findings, redacted_findings, strict=True):
+        assert {**before, "id": "", "why": "", "remedy": ""} == {**after, "id": "", "why": "", "remedy": ""}
         for name in ("id", "why", "remedy"):
-            words = zip(one[name].split(), other[name].split(), strict=True)
-            assert all(there in (here, renamed(here, redaction.aliases)) for here, there in words)
+            token_pairs = zip(before[name].split(), after[name].split(), strict=True)
+            assert all(new in (old, renamed(old, redactor.aliases)) for old, new in token_pairs)
 
 
 def renamed(text, names):
-    return re.sub(r"[A-Za-z0-9_.:-]+", lambda word: names.get(word[0], word[0]), text)
+    return re.sub(r"[A-Za-z0-9_.:-]+", lambda match: names.get(match[0], match[0]), text)
 
 
-def test_a_runner_stays_with_its_instance_and_a_name_is_the_same_everywhere():
-    redaction = Redactor()
-    placed = InstanceCreated(instance=an_instance("i-abc", ("a", "b")))
-    shown = redaction.redact_record(a_record(placed, 0)).event.instance
-    assert [each.runner_id for each in shown.shards] == [f"{shown.instance_id}-0", f"{shown.instance_id}-1"]
-    assert [each.node_id for each in shown.shards] == [redaction.aliases["a"], redaction.aliases["b"]]
+def test_aliases_are_consistent_and_keep_runner_prefix():
+    redactor = Redactor()
+    event = InstanceCreated(instance=an_instance("i-abc", ("a", "b")))
+    instance = redactor.redact_record(a_record(event, 0)).event.instance
+    assert [shard.runner_id for shard in instance.shards] == [f"{instance.instance_id}-0", f"{instance.instance_id}-1"]
+    assert [shard.node_id for shard in instance.shards] == [redactor.aliases["a"], redactor.aliases["b"]]
 
 
 @pytest.mark.parametrize(
-    ("line", "left"),
+    ("line", "expected"),
     [
-        ("peer 10.0.0.7:7101: it is tried again", "peer HOST:7101: it is tried again"),
+        ("peer 10.0.0.7:7101: retrying", "peer HOST:7101: retrying"),
         ("at fe80::1c2b:3 and desk.local:7101", "at HOST and HOST:7101"),
         ("exo-secret-1-q8XrKZP9YPP2KodCZK4lNVvkpZOrm_jFtiTkvXnveKU.", "SECRET."),
         ("token hf_abcdefghijk, Bearer x.y.z", "token SECRET, Bearer SECRET"),
@@ -136,7 +144,7 @@ def test_a_runner_stays_with_its_instance_and_a_name_is_the_same_everywhere():
         ('File "/usr/lib/python3/dist-packages/trio/_core/_run.py", line 12', None),
     ],
 )
-def test_prose_loses_names_secrets_and_addresses_and_nothing_else(line, left):
-    redaction = Redactor()
-    redaction.aliases["n-abc"] = "n1"
-    assert redaction.redact_text(line) == (left or line)
+def test_redact_text_removes_only_names_secrets_and_addresses(line, expected):
+    redactor = Redactor()
+    redactor.aliases["n-abc"] = "n1"
+    assert redactor.redact_text(line) == (expected or line)

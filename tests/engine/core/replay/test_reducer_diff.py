@@ -1,4 +1,4 @@
-"""Parting: the first record at which another reducer says something else, and what became of it."""
+"""ReducerDiff: the first record at which a custom reducer diverges, and the final difference."""
 
 import pytest
 from hypothesis import given, settings
@@ -13,11 +13,11 @@ from tests.support.hypothesis_strategies import LOGS
 
 
 def parted(reducer, records):
-    fold, parting = LogFold(), ReducerDiff(reducer)
-    fold.add_observer(parting.observe)
+    fold, diff = LogFold(), ReducerDiff(reducer)
+    fold.add_observer(diff.observe)
     for record in records:
         fold.feed(record)
-    return parting.to_dict(fold.state)
+    return diff.to_dict(fold.state)
 
 
 def log(*events):
@@ -29,15 +29,15 @@ def status(name):
 
 
 def tidy(state, record):
-    """Takes the runners of an instance with it."""
+    """Apply the record, removing an instance's runners when it is deleted."""
     apply(state, record)
     if isinstance(record.event, InstanceDeleted):
-        for each in [each for each in state.runners if state.instance_of_runner(each) is None]:
-            del state.runners[each]
+        for runner_id in [runner_id for runner_id in state.runners if state.instance_of_runner(runner_id) is None]:
+            del state.runners[runner_id]
 
 
 def forgetful(state, record):
-    """Changes the runners that it finds."""
+    """Apply the record, mutating runners in place when an instance is deleted."""
     apply(state, record)
     if isinstance(record.event, InstanceDeleted):
         for runner in state.runners.values():
@@ -50,46 +50,46 @@ STALE = log(PLACED, status("Idle"), status("Ready"), DELETED)
 
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
-def test_our_own_parts_nowhere_whether_it_changes_or_returns(records):
+def test_builtin_reducer_never_diverges_in_place_or_on_copy(records):
     for reducer in (apply, apply_to_copy):
-        told = parted(reducer, records)
-        assert (told["parts_at"], told["there"], told["at_end"]) == (None, [], [])
+        result = parted(reducer, records)
+        assert (result["parts_at"], result["there"], result["at_end"]) == (None, [], [])
 
 
-def test_the_first_record_that_makes_a_difference_is_named_and_the_end_as_well():
-    told = parted(tidy, STALE)
-    assert (told["parts_at"]["index"], told["parts_at"]["type"]) == (3, "InstanceDeleted")
-    assert [each["path"] for each in told["there"]] == ["runners.i-0"]
-    assert told["there"][0]["theirs"] is None
-    assert told["at_end"] == told["there"]
+def test_diff_reports_first_divergence_and_final_state():
+    result = parted(tidy, STALE)
+    assert (result["parts_at"]["index"], result["parts_at"]["type"]) == (3, "InstanceDeleted")
+    assert [change["path"] for change in result["there"]] == ["runners.i-0"]
+    assert result["there"][0]["theirs"] is None
+    assert result["at_end"] == result["there"]
 
 
-def test_what_changes_runners_in_place_parts_too():
-    told = parted(forgetful, [*STALE, a_record(PLACED, 4)])
-    assert told["parts_at"]["index"] == 3
-    assert told["at_end"] == told["there"] == [{"path": "runners.i-0.attempt", "ours": 1, "theirs": None}]
+def test_in_place_runner_mutation_is_detected():
+    result = parted(forgetful, [*STALE, a_record(PLACED, 4)])
+    assert result["parts_at"]["index"] == 3
+    assert result["at_end"] == result["there"] == [{"path": "runners.i-0.attempt", "ours": 1, "theirs": None}]
 
 
-def test_what_meets_again_has_parted_all_the_same():
-    told = parted(tidy, [*STALE, *(a_record(event, 4) for event in [status("Shutdown")])])
-    assert told["parts_at"]["index"] == 3
-    assert told["at_end"] == []
+def test_divergence_is_reported_after_states_reconverge():
+    result = parted(tidy, [*STALE, *(a_record(event, 4) for event in [status("Shutdown")])])
+    assert result["parts_at"]["index"] == 3
+    assert result["at_end"] == []
 
 
-def test_clocks_make_no_difference():
+def test_diff_ignores_timestamps():
     def later(state, record):
         apply(state, record.model_copy(update={"at": record.at.replace(year=2031)}))
 
     assert parted(later, STALE)["parts_at"] is None
 
 
-def test_many_differences_are_cut():
-    joined = [NodeJoined(node_id=f"n{each}", facts=a_node("a"), incarnation=1) for each in range(MAX_DIFF_PATHS * 2)]
-    told = parted(lambda _state, record: State(index=record.index, term=record.term), log(*joined))
-    assert told["parts_at"]["index"] == 0
-    assert len(told["at_end"]) == MAX_DIFF_PATHS
+def test_diff_paths_are_capped():
+    joins = [NodeJoined(node_id=f"n{index}", facts=a_node("a"), incarnation=1) for index in range(MAX_DIFF_PATHS * 2)]
+    result = parted(lambda _state, record: State(index=record.index, term=record.term), log(*joins))
+    assert result["parts_at"]["index"] == 0
+    assert len(result["at_end"]) == MAX_DIFF_PATHS
 
 
-def test_what_is_no_state_is_refused():
-    with pytest.raises(TypeError, match="neither a State nor None"):
+def test_invalid_reducer_return_type_is_rejected():
+    with pytest.raises(TypeError, match="expected a State or None"):
         parted(lambda _state, _record: 3, STALE)
