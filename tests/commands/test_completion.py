@@ -1,4 +1,4 @@
-"""`exo completion install`: one file in a folder of the user's, and a line that is printed and written nowhere."""
+"""Tests for `exo completion install`."""
 
 import os
 import subprocess
@@ -12,56 +12,56 @@ from tests.support.system_requirements import needs
 
 @pytest.fixture
 def shares(tmp_path, monkeypatch):
-    """Where this user's programs put what belongs to them."""
+    """Set XDG_DATA_HOME to a path that needs shell quoting."""
     folder = tmp_path / "it's mine"
     monkeypatch.setenv("XDG_DATA_HOME", str(folder))
     return folder
 
 
 @pytest.mark.parametrize("shell", Shell)
-def test_it_writes_one_file(exo, shares, shell):
-    ended = exo("completion", "install", "--shell", shell)
-    name, place, line = SHELL_SCRIPTS[shell]
-    assert ended.code == 0
-    assert [path for path in shares.rglob("*") if path.is_file()] == [shares / place]
-    assert (shares / place).read_text() == (COMPLETIONS / name).read_text()
-    assert f"written: {shares / place}\n" in ended.err
-    assert ended.out.count("\n") == bool(line)
+def test_install_writes_only_the_completion_script(exo, shares, shell):
+    outcome = exo("completion", "install", "--shell", shell)
+    name, relative_path, line = SHELL_SCRIPTS[shell]
+    assert outcome.code == 0
+    assert [path for path in shares.rglob("*") if path.is_file()] == [shares / relative_path]
+    assert (shares / relative_path).read_text() == (COMPLETIONS / name).read_text()
+    assert f"wrote {shares / relative_path}\n" in outcome.err
+    assert outcome.out.count("\n") == bool(line)
 
 
-def test_it_is_for_the_shell_that_one_has(exo, home, monkeypatch):
+def test_install_detects_shell_from_environment(exo, home, monkeypatch):
     monkeypatch.setenv("SHELL", "/opt/bin/fish")
-    monkeypatch.setenv("XDG_DATA_HOME", "relative, so it does not count")
+    monkeypatch.setenv("XDG_DATA_HOME", "relative/paths/are/ignored")
     exo("completion", "install")
     assert (home.parent / ".local/share/fish/vendor_completions.d/exo.fish").is_file()
     monkeypatch.setenv("SHELL", "/bin/tcsh")
-    ended = exo("completion", "install")
-    assert (ended.code, ended.out) == (2, "")
-    assert ended.err == "error: 'tcsh' is none of bash, zsh, fish\nhint: exo completion install --shell bash\n"
+    outcome = exo("completion", "install")
+    assert (outcome.code, outcome.out) == (2, "")
+    assert outcome.err == "error: 'tcsh' is not one of bash, zsh, fish\nhint: exo completion install --shell bash\n"
 
 
-def test_a_folder_that_cannot_be_written_to_is_an_error(exo, shares):
+def test_install_fails_when_directory_is_unwritable(exo, shares):
     shares.write_text("a file where a folder should be")
-    ended = exo("completion", "install", "--shell", "zsh")
-    assert ended.code == 1
-    assert ended.err.endswith("hint: exo completion zsh\n")
+    outcome = exo("completion", "install", "--shell", "zsh")
+    assert outcome.code == 1
+    assert outcome.err.endswith("hint: exo completion zsh\n")
 
 
 @pytest.mark.system
 @pytest.mark.parametrize(
-    ("shell", "options", "ask"),
+    ("shell", "options", "probe"),
     [
         ("bash", ["--norc"], "complete -p exo"),
         ("zsh", ["-f"], "print $_comps[exo]"),
         ("fish", [], "complete -C 'exo pla'"),
     ],
 )
-def test_the_shell_reads_it_by_that_line(exo, shares, program_path, shell, options, ask):
+def test_printed_setup_line_enables_completion(exo, shares, program_path, shell, options, probe):
     needs(shell)
     line = exo("completion", "install", "--shell", shell).out
     environment = {**os.environ, "PATH": f"{program_path.parent}:/usr/bin:/bin"}
-    done = subprocess.run(
-        [shell, *options, "-c", line + ask], env=environment, capture_output=True, text=True, check=True
+    completed = subprocess.run(
+        [shell, *options, "-c", line + probe], env=environment, capture_output=True, text=True, check=True
     )
-    assert ("place" if shell == "fish" else "_exo") in done.stdout
-    assert done.stderr == ""
+    assert ("place" if shell == "fish" else "_exo") in completed.stdout
+    assert completed.stderr == ""

@@ -1,4 +1,4 @@
-"""`exo doctor`: what it finds, what it says to do, and what a report does not have."""
+"""Tests for `exo doctor` checks and report redaction."""
 
 import json
 
@@ -27,39 +27,42 @@ def a_program(tmp_path):
     return make
 
 
-def test_another_program_of_this_name_is_found_wherever_it_stands_on_the_path(a_program):
+def test_doctor_detects_conflicting_exo_anywhere_on_path(a_program):
     other, ours = a_program("a", "#!/bin/sh\n"), a_program("b", "from exo_cli.__main__ import main\n")
-    first = list(doctor.check_executables({"PATH": f"{other.parent}:{ours.parent}"}))
-    assert [each.state for each in first] == ["wrong", "note"]
-    assert "another program" in first[0].detail
-    assert first[0].remedy.startswith("alias exo=")
-    then = list(doctor.check_executables({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
-    assert [(each.state, str(other) in each.detail) for each in then] == [("well", False), ("note", True)]
-    assert [each.state for each in doctor.check_executables({"PATH": ""})] == ["note"]
+    other_first = list(doctor.check_executables({"PATH": f"{other.parent}:{ours.parent}"}))
+    assert [finding.state for finding in other_first] == ["wrong", "note"]
+    assert "another program" in other_first[0].detail
+    assert other_first[0].remedy.startswith("alias exo=")
+    ours_first = list(doctor.check_executables({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
+    assert [(finding.state, str(other) in finding.detail) for finding in ours_first] == [
+        ("well", False),
+        ("note", True),
+    ]
+    assert [finding.state for finding in doctor.check_executables({"PATH": ""})] == ["note"]
 
 
-def test_who_holds_a_home_and_does_not_answer_is_named(exo):
+def test_doctor_reports_unresponsive_home_lock_holder(exo):
     with HomeLock(find_paths()):
-        ended = exo("doctor", "-o", "jsonl")
-    items = {item["check"]: item for item in map(json.loads, ended.out.splitlines())}
-    assert ended.code == 1
+        outcome = exo("doctor", "-o", "jsonl")
+    items = {item["check"]: item for item in map(json.loads, outcome.out.splitlines())}
+    assert outcome.code == 1
     assert items["lock"]["state"] == "wrong"
     assert items["lock"]["remedy"].startswith("kill")
     assert items["node"]["state"] == "note"
     assert {"program", "engine", "memory", "disk", "ports"} <= set(items)
 
 
-def test_settings_that_cannot_be_read_are_found_and_in_nobody_s_way(exo):
+def test_doctor_runs_and_reports_invalid_config(exo):
     file = find_paths().config / "config.toml"
     file.parent.mkdir(parents=True)
     file.write_text("[")
-    ended = exo("doctor", "-o", "jsonl")
-    first = json.loads(ended.out.splitlines()[0])
-    assert (ended.code, first["check"], first["state"]) == (1, "config", "wrong")
+    outcome = exo("doctor", "-o", "jsonl")
+    first = json.loads(outcome.out.splitlines()[0])
+    assert (outcome.code, first["check"], first["state"]) == (1, "config", "wrong")
     assert str(file) in first["detail"]
 
 
-def test_a_report_has_what_helps_and_no_secret_and_no_name(exo, node, home, tmp_path):
+def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home, tmp_path):
     state = a_state(
         nodes={"n-aaaaaaaaaaaa": a_node("annas-laptop", addresses=("192.168.1.7:7101",))},
         instances=[an_instance("i-1", ("n-aaaaaaaaaaaa",), card=a_card("anna/private-model"))],
@@ -77,18 +80,18 @@ def test_a_report_has_what_helps_and_no_secret_and_no_name(exo, node, home, tmp_
         f"2026-01-02T03:04:05Z WARNING exo: peer 192.168.1.7:7101 of annas-laptop: {TOKEN}\n"
         "anna/private-model is in /home/anna/models, asked at desk.local:7101\n"
     )
-    ended = exo("doctor", "--report", str(tmp_path / "report.json"))
-    assert (ended.code, ended.out) == (0, f"{tmp_path / 'report.json'}\n")
+    outcome = exo("doctor", "--report", str(tmp_path / "report.json"))
+    assert (outcome.code, outcome.out) == (0, f"{tmp_path / 'report.json'}\n")
     text = (tmp_path / "report.json").read_text()
     for private in ("anna", "private", "192.168", "desk", TOKEN, "n-aaaa"):
         assert private not in text, private
     report = json.loads(text)
-    wrong = {each["check"] for each in report["findings"] if each["state"] == "wrong"}
-    assert {"versions", "cluster"} <= wrong
+    failed_checks = {finding["check"] for finding in report["findings"] if finding["state"] == "wrong"}
+    assert {"versions", "cluster"} <= failed_checks
     assert "2026-01-02T03:04:05Z WARNING exo: peer HOST:7101" in report["log"][0]
     assert len(report["state"]["nodes"]) == 1
     assert exo("doctor", "--report", str(tmp_path / "report.json")).code == 2
 
 
-def test_options_of_the_whole_do_not_belong_to_its_parts(exo):
+def test_report_option_is_rejected_with_subcommand(exo):
     assert exo("doctor", "--report", "x", "network").code == 2

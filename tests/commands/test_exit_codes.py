@@ -1,6 +1,6 @@
-"""Every command in every way that it can end: the right exit code, a clean stdout, a message that helps, no escapes.
+"""Table-driven checks of exit codes, stdout, error messages and escaping for every command.
 
-One table of command lines; what the node answers is the same for all, and has a hostile name in it.
+The fake node sends the same response, containing control characters, to every request.
 """
 
 import json
@@ -35,7 +35,7 @@ THING = {
     "target": "instance/i-1", "strategy": "pipeline",
 }  # fmt: skip
 REPLY = {"revision": 1, "item": THING, "items": [THING], "silent": []}
-# What asks a node, and how it ends where all is well.
+# Commands that call a node, with their exit code when the RPC succeeds.
 ASKING = {
     "cluster invite": 0, "cluster promote a": 0, "cluster show": 0, "delete i-1": 0, "models": 0, "models list": 0,
     "models list --cluster": 0, "models show m": 0, "models path m": 0, "models pull m": 0, "models search m": 0,
@@ -52,33 +52,33 @@ ALONE = (
     "help place", "config unset place.timeout",
     "plugin list", "plugin doctor", "schema", "schema Node", "version",
 )  # fmt: skip
-# These have a life of their own, in the file that is named.
+# Commands covered by the named test module.
 ELSEWHERE = {
-    "apply": "test_declared", "diff": "test_declared",
+    "apply": "test_desired_state", "diff": "test_desired_state",
     "chat": "test_chat", "completion install": "test_completion", "plugin exec": "test_plugins",
-    "cluster init": "test_making", "cluster join": "test_making", "cluster rotate": "test_rotating",
-    "cluster leave": "test_making",
-    "doctor network": "test_cluster", "node service install": "test_service",
-    "node service uninstall": "test_service", "node start": "test_starting", "replay": "test_replay",
+    "cluster init": "test_cluster", "cluster join": "test_cluster", "cluster rotate": "test_secret_rotation",
+    "cluster leave": "test_cluster",
+    "doctor network": "test_cluster", "node service install": "test_node_service",
+    "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
     "serve": "test_serve",
 }  # fmt: skip
 REFUSALS = (
-    NotFoundError(f"there is no {NAME}", "exo runners"),
+    NotFoundError(f"{NAME} not found", "exo runners"),
     UsageError(f"{NAME} is ambiguous\n  i-1\n  i-2", "exo runners", code="ambiguous"),
-    WaitTimeoutError("not within 5 s", "exo runners"),
+    WaitTimeoutError("timed out after 5 s", "exo runners"),
     ConflictError("taken", "exo runners"),
-    BadStateError("it failed for good", "exo runners why"),
-    UnavailableError("no master answered", "exo node list"),
+    BadStateError("instance failed permanently", "exo runners why"),
+    UnavailableError("no response from the master", "exo node list"),
 )
 
 
 def command_of(words):
-    """The name of the command in a row."""
-    return next((each for each in leaves() if f"{words} ".startswith(f"{each} ")), words)
+    """Return the command name without its arguments."""
+    return next((name for name in leaves() if f"{words} ".startswith(f"{name} ")), words)
 
 
 def leaves(node=TABLE, path=()):
-    """The command lines that end in a command, by its name."""
+    """Yield the full name of every command that has no subcommands."""
     if not node["commands"]:
         yield " ".join(path)
     for name, child in node["commands"].items():
@@ -87,23 +87,23 @@ def leaves(node=TABLE, path=()):
 
 @pytest.fixture
 def answers(home):
-    """A node that answers everything in the same way."""
-    begun = []
+    """Return a factory for fake nodes that serve every RPC method with one handler."""
+    nodes = []
 
     def start(method):
-        begun.append(FakeNode(find_paths().control_socket, defaultdict(lambda: method)))
-        return begun[-1]
+        nodes.append(FakeNode(find_paths().control_socket, defaultdict(lambda: method)))
+        return nodes[-1]
 
     yield start
-    for each in begun:
-        each.close()
+    for node in nodes:
+        node.close()
 
 
 def batched(rows):
-    """Six at a time: each is a process."""
-    left = iter(rows)
-    while some := list(islice(left, 6)):
-        yield some
+    """Yield batches of six to limit the number of concurrent processes."""
+    remaining = iter(rows)
+    while batch := list(islice(remaining, 6)):
+        yield batch
 
 
 def check_clean(ended):
@@ -117,77 +117,87 @@ def check_error(ended, code):
     assert "\nhint: exo " in ended.err
 
 
-def test_no_command_is_left_out():
-    rows = [*ASKING, *ALONE, *ELSEWHERE]
-    assert [each for each in leaves() if not any(f"{row} ".startswith(f"{each} ") for row in rows)] == []
+def test_tables_cover_every_command():
+    command_lines = [*ASKING, *ALONE, *ELSEWHERE]
+    assert [name for name in leaves() if not any(f"{row} ".startswith(f"{name} ") for row in command_lines)] == []
 
 
-@pytest.mark.parametrize("words", list(leaves()))
-def test_what_no_command_takes(exo, words):
-    check_error(exo(*words.split(), "--bogus"), 2)
+@pytest.mark.parametrize("command_line", list(leaves()))
+def test_unknown_option_exits_2(exo, command_line):
+    check_error(exo(*command_line.split(), "--bogus"), 2)
 
 
-@pytest.mark.parametrize("words", ALONE)
-def test_without_a_node(exo, words):
+@pytest.mark.parametrize("command_line", ALONE)
+def test_local_command_succeeds_without_a_node(exo, command_line):
     exo("config", "set", "color", "never")
-    ended = exo(*words.split())
-    check_clean(ended)
-    assert (ended.code, bool(ended.out)) == (0, True), ended
+    outcome = exo(*command_line.split())
+    check_clean(outcome)
+    assert (outcome.code, bool(outcome.out)) == (0, True), outcome
 
 
-@pytest.mark.parametrize("words", list(ASKING))
-def test_with_a_node(exo, answers, words):
-    if not words.startswith("models") or "--cluster" in words:
-        check_error(exo(*words.split()), 5)
+@pytest.mark.parametrize("command_line", list(ASKING))
+def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, answers, command_line):
+    if not command_line.startswith("models") or "--cluster" in command_line:
+        check_error(exo(*command_line.split()), 5)
     node = answers(result(REPLY))
-    ended = exo(*words.split())
-    check_clean(ended)
-    assert ended.code == ASKING[words], ended
-    for refusal in REFUSALS:
-        node.methods = defaultdict(lambda refusal=refusal: error(refusal))
-        check_error(exo(*words.split()), refusal.exit_code)
-    told = exo("-o", "json", *words.split())
-    assert judged(told.err)["error"]["exit"] == told.code
-    assert words.startswith("delete") or not told.out, "it alone has an answer for each that was named"
+    outcome = exo(*command_line.split())
+    check_clean(outcome)
+    assert outcome.code == ASKING[command_line], outcome
+    for rpc_error in REFUSALS:
+        node.methods = defaultdict(lambda rpc_error=rpc_error: error(rpc_error))
+        check_error(exo(*command_line.split()), rpc_error.exit_code)
+    json_outcome = exo("-o", "json", *command_line.split())
+    assert judged(json_outcome.err)["error"]["exit"] == json_outcome.code
+    assert command_line.startswith("delete") or not json_outcome.out, "only delete prints per-target results on failure"
 
 
 @pytest.mark.parametrize(
-    "words", [words for words in ASKING if command_of(words) in KINDS_BY_COMMAND and words != "node logs a"]
+    "command_line",
+    [
+        command_line
+        for command_line in ASKING
+        if command_of(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
+    ],
 )
-def test_a_format_is_the_same_everywhere(exo, answers, words):
+def test_output_formats_are_consistent_across_commands(exo, answers, command_line):
     answers(result(REPLY))
-    lines = exo(*words.split(), "-o", "name").out.splitlines()
+    lines = exo(*command_line.split(), "-o", "name").out.splitlines()
     assert lines
     assert [line for line in lines if not re.match("[a-z]+/[^ ]", line)] == []
-    assert all(isinstance(json.loads(line), dict) for line in exo(*words.split(), "-o", "jsonl").out.splitlines())
-    if get_command_fields(command_of(words)):
-        check_error(exo("-o", "value=.bogus", *words.split()), 2)
+    assert all(
+        isinstance(json.loads(line), dict) for line in exo(*command_line.split(), "-o", "jsonl").out.splitlines()
+    )
+    if get_command_fields(command_of(command_line)):
+        check_error(exo("-o", "value=.bogus", *command_line.split()), 2)
 
 
 @pytest.mark.long
-def test_interrupted(answers, start_program):
+def test_sigint_interrupts_every_node_command(answers, start_program):
     node = answers(script(ends=None))
-    for rows in batched(ASKING):
+    for command_lines in batched(ASKING):
         node.asked.clear()
-        begun = [start_program(*words.split()) for words in rows]
-        node.wait_questions(len(rows))
-        for words, each in zip(rows, begun, strict=True):
-            each.send_signal(signal.SIGINT)
-            out, err = each.communicate(timeout=10)
-            assert (each.returncode, out) == (-signal.SIGINT, b""), (words, err)
-            assert b"interrupted" in err.splitlines()[-1], (words, err)
+        processes = [start_program(*command_line.split()) for command_line in command_lines]
+        node.wait_questions(len(command_lines))
+        for command_line, process in zip(command_lines, processes, strict=True):
+            process.send_signal(signal.SIGINT)
+            out, err = process.communicate(timeout=10)
+            assert (process.returncode, out) == (-signal.SIGINT, b""), (command_line, err)
+            assert b"interrupted" in err.splitlines()[-1], (command_line, err)
 
 
 @pytest.mark.long
-def test_a_pipe_that_nobody_reads(exo, answers, start_program):
+def test_closed_stdout_ends_every_command_with_sigpipe(exo, answers, start_program):
     answers(result(REPLY))
-    speaking = [words for words in (*ASKING, *ALONE) if exo(*words.split()).out]
-    for rows in batched(speaking):
-        reading, writing = os.pipe()
-        os.close(reading)
-        begun = [start_program(*words.split(), stdout=writing, stderr=subprocess.PIPE) for words in rows]
-        os.close(writing)
-        for words, each in zip(rows, begun, strict=True):
-            _, err = each.communicate(timeout=10)
-            assert each.returncode == -signal.SIGPIPE, (words, err)
-            assert b"error" not in err, (words, err)
+    with_output = [command_line for command_line in (*ASKING, *ALONE) if exo(*command_line.split()).out]
+    for command_lines in batched(with_output):
+        read_fd, write_fd = os.pipe()
+        os.close(read_fd)
+        processes = [
+            start_program(*command_line.split(), stdout=write_fd, stderr=subprocess.PIPE)
+            for command_line in command_lines
+        ]
+        os.close(write_fd)
+        for command_line, process in zip(command_lines, processes, strict=True):
+            _, err = process.communicate(timeout=10)
+            assert process.returncode == -signal.SIGPIPE, (command_line, err)
+            assert b"error" not in err, (command_line, err)

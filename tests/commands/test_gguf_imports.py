@@ -28,18 +28,18 @@ def show(exo, name):
 
 
 def test_import_keeps_the_gguf(exo, home):
-    kept = home / "models/me--mine" / gguf_file().name
-    assert exo("models", "import", str(gguf_file()), "me/mine").out == f"{kept}\n"
-    assert filecmp.cmp(kept, gguf_file(), shallow=False)
+    imported_file = home / "models/me--mine" / gguf_file().name
+    assert exo("models", "import", str(gguf_file()), "me/mine").out == f"{imported_file}\n"
+    assert filecmp.cmp(imported_file, gguf_file(), shallow=False)
     store = ModelStore(home / "models")
     card = trio.run(store.resolve, "me/mine")
     assert (card.model_id, card.source) == ("me/mine", "gguf")
-    assert store.find(card.model_copy(update={"path": "/on/another/node.gguf"})) == kept
+    assert store.find(card.model_copy(update={"path": "/on/another/node.gguf"})) == imported_file
     assert exo("models", "import", str(gguf_file()), "me/mine").code == 11
-    cached = a_model(find_paths().converted / cache_names([kept])[-1])
+    cached = a_model(find_paths().converted / cache_names([imported_file])[-1])
     assert exo("models", "rm", "me/mine").code == 0
     assert not cached.exists()
-    assert (kept.parent.exists(), gguf_file().exists()) == (False, True)
+    assert (imported_file.parent.exists(), gguf_file().exists()) == (False, True)
 
 
 def test_all_parts_of_a_split_gguf_are_kept_and_counted(exo, home, tmp_path):

@@ -1,4 +1,4 @@
-"""`exo help`, `exo version` and `--verbose`: what the program says of itself."""
+"""Tests for `exo help`, `exo version` and `--verbose`."""
 
 import json
 
@@ -11,13 +11,13 @@ from tests.support.output_schemas import judged
 
 
 def test_help_lists_commands_and_topics(exo):
-    ended = exo("help")
-    assert ended.out.startswith("Usage: exo")
-    assert "exit-codes" in ended.out.partition("Topics:\n")[2]
+    outcome = exo("help")
+    assert outcome.out.startswith("Usage: exo")
+    assert "exit-codes" in outcome.out.partition("Topics:\n")[2]
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "expected"),
     [
         (["output"], "value=PATH"),
         (["exit-codes"], "6 timeout"),
@@ -26,20 +26,20 @@ def test_help_lists_commands_and_topics(exo):
         (["exo-place"], "--keep-alive"),
     ],
 )
-def test_a_page_is_text_in_a_pipe(exo, words, said):
-    ended = exo("help", *words)
-    assert (ended.code, ended.err) == (0, "")
-    assert said in ended.out
-    assert "\\" not in ended.out.replace("\\x1b", "")
+def test_piped_manual_page_is_plain_text(exo, args, expected):
+    outcome = exo("help", *args)
+    assert (outcome.code, outcome.err) == (0, "")
+    assert expected in outcome.out
+    assert "\\" not in outcome.out.replace("\\x1b", "")
 
 
-def test_no_such_page(exo):
-    ended = exo("help", "outptu")
-    assert (ended.code, ended.out) == (3, "")
-    assert "hint: exo help output" in ended.err
+def test_unknown_help_topic_suggests_closest_match(exo):
+    outcome = exo("help", "outptu")
+    assert (outcome.code, outcome.out) == (3, "")
+    assert "hint: exo help output" in outcome.err
 
 
-def test_a_page_keeps_its_shape():
+def test_roff_to_text_preserves_layout():
     page = """.TH X 1
 .SH NAME
 exo\\-x \\- says \\(dqx\\(dq
@@ -69,15 +69,15 @@ See
     ]
 
 
-def test_the_version(exo):
+def test_version_command_matches_flag_and_json(exo):
     assert exo("version").out == exo("--version").out
     assert judged(exo("version", "-o", "json").out)["item"]["version"] in exo("version").out
 
 
-def test_causes_are_told_when_asked_for(exo, node):
+def test_verbose_shows_error_causes(exo, node):
     assert "caused by:" not in exo("runners").err
-    for words in (["-v", "runners"], ["runners", "--verbose"]):
-        assert "caused by: FileNotFoundError: " in exo(*words).err
+    for args in (["-v", "runners"], ["runners", "--verbose"]):
+        assert "caused by: FileNotFoundError: " in exo(*args).err
     assert "FileNotFoundError" in json.loads(exo("runners", "-v", "-o", "json").err)["error"]["causes"][0]
     node(runners=error(FailedError("no")))
     assert exo("runners", "-v").err == "error: no\n"

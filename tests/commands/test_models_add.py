@@ -1,4 +1,4 @@
-"""`exo models add`: a name from options, from a document, from both; and what is no document of one."""
+"""Tests for creating model presets with `exo models add`."""
 
 import json
 
@@ -18,7 +18,7 @@ def shown(exo, name):
     return {key: item[key] for key in ("from", "context_tokens", "sampling", "system")}
 
 
-def test_from_options_and_back_through_a_document(exo, tmp_path):
+def test_preset_round_trips_through_json(exo, tmp_path):
     options = ("--context", "64", "--temperature", "0.2", "--top-p", "0.9", "--system", "Be brief.")
     assert exo("models", "add", "brief", "--from", "org/tiny", *options).out == "brief\n"
     settings = {
@@ -32,13 +32,13 @@ def test_from_options_and_back_through_a_document(exo, tmp_path):
     (tmp_path / "card.json").write_text(document)
     assert exo("models", "add", "--file", str(tmp_path / "card.json"), "--replace").out == "brief\n"
     assert exo("models", "path", "brief").out == exo("models", "path", "org/tiny").out
-    ended = exo("models", "rm", "brief", "-o", "name")
-    assert (ended.code, ended.out, ended.err) == (0, "model/brief\n", "the files of org/tiny stay\n")
+    outcome = exo("models", "rm", "brief", "-o", "name")
+    assert (outcome.code, outcome.out, outcome.err) == (0, "model/brief\n", "kept the files of org/tiny\n")
     assert exo("models", "show", "brief").code == 3
     assert exo("models", "show", "org/tiny").code == 0
 
 
-def test_penalties_and_biases_are_settings_too(exo):
+def test_preset_stores_and_inherits_penalties_and_logit_bias(exo):
     options = (
         "--presence-penalty",
         "1",
@@ -57,27 +57,32 @@ def test_penalties_and_biases_are_settings_too(exo):
     assert item["logit_bias"] == [[5, -100.0], [6, 0.5]]
 
 
-def test_a_name_may_be_there_before_the_model(exo, home):
+def test_preset_path_reports_missing_base_model(exo, home):
     exo("models", "add", "brief", "--from", "org/tiny")
     exo("models", "rm", "org/tiny")
-    ended = exo("models", "path", "brief")
-    assert (ended.code, ended.err) == (3, "error: org/tiny is not on the machine\nhint: exo models pull brief\n")
+    outcome = exo("models", "path", "brief")
+    assert (outcome.code, outcome.err) == (3, "error: org/tiny is not downloaded\nhint: exo models pull brief\n")
 
 
 @pytest.mark.parametrize(
-    ("words", "document", "code", "says"),
+    ("args", "document", "code", "expected"),
     [
         (("--from", "org/tiny"), None, 2, "NAME is missing"),
         (("brief",), None, 2, "--from is missing"),
-        (("-f", "-"), "nonsense", 12, "--file: - is no JSON"),
-        (("-f", "-"), '{"item": {"model": "org/tiny"}}', 12, "--file: it holds no name"),
-        (("-f", "-"), '{"item": {"model": "a", "from": "org/tiny", "sampling": [1]}}', 12, "--file: it holds no name"),
+        (("-f", "-"), "nonsense", 12, "--file: - is not valid JSON"),
+        (("-f", "-"), '{"item": {"model": "org/tiny"}}', 12, "--file: not a model preset"),
+        (
+            ("-f", "-"),
+            '{"item": {"model": "a", "from": "org/tiny", "sampling": [1]}}',
+            12,
+            "--file: not a model preset",
+        ),
         (("-f", "-"), '{"item": {"model": "a", "from": "org/tiny", "context_tokens": "x"}}', 2, "context_tokens: "),
-        (("-f", "/none.json"), None, 3, "--file: there is no file /none.json"),
+        (("-f", "/none.json"), None, 3, "--file: no such file: /none.json"),
         (("a", "--from", "org/gone"), None, 5, "offline"),
     ],
 )
-def test_what_is_refused(exo, words, document, code, says):
-    ended = exo("models", "add", *words, stdin=document)
-    assert (ended.code, ended.out) == (code, "")
-    assert ended.err.startswith(f"error: {says}")
+def test_add_rejects_invalid_preset(exo, args, document, code, expected):
+    outcome = exo("models", "add", *args, stdin=document)
+    assert (outcome.code, outcome.out) == (code, "")
+    assert outcome.err.startswith(f"error: {expected}")

@@ -1,4 +1,4 @@
-"""`exo models convert` with a tiny model: another one under another name, and nothing of one that is broken off."""
+"""Tests for `exo models convert` with a tiny model."""
 
 import json
 import signal
@@ -21,14 +21,14 @@ def models(home, monkeypatch):
     return home / "models"
 
 
-def test_a_model_is_packed_under_a_new_name(models, program):
-    ended = program("models", "convert", "org/tiny", timeout=100)
-    assert (ended.code, ended.out, ended.err) == (
-        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: packing, into 4 bits\n",
+def test_convert_saves_quantized_model_under_new_name(models, program):
+    outcome = program("models", "convert", "org/tiny", timeout=100)
+    assert (outcome.code, outcome.out, outcome.err) == (
+        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: packing, to 4 bits\n",
     )  # fmt: skip
     assert program("models", "convert", "org/tiny").code == 11
-    ended = program("models", "convert", "org/tiny", "--bits", "8", "--to", "eight", "-o", "json", timeout=100)
-    item = json.loads(ended.out)["item"]
+    outcome = program("models", "convert", "org/tiny", "--bits", "8", "--to", "eight", "-o", "json", timeout=100)
+    item = json.loads(outcome.out)["item"]
     assert (item["model"], item["status"], item["path"]) == ("eight", "whole", f"{models}/eight")
     assert (
         program("models", "convert", "eight").code == program("models", "convert", "org/tiny", "--bits", "5").code == 2
@@ -36,13 +36,13 @@ def test_a_model_is_packed_under_a_new_name(models, program):
     assert json.loads((models / "eight/config.json").read_text())["quantization"]["bits"] == 8
 
 
-def test_one_that_is_broken_off_leaves_nothing(models, start_program):
+def test_interrupted_conversion_leaves_no_files(models, start_program):
     process = start_program("models", "convert", "org/tiny")
-    wait_until(lambda: list(models.glob(".*.draft-*")), "a draft", 20)
+    wait_until(lambda: list(models.glob(".*.draft-*")), "a temporary directory", 20)
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=20)
     assert (process.returncode, err.decode().splitlines()[-1]) == (
-        -signal.SIGINT, "interrupted; nothing was made of org/tiny",
+        -signal.SIGINT, "interrupted; org/tiny was not converted",
     )  # fmt: skip
     assert sorted(path.name for path in models.iterdir()) == ["org--tiny"]
 
@@ -54,9 +54,11 @@ def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tm
         for variable in ("EXO_OFFLINE", "HF_HUB_OFFLINE"):
             monkeypatch.delenv(variable, raising=False)
         monkeypatch.setenv("HF_ENDPOINT", hub.url)
-        ended = program("models", "convert", "org/tiny" if source == "hub" else str(folder), "-o", "json", timeout=100)
-    assert ended.code == 0, ended.err
-    item = json.loads(ended.out)["item"]
+        outcome = program(
+            "models", "convert", "org/tiny" if source == "hub" else str(folder), "-o", "json", timeout=100
+        )
+    assert outcome.code == 0, outcome.err
+    item = json.loads(outcome.out)["item"]
     assert (item["model"].removeprefix("org/"), item["status"], item["commit"]) == ("tiny-4bit", "whole", None)
 
 
@@ -64,5 +66,5 @@ def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tm
 def test_convert_without_mlx_gives_the_install_command(program, monkeypatch, tmp_path):
     (tmp_path / "mlx.py").write_text("raise ImportError('no libmlx')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    ended = program("models", "convert", "org/tiny", timeout=100)
-    assert (ended.code, ended.err.splitlines()[-1]) == (12, f"hint: {backend_install_command()}")
+    outcome = program("models", "convert", "org/tiny", timeout=100)
+    assert (outcome.code, outcome.err.splitlines()[-1]) == (12, f"hint: {backend_install_command()}")

@@ -1,4 +1,4 @@
-"""`exo models` without a node and with a hub on loopback: an interrupt, the rest, what cannot be had, and a search."""
+"""Tests for `exo models pull` and `search` against a fake hub, without a node."""
 
 import json
 import signal
@@ -11,7 +11,7 @@ from tests.support.fake_hub import COMMIT, LARGE, NEEDED, Hub, running
 pytestmark = pytest.mark.long
 
 
-def test_an_interrupted_one_is_gone_on_with(home, program, start_program, monkeypatch):
+def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
     folder = home / "models/org--tiny"
     partial = folder / f".{LARGE}.partial"
     with running(Hub(stalls=300_000)) as hub:
@@ -22,42 +22,42 @@ def test_an_interrupted_one_is_gone_on_with(home, program, start_program, monkey
         out, err = process.communicate(timeout=10)
         assert (process.returncode, out) == (-signal.SIGINT, b"")
         assert err.decode().splitlines()[-1].endswith("exo models pull org/tiny")
-        ended = program("models", "pull", "org/tiny")
-        assert (ended.code, ended.out) == (0, f"{folder}\n")
+        outcome = program("models", "pull", "org/tiny")
+        assert (outcome.code, outcome.out) == (0, f"{folder}\n")
         assert hub.spans() == [None, "bytes=300000-"]
     assert {name: (folder / name).read_bytes() for name in NEEDED} == NEEDED
     assert program("models", "verify", "org/tiny").code == 0
 
 
-def test_a_revision_has_a_folder_of_its_own(home, program):
+def test_pinned_revision_gets_its_own_directory(home, program):
     with running(Hub()) as hub:
-        ended = program("models", "pull", "org/tiny", "--revision", COMMIT, HF_ENDPOINT=hub.url)
-    assert (ended.code, ended.out) == (0, f"{home / 'models'}/org--tiny@{COMMIT}\n")
+        outcome = program("models", "pull", "org/tiny", "--revision", COMMIT, HF_ENDPOINT=hub.url)
+    assert (outcome.code, outcome.out) == (0, f"{home / 'models'}/org--tiny@{COMMIT}\n")
 
 
 @pytest.mark.parametrize(("status", "code"), [(401, 4), (403, 4), (404, 3)])
-def test_what_cannot_be_had_is_one_line(home, program, status, code):
+def test_hub_client_error_prints_one_error_without_retrying(home, program, status, code):
     with running(Hub(status=status)) as hub:
-        ended = program("models", "pull", "org/tiny", HF_ENDPOINT=hub.url)
+        outcome = program("models", "pull", "org/tiny", HF_ENDPOINT=hub.url)
         assert len(hub.asked) == 1
-    first, *hints = ended.err.splitlines()
-    assert (ended.code, ended.out, first.startswith("error: ")) == (code, "", True)
-    assert all(each.startswith("hint: ") for each in hints)
+    first, *hints = outcome.err.splitlines()
+    assert (outcome.code, outcome.out, first.startswith("error: ")) == (code, "", True)
+    assert all(hint.startswith("hint: ") for hint in hints)
     assert not (home / "models").exists()
 
 
-def test_a_search_has_the_catalogue_and_the_hub(program):
-    told = [
+def test_search_merges_catalog_and_hub_results(program):
+    hub_results = [
         {"id": "mlx-community/Qwen3-8B-4bit", "downloads": 9},
         {"id": "org/qwen3-8b-tuned", "downloads": 1},
         {"id": "../etc"},
     ]
-    with running(Hub(found=told)) as hub:
-        ended = program("models", "search", "qwen3-8b", "-o", "json", HF_ENDPOINT=hub.url)
-    items = [(item["name"], item["model"], item["downloads"]) for item in json.loads(ended.out)["items"]]
+    with running(Hub(found=hub_results)) as hub:
+        outcome = program("models", "search", "qwen3-8b", "-o", "json", HF_ENDPOINT=hub.url)
+    items = [(item["name"], item["model"], item["downloads"]) for item in json.loads(outcome.out)["items"]]
     assert items == [
         ("qwen3-8b", "mlx-community/Qwen3-8B-4bit", 9),
         ("qwen3-8b-8bit", "mlx-community/Qwen3-8B-8bit", None),
         (None, "org/qwen3-8b-tuned", 1),
     ]
-    assert (ended.code, ended.err) == (0, "")
+    assert (outcome.code, outcome.err) == (0, "")

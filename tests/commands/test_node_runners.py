@@ -1,4 +1,4 @@
-"""node list and show, runners with its formats, its watch and its logs: the same facts in every shape."""
+"""Tests for `exo node` and `exo runners`: output formats, watch and logs."""
 
 import json
 
@@ -38,7 +38,7 @@ RUNNER = {
 }
 
 
-def test_a_list_has_its_columns(exo, node):
+def test_runner_table_has_expected_columns(exo, node):
     node(runners=result({"revision": 7, "items": [RUNNER]}))
     header, row = exo("runners").out.splitlines()
     assert header.split() == ["RUNNER", "STATUS", "MODEL", "NODE", "RANK", "LAYERS", "ENGINE", "ERROR"]
@@ -47,7 +47,7 @@ def test_a_list_has_its_columns(exo, node):
     assert "2026-01-01T00:00:00Z" in exo("runners", "-o", "wide").out
 
 
-def test_the_machine_shapes(exo, node):
+def test_runners_supports_json_jsonl_and_name_output(exo, node):
     node(runners=result({"revision": 7, "items": [RUNNER, RUNNER]}))
     document = json.loads(exo("runners", "-o", "json").out)
     assert document == {"kind": "RunnerList", "schema": 1, "revision": 7, "items": [RUNNER, RUNNER]}
@@ -56,7 +56,7 @@ def test_the_machine_shapes(exo, node):
 
 
 @pytest.mark.parametrize(
-    ("shape", "out"),
+    ("output_format", "out"),
     [
         ("json", '{"kind": "NodeList", "schema": 1, "revision": 7, "items": []}\n'),
         ("jsonl", ""),
@@ -64,57 +64,57 @@ def test_the_machine_shapes(exo, node):
         ("plain", "NODE  NAME  STATE  MASTER  FREE  BACKENDS\n"),
     ],
 )
-def test_nothing_is_an_answer_too(exo, node, shape, out):
+def test_empty_node_list_succeeds_in_every_format(exo, node, output_format, out):
     node(nodes=result({"revision": 7, "items": []}))
-    ended = exo("node", "list", "-o", shape)
-    assert (ended.code, ended.out, ended.err) == (0, out, "")
+    outcome = exo("node", "list", "-o", output_format)
+    assert (outcome.code, outcome.out, outcome.err) == (0, out, "")
 
 
-@pytest.mark.parametrize("shape", ["table", "plain", "wide", "json", "jsonl", "name"])
-@pytest.mark.parametrize("words", [["node", "list"], ["node", "show"]])
-def test_hostile_names_do_no_harm_in_any_shape(exo, node, shape, words):
+@pytest.mark.parametrize("output_format", ["table", "plain", "wide", "json", "jsonl", "name"])
+@pytest.mark.parametrize("args", [["node", "list"], ["node", "show"]])
+def test_control_characters_are_escaped_in_every_format(exo, node, output_format, args):
     hostile = {**NODE, "node_id": "n-\x1b[2J", "a\x1bkey": HOSTILE}
     node(nodes=result({"revision": 7, "items": [hostile]}), node=result({"revision": 7, "item": hostile}))
-    ended = exo(*words, "-o", shape)
-    assert ended.code == 0
-    assert ended.out.replace("\n", "").isprintable()
-    if shape == "json":
-        document = json.loads(ended.out)
+    outcome = exo(*args, "-o", output_format)
+    assert outcome.code == 0
+    assert outcome.out.replace("\n", "").isprintable()
+    if output_format == "json":
+        document = json.loads(outcome.out)
         assert (document.get("item") or document["items"][0])["name"] == HOSTILE
 
 
-def test_show_is_a_row_for_each_field(exo, node):
-    asked = node(node=result({"revision": 7, "item": NODE})).asked
+def test_node_show_prints_one_row_per_field(exo, node):
+    requests = node(node=result({"revision": 7, "item": NODE})).asked
     lines = exo("node", "show", "node/n-aa").out.splitlines()
     assert lines[0].split() == ["node_id", "n-aaaaaaaaaaaa"]
     assert "memory_bytes            8.0 GiB" in lines
-    assert asked[0]["params"] == {"node_id": "n-aa"}
+    assert requests[0]["params"] == {"node_id": "n-aa"}
     assert json.loads(exo("node", "show", "-o", "json").out)["kind"] == "Node"
-    assert asked[1]["params"] == {"node_id": None}
+    assert requests[1]["params"] == {"node_id": None}
 
 
-def test_a_watch_is_changes_then_never_ends_well(exo, node):
-    second = {**RUNNER, "status": "RunnerFailed"}
+def test_watch_prints_changes_and_exits_5_when_stream_ends(exo, node):
+    failed = {**RUNNER, "status": "RunnerFailed"}
     node(
         watch=script(
             {"type": "changed", "revision": 1, "items": [RUNNER]},
             {"type": "changed", "revision": 2, "items": [RUNNER]},
-            {"type": "changed", "revision": 3, "items": [second]},
+            {"type": "changed", "revision": 3, "items": [failed]},
             {"type": "changed", "revision": 4, "items": []},
             ends={},
         )
     )
-    ended = exo("runners", "-w", "-o", "jsonl")
-    lines = [json.loads(line) for line in ended.out.splitlines()]
+    outcome = exo("runners", "-w", "-o", "jsonl")
+    lines = [json.loads(line) for line in outcome.out.splitlines()]
     assert [(line["type"], line["revision"]) for line in lines] == [
         ("ADDED", 1),
         ("SYNCED", 1),
         ("MODIFIED", 3),
         ("DELETED", 4),
     ]
-    assert ended.code == 5
-    chosen = exo("runners", "-w", "-o", "jsonl", "--fields", "status").out.splitlines()
-    assert [json.loads(line)["object"] for line in chosen][:3] == [
+    assert outcome.code == 5
+    selected = exo("runners", "-w", "-o", "jsonl", "--fields", "status").out.splitlines()
+    assert [json.loads(line)["object"] for line in selected][:3] == [
         {"status": "RunnerReady"},
         None,
         {"status": "RunnerFailed"},
@@ -123,37 +123,37 @@ def test_a_watch_is_changes_then_never_ends_well(exo, node):
     assert [line.split()[1] for line in plain] == ["STATUS", "RunnerReady", "RunnerFailed", "gone"]
 
 
-def test_logs_of_a_runner(exo, node):
-    asked = node(runner_logs=script({"type": "line", "text": "one"}, {"type": "line", "text": "two"}, ends={})).asked
+def test_runner_logs_prints_requested_lines(exo, node):
+    requests = node(runner_logs=script({"type": "line", "text": "one"}, {"type": "line", "text": "two"}, ends={})).asked
     assert exo("runners", "logs", "runner/i-abc-0", "-n", "2").out == "one\ntwo\n"
-    assert asked[0]["params"] == {"runner_id": "i-abc-0", "lines": 2, "follow": False}
+    assert requests[0]["params"] == {"runner_id": "i-abc-0", "lines": 2, "follow": False}
 
 
 @pytest.mark.parametrize(
-    ("given", "name"),
+    ("target", "name"),
     [("i-abc-0", "i-abc-0"), ("runner/i-abc-0", "i-abc-0"), ("instance/i-abc", "i-abc"), ("org/name", "org/name")],
 )
-def test_restart_takes_a_runner_its_instance_or_a_model(exo, node, given, name):
-    asked = node(
+def test_restart_accepts_runner_instance_or_model(exo, node, target, name):
+    requests = node(
         restart=result({"revision": 9, "item": {"instance_id": "i-abc", "status": "loading"}}),
         wait=script(ends={"item": {"instance_id": "i-abc", "status": "ready"}}),
     ).asked
-    ended = exo("runners", "restart", given, "-o", "json")
-    assert json.loads(ended.out)["item"]["status"] == "ready"
-    assert asked[0]["params"]["runner_id"] == name
+    outcome = exo("runners", "restart", target, "-o", "json")
+    assert json.loads(outcome.out)["item"]["status"] == "ready"
+    assert requests[0]["params"]["runner_id"] == name
 
 
-def test_forget(exo, node):
+def test_forget_prints_runner_name(exo, node):
     node(forget=result({"revision": 9, "item": RUNNER}))
     assert exo("runners", "forget", "i-abc-0", "-o", "name").out == "runner/i-abc-0\n"
 
 
-def test_an_unknown_runner_is_3(exo, node):
+def test_unknown_runner_exits_3(exo, node):
     node(runner_logs=error(NotFoundError("no runner x", "exo runners")))
     assert exo("runners", "logs", "x").code == 3
 
 
-def test_node_logs_reads_this_machines_file(exo, home):
+def test_node_logs_reads_local_log_file(exo, home):
     assert exo("node", "logs").code == 3
     (home / "state").mkdir(parents=True)
     (home / "state" / "node.log").write_text("".join(f"line {number}\n" for number in range(100)))
@@ -161,30 +161,30 @@ def test_node_logs_reads_this_machines_file(exo, home):
     assert exo("node", "logs", "-n", "0").out == ""
 
 
-def test_lines_of_a_log_as_json(exo, home):
+def test_node_logs_parses_lines_into_json(exo, home):
     (home / "state").mkdir(parents=True)
-    logged = "2026-01-02T03:04:05Z WARNING exo_cli.engine.node.event_loop: peer x: no: y\nTraceback:\n"
-    (home / "state" / "node.log").write_text(logged)
+    log_text = "2026-01-02T03:04:05Z WARNING exo_cli.engine.node.event_loop: peer x: no: y\nTraceback:\n"
+    (home / "state" / "node.log").write_text(log_text)
     first = {
         "at": "2026-01-02T03:04:05Z",
         "level": "WARNING",
         "source": "exo_cli.engine.node.event_loop",
         "text": "peer x: no: y",
     }
-    both = [first, {"at": None, "level": None, "source": None, "text": "Traceback:"}]
-    assert [json.loads(line) for line in exo("node", "logs", "-o", "jsonl").out.splitlines()] == both
-    assert json.loads(exo("node", "logs", "-o", "json").out)["items"] == both
+    expected = [first, {"at": None, "level": None, "source": None, "text": "Traceback:"}]
+    assert [json.loads(line) for line in exo("node", "logs", "-o", "jsonl").out.splitlines()] == expected
+    assert json.loads(exo("node", "logs", "-o", "json").out)["items"] == expected
 
 
-def test_node_logs_of_another_node_are_asked_for(exo, node):
-    asked = node(node_logs=script({"type": "line", "text": "hello"}, ends={})).asked
+def test_node_logs_fetches_remote_log_over_rpc(exo, node):
+    requests = node(node_logs=script({"type": "line", "text": "hello"}, ends={})).asked
     assert exo("node", "logs", "node/desk", "-n", "3").out == "hello\n"
-    assert asked[0]["params"] == {"node_id": "desk", "lines": 3, "follow": False}
+    assert requests[0]["params"] == {"node_id": "desk", "lines": 3, "follow": False}
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "expected"),
     [(None, "-"), (512, "512 B"), (4 << 30, "4.0 GiB"), (1536 << 10, "1.5 MiB"), (5 << 40, "5.0 TiB"), ("x", "-")],
 )
-def test_bytes_are_said_for_people(value, said):
-    assert views.format_bytes(value) == said
+def test_format_bytes_uses_binary_units(value, expected):
+    assert views.format_bytes(value) == expected

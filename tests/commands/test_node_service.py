@@ -1,4 +1,4 @@
-"""`exo node service`: what is printed, refused and said. What the system is asked for has tests of its own."""
+"""Tests for the output and validation of `exo node service`."""
 
 import sys
 
@@ -7,12 +7,12 @@ import pytest
 from exo_cli.engine.system.paths import find_paths
 from tests.support.fake_rpc_server import FakeNode
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not run: what is printed is a unit of systemd")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not run: requires systemd")
 
 
 @pytest.fixture
 def system(tmp_path, monkeypatch):
-    """A systemctl that agrees to all, and the folder where units are written."""
+    """Put a systemctl stub that always succeeds on PATH and return the unit directory."""
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
     program.write_text("#!/bin/sh\nexit 0\n")
@@ -22,34 +22,36 @@ def system(tmp_path, monkeypatch):
     return tmp_path / "config" / "systemd" / "user"
 
 
-def test_it_prints_the_file_and_writes_none(exo, system):
-    done = exo("node", "service", "install", "--print", "--listen", "10.0.0.1:7101", "--no-vote", "--peer", "b:7101")
-    assert done.code == 0, done
-    assert "exo_cli node start --no-vote --listen=10.0.0.1:7101 --peer=b:7101\n" in done.out
+def test_install_print_shows_unit_without_writing(exo, system):
+    completed = exo(
+        "node", "service", "install", "--print", "--listen", "10.0.0.1:7101", "--no-vote", "--peer", "b:7101"
+    )
+    assert completed.code == 0, completed
+    assert "exo_cli node start --no-vote --listen=10.0.0.1:7101 --peer=b:7101\n" in completed.out
     assert not system.exists()
 
 
-@pytest.mark.parametrize("words", [("--keep-alive", "soon"), ("--listen", "nowhere"), ("--strict", "--peer", "b:7101")])
-def test_options_with_which_no_node_starts_are_refused(exo, system, words):
-    assert exo("node", "service", "install", *words).code == 2
+@pytest.mark.parametrize("args", [("--keep-alive", "soon"), ("--listen", "nowhere"), ("--strict", "--peer", "b:7101")])
+def test_install_rejects_invalid_node_options(exo, system, args):
+    assert exo("node", "service", "install", *args).code == 2
     assert not system.exists()
 
 
-def test_it_is_written_once_and_taken_away(exo, system):
+def test_install_and_uninstall_are_idempotent(exo, system):
     first, again = exo("node", "service", "install"), exo("node", "service", "install")
     assert (first.code, again.code) == (0, 0), (first, again)
     assert "loginctl enable-linger" in first.err
-    assert "ran already" in again.err
+    assert "already running" in again.err
     assert len(list(system.iterdir())) == 1
     assert exo("node", "service", "uninstall").code == 0
     assert list(system.iterdir()) == []
     assert "no service" in exo("node", "service", "uninstall").err
 
 
-def test_a_node_that_was_started_by_hand_is_not_driven_out(exo, system, monkeypatch):
-    monkeypatch.setenv("EXO_ENDPOINT", "127.0.0.1:9")  # the service is of this machine, whatever other commands ask
+def test_install_does_not_replace_manually_started_node(exo, system, monkeypatch):
+    monkeypatch.setenv("EXO_ENDPOINT", "127.0.0.1:9")  # ignored: the service is always local
     with FakeNode(find_paths().control_socket, {}):
-        done = exo("node", "service", "install")
-    assert done.code == 11
-    assert "exo node stop" in done.err
+        completed = exo("node", "service", "install")
+    assert completed.code == 11
+    assert "exo node stop" in completed.err
     assert not system.exists()

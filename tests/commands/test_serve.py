@@ -1,4 +1,4 @@
-"""`exo serve` as a command: where it listens, what it says, how it ends. What it answers is in tests/serve/."""
+"""Tests for `exo serve` startup, options and shutdown. The HTTP API is tested in tests/serve/."""
 
 import http.client
 import json
@@ -19,37 +19,37 @@ CHAT = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hi"}]
 
 @pytest.fixture
 def serving(start_program):
-    """Start it; the process, and the port that it names."""
+    """Return a function that starts `exo serve` and returns its process and port."""
 
-    def start(listen="127.0.0.1:0", *words):
-        process = start_program("serve", "--listen", listen, *words)
-        said = process.stderr.readline().decode()
-        found = re.fullmatch(r"serving http://(?:127\.0\.0\.1|\[::1\]):(\d+)/v1\n", said)
-        assert found, said
-        return process, int(found[1])
+    def start(listen="127.0.0.1:0", *args):
+        process = start_program("serve", "--listen", listen, *args)
+        line = process.stderr.readline().decode()
+        match = re.fullmatch(r"serving http://(?:127\.0\.0\.1|\[::1\]):(\d+)/v1\n", line)
+        assert match, line
+        return process, int(match[1])
 
     return start
 
 
 def ended(process):
-    """Its exit code, and the rest of what it said."""
-    _, said = process.communicate(timeout=10)
-    return process.returncode, said.decode()
+    """Return the exit code and remaining stderr of the process."""
+    _, stderr = process.communicate(timeout=10)
+    return process.returncode, stderr.decode()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-def test_it_answers_until_a_signal_comes(node, serving, number):
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGHUP])
+def test_serve_stops_cleanly_on_signal(node, serving, signum):
     node(instances=result(READY))
     process, port = serving()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     connection.request("GET", "/health")
     assert json.load(connection.getresponse()) == {"status": "ready", "models": ["m"]}
-    process.send_signal(number)
+    process.send_signal(signum)
     assert ended(process) == (0, "stopping\n")
     connection.close()
 
 
-def test_without_a_node_it_says_so_and_waits_for_one(serving):
+def test_serve_warns_and_keeps_running_without_a_node(serving):
     process, _ = serving()
     assert process.stderr.readline().startswith(b"warning: no node is running at unix:")
     process.terminate()
@@ -57,7 +57,7 @@ def test_without_a_node_it_says_so_and_waits_for_one(serving):
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="not run: needs IPv6")
-def test_ipv6(node, serving):
+def test_serve_listens_on_ipv6(node, serving):
     node(instances=result(READY))
     process, port = serving("[::1]:0")
     connection = http.client.HTTPConnection("::1", port, timeout=10)
@@ -68,8 +68,7 @@ def test_ipv6(node, serving):
     assert ended(process)[0] == 0
 
 
-def test_a_second_signal_ends_it_at_once(node, serving):
-    """Also while a client takes nothing of what it is to be told."""
+def test_second_signal_forces_exit_despite_stalled_client(node, serving):
     node(instances=result(READY), chat=script(STARTED, *chunks(*["x" * 100_000] * 200), ends=None))
     process, port = serving()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
@@ -82,50 +81,57 @@ def test_a_second_signal_ends_it_at_once(node, serving):
     connection.close()
 
 
-def test_a_port_that_is_taken(exo):
+def test_serve_exits_11_when_port_is_in_use(exo):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        ended = exo("serve", "--listen", f"127.0.0.1:{port}")
-    assert ended.code == 11
+        outcome = exo("serve", "--listen", f"127.0.0.1:{port}")
+    assert outcome.code == 11
     holder = f"in use by pid {os.getpid()}" if sys.platform == "linux" else "in use"
-    assert ended.err.startswith(f"error: cannot listen on 127.0.0.1:{port}: it is {holder}")
-    assert "hint: exo serve --listen 127.0.0.1:0\n" in ended.err
+    assert outcome.err.startswith(f"error: cannot listen on 127.0.0.1:{port}: port is {holder}")
+    assert "hint: exo serve --listen 127.0.0.1:0\n" in outcome.err
 
 
 @pytest.mark.parametrize(
-    ("words", "says", "hint"),
+    ("args", "expected", "hint"),
     [
-        (["--listen", "8000"], "'8000' is not HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
-        (["--listen", "127.0.0.1:99999"], "is not HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
-        (["--listen", "0.0.0.0:8000"], "everybody could ask: that needs keys", "exo serve --api-key-file FILE"),
-        (["--api-key-file", "/nowhere"], "cannot read the keys in /nowhere", "ls -l /nowhere"),
-        (["--alias", "gpt"], "'gpt' is not NAME=MODEL", "exo serve --alias gpt=smollm2"),
+        (["--listen", "8000"], "'8000': expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
+        (["--listen", "127.0.0.1:99999"], "expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
+        (
+            ["--listen", "0.0.0.0:8000"],
+            "non-loopback address 0.0.0.0:8000 requires API keys",
+            "exo serve --api-key-file FILE",
+        ),
+        (["--api-key-file", "/nowhere"], "cannot read API key file /nowhere", "ls -l /nowhere"),
+        (["--alias", "gpt"], "'gpt': expected NAME=MODEL", "exo serve --alias gpt=smollm2"),
     ],
 )
-def test_what_it_cannot_begin_with(exo, words, says, hint):
-    ended = exo("serve", *words)
-    assert ended.code == 2
-    assert says in ended.err
-    assert f"hint: {hint}\n" in ended.err
+def test_serve_rejects_invalid_options(exo, args, expected, hint):
+    outcome = exo("serve", *args)
+    assert outcome.code == 2
+    assert expected in outcome.err
+    assert f"hint: {hint}\n" in outcome.err
 
 
-def test_an_address_of_another_machine(exo, tmp_path):
+def test_serve_exits_11_for_non_local_listen_address(exo, tmp_path):
     keys = tmp_path / "keys"
     keys.touch(0o600)
     keys.write_text("k")
-    ended = exo("serve", "--listen", "192.0.2.1:8000", "--api-key-file", str(keys))
-    assert ended.code == 11
-    assert ended.err.startswith("error: cannot listen on 192.0.2.1:8000: ")
+    outcome = exo("serve", "--listen", "192.0.2.1:8000", "--api-key-file", str(keys))
+    assert outcome.code == 11
+    assert outcome.err.startswith("error: cannot listen on 192.0.2.1:8000: ")
 
 
 @pytest.mark.parametrize("library", ["h11", "prometheus_client"])
-def test_without_the_extra(exo, monkeypatch, library):
+def test_missing_serve_dependency_prints_install_command(exo, monkeypatch, library):
     monkeypatch.setitem(sys.modules, library, None)
-    ended = exo("serve")
-    assert ended.code == 1
-    assert ended.err == f"error: exo serve needs {library}, which is not there\nhint: {install_command('serve')}\n"
+    outcome = exo("serve")
+    assert outcome.code == 1
+    assert (
+        outcome.err
+        == f"error: exo serve requires {library}, which is not installed\nhint: {install_command('serve')}\n"
+    )
     assert exo("serve", "--help").code == 0
 
 
-def test_help_names_it_and_its_options(exo):
+def test_serve_help_lists_options(exo):
     assert "--api-key-file" in exo("serve", "-h").out

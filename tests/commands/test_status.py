@@ -1,4 +1,4 @@
-"""exo status: the cluster at a glance, for people, for scripts, and as an exit code."""
+"""Tests for the output and exit codes of `exo status`."""
 
 import json
 
@@ -20,16 +20,21 @@ WELL = {
     "chats": 1,
 }
 LOADING = {"id": "i-x", "what": "(tiny) is loading: loading layer 1/4", "fatal": False}
-FAILED = {"id": "i-y", "what": "(ti\x1bny) is failed: out of luck", "fatal": True}
+FAILED = {"id": "i-y", "what": "(ti\x1bny) is failed: out of memory", "fatal": True}
 
 
-def test_a_glance(exo, node):
+def test_status_prints_cluster_summary(exo, node):
     download = {"model": "tiny", "node_id": "n-a", "downloaded_bytes": 1 << 20, "total_bytes": 4 << 20}
-    more = {"instances": 3, "instance_states": {"ready": 2, "loading": 1}, "downloads": [download], "faults": [LOADING]}
-    node(status=result({"revision": 7, "item": WELL | more}))
-    ended = exo("status")
-    assert (ended.code, ended.err) == (0, "")
-    assert [line.split(maxsplit=1) for line in ended.out.splitlines()] == [
+    overrides = {
+        "instances": 3,
+        "instance_states": {"ready": 2, "loading": 1},
+        "downloads": [download],
+        "faults": [LOADING],
+    }
+    node(status=result({"revision": 7, "item": WELL | overrides}))
+    outcome = exo("status")
+    assert (outcome.code, outcome.err) == (0, "")
+    assert [line.split(maxsplit=1) for line in outcome.out.splitlines()] == [
         ["health", "ok"],
         ["cluster", "c-1"],
         ["master", "n-a, term 3"],
@@ -42,7 +47,7 @@ def test_a_glance(exo, node):
     ]
 
 
-def test_for_scripts(exo, node):
+def test_status_supports_json_name_and_wide_output(exo, node):
     node(status=result({"revision": 7, "item": WELL}))
     assert json.loads(exo("status", "-o", "json").out) == {"kind": "Status", "schema": 1, "revision": 7, "item": WELL}
     assert exo("status", "-o", "name").out == "cluster/c-1\n"
@@ -52,16 +57,16 @@ def test_for_scripts(exo, node):
 @pytest.mark.parametrize(
     ("health", "faults", "code"), [("ok", [], 0), ("pending", [LOADING], 8), ("failed", [LOADING, FAILED], 7)]
 )
-@pytest.mark.parametrize("shape", ["plain", "json"])
-def test_a_check_ends_with_the_worst(exo, node, health, faults, code, shape):
+@pytest.mark.parametrize("output_format", ["plain", "json"])
+def test_check_exit_code_reflects_worst_fault(exo, node, health, faults, code, output_format):
     node(status=result({"revision": 7, "item": WELL | {"health": health, "faults": faults}}))
-    assert exo("status", "-o", shape).code == 0
-    ended = exo("status", "--check", "-o", shape)
-    assert ended.code == code
-    assert ended.out == exo("status", "-o", shape).out
-    assert all(each["id"] in ended.err for each in faults)
-    assert ended.err.replace("\n", "").isprintable()
+    assert exo("status", "-o", output_format).code == 0
+    outcome = exo("status", "--check", "-o", output_format)
+    assert outcome.code == code
+    assert outcome.out == exo("status", "-o", output_format).out
+    assert all(fault["id"] in outcome.err for fault in faults)
+    assert outcome.err.replace("\n", "").isprintable()
 
 
-def test_without_a_node(exo):
+def test_status_exits_5_without_a_node(exo):
     assert exo("status", "--check").code == 5

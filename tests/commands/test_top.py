@@ -1,4 +1,4 @@
-"""`exo top`: one picture in a pipe; on a terminal one that moves, and keys that do what the list is looked at for."""
+"""Tests for `exo top`: piped snapshots and the interactive view."""
 
 import os
 import subprocess
@@ -21,8 +21,8 @@ NODES = [
     }
 ]
 RUNNERS = [
-    {"runner_id": f"i-{each}-0", "instance_id": f"i-{each}", "status": "RunnerReady", "model": f"m{each}",
-     "node_id": "n-a", "memory": {"resident_bytes": 3 << 30}} for each in "xy"
+    {"runner_id": f"i-{name}-0", "instance_id": f"i-{name}", "status": "RunnerReady", "model": f"m{name}",
+     "node_id": "n-a", "memory": {"resident_bytes": 3 << 30}} for name in "xy"
 ]  # fmt: skip
 TASKS = [{"task_id": "t-1", "phase": "writing", "model": "mx", "node_id": "n-a", "node": "desk", "tokens": 9,
           "tokens_per_second": 41.5, "age_seconds": 2.0}]  # fmt: skip
@@ -45,18 +45,18 @@ def cluster(node):
     )
 
 
-def test_in_a_pipe_it_is_one_picture(exo, cluster):
-    ended = exo("top")
-    assert ended.code == 0
-    first, *rest = ended.out.splitlines()
+def test_piped_top_prints_one_snapshot(exo, cluster):
+    outcome = exo("top")
+    assert outcome.code == 0
+    first, *rest = outcome.out.splitlines()
     assert first == "c-1: ok, 1 node, 2 runners, 1 task, 41.5 tokens/s"
-    words = [line.split()[:4] for line in rest if line]
-    assert ["n-a", "desk\\x1b[31m", "alive", "6.0"] in words
-    assert ["i-y-0", "RunnerReady", "my", "n-a"] in words
-    assert "\x1b" not in ended.out
+    rows = [line.split()[:4] for line in rest if line]
+    assert ["n-a", "desk\\x1b[31m", "alive", "6.0"] in rows
+    assert ["i-y-0", "RunnerReady", "my", "n-a"] in rows
+    assert "\x1b" not in outcome.out
 
 
-def test_without_a_node_it_is_5(exo):
+def test_top_exits_5_without_a_node(exo):
     assert exo("top").code == 5
 
 
@@ -64,52 +64,52 @@ def asked(cluster, method):
     return [frame["params"] for frame in cluster.asked if frame.get("method") == method]
 
 
-def test_keys_choose_show_and_delete(cluster, program_path):
+def test_top_keys_select_inspect_and_delete(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:
         terminal.wait_shows("\x1b[7mn-a")
-        terminal.press("d", "a node is not deleted")
+        terminal.press("d", "cannot delete a node")
         terminal.press("jj", "\x1b[7mi-y-0")
         terminal.press("l", "loading \\x1b[2J")
         assert asked(cluster, "runner_logs")[0]["runner_id"] == "i-y-0"
         terminal.press("\x1b", "\x1b[7mi-y-0")
         terminal.press("w", "it is ready")
         terminal.press("h", "\x1b[7mi-y-0")
-        terminal.press("d", "delete i-y (my)? Its chats end [y/N]")
-        terminal.press("q", "up/down: choose")
+        terminal.press("d", "delete i-y (my) and cancel its requests? [y/N]")
+        terminal.press("q", "up/down: select")
         assert asked(cluster, "delete") == []
         terminal.press("d", "[y/N]")
-        terminal.press("y", "i-y-0 ends")
-        assert [each["instance_id"] for each in asked(cluster, "delete")] == ["i-y"]
+        terminal.press("y", "stopping i-y-0")
+        assert [params["instance_id"] for params in asked(cluster, "delete")] == ["i-y"]
         terminal.press("j", "\x1b[7mt-1")
-        terminal.press("l", "a task has no logs")
-        terminal.press("d", "end t-1? [y/N]")
+        terminal.press("l", "tasks have no logs")
+        terminal.press("d", "cancel t-1? [y/N]")
         terminal.press("y", "no task 't-1'")
-        terminal.press("r", "exo replay ended with 3")
+        terminal.press("r", "exo replay exited with 3")
         os.write(terminal.terminal, b"q")
         assert terminal.wait_ends() == 0
     finally:
         terminal.close()
 
 
-def test_what_is_to_go_is_what_was_asked_about_whatever_is_chosen_by_then(cluster, program_path):
+def test_delete_confirmation_keeps_target_when_selection_changes(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:
         terminal.wait_shows("\x1b[7mn-a")
-        terminal.press("jd", "delete i-x (mx)?")
+        terminal.press("jd", "delete i-x (mx) and cancel its requests?")
         cluster.methods["runners"] = result({"revision": 10, "items": RUNNERS[1:]})
         terminal.press("", "1 runner,")
-        terminal.press("y", "i-x-0 ends")
-        assert [each["instance_id"] for each in asked(cluster, "delete")] == ["i-x"]
+        terminal.press("y", "stopping i-x-0")
+        assert [params["instance_id"] for params in asked(cluster, "delete")] == ["i-x"]
     finally:
         terminal.close()
 
 
-def test_a_node_that_is_lost_is_said_and_keys_go_on(cluster, program_path):
+def test_top_reports_lost_node_and_stays_responsive(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:
         terminal.wait_shows("\x1b[7mn-a")
-        wait_until(lambda: len(asked(cluster, "status")) > 1, "a second look, on a connection of its own")
+        wait_until(lambda: len(asked(cluster, "status")) > 1, "a second poll on a new connection")
         cluster.close()
         terminal.press("", "no node is running")
         terminal.press("j", "\x1b[7mi-x-0")
@@ -120,19 +120,21 @@ def test_a_node_that_is_lost_is_said_and_keys_go_on(cluster, program_path):
 
 
 @pytest.mark.parametrize("lines", [6, 9, 30])
-def test_what_is_chosen_is_on_the_screen_whatever_its_size(lines):
-    picture = TopSnapshot(nodes=NODES, runners=RUNNERS * 20, tasks=TASKS, error="lost")
-    for chosen in picture.entries:
-        drawn = render_top(picture, chosen, 60, lines, "foot")
-        assert len(drawn) == lines
-        assert any(line.startswith("\x1b[7m") for line in drawn)
+def test_selected_row_is_visible_at_any_height(lines):
+    snapshot = TopSnapshot(nodes=NODES, runners=RUNNERS * 20, tasks=TASKS, error="lost")
+    for selected in snapshot.entries:
+        screen = render_top(snapshot, selected, 60, lines, "foot")
+        assert len(screen) == lines
+        assert any(line.startswith("\x1b[7m") for line in screen)
 
 
-def test_a_page_says_too_that_the_node_is_lost():
-    drawn = render_detail_page(TopSnapshot(page=["line"] * 50, error="lost"), "logs", 60, 9)
-    assert (len(drawn), drawn[1].endswith("lost"), drawn.count("line")) == (9, True, 6)
+def test_detail_page_shows_connection_error():
+    screen = render_detail_page(TopSnapshot(page=["line"] * 50, error="lost"), "logs", 60, 9)
+    assert (len(screen), screen[1].endswith("lost"), screen.count("line")) == (9, True, 6)
 
 
-def test_a_terminal_on_one_side_alone_is_a_pipe(cluster, program_path):
-    ended = subprocess.run([program_path, "top"], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True)
-    assert ended.stdout.startswith("c-1: ok")
+def test_top_process_prints_snapshot_without_a_terminal(cluster, program_path):
+    outcome = subprocess.run(
+        [program_path, "top"], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True
+    )
+    assert outcome.stdout.startswith("c-1: ok")

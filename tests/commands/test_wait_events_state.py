@@ -1,4 +1,4 @@
-"""wait, events and state, delete --all, and the lists that are watched: what is asked of a node, and what is shown."""
+"""Tests for `exo wait`, `exo events`, `exo state`, `exo delete --all` and `--watch`."""
 
 import json
 import shlex
@@ -17,17 +17,17 @@ from tests.support.fake_rpc_server import error, result, script
 READY = {"target": "instance/i-abc", "instance_id": "i-abc", "status": "ready", "progress": "1/1 runners ready"}
 
 
-def test_wait_says_what_it_found(exo, node):
+def test_wait_prints_progress_and_final_status(exo, node):
     progress = {"type": "progress", "item": {**READY, "status": "loading", "progress": "loading layer 1/4"}}
-    begun = {"type": "begun", "after": 7, "term": 1}
-    asked = node(wait=script(begun, progress, ends={"item": READY, "items": [READY]})).asked
-    ended = exo("wait", "i-a", "node/desk", "i-a", "--for", "running", "--any", "--timeout", "2m")
-    assert (ended.code, ended.err) == (0, "i-abc: loading, loading layer 1/4\n")
-    assert [line.split() for line in ended.out.splitlines()] == [
+    start_frame = {"type": "begun", "after": 7, "term": 1}
+    requests = node(wait=script(start_frame, progress, ends={"item": READY, "items": [READY]})).asked
+    outcome = exo("wait", "i-a", "node/desk", "i-a", "--for", "running", "--any", "--timeout", "2m")
+    assert (outcome.code, outcome.err) == (0, "i-abc: loading, loading layer 1/4\n")
+    assert [line.split() for line in outcome.out.splitlines()] == [
         ["TARGET", "STATUS", "PROGRESS"],
         ["instance/i-abc", "ready", "1/1", "runners", "ready"],
     ]
-    assert asked[0]["params"] == {
+    assert requests[0]["params"] == {
         "targets": ["i-a", "node/desk"],
         "for": "running",
         "any": True,
@@ -38,14 +38,14 @@ def test_wait_says_what_it_found(exo, node):
     assert json.loads(exo("wait", "i-a", "-o", "json").out)["items"] == [READY]
 
 
-@pytest.mark.parametrize(("given", "seconds"), [("0", 0), ("1.5", 1.5), ("90s", 90), ("1h", 3600)])
-def test_times_to_wait(exo, node, given, seconds):
-    asked = node(wait=script(ends={"items": []})).asked
-    assert exo("wait", "i-a", "--timeout", given).code == 0
-    assert asked[0]["params"]["timeout_seconds"] == seconds
+@pytest.mark.parametrize(("value", "seconds"), [("0", 0), ("1.5", 1.5), ("90s", 90), ("1h", 3600)])
+def test_wait_parses_timeout_durations(exo, node, value, seconds):
+    requests = node(wait=script(ends={"items": []})).asked
+    assert exo("wait", "i-a", "--timeout", value).code == 0
+    assert requests[0]["params"]["timeout_seconds"] == seconds
 
 
-def test_every_time_out_is_written_alike():
+def test_all_timeout_options_use_time_metavar():
     from exo_cli.app import load_builtin_command
     from exo_cli.commands import COMMANDS
 
@@ -54,42 +54,48 @@ def test_every_time_out_is_written_alike():
         for child in getattr(command, "commands", {}).values():
             yield from options(child)
 
-    found = [
-        each for row in COMMANDS for each in options(load_builtin_command(row.name)) if each.name.endswith("timeout")
+    timeout_options = [
+        option
+        for row in COMMANDS
+        for option in options(load_builtin_command(row.name))
+        if option.name.endswith("timeout")
     ]
-    assert {each.metavar for each in found} == {"TIME"}
+    assert {option.metavar for option in timeout_options} == {"TIME"}
 
 
-@pytest.mark.parametrize("given", ["soon", "-1", "nan", ""])
-def test_what_is_no_time(exo, given):
-    ended = exo("wait", "i-a", f"--timeout={given}")
-    assert (ended.code, ended.out) == (2, "")
-    assert "is no time like 90s, 5m or 1h" in ended.err
+@pytest.mark.parametrize("value", ["soon", "-1", "nan", ""])
+def test_wait_rejects_invalid_timeout(exo, value):
+    outcome = exo("wait", "i-a", f"--timeout={value}")
+    assert (outcome.code, outcome.out) == (2, "")
+    assert "is not a duration (e.g. 90s, 5m or 1h)" in outcome.err
 
 
 @pytest.mark.parametrize(
-    ("target", "goal", "said"),
+    ("target", "condition", "expected"),
     [
-        ("node/a", "stat=alive", "there is no field 'stat', but status, state"),
-        ("i-a", ".stauts=ready", "there is no field 'stauts'"),
-        ("runner/i-a-0", "tokens=1", "there is no field 'tokens'"),
+        ("node/a", "stat=alive", "unknown field 'stat'; available fields: status, state"),
+        ("i-a", ".stauts=ready", "unknown field 'stauts'"),
+        ("runner/i-a-0", "tokens=1", "unknown field 'tokens'"),
     ],
 )
-def test_what_no_target_has_is_not_waited_for(exo, target, goal, said):
-    for ended in (exo("wait", target, "--for", goal), exo("wait", target, "-o", f"value={goal.partition('=')[0]}")):
-        assert (ended.code, ended.out) == (2, "")
-        assert said in ended.err
+def test_wait_rejects_unknown_field(exo, target, condition, expected):
+    for outcome in (
+        exo("wait", target, "--for", condition),
+        exo("wait", target, "-o", f"value={condition.partition('=')[0]}"),
+    ):
+        assert (outcome.code, outcome.out) == (2, "")
+        assert expected in outcome.err
 
 
 @pytest.mark.parametrize(("reason", "code"), [(BadStateError("i failed: x"), 7), (WaitTimeoutError("not ready"), 6)])
 def test_wait_fails_with_the_reason(exo, node, reason, code):
     node(wait=error(reason))
-    ended = exo("wait", "i-a")
-    assert (ended.code, ended.out, ended.err) == (code, "", f"error: {reason.message}\n")
+    outcome = exo("wait", "i-a")
+    assert (outcome.code, outcome.out, outcome.err) == (code, "", f"error: {reason.message}\n")
 
 
 @pytest.mark.parametrize(
-    ("words", "what", "item"),
+    ("args", "resource", "item"),
     [
         (["node", "list"], "nodes", {"node_id": "x", "state": "alive", "memory_available_bytes": 1}),
         (["runners"], "runners", {"runner_id": "x", "status": "RunnerReady"}),
@@ -97,15 +103,17 @@ def test_wait_fails_with_the_reason(exo, node, reason, code):
         (["tasks", "list"], "tasks", {"task_id": "x", "phase": "reading", "age_seconds": 1}),
     ],
 )
-def test_every_list_can_be_watched(exo, node, words, what, item):
+def test_every_list_command_supports_watch(exo, node, args, resource, item):
     later = {key: value + 1 if isinstance(value, int) else value for key, value in item.items()}
-    events = [{"type": "changed", "revision": at, "items": each} for at, each in enumerate(([item], [later], []))]
-    asked = node(watch=script(*events, ends={})).asked
-    ended = exo(*words, "--watch", "-o", "jsonl")
-    told = [json.loads(line) for line in ended.out.splitlines()]
-    assert [(each["type"], each["revision"]) for each in told] == [("ADDED", 0), ("SYNCED", 0), ("DELETED", 2)]
-    assert (ended.code, asked[0]["params"]) == (5, {"what": what})
-    assert "gone" in exo(*words, "--watch").out.splitlines()[-1]
+    events = [
+        {"type": "changed", "revision": revision, "items": item} for revision, item in enumerate(([item], [later], []))
+    ]
+    requests = node(watch=script(*events, ends={})).asked
+    outcome = exo(*args, "--watch", "-o", "jsonl")
+    changes = [json.loads(line) for line in outcome.out.splitlines()]
+    assert [(item["type"], item["revision"]) for item in changes] == [("ADDED", 0), ("SYNCED", 0), ("DELETED", 2)]
+    assert (outcome.code, requests[0]["params"]) == (5, {"what": resource})
+    assert "gone" in exo(*args, "--watch").out.splitlines()[-1]
 
 
 # Events --------------------------------------------------------------------------------------------------------------
@@ -115,62 +123,62 @@ RECORDS = [
     {"index": 0, "event": {"type": "NodeJoined", "node_id": HOSTILE}},
     {"index": 1, "event": {"type": "InstanceDeleted", "instance_id": "i"}},
 ]
-TOLD = [{"type": "begun", "after": -1}, *({"type": "record", "record": each} for each in RECORDS)]
+TOLD = [{"type": "begun", "after": -1}, *({"type": "record", "record": record} for record in RECORDS)]
 
 
-def test_events_are_lines(exo, node):
-    asked = node(events=script(*TOLD, ends={})).asked
+def test_events_prints_filtered_json_lines(exo, node):
+    requests = node(events=script(*TOLD, ends={})).asked
     assert [json.loads(line) for line in exo("events").out.splitlines()] == RECORDS
     assert [json.loads(line) for line in exo("events", "--type", "NodeJoined").out.splitlines()] == RECORDS[:1]
     exo("events", "--follow")
     exo("events", "--follow", "--after", "5")
-    assert [each["params"] for each in asked] == [
+    assert [request["params"] for request in requests] == [
         {"follow": False, "whole": True},
         {"follow": False, "whole": True},
         {"follow": True},
         {"follow": True, "after": 5},
     ]
-    ended = exo("events", "--type", "NodeJoint")
-    assert (ended.code, ended.err) == (
+    outcome = exo("events", "--type", "NodeJoint")
+    assert (outcome.code, outcome.err) == (
         2,
-        "error: no event is of type 'NodeJoint'\nhint: exo events --type NodeJoined\n",
+        "error: unknown event type 'NodeJoint'\nhint: exo events --type NodeJoined\n",
     )
     assert exo("events", "-o", "json").out == exo("events", "-o", "jsonl").out == exo("events").out
 
 
-def test_a_command_gets_each_event_on_its_stdin(exo, node, tmp_path, monkeypatch):
+def test_events_exec_pipes_each_event_to_command(exo, node, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     node(events=script(*TOLD, ends={}))
-    keep = "import sys; open('kept', 'a').write(sys.stdin.read())"
-    ended = exo("events", "--exec", f"{shlex.quote(sys.executable)} -c {shlex.quote(keep)}")
-    assert (ended.code, ended.out, ended.err) == (0, "", "")
+    source = "import sys; open('kept', 'a').write(sys.stdin.read())"
+    outcome = exo("events", "--exec", f"{shlex.quote(sys.executable)} -c {shlex.quote(source)}")
+    assert (outcome.code, outcome.out, outcome.err) == (0, "", "")
     assert [json.loads(line) for line in (tmp_path / "kept").read_text().splitlines()] == RECORDS
-    assert [each.name for each in tmp_path.iterdir() if each.name == "never"] == []
-    ended = exo("events", "--exec", "false")
-    assert ended.code == 1
-    assert ended.err.splitlines()[-2:] == ["error: false failed for 2 events", "hint: exo events --help"]
+    assert [path.name for path in tmp_path.iterdir() if path.name == "never"] == []
+    outcome = exo("events", "--exec", "false")
+    assert outcome.code == 1
+    assert outcome.err.splitlines()[-2:] == ["error: false failed for 2 events", "hint: exo events --help"]
 
 
 @pytest.mark.parametrize(("command", "code"), [("", 2), ("echo 'a", 2), ("no-such-program x", 3)])
-def test_what_cannot_be_run_is_said_at_once(exo, command, code):
-    ended = exo("events", "--exec", command)
-    assert (ended.code, ended.out) == (code, "")
-    assert ended.err.startswith("error: --exec: ")
+def test_events_exec_rejects_invalid_command_before_connecting(exo, command, code):
+    outcome = exo("events", "--exec", command)
+    assert (outcome.code, outcome.out) == (code, "")
+    assert outcome.err.startswith("error: --exec: ")
 
 
-def test_a_script_that_does_not_say_what_runs_it(exo, node, tmp_path):
+def test_events_exec_reports_script_without_shebang(exo, node, tmp_path):
     node(events=script(*TOLD, ends={}))
-    (tmp_path / "tell-me").write_text("echo hi\n")
-    (tmp_path / "tell-me").chmod(0o700)
-    ended = exo("events", "--exec", f"{tmp_path}/tell-me")
-    assert (ended.code, ended.out) == (1, "")
-    assert "cannot be run: Exec format error" in ended.err
+    (tmp_path / "hook").write_text("echo hi\n")
+    (tmp_path / "hook").chmod(0o700)
+    outcome = exo("events", "--exec", f"{tmp_path}/hook")
+    assert (outcome.code, outcome.out) == (1, "")
+    assert f"cannot run {tmp_path}/hook: Exec format error" in outcome.err
 
 
 # State ---------------------------------------------------------------------------------------------------------------
 
 
-def test_a_part_of_the_state(exo, node):
+def test_state_prints_value_at_path(exo, node):
     node(state=result({"revision": 7, "item": {"master": "n-a", "nodes": {"n-a": {"facts": {"name": "desk"}}}}}))
     assert json.loads(exo("state").out)["master"] == "n-a"
     assert exo("state", "-o", "json").out == exo("-o", "json", "state").out == exo("state").out
@@ -178,14 +186,17 @@ def test_a_part_of_the_state(exo, node):
     assert exo("state", "nodes.n-b").code == 3
 
 
-def test_the_state_as_it_was(exo):
+def test_state_at_replays_local_log(exo):
     assert exo("state", "--at", "0").code == 3
     header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=-1, base_term=0, state_hash="0", state={}
     )
     log = DiskLog.open_or_create(find_paths().log, lambda: header)
     log.append(
-        [a_record(NodeJoined(node_id=each, facts=a_node(each), incarnation=1), at) for at, each in enumerate("ab")]
+        [
+            a_record(NodeJoined(node_id=node_id, facts=a_node(node_id), incarnation=1), index)
+            for index, node_id in enumerate("ab")
+        ]
     )
     log.close()
     assert list(json.loads(exo("state", "nodes", "--at", "0").out)) == ["a"]
@@ -197,20 +208,20 @@ def test_the_state_as_it_was(exo):
 # Delete --------------------------------------------------------------------------------------------------------------
 
 
-def test_all_are_deleted_when_that_is_said_twice(exo, node):
+def test_delete_all_requires_confirmation(exo, node):
     items = [{"instance_id": "i-a", "model": "m"}, {"instance_id": "i-b", "model": "n"}]
-    fake = node(
+    fake_node = node(
         instances=result({"items": items}),
         delete=_gone,
         wait=script(ends={"item": {}}),
     )
-    ended = exo("delete", "--all")
-    assert (ended.code, ended.out) == (2, "")
-    assert ended.err.endswith("hint: exo delete --all --yes\n")
+    outcome = exo("delete", "--all")
+    assert (outcome.code, outcome.out) == (2, "")
+    assert outcome.err.endswith("hint: exo delete --all --yes\n")
     assert exo("delete", "--all", "--yes").out == "deleted i-a\ndeleted i-b\n"
-    fake.methods["instances"] = result({"items": []})
-    ended = exo("delete", "--all")
-    assert (ended.code, ended.out, ended.err) == (0, "", "no instances\n")
+    fake_node.methods["instances"] = result({"items": []})
+    outcome = exo("delete", "--all")
+    assert (outcome.code, outcome.out, outcome.err) == (0, "", "no instances\n")
     assert exo("delete", "--all", "i-a").code == 2
     assert exo("delete").code == 2
 

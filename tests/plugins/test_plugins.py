@@ -1,4 +1,4 @@
-"""Plugins: found without importing them, run, and a broken one breaks nothing but itself."""
+"""Tests for plugin discovery, execution and failure isolation."""
 
 import json
 import os
@@ -11,22 +11,22 @@ from exo_cli import plugins
 from exo_cli.commands import plugin
 from exo_cli.engine.system.installation import pip_command
 
-METADATA = "Metadata-Version: 2.1\nName: {0}\nVersion: 1.2\nSummary: says {0}\n\nSummary: not this\n"
+METADATA = "Metadata-Version: 2.1\nName: {0}\nVersion: 1.2\nSummary: about {0}\n\nSummary: not this\n"
 MODULES = {
-    "well": "import typer\nfrom exo_cli.api import Host\napp = typer.Typer()\n"
+    "hello": "import typer\nfrom exo_cli.api import Host\napp = typer.Typer()\n"
     "@app.command()\n"
-    "def well(ctx: typer.Context, name: str, loud: bool = False):\n"
+    "def hello(ctx: typer.Context, name: str, loud: bool = False):\n"
     "    Host.of(ctx).console.data(f'hello {name} {loud}')\n",
     "plain": "def main(argv, host):\n    host.console.data(' '.join(argv))\n    return 4\n",
     "noimport": "import no_such_module_anywhere\n",
-    "leaves": "import sys\nsys.exit(0)\n",
+    "importexit": "import sys\nsys.exit(0)\n",
     "clicky": "class Command:\n    def make_context(self): ...\napp = Command()\n",
     "raises": "def main(argv, host):\n    raise RuntimeError('from inside\\nwith \\x1b[31m')\n",
-    "refuses": "from exo_cli.api import NotFoundError\n"
+    "notfound": "from exo_cli.api import NotFoundError\n"
     "def main(argv, host):\n    raise NotFoundError('no such thing', 'exo runners')\n",
     "exits": "import sys\ndef main(argv, host):\n    sys.exit(9)\n",
     "wraps": "def main(argv, host):\n    return 256\n",
-    "leaps": "def main(argv, host):\n    raise GeneratorExit('out')\n",
+    "generatorexit": "def main(argv, host):\n    raise GeneratorExit('out')\n",
     "node": "def main(argv, host):\n    host.console.data(f'another node {argv}')\n    return 6\n",
     "hangs": "import time\ntime.sleep(600)\n",
 }
@@ -34,7 +34,7 @@ MODULES = {
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    """A folder of distributions on sys.path, one for each module above."""
+    """Put a directory on sys.path with one distribution per entry in MODULES."""
     folder = tmp_path / "site"
     for name, source in MODULES.items():
         info = folder / f"exo_{name}-1.2.dist-info"
@@ -55,87 +55,87 @@ def _standing():
     return {plugin.name: plugin.standing for plugin in plugins.discover_plugins()}
 
 
-def test_they_are_found_and_listed_without_being_imported(exo, site):
-    listed = exo("--help").out
-    assert "says exo-well" in listed
-    assert "says exo-noimport" in listed
+def test_plugins_are_listed_without_being_imported(exo, site):
+    help_text = exo("--help").out
+    assert "about exo-hello" in help_text
+    assert "about exo-noimport" in help_text
     assert _standing()["node"] == "shadowed by the built-in command"
     document = json.loads(exo("plugin", "list", "-o", "json").out)
-    found = {each["name"]: each for each in document["items"]}
-    assert found["well"]["dist"] == "exo-well"
-    assert (found["well"]["version"], found["well"]["standing"]) == ("1.2", "runs")
-    assert found.pop("serve")["dist"] == "exo-cli", "our own is one of them"
-    assert found.keys() == MODULES.keys()
+    by_name = {item["name"]: item for item in document["items"]}
+    assert by_name["hello"]["dist"] == "exo-hello"
+    assert (by_name["hello"]["version"], by_name["hello"]["standing"]) == ("1.2", "runs")
+    assert by_name.pop("serve")["dist"] == "exo-cli", "serve is a bundled plugin"
+    assert by_name.keys() == MODULES.keys()
 
 
-def test_a_typer_app_runs(exo, site):
-    assert exo("well", "you", "--loud").out == "hello you True\n"
-    told = exo("well", "--help").out
-    assert told.startswith("Usage: exo well [OPTIONS]")
-    assert "completion" not in told
-    assert "hint: exo well --help\n" in exo("help", "well").err
-    ended = exo("well")
-    assert (ended.code, ended.err.splitlines()[0]) == (2, "error: missing argument 'name'")
+def test_typer_app_plugin_runs(exo, site):
+    assert exo("hello", "you", "--loud").out == "hello you True\n"
+    help_text = exo("hello", "--help").out
+    assert help_text.startswith("Usage: exo hello [OPTIONS]")
+    assert "completion" not in help_text
+    assert "hint: exo hello --help\n" in exo("help", "hello").err
+    outcome = exo("hello")
+    assert (outcome.code, outcome.err.splitlines()[0]) == (2, "error: missing argument 'name'")
 
 
-def test_a_callable_runs_with_all_its_words(exo, site):
-    ended = exo("plain", "-x", "--help", "--", "y")
-    assert (ended.code, ended.out) == (4, "-x --help -- y\n")
+def test_callable_plugin_receives_all_arguments(exo, site):
+    outcome = exo("plain", "-x", "--help", "--", "y")
+    assert (outcome.code, outcome.out) == (4, "-x --help -- y\n")
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "expected"),
     [
         ("noimport", "cannot be loaded: ModuleNotFoundError"),
-        ("leaves", "cannot be loaded: SystemExit"),
-        ("clicky", "cannot be used: TypeError: it offers a click command"),
+        ("importexit", "cannot be loaded: SystemExit"),
+        ("clicky", "cannot be used: TypeError: entry point is a click command"),
         ("raises", "raised: RuntimeError: from inside with \\x1b[31m"),
     ],
 )
-def test_a_broken_one_is_named_and_the_rest_works(exo, site, home, name, said):
-    ended = exo(name)
-    assert ended.code == 70
-    first, *others = ended.err.splitlines()
-    assert first.startswith(f"error: the plugin {name} (exo-{name} 1.2) {said}")
-    assert f"hint: exo plugin doctor {name}" in others
-    assert "hint: " + pip_command("uninstall", f"exo-{name}") in others
-    assert said.split(": ")[1] in next((home / "state").glob("crash-*.log")).read_text()
+def test_broken_plugin_is_reported_and_other_commands_work(exo, site, home, name, expected):
+    outcome = exo(name)
+    assert outcome.code == 70
+    first, *hints = outcome.err.splitlines()
+    assert first.startswith(f"error: the plugin {name} (exo-{name} 1.2) {expected}")
+    assert f"hint: exo plugin doctor {name}" in hints
+    assert "hint: " + pip_command("uninstall", f"exo-{name}") in hints
+    assert expected.split(": ")[1] in next((home / "state").glob("crash-*.log")).read_text()
     assert exo("--help").code == 0
-    assert exo("well", "you").code == 0
+    assert exo("hello", "you").code == 0
 
 
-def test_its_own_ends_are_its_own(exo, site):
-    assert exo("refuses").err == "error: no such thing\nhint: exo runners\n"
-    assert exo("refuses").code == 3
+def test_plugin_errors_and_exit_codes_propagate(exo, site):
+    assert exo("notfound").err == "error: no such thing\nhint: exo runners\n"
+    assert exo("notfound").code == 3
     assert exo("exits").code == 9
     assert exo("wraps").code == 1, "a shell would see 0"
 
 
-@pytest.mark.parametrize("how", ["option", "variable"])
-def test_they_can_be_switched_off(exo, site, monkeypatch, how):
-    if how == "variable":
+@pytest.mark.parametrize("source", ["option", "variable"])
+def test_plugins_can_be_disabled(exo, site, monkeypatch, source):
+    if source == "variable":
         monkeypatch.setenv("EXO_NO_PLUGINS", "1")
-    off = ["--no-plugins"] if how == "option" else []
-    assert "says exo-well" not in exo(*off, "--help").out
-    assert exo(*off, "well", "you").code == 2
+    flags = ["--no-plugins"] if source == "option" else []
+    assert "about exo-hello" not in exo(*flags, "--help").out
+    assert exo(*flags, "hello", "you").code == 2
 
 
-def test_a_few_can_be_chosen(exo, site, monkeypatch):
-    monkeypatch.setenv("EXO_PLUGINS", "plain,well")
-    assert _standing() == {"plain": "runs", "well": "runs"}
-    assert exo("refuses").code == 2
+def test_exo_plugins_variable_is_an_allowlist(exo, site, monkeypatch):
+    monkeypatch.setenv("EXO_PLUGINS", "plain,hello")
+    assert _standing() == {"plain": "runs", "hello": "runs"}
+    assert exo("notfound").code == 2
 
 
-def test_one_that_is_shadowed_can_be_run(exo, site):
-    ended = exo("plugin", "exec", "node", "--help", "--", "-x")
-    assert (ended.code, ended.out) == (6, "another node ['--help', '--', '-x']\n")
-    assert exo("plugin", "exec", "well", "you").out == "hello you False\n"
+def test_plugin_exec_runs_shadowed_plugin(exo, site):
+    outcome = exo("plugin", "exec", "node", "--help", "--", "-x")
+    assert (outcome.code, outcome.out) == (6, "another node ['--help', '--', '-x']\n")
+    assert exo("plugin", "exec", "hello", "you").out == "hello you False\n"
     assert exo("plugin", "exec", "raises").code == 70
-    assert exo("plugin", "exec", "bogus").err == "error: there is no plugin 'bogus'\nhint: exo plugin list\n"
+    assert exo("plugin", "exec", "bogus").err == "error: unknown plugin 'bogus'\nhint: exo plugin list\n"
 
 
-def test_the_cache_follows_what_is_installed(site, home):
-    assert "well" in _standing()
+def test_plugin_cache_refreshes_after_install(site, home):
+    assert "hello" in _standing()
     assert list((home / "cache").glob("plugins-*.tsv"))
     info = site / "exo_late-1.0.dist-info"
     info.mkdir()
@@ -143,46 +143,46 @@ def test_the_cache_follows_what_is_installed(site, home):
     assert "late" in _standing()
 
 
-def test_a_cache_that_is_damaged_or_cannot_be_written_is_no_matter(site, home):
+def test_corrupt_or_unwritable_plugin_cache_is_ignored(site, home):
     _standing()
     cache = next((home / "cache").glob("plugins-*.tsv"))
     cache.write_bytes(b"\xff\xfe")
-    assert "well" in _standing()
+    assert "hello" in _standing()
     cache.unlink()
     cache.mkdir()
-    assert "well" in _standing()
+    assert "hello" in _standing()
 
 
-def test_the_doctor_imports_each_alone(exo, site):
-    (healthy,) = json.loads(exo("plugin", "doctor", "well", "-o", "json").out)["items"]
+def test_plugin_doctor_imports_each_plugin_in_isolation(exo, site):
+    (healthy,) = json.loads(exo("plugin", "doctor", "hello", "-o", "json").out)["items"]
     assert healthy["error"] is None
     assert healthy["import_ms"] > 0
-    ended = exo("plugin", "doctor", "leaves")
-    assert ended.code == 70
-    assert "SystemExit" in ended.out
-    assert 'exo_leaves.py", line 2, in <module>\n' in ended.err
-    assert "\nerror: cannot be loaded: leaves\n" in ended.err
+    outcome = exo("plugin", "doctor", "importexit")
+    assert outcome.code == 70
+    assert "SystemExit" in outcome.out
+    assert 'exo_importexit.py", line 2, in <module>\n' in outcome.err
+    assert "\nerror: cannot load plugins: importexit\n" in outcome.err
     assert exo("plugin", "doctor", "bogus").code == 3
 
 
-def test_the_doctor_does_not_wait_for_one_that_hangs(exo, site, monkeypatch):
+def test_plugin_doctor_times_out_on_hung_import(exo, site, monkeypatch):
     monkeypatch.setattr(plugin, "IMPORT_TIMEOUT_SECONDS", 1.0)
-    ended = exo("plugin", "doctor", "hangs")
-    assert ended.code == 70
-    assert "its import did not end within 1 s" in ended.out
+    outcome = exo("plugin", "doctor", "hangs")
+    assert outcome.code == 70
+    assert "import timed out after 1 s" in outcome.out
 
 
-def test_completion_knows_them(program, site):
-    assert program("__complete", "bash", "exo wel").out == "well \n:done\n"
-    assert program("__complete", "fish", "--", "noimp").out == "noimport\tsays exo-noimport\n:done\n"
+def test_completion_includes_plugins(program, site):
+    assert program("__complete", "bash", "exo hell").out == "hello \n:done\n"
+    assert program("__complete", "fish", "--", "noimp").out == "noimport\tabout exo-noimport\n:done\n"
 
 
-# -- programs on PATH -------------------------------------------------------------------------------------------------
+# Executables on PATH -------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def programs(tmp_path, monkeypatch):
-    """A folder on PATH for programs."""
+    """Prepend an empty directory to PATH."""
     folder = tmp_path / "bin"
     folder.mkdir()
     monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")
@@ -196,49 +196,49 @@ def _program(folder, name, text='#!/bin/sh\necho "$0 $*"\nexit 5\n'):
     return path
 
 
-def test_a_program_takes_the_commands_place(program, programs):
+def test_executable_on_path_runs_as_subcommand(program, programs):
     path = _program(programs, "exo-greet")
-    ended = program("greet", "--all", "you")
-    assert (ended.code, ended.out) == (5, f"{path} --all you\n")
+    outcome = program("greet", "--all", "you")
+    assert (outcome.code, outcome.out) == (5, f"{path} --all you\n")
     assert program("__complete", "bash", "exo gree").out == "greet \n:done\n"
 
 
-def test_it_dies_of_signals_as_it_would_alone(programs, program_path):
+def test_executable_plugin_has_default_sigpipe_handling(programs, program_path):
     _program(programs, "exo-spam", "#!/bin/sh\nexec yes\n")
-    ask = '"$1" spam | head -n 1; echo "${PIPESTATUS[0]}"'
-    done = subprocess.run(["bash", "-c", ask, "bash", program_path], capture_output=True, text=True, check=True)
-    assert (done.stdout, done.stderr) == ("y\n141\n", "")
+    script = '"$1" spam | head -n 1; echo "${PIPESTATUS[0]}"'
+    completed = subprocess.run(["bash", "-c", script, "bash", program_path], capture_output=True, text=True, check=True)
+    assert (completed.stdout, completed.stderr) == ("y\n141\n", "")
 
 
-def test_the_longest_name_wins(program, programs):
+def test_longest_matching_executable_name_wins(program, programs):
     _program(programs, "exo-greet")
     longer = _program(programs, "exo-greet-all")
     assert program("greet", "all", "you").out == f"{longer} you\n"
 
 
-def test_it_is_told_the_settings(program, programs):
-    _program(programs, "exo-tell", "#!/bin/sh\necho $EXO_ENDPOINT $EXO_OUTPUT $EXO_COLOR $EXO_PLUGIN_API\n")
-    said = program("--endpoint", "h:7101", "-o", "json", "--color", "never", "tell").out
-    assert said == "h:7101 json never 1\n"
+def test_executable_plugin_receives_settings_in_environment(program, programs):
+    _program(programs, "exo-env", "#!/bin/sh\necho $EXO_ENDPOINT $EXO_OUTPUT $EXO_COLOR $EXO_PLUGIN_API\n")
+    stdout = program("--endpoint", "h:7101", "-o", "json", "--color", "never", "env").out
+    assert stdout == "h:7101 json never 1\n"
 
 
 @pytest.mark.parametrize("name", ["exo-bench", "exo-tools", "exo-place", "exo-UP"])
-def test_names_that_are_taken_do_not_run(exo, programs, name):
+def test_executable_with_reserved_or_invalid_name_does_not_run(exo, programs, name):
     _program(programs, name)
     assert _standing()[name[4:]] != "runs"
 
 
-def test_this_program_is_no_plugin(exo, programs):
+def test_exo_cli_executable_is_not_a_plugin(exo, programs):
     _program(programs, "exo-cli")
     assert "cli" not in _standing()
 
 
-def test_a_program_that_cannot_be_executed_is_126(program, programs):
+def test_missing_plugin_interpreter_exits_126_or_127(program, programs):
     _program(programs, "exo-broken", "#!/no/such/interpreter\n")
     assert program("broken").code in {126, 127}
 
 
-def test_folders_that_everybody_writes_to_are_passed_over(programs, monkeypatch):
+def test_world_writable_and_relative_path_entries_are_skipped(programs, monkeypatch):
     _program(programs, "exo-greet")
     programs.chmod(0o777)
     assert "greet" not in _standing()
@@ -249,37 +249,37 @@ def test_folders_that_everybody_writes_to_are_passed_over(programs, monkeypatch)
     assert "greet" not in _standing()
 
 
-def test_an_entry_point_wins_over_a_program(site, programs):
-    _program(programs, "exo-well")
-    both = [(plugin.source, plugin.standing) for plugin in plugins.discover_plugins() if plugin.name == "well"]
-    assert both == [("entry point", "runs"), ("program", "shadowed by exo-well")]
+def test_entry_point_shadows_executable(site, programs):
+    _program(programs, "exo-hello")
+    candidates = [(plugin.source, plugin.standing) for plugin in plugins.discover_plugins() if plugin.name == "hello"]
+    assert candidates == [("entry point", "runs"), ("program", "shadowed by exo-hello")]
     assert os.environ["PATH"].startswith(str(programs))
 
 
-def test_a_program_behind_another_one_can_be_run(program, programs, monkeypatch):
+def test_plugin_exec_runs_executable_shadowed_on_path(program, programs, monkeypatch):
     _program(programs, "exo-greet")
     (programs / "more").mkdir()
-    hidden = _program(programs / "more", "exo-greet")
+    shadowed = _program(programs / "more", "exo-greet")
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{programs}/more")
-    assert program("plugin", "exec", "greet").out == f"{hidden} \n"
+    assert program("plugin", "exec", "greet").out == f"{shadowed} \n"
 
 
-def test_the_doctor_tells_two_of_one_name_apart(exo, site):
+def test_plugin_doctor_distinguishes_plugins_with_same_name(exo, site):
     other = site / "another_where-1.2.dist-info"
     other.mkdir()
     (other / "METADATA").write_text(METADATA.format("another"))
-    (other / "entry_points.txt").write_text(f"[{plugins.ENTRY_POINT_GROUP}]\nwell = no_such_module:app\n")
-    found = {
-        each["dist"]: each["health"] for each in json.loads(exo("plugin", "doctor", "well", "-o", "json").out)["items"]
+    (other / "entry_points.txt").write_text(f"[{plugins.ENTRY_POINT_GROUP}]\nhello = no_such_module:app\n")
+    health_by_dist = {
+        item["dist"]: item["health"] for item in json.loads(exo("plugin", "doctor", "hello", "-o", "json").out)["items"]
     }
-    assert found["exo-well"] in {"well", "slow to import"}
-    assert "no_such_module" in found["another-where"]
+    assert health_by_dist["exo-hello"] in {"well", "slow to import"}
+    assert "no_such_module" in health_by_dist["another-where"]
 
 
-def test_a_program_behind_another_command_can_be_run(program, site, programs):
+def test_plugin_exec_runs_executable_shadowed_by_builtin(program, site, programs):
     path = _program(programs, "exo-node")
     assert program("plugin", "exec", "node", "list").out == "another node ['list']\n"
     assert program("plugin", "exec", "node", "list", EXO_PLUGINS="none").code == 3
     (site / "exo_node-1.2.dist-info").rename(site.parent / "gone")
-    ended = program("plugin", "exec", "node", "list", "-x")
-    assert (ended.code, ended.out) == (5, f"{path} list -x\n")
+    outcome = program("plugin", "exec", "node", "list", "-x")
+    assert (outcome.code, outcome.out) == (5, f"{path} list -x\n")

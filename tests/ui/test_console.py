@@ -1,4 +1,4 @@
-"""The terminal: hostile text is made visible once, colour follows its rules, tables fit or are whole."""
+"""Tests for console sanitization, color detection, tables and progress lines."""
 
 import io
 import json
@@ -24,29 +24,29 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE.keys())
-def test_hostile_text_is_written_out(text: str) -> None:
-    shown = sanitize(text)
-    assert shown.isprintable()
-    assert "\\" in shown
-    assert sanitize(shown) == shown
+def test_sanitize_escapes_control_characters_idempotently(text: str) -> None:
+    sanitized = sanitize(text)
+    assert sanitized.isprintable()
+    assert "\\" in sanitized
+    assert sanitize(sanitized) == sanitized
 
 
 @pytest.mark.parametrize("text", ["plain", "日本語", "é", "Zürich-1", "🙂", "[red]markup[/red]", "$(touch x) `y`"])
-def test_honest_text_stays(text: str) -> None:
+def test_sanitize_preserves_printable_text(text: str) -> None:
     assert sanitize(text) == text
 
 
-def test_prose_keeps_lines_and_joined_letters_but_no_sequences() -> None:
+def test_prose_keeps_whitespace_and_joiners_but_escapes_ansi() -> None:
     assert sanitize("a\n\tb 👩\u200d💻", PROSE_CONTROLS) == "a\n\tb 👩\u200d💻"
     assert sanitize("a\x1b[2J\u202e", PROSE_CONTROLS) == "a\\x1b[2J\\u202e"
 
 
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE.keys())
 @pytest.mark.parametrize("indent", [None, 2])
-def test_json_carries_hostile_text_without_sending_it(text: str, indent: int | None) -> None:
-    written = format_json({"name": text, text: [1]}, indent=indent)
-    assert written.replace("\n", "").isprintable()
-    assert json.loads(written) == {"name": text, text: [1]}
+def test_json_escapes_control_characters_losslessly(text: str, indent: int | None) -> None:
+    encoded = format_json({"name": text, text: [1]}, indent=indent)
+    assert encoded.replace("\n", "").isprintable()
+    assert json.loads(encoded) == {"name": text, text: [1]}
 
 
 class _Terminal(io.StringIO):
@@ -70,7 +70,9 @@ class _Terminal(io.StringIO):
         ("never", {"FORCE_COLOR": "1"}, True, False),
     ],
 )
-def test_color_follows_its_rules(when: str, environ: dict[str, str], on_terminal: bool, expected: bool) -> None:
+def test_color_depends_on_option_environment_and_tty(
+    when: str, environ: dict[str, str], on_terminal: bool, expected: bool
+) -> None:
     stream = _Terminal() if on_terminal else io.StringIO()
     assert should_use_color(stream, when, environ) is expected
 
@@ -78,27 +80,27 @@ def test_color_follows_its_rules(when: str, environ: dict[str, str], on_terminal
 def _drawn(table: Table, monkeypatch: pytest.MonkeyPatch, *, on_terminal: bool, width: int = 30) -> list[str]:
     console = Console()
     console.out = _Terminal() if on_terminal else io.StringIO()
-    monkeypatch.setattr(console, "_width", lambda: width)
+    monkeypatch.setattr(console, "_terminal_width", lambda: width)
     monkeypatch.setenv("NO_COLOR", "1")
     console.table(table)
     return console.out.getvalue().splitlines()
 
 
-def test_a_table_is_whole_in_a_pipe_and_fits_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_is_truncated_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Table(("ID", "ERROR"), (("i-123456789012", "x" * 60),), frozenset({1}))
     assert _drawn(table, monkeypatch, on_terminal=False)[1] == "i-123456789012  " + "x" * 60
-    drawn = _drawn(table, monkeypatch, on_terminal=True)
-    assert [len(line) <= 30 for line in drawn] == [True, True]
-    assert drawn[1].startswith("i-123456789012  x")
-    assert drawn[1].endswith("…")
+    lines = _drawn(table, monkeypatch, on_terminal=True)
+    assert [len(line) <= 30 for line in lines] == [True, True]
+    assert lines[1].startswith("i-123456789012  x")
+    assert lines[1].endswith("…")
 
 
-def test_wide_letters_keep_columns_straight(monkeypatch: pytest.MonkeyPatch) -> None:
-    drawn = _drawn(Table(("NAME", "N"), (("日本", "1"), ("e\u0301", "2"))), monkeypatch, on_terminal=False)
-    assert drawn == ["NAME  N", "日本  1", "e\u0301     2"]
+def test_wide_and_combining_characters_keep_columns_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = _drawn(Table(("NAME", "N"), (("日本", "1"), ("e\u0301", "2"))), monkeypatch, on_terminal=False)
+    assert lines == ["NAME  N", "日本  1", "e\u0301     2"]
 
 
-def test_progress_is_one_line_a_change_without_sequences_off_a_terminal() -> None:
+def test_piped_progress_prints_one_plain_line_per_change() -> None:
     console = Console()
     console.err = io.StringIO()
     for line in ("loading", "loading", "warming up"):
@@ -107,10 +109,10 @@ def test_progress_is_one_line_a_change_without_sequences_off_a_terminal() -> Non
     assert console.err.getvalue() == "loading\nwarming up\n"
 
 
-def test_progress_leaves_nothing_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_progress_is_truncated_and_erased(monkeypatch: pytest.MonkeyPatch) -> None:
     console = Console()
     console.err = _Terminal()
-    monkeypatch.setattr(console, "_width", lambda: 10)
+    monkeypatch.setattr(console, "_terminal_width", lambda: 10)
     console.progress("a long line of progress")
     console.end_progress()
     assert console.err.getvalue() == "a long li\r\x1b[K"

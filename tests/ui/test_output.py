@@ -1,4 +1,4 @@
-"""Parts of an answer: one value a line for a script, some fields in a table, and what is said of a slip."""
+"""Tests for field selection (`-o value=PATH`, `--fields`) and `exo schema`."""
 
 import json
 
@@ -14,7 +14,7 @@ HELD = {**RUNNER, "memory": {"model_bytes": 5 << 20, "note": None}}
 
 @pytest.fixture
 def runners(node):
-    """A node with two of them, of which one has told its memory."""
+    """A fake node with two runners, only one of which reports memory usage."""
     return node(runners=result({"revision": 7, "items": [HELD, RUNNER]}))
 
 
@@ -29,18 +29,18 @@ def runners(node):
         (".error", ["", ""]),
     ],
 )
-def test_a_value_is_one_a_line(exo, runners, path, lines):
-    ended = exo("runners", "-o", f"value={path}")
-    assert (ended.code, ended.out.splitlines(), ended.err) == (0, lines, "")
+def test_value_output_prints_one_value_per_line(exo, runners, path, lines):
+    outcome = exo("runners", "-o", f"value={path}")
+    assert (outcome.code, outcome.out.splitlines(), outcome.err) == (0, lines, "")
 
 
-def test_a_value_of_one_thing(exo, node):
+def test_value_output_supports_single_item(exo, node):
     node(node=result({"revision": 7, "item": NODE}))
     assert exo("node", "show", "-o", "value=.master").out == "true\n"
     assert "\x1b" not in exo("node", "show", "-o", "value=.name").out
 
 
-def test_fields_are_columns_and_keys(exo, runners):
+def test_fields_option_selects_columns_and_json_keys(exo, runners):
     header, first, second = exo("runners", "--fields", "rank, memory.model_bytes").out.splitlines()
     assert (header.split(), first.split(), second.split()) == (
         ["RANK", "MEMORY.MODEL_BYTES"],
@@ -52,39 +52,39 @@ def test_fields_are_columns_and_keys(exo, runners):
 
 
 def test_fields_are_listed_without_a_node(exo):
-    ended = exo("runners", "--fields", "help")
-    assert (ended.code, ended.err) == (0, "")
-    assert set(RUNNER) <= set(ended.out.splitlines())
+    outcome = exo("runners", "--fields", "help")
+    assert (outcome.code, outcome.err) == (0, "")
+    assert set(RUNNER) <= set(outcome.out.splitlines())
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "expected"),
     [
-        (["runners", "-o", "value=.bogus"], "there is no field 'bogus', but runner_id"),
-        (["-o", "value=.bogus", "runners"], "there is no field 'bogus', but runner_id"),
-        (["-o", "value=.bogus", "runners", "list"], "there is no field 'bogus', but runner_id"),
-        (["runners", "--fields", "rank,bogus"], "there is no field 'bogus', but runner_id"),
+        (["runners", "-o", "value=.bogus"], "unknown field 'bogus'; available fields: runner_id"),
+        (["-o", "value=.bogus", "runners"], "unknown field 'bogus'; available fields: runner_id"),
+        (["-o", "value=.bogus", "runners", "list"], "unknown field 'bogus'; available fields: runner_id"),
+        (["runners", "--fields", "rank,bogus"], "unknown field 'bogus'; available fields: runner_id"),
         (["runners", "-o", "value"], "'value' is not one of table"),
-        (["runners", "-o", "value=.memory"], "value=.memory is an object: it has model_bytes, note"),
-        (["runners", "--fields", "rank", "-o", "json"], "not with -o json"),
-        (["runners", "-o", "name", "--fields", "rank"], "not with -o name"),
+        (["runners", "-o", "value=.memory"], "value=.memory is an object (fields: model_bytes, note)"),
+        (["runners", "--fields", "rank", "-o", "json"], "requires table or jsonl output, not -o json"),
+        (["runners", "-o", "name", "--fields", "rank"], "requires table or jsonl output, not -o name"),
     ],
 )
-def test_a_slip_is_named(exo, runners, words, said):
-    ended = exo(*words)
-    assert (ended.code, ended.out) == (2, "")
-    assert said in ended.err
+def test_invalid_field_selection_is_a_usage_error(exo, runners, args, expected):
+    outcome = exo(*args)
+    assert (outcome.code, outcome.out) == (2, "")
+    assert expected in outcome.err
 
 
-def test_a_slip_has_the_source_of_its_own_option(exo, runners, monkeypatch):
+def test_field_error_cites_only_the_responsible_variable(exo, runners, monkeypatch):
     monkeypatch.setenv("EXO_OUTPUT", "jsonl")
     assert "EXO_OUTPUT" not in exo("runners", "--fields", "bogus").err
     monkeypatch.setenv("EXO_RUNNERS_LIST_OUTPUT", "value=.bogus")
     assert "(from EXO_RUNNERS_LIST_OUTPUT)" in exo("runners", "list").err
 
 
-def test_every_command_that_prints_documents_says_which():
-    """`exo schema` and `--fields` follow from this table."""
+def test_every_command_with_structured_output_declares_its_kinds():
+    """`exo schema` and `--fields` depend on KINDS_BY_COMMAND."""
     from exo_cli._command_table import TABLE
 
     def printing(node, path):
@@ -104,6 +104,6 @@ def test_every_command_that_prints_documents_says_which():
 def test_schemas_are_listed_and_printed(exo):
     assert exo("schema").out.splitlines() == schemas.list_kinds()
     assert json.loads(exo("schema", "runnerlist").out)["properties"]["kind"] == {"const": "RunnerList"}
-    ended = exo("schema", "Runer")
-    assert (ended.code, ended.out) == (3, "")
-    assert "hint: exo schema Runner" in ended.err
+    outcome = exo("schema", "Runer")
+    assert (outcome.code, outcome.out) == (3, "")
+    assert "hint: exo schema Runner" in outcome.err

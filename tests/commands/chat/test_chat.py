@@ -1,4 +1,4 @@
-"""chat: the answer on stdout and the talk on stderr, every end of it, prompts from everywhere."""
+"""Tests for one-shot `exo chat`: prompt sources, output formats, errors and automatic placement."""
 
 import json
 import re
@@ -16,11 +16,13 @@ from exo_cli.engine.core.tasks import DEFAULT_SAMPLING
 from tests.support.fake_rpc_server import ACTING, ANSWER, HELLO, STARTED, answers, chunks, error, result, script
 
 
-def test_the_answer_is_all_of_stdout(exo, node):
-    asked = node(chat=answers("Hel", "lo\nwor", "ld")).asked
-    ended = exo("chat", "hi", "--temperature", "0", "--max-tokens", "5", "--stop", "a", "--stop", "b", "-m", "smollm2")
-    assert (ended.code, ended.out, ended.err) == (0, "Hello\nworld\n", "smollm2 is busy\n")
-    assert asked[0]["params"] == {
+def test_chat_writes_only_the_response_to_stdout(exo, node):
+    requests = node(chat=answers("Hel", "lo\nwor", "ld")).asked
+    outcome = exo(
+        "chat", "hi", "--temperature", "0", "--max-tokens", "5", "--stop", "a", "--stop", "b", "-m", "smollm2"
+    )
+    assert (outcome.code, outcome.out, outcome.err) == (0, "Hello\nworld\n", "smollm2 is busy\n")
+    assert requests[0]["params"] == {
         "model": "smollm2",
         "messages": [{"role": "user", "content": "hi"}],
         "sampling": {"temperature": 0.0, "max_tokens": 5},
@@ -30,23 +32,23 @@ def test_the_answer_is_all_of_stdout(exo, node):
     }
 
 
-def test_one_line_end_and_no_more(exo, node):
+def test_chat_does_not_duplicate_trailing_newline(exo, node):
     node(chat=answers("done\n"))
     assert exo("chat", "hi").out == "done\n"
 
 
-def test_a_pipe_gets_the_bytes_of_the_answer(exo, node):
+def test_piped_response_is_not_sanitized(exo, node):
     node(chat=answers("\x1b[1mbold\u202e\x00"))
     assert exo("chat", "hi").out == "\x1b[1mbold\u202e\x00\n"
 
 
-def test_figures_are_said_when_asked_for(exo, node):
+def test_stats_flag_prints_usage_and_timing(exo, node):
     node(chat=answers("x"))
-    said = exo("chat", "hi", "--stats").err.splitlines()[-1]
-    assert said == "3 tokens, 2.0 tokens/s, first token after 0.50 s, prompt 9 tokens, seed 7"
+    stats_line = exo("chat", "hi", "--stats").err.splitlines()[-1]
+    assert stats_line == "3 tokens, 2.0 tokens/s, first token after 0.50 s, prompt 9 tokens, seed 7"
 
 
-def test_the_answer_as_a_document_and_aschunks(exo, node):
+def test_chat_prints_json_document_or_jsonl_chunks(exo, node):
     node(chat=answers("a", "b"))
     document = json.loads(exo("chat", "hi", "-o", "json").out)
     assert document == {"kind": "Chat", "schema": 1, "revision": None, "item": {**ANSWER, "text": "ab"}}
@@ -60,51 +62,51 @@ def test_the_answer_as_a_document_and_aschunks(exo, node):
 LIKELY = [{"token": "a", "token_id": 5, "logprob": -0.5, "bytes": [97], "top_logprobs": []}]
 
 
-def test_what_is_asked_of_an_answer(exo, node, tmp_path):
-    asked = node(chat=answers("x")).asked
+def test_chat_sends_penalties_logit_bias_and_json_schema(exo, node, tmp_path):
+    requests = node(chat=answers("x")).asked
     (tmp_path / "schema.json").write_text('{"const": "né"}')
-    words = ["--repetition-penalty", "1.5", "--presence-penalty", "-1", "--logit-bias", "5=-100", "--logit-bias=6=0.5"]
-    assert exo("chat", "hi", *words, "--json-schema", str(tmp_path / "schema.json")).code == 0
-    assert asked[0]["params"]["sampling"] == {"max_tokens": 512, "repetition_penalty": 1.5, "presence_penalty": -1}
-    assert asked[0]["params"]["logit_bias"] == [[5, -100], [6, 0.5]]
-    assert asked[0]["params"]["json_schema"] == '{"const": "né"}'
+    args = ["--repetition-penalty", "1.5", "--presence-penalty", "-1", "--logit-bias", "5=-100", "--logit-bias=6=0.5"]
+    assert exo("chat", "hi", *args, "--json-schema", str(tmp_path / "schema.json")).code == 0
+    assert requests[0]["params"]["sampling"] == {"max_tokens": 512, "repetition_penalty": 1.5, "presence_penalty": -1}
+    assert requests[0]["params"]["logit_bias"] == [[5, -100], [6, 0.5]]
+    assert requests[0]["params"]["json_schema"] == '{"const": "né"}'
 
 
-def test_a_schema_on_stdin_is_no_prompt(exo, node):
-    asked = node(chat=answers("x")).asked
+def test_json_schema_on_stdin_is_not_added_to_prompt(exo, node):
+    requests = node(chat=answers("x")).asked
     assert exo("chat", "hi", "--json-schema", "-", stdin="true").code == 0
-    assert (asked[0]["params"]["messages"][0]["content"], asked[0]["params"]["json_schema"]) == ("hi", "true")
+    assert (requests[0]["params"]["messages"][0]["content"], requests[0]["params"]["json_schema"]) == ("hi", "true")
 
 
-def test_chances_of_tokens_are_told_in_json(exo, node):
-    asked = node(chat=script(STARTED, {**chunks("a")[0], "logprobs": LIKELY}, ends={"item": ANSWER})).asked
-    ended = exo("chat", "hi", "--top-logprobs", "0", "-o", "json")
-    assert json.loads(ended.out)["item"]["logprobs"] == {"content": LIKELY}
-    assert asked[0]["params"]["top_logprobs"] == 0
+def test_json_output_includes_logprobs(exo, node):
+    requests = node(chat=script(STARTED, {**chunks("a")[0], "logprobs": LIKELY}, ends={"item": ANSWER})).asked
+    outcome = exo("chat", "hi", "--top-logprobs", "0", "-o", "json")
+    assert json.loads(outcome.out)["item"]["logprobs"] == {"content": LIKELY}
+    assert requests[0]["params"]["top_logprobs"] == 0
     first, last = map(json.loads, exo("chat", "hi", "--top-logprobs", "0", "-o", "jsonl").out.splitlines())
     assert first["choices"][0]["logprobs"] == {"content": LIKELY}
     assert "logprobs" not in last["choices"][0]
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "says"),
+    ("args", "code", "expected"),
     [
-        (["--top-logprobs", "1"], 2, "text has no room for them"),
-        (["--logit-bias", "x=1"], 2, "'x=1' is no TOKEN=B"),
-        (["--stop", ""], 2, "--stop: an empty text"),
+        (["--top-logprobs", "1"], 2, "--top-logprobs requires -o json or -o jsonl"),
+        (["--logit-bias", "x=1"], 2, "expected TOKEN=B, got 'x=1'"),
+        (["--stop", ""], 2, "--stop: stop sequence must not be empty"),
         (["--top-p", "0"], 2, "invalid value for '--top-p'"),
-        (["--json-schema", "/nowhere"], 3, "there is no file /nowhere"),
-        (["--json-schema", __file__], 12, "is no JSON"),
+        (["--json-schema", "/nowhere"], 3, "no such file: /nowhere"),
+        (["--json-schema", __file__], 12, "is not valid JSON"),
     ],
 )
-def test_what_cannot_be_asked_of_an_answer(exo, words, code, says):
-    ended = exo("chat", "hi", *words)
-    assert ended.code == code
-    assert says in ended.err
+def test_chat_rejects_invalid_generation_options(exo, args, code, expected):
+    outcome = exo("chat", "hi", *args)
+    assert outcome.code == code
+    assert expected in outcome.err
 
 
 @pytest.mark.parametrize(
-    ("words", "stdin", "content"),
+    ("args", "stdin", "content"),
     [
         (["hi"], None, "hi"),
         ([], "from a pipe\n", "from a pipe"),
@@ -115,122 +117,121 @@ def test_what_cannot_be_asked_of_an_answer(exo, words, code, says):
         ([], "日本語", "日本語"),
     ],
 )
-def test_where_a_prompt_comes_from(exo, node, words, stdin, content):
-    asked = node(chat=answers("x")).asked
-    assert exo("chat", *words, stdin=stdin).code == 0
-    assert asked[0]["params"]["messages"] == [{"role": "user", "content": content}]
+def test_prompt_combines_argument_and_stdin(exo, node, args, stdin, content):
+    requests = node(chat=answers("x")).asked
+    assert exo("chat", *args, stdin=stdin).code == 0
+    assert requests[0]["params"]["messages"] == [{"role": "user", "content": content}]
 
 
-def test_a_file_is_read_too(start_program, node, tmp_path):
-    asked = node(chat=answers("x")).asked
+def test_prompt_includes_file_redirected_to_stdin(start_program, node, tmp_path):
+    requests = node(chat=answers("x")).asked
     (tmp_path / "prompt").write_text("from a file\n")
     with (tmp_path / "prompt").open() as file:
         assert start_program("chat", "sum up", stdin=file).wait(timeout=10) == 0
-    assert asked[0]["params"]["messages"][0]["content"] == "sum up\n\nfrom a file"
+    assert requests[0]["params"]["messages"][0]["content"] == "sum up\n\nfrom a file"
 
 
-def test_a_question_has_an_end_also_from_a_pipe(exo):
-    ended = exo("chat", stdin="x" * ((4 << 20) + 1))
-    assert (ended.code, "longer than any model reads" in ended.err) == (2, True)
+def test_oversized_piped_prompt_is_rejected(exo):
+    outcome = exo("chat", stdin="x" * ((4 << 20) + 1))
+    assert (outcome.code, "prompt exceeds the size limit" in outcome.err) == (2, True)
 
 
-def test_the_name_of_a_file_may_be_no_text(exo, node, tmp_path):
-    asked = node(chat=answers("x")).asked
+def test_attachment_name_may_be_invalid_utf8(exo, node, tmp_path):
+    requests = node(chat=answers("x")).asked
     (tmp_path / "na\udce9me").write_text("hello")
     assert exo("chat", "--file", str(tmp_path / "na\udce9me")).code == 0
-    assert asked[0]["params"]["messages"][0]["content"] == f"File {tmp_path}/na\ufffdme:\nhello"
+    assert requests[0]["params"]["messages"][0]["content"] == f"File {tmp_path}/na\ufffdme:\nhello"
 
 
-def test_files_are_part_of_the_question_by_name(exo, node, tmp_path):
-    asked = node(chat=answers("x")).asked
+def test_attachments_are_added_to_prompt_with_file_names(exo, node, tmp_path):
+    requests = node(chat=answers("x")).asked
     files = [tmp_path / "a.py", tmp_path / "empty"]
     files[0].write_text("\ufeffx = 1\n\n")
     files[1].touch()
-    words = ["--file", str(files[0]), "--file", "-", "--file", str(files[1])]
-    assert exo("chat", "explain", *words, stdin="y = 2\n").code == 0
+    args = ["--file", str(files[0]), "--file", "-", "--file", str(files[1])]
+    assert exo("chat", "explain", *args, stdin="y = 2\n").code == 0
     parts = ["explain", f"File {files[0]}:\nx = 1", "File stdin:\ny = 2", f"File {files[1]}:"]
-    assert asked[0]["params"]["messages"][0]["content"] == "\n\n".join(parts)
+    assert requests[0]["params"]["messages"][0]["content"] == "\n\n".join(parts)
     assert exo("chat", "--file", str(files[0]), stdin="and this").code == 0
-    assert asked[1]["params"]["messages"][0]["content"] == "\n\n".join([parts[1], "and this"])
+    assert requests[1]["params"]["messages"][0]["content"] == "\n\n".join([parts[1], "and this"])
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "code", "says"),
+    ("name", "content", "code", "expected"),
     [
-        ("absent", None, 3, "there is no file"),
-        ("program", b"\x7fELF\0\0", 12, "is no UTF-8 text"),
-        ("latin", "\u00e9".encode("latin1"), 12, "is no UTF-8 text"),
-        ("cat.png", b"\x89PNG\r\n", 12, "is an image, and a question takes text alone"),
-        ("long", b"\xc3\xa9" * (3 << 20), 2, "longer than any model reads"),
-        (".", None, 12, "cannot be read: Is a directory"),
+        ("absent", None, 3, "no such file:"),
+        ("program", b"\x7fELF\0\0", 12, "is not UTF-8 text"),
+        ("latin", "\u00e9".encode("latin1"), 12, "is not UTF-8 text"),
+        ("cat.png", b"\x89PNG\r\n", 12, "is an image; only text is supported"),
+        ("long", b"\xc3\xa9" * (3 << 20), 2, "prompt exceeds the size limit"),
+        (".", None, 12, "cannot read {path}: Is a directory"),
     ],
 )
-def test_a_file_that_can_be_no_part_of_a_question(exo, tmp_path, name, content, code, says):
+def test_chat_rejects_invalid_attachment(exo, tmp_path, name, content, code, expected):
     if content is not None:
         (tmp_path / name).write_bytes(content)
-    ended = exo("chat", "hi", "--file", str(tmp_path / name))
-    assert (ended.code, ended.out) == (code, "")
-    assert says in ended.err
+    outcome = exo("chat", "hi", "--file", str(tmp_path / name))
+    assert (outcome.code, outcome.out) == (code, "")
+    assert expected.format(path=tmp_path / name) in outcome.err
 
 
-def test_stdin_is_one_file_only(exo):
-    ended = exo("chat", "hi", "--file", "-", "--json-schema", "-", stdin="{}")
-    assert ended.code == 2
-    assert "stdin can be one file only" in ended.err
+def test_only_one_file_option_can_read_stdin(exo):
+    outcome = exo("chat", "hi", "--file", "-", "--json-schema", "-", stdin="{}")
+    assert outcome.code == 2
+    assert "only one file option can read stdin" in outcome.err
 
 
 @pytest.mark.long
-def test_a_pipe_without_data_is_named_after_a_while(start_program, node):
+def test_idle_stdin_pipe_prints_waiting_notice(start_program, node):
     node(chat=answers("x"))
     process = start_program("chat", "hi", stdin=subprocess.PIPE)
-    assert process.stderr.readline() == b"waiting for text on stdin (--no-stdin does without)\n"
+    assert process.stderr.readline() == b"waiting for input on stdin (use --no-stdin to skip)\n"
     process.stdin.close()
     assert process.wait(timeout=10) == 0
 
 
-@pytest.mark.parametrize("words", [[], [""], ["  "]])
-def test_no_prompt_is_a_usage_error(exo, words):
-    ended = exo("chat", *words)
-    assert ended.code == 2
-    assert "there is no prompt" in ended.err
+@pytest.mark.parametrize("args", [[], [""], ["  "]])
+def test_empty_prompt_is_a_usage_error(exo, args):
+    outcome = exo("chat", *args)
+    assert outcome.code == 2
+    assert "no prompt: pass an argument" in outcome.err
 
 
-def test_bytes_that_are_no_text_are_refused(exo):
-    ended = exo("chat", stdin=b"\xff\xfe")
-    assert ended.code == 12
-    assert "not UTF-8" in ended.err
+def test_chat_rejects_non_utf8_stdin(exo):
+    outcome = exo("chat", stdin=b"\xff\xfe")
+    assert outcome.code == 12
+    assert "not UTF-8" in outcome.err
 
 
-def test_a_system_prompt_comes_first(exo, node):
-    asked = node(chat=answers("x")).asked
+def test_system_prompt_is_the_first_message(exo, node):
+    requests = node(chat=answers("x")).asked
     exo("chat", "hi", "--system", "be brief")
-    assert [each["role"] for each in asked[0]["params"]["messages"]] == ["system", "user"]
+    assert [message["role"] for message in requests[0]["params"]["messages"]] == ["system", "user"]
 
 
 @pytest.mark.parametrize(
     ("reason", "code"),
     [
         (BadStateError("instance i-abc was deleted", "exo runners"), 7),
-        (WaitTimeoutError("the answer took longer than 1 s", "exo chat --timeout 10"), 6),
+        (WaitTimeoutError("response timed out after 1 s", "exo chat --timeout 10"), 6),
     ],
 )
-def test_an_answer_cut_short_keeps_its_text_and_says_why(exo, node, reason, code):
+def test_midstream_error_keeps_partial_text_and_reports_cause(exo, node, reason, code):
     node(chat=script(STARTED, *chunks("The cap", "ital"), ends=reason))
-    ended = exo("chat", "hi")
-    assert (ended.code, ended.out) == (code, "The capital\n")
-    assert ended.err.startswith(f"error: {reason.message}\n")
+    outcome = exo("chat", "hi")
+    assert (outcome.code, outcome.out) == (code, "The capital\n")
+    assert outcome.err.startswith(f"error: {reason.message}\n")
     assert exo("chat", "hi", "-o", "json").out == ""
 
 
-def test_an_answer_that_takes_too_long_is_6(exo, node):
-    fake = node(chat=script(STARTED, *chunks("The cap"), ends=None))
-    ended = exo("chat", "hi", "--timeout", "0.2")
-    assert (ended.code, ended.out) == (6, "The cap\n")
+def test_response_timeout_cancels_request_and_exits_6(exo, node):
+    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
+    outcome = exo("chat", "hi", "--timeout", "0.2")
+    assert (outcome.code, outcome.out) == (6, "The cap\n")
     assert (
-        ended.err
-        == "error: no whole answer within 0.2 s, in which a model is also loaded\nhint: exo chat --timeout 0.4\n"
+        outcome.err == "error: response timed out after 0.2 s (including model loading)\nhint: exo chat --timeout 0.4\n"
     )
-    fake.wait_asked({"id": 1, "cancel": True})
+    fake_node.wait_asked({"id": 1, "cancel": True})
 
     def endless(_params):
         yield STARTED
@@ -238,140 +239,145 @@ def test_an_answer_that_takes_too_long_is_6(exo, node):
             yield {"type": "chunk", "sequence": 0, "text": "word "}
             time.sleep(0.01)
 
-    fake.methods["chat"] = endless
+    fake_node.methods["chat"] = endless
     assert exo("chat", "hi", "--timeout", "0.2").code == 6
 
 
-def test_a_node_that_dies_in_the_middle(start_program, node):
-    fake = node(chat=script(STARTED, *chunks("The cap"), ends=None))
+def test_chat_exits_5_when_node_dies_midstream(start_program, node):
+    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
     process = start_program("chat", "hi")
     assert process.stdout.read(7) == b"The cap"
-    fake.close()
-    out, said = process.communicate(timeout=5)
+    fake_node.close()
+    out, stderr = process.communicate(timeout=5)
     assert (process.returncode, out) == (5, b"\n")
-    assert b"error: the node ended the connection" in said
+    assert b"error: the node closed the connection" in stderr
 
 
 NONE_PLACED = NotFoundError("no model is placed", "exo place smollm2", code="no_instance")
 
 
-@pytest.mark.parametrize(("named", "model"), [((), "smollm2"), (("-m", "other"), "other")])
-def test_where_nothing_may_be_placed_it_says_what_would_help(exo, node, named, model):
+@pytest.mark.parametrize(("model_args", "model"), [((), "smollm2"), (("-m", "other"), "other")])
+def test_no_place_error_suggests_place_command(exo, node, model_args, model):
     node(chat=error(NONE_PLACED))
-    ended = exo("chat", "hi", *named, "--no-place")
-    assert (ended.code, ended.err) == (3, f"error: {model} is not placed\nhint: exo place {model}\n")
+    outcome = exo("chat", "hi", *model_args, "--no-place")
+    assert (outcome.code, outcome.err) == (3, f"error: {model} is not placed\nhint: exo place {model}\n")
 
 
-def test_who_never_named_a_model_gets_the_small_one(exo, node):
-    fake = node(**bringing(chat=refusing(NONE_PLACED, then=answers("x"))))
+def test_chat_places_default_model_when_none_is_placed(exo, node):
+    fake_node = node(**bringing(chat=refusing(NONE_PLACED, then=answers("x"))))
     assert exo("chat", "hi").out == "x\n"
-    assert asked_for(fake) == [("chat", None), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert asked_for(fake_node) == [("chat", None), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
 
 
-def test_what_the_node_does_not_take_is_named_as_it_was_typed(exo, node):
+def test_node_validation_error_names_the_cli_option(exo, node):
     node(chat=error(UsageError("logit_bias.0.1: input should be less than or equal to 100")))
-    ended = exo("chat", "hi", "--logit-bias", "5=101")
-    assert ended.err == "error: --logit-bias: input should be less than or equal to 100\nhint: exo chat --help\n"
+    outcome = exo("chat", "hi", "--logit-bias", "5=101")
+    assert outcome.err == "error: --logit-bias: input should be less than or equal to 100\nhint: exo chat --help\n"
 
 
-def test_stdin_that_never_ends_is_too_long(start_program, node):
+def test_infinite_stdin_hits_prompt_size_limit(start_program, node):
     node(chat=answers("x"))
     process = start_program("chat", "hi", stdin=subprocess.PIPE)
     with suppress(BrokenPipeError):
         while process.poll() is None:
             process.stdin.write(b"y\n" * 10_000)
-    assert b"longer than any model reads" in process.stderr.read()
+    assert b"prompt exceeds the size limit" in process.stderr.read()
     assert process.wait(5) == 2
 
 
-def test_ctrl_c_cancels_and_keeps_what_came(start_program, node):
-    fake = node(chat=script(STARTED, *chunks("The cap"), ends=None))
+def test_ctrl_c_cancels_request_and_keeps_partial_text(start_program, node):
+    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
     process = start_program("chat", "hi")
     assert process.stdout.read(7) == b"The cap"
-    began = time.monotonic()
+    start = time.monotonic()
     process.send_signal(signal.SIGINT)
-    out, said = process.communicate(timeout=5)
+    out, stderr = process.communicate(timeout=5)
     assert process.returncode == -signal.SIGINT
-    assert time.monotonic() - began < 1
-    assert (out, said) == (b"\n", b"interrupted\n")
-    fake.wait_asked({"id": 1, "cancel": True})
+    assert time.monotonic() - start < 1
+    assert (out, stderr) == (b"\n", b"interrupted\n")
+    fake_node.wait_asked({"id": 1, "cancel": True})
 
 
-def test_a_reader_that_goes_away_ends_it_quietly(start_program, node):
+def test_closed_stdout_cancels_request_and_exits_silently(start_program, node):
     def endless(_params):
         yield STARTED
         while True:
             yield {"type": "chunk", "sequence": 0, "text": "word " * 100}
             time.sleep(0.001)
 
-    fake = node(chat=endless)
+    fake_node = node(chat=endless)
     process = start_program("chat", "hi")
     process.stdout.read(20)
     process.stdout.close()
     assert process.wait(timeout=5) == -signal.SIGPIPE
     assert process.stderr.read() == b""
-    fake.wait_asked({"id": 1, "cancel": True})
+    fake_node.wait_asked({"id": 1, "cancel": True})
 
 
-def test_no_start_refuses(exo, home):
-    ended = exo("chat", "hi", "--no-start")
-    assert ended.code == 5
-    assert "no node is running" in ended.err
+def test_no_start_fails_without_a_running_node(exo, home):
+    outcome = exo("chat", "hi", "--no-start")
+    assert outcome.code == 5
+    assert "no node is running" in outcome.err
     assert not (home / "state").exists()
 
 
-@pytest.mark.parametrize("how", ["flag", "variable"])
-def test_a_chosen_endpoint_never_becomes_a_node_of_its_own(exo, home, tmp_path, monkeypatch, how):
+@pytest.mark.parametrize("source", ["flag", "variable"])
+def test_explicit_endpoint_never_starts_a_solo_node(exo, home, tmp_path, monkeypatch, source):
     address = f"unix:{tmp_path}/none.sock"
-    if how == "variable":
+    if source == "variable":
         monkeypatch.setenv("EXO_ENDPOINT", address)
-    ended = exo("chat", "hi", *(["--endpoint", address] if how == "flag" else []))
-    assert ended.code == 5
-    assert f"(from {'--endpoint' if how == 'flag' else 'EXO_ENDPOINT'})" in ended.err
+    outcome = exo("chat", "hi", *(["--endpoint", address] if source == "flag" else []))
+    assert outcome.code == 5
+    assert f"(from {'--endpoint' if source == 'flag' else 'EXO_ENDPOINT'})" in outcome.err
     assert not (home / "state").exists()
 
 
 @pytest.mark.long
-def test_a_hung_node_never_becomes_another_one(exo, node, home):
+def test_hung_node_does_not_trigger_a_solo_node(exo, node, home):
     node().hello = None
-    ended = exo("chat", "hi")
-    assert ended.code == 5
-    assert "the node does not answer" in ended.err
+    outcome = exo("chat", "hi")
+    assert outcome.code == 5
+    assert "the node is not responding" in outcome.err
     assert not (home / "state").exists()
 
 
-def test_a_solo_node_of_another_chat_is_joined_and_waited_for(exo, node):
+def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
     loading = {"instance_id": "i-abc", "model": "smollm2", "status": "loading", "progress": "3 of 30 layers"}
-    fake = node(
+    fake_node = node(
         instances=result({"revision": 1, "items": []}),
         place=result({"revision": 2, "item": {**loading, "changed": "created"}}),
         wait=script({"type": "progress", "item": loading}, ends={"item": {**loading, "status": "ready"}}),
         chat=answers("x"),
     )
-    fake.hello = {**HELLO, "solo": True}
-    ended = exo("chat", "hi")
-    assert (ended.code, ended.out) == (0, "x\n")
-    assert ended.err.splitlines()[0] == "smollm2: loading, 3 of 30 layers"
-    assert "exo node start --detach" in ended.err.splitlines()[-1]
-    assert [each["method"] for each in fake.asked if "method" in each] == ["instances", "place", "wait", "chat"]
-    assert fake.asked[1]["params"]["model"] == "smollm2"
+    fake_node.hello = {**HELLO, "solo": True}
+    outcome = exo("chat", "hi")
+    assert (outcome.code, outcome.out) == (0, "x\n")
+    assert outcome.err.splitlines()[0] == "smollm2: loading, 3 of 30 layers"
+    assert "exo node start --detach" in outcome.err.splitlines()[-1]
+    assert [request["method"] for request in fake_node.asked if "method" in request] == [
+        "instances",
+        "place",
+        "wait",
+        "chat",
+    ]
+    assert fake_node.asked[1]["params"]["model"] == "smollm2"
 
 
-# A model that is not placed ------------------------------------------------------------------------------------------
+# Automatic placement -------------------------------------------------------------------------------------------------
 
 PLACED = {"instance_id": "i-abc", "model": "smollm2", "nodes": ["n-a"], "context_tokens": 512}
 NOT_PLACED = NotFoundError("no instance of 'smollm2'", "exo place smollm2", code="no_instance")
-SEVERAL = UsageError("several models are placed: a, b", "exo chat --model a", code="several_models")
+SEVERAL = UsageError("multiple models are placed: a, b", "exo chat --model a", code="several_models")
 
 
-def refusing(*refusals, then):
-    """A chat that is refused so many times before it is answered."""
-    left = list(refusals)
-    return lambda params: (error(left.pop(0)) if left else then)(params)
+def refusing(*errors, then):
+    """Return an RPC handler that raises each error in turn, then delegates to `then`."""
+    remaining = list(errors)
+    return lambda params: (error(remaining.pop(0)) if remaining else then)(params)
 
 
 def bringing(**methods):
-    """What places a model."""
+    """Add successful `place` and `wait` handlers to the given RPC methods."""
     return {
         "place": result({"revision": 2, "item": {**PLACED, "status": "pending", "changed": "created"}}),
         "wait": script(
@@ -382,93 +388,93 @@ def bringing(**methods):
 
 
 def asked_for(fake):
-    """The questions, each with the model that it is about."""
-    return [(each["method"], each["params"].get("model")) for each in fake.asked if "method" in each]
+    """Return (method, model) for each request that the fake node received."""
+    return [(request["method"], request["params"].get("model")) for request in fake.asked if "method" in request]
 
 
-def test_a_model_that_is_not_placed_is_placed(exo, node):
-    fake = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
-    ended = exo("chat", "hi", "-m", "smollm2")
-    assert (ended.code, ended.out) == (0, "x\n")
-    assert ended.err.splitlines()[:2] == ["smollm2: on n-a, 512 tokens of context", "smollm2: loading"]
-    assert asked_for(fake) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+def test_chat_places_an_unplaced_model(exo, node):
+    fake_node = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
+    outcome = exo("chat", "hi", "-m", "smollm2")
+    assert (outcome.code, outcome.out) == (0, "x\n")
+    assert outcome.err.splitlines()[:2] == ["smollm2: on n-a, 512 tokens of context", "smollm2: loading"]
+    assert asked_for(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
 
 
-def test_what_was_deleted_while_somebody_waited_is_not_placed_again(exo, node):
+def test_instance_deleted_while_waiting_is_not_placed_again(exo, node):
     deleted = BadStateError("instance i-abc was deleted", "exo runners", code="instance_deleted")
-    fake = node(**bringing(chat=script({"type": "waiting", "text": "it loads"}, ends=deleted)))
+    fake_node = node(**bringing(chat=script({"type": "waiting", "text": "loading"}, ends=deleted)))
     assert exo("chat", "hi", "-m", "smollm2").code == 7
-    assert asked_for(fake) == [("chat", "smollm2")]
+    assert asked_for(fake_node) == [("chat", "smollm2")]
 
 
-def test_what_went_by_itself_while_somebody_waited_is_placed_again_as_it_was(exo, node):
-    lost = script({"type": "waiting", "text": "it loads"}, ends=NOT_PLACED)
-    left = [lost, answers("x")]
-    fake = node(**bringing(chat=lambda params: left.pop(0)(params)))
+def test_instance_lost_while_waiting_is_placed_again_with_same_options(exo, node):
+    lost = script({"type": "waiting", "text": "loading"}, ends=NOT_PLACED)
+    remaining = [lost, answers("x")]
+    fake_node = node(**bringing(chat=lambda params: remaining.pop(0)(params)))
     assert exo("chat", "hi", "-m", "smollm2").out == "x\n"
-    assert asked_for(fake) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
-    assert fake.asked[1]["params"]["again"] is True
+    assert asked_for(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert fake_node.asked[1]["params"]["again"] is True
 
 
-def test_nothing_is_placed_where_that_was_said(exo, node):
-    fake = node(**bringing(chat=error(NOT_PLACED)))
-    ended = exo("chat", "hi", "-m", "smollm2", "--no-place")
-    assert (ended.code, ended.out) == (3, "")
-    assert ended.err == "error: smollm2 is not placed\nhint: exo place smollm2\n"
-    assert asked_for(fake) == [("chat", "smollm2")]
+def test_no_place_disables_automatic_placement(exo, node):
+    fake_node = node(**bringing(chat=error(NOT_PLACED)))
+    outcome = exo("chat", "hi", "-m", "smollm2", "--no-place")
+    assert (outcome.code, outcome.out) == (3, "")
+    assert outcome.err == "error: smollm2 is not placed\nhint: exo place smollm2\n"
+    assert asked_for(fake_node) == [("chat", "smollm2")]
 
 
-def test_what_does_not_fit_is_refused_as_by_place(exo, node):
-    refusal = error(InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x"))
-    node(**bringing(chat=error(NOT_PLACED), place=refusal))
+def test_chat_exits_9_when_model_does_not_fit(exo, node):
+    reject = error(InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x"))
+    node(**bringing(chat=error(NOT_PLACED), place=reject))
     assert exo("chat", "hi", "-m", "smollm2").code == 9
 
 
 IN_USE = InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x", details={"in_use": ["i-x"]})
 
 
-def test_a_model_waits_its_turn_while_another_is_in_use(exo, node, monkeypatch):
+def test_placement_retries_while_memory_is_in_use(exo, node, monkeypatch):
     monkeypatch.setattr(session, "PLACEMENT_RETRY_SECONDS", 0.01)
-    fake = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
-    fake.methods["place"] = refusing(IN_USE, IN_USE, then=fake.methods["place"])
-    ended = exo("chat", "hi", "-m", "smollm2")
-    assert (ended.code, ended.out) == (0, "x\n")
-    assert ended.err.splitlines()[0] == "smollm2 waits its turn: i-x is in use, and in the way"
-    tries = [each["params"]["command_id"] for each in fake.asked if each.get("method") == "place"]
-    assert len(set(tries)) == 3, "a wish that was refused is refused for ever"
+    fake_node = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
+    fake_node.methods["place"] = refusing(IN_USE, IN_USE, then=fake_node.methods["place"])
+    outcome = exo("chat", "hi", "-m", "smollm2")
+    assert (outcome.code, outcome.out) == (0, "x\n")
+    assert outcome.err.splitlines()[0] == "waiting to place smollm2: memory is in use by i-x"
+    command_ids = [request["params"]["command_id"] for request in fake_node.asked if request.get("method") == "place"]
+    assert len(set(command_ids)) == 3, "each retry needs a new command ID because rejections are cached"
 
 
-def test_a_turn_that_does_not_come_in_time(exo, node):
+def test_placement_times_out_while_memory_is_in_use(exo, node):
     node(**bringing(chat=error(NOT_PLACED), place=error(IN_USE)))
-    ended = exo("chat", "hi", "-m", "smollm2", "--timeout", "0.1")
-    assert ended.code == 6
-    assert "had no turn within 0.1 s: i-x is in use" in ended.err
-    assert ended.err.endswith("hint: exo delete i-x\n")
+    outcome = exo("chat", "hi", "-m", "smollm2", "--timeout", "0.1")
+    assert outcome.code == 6
+    assert "could not place smollm2 within 0.1 s: memory is in use by i-x" in outcome.err
+    assert outcome.err.endswith("hint: exo delete i-x\n")
 
 
-def test_the_time_of_an_answer_is_also_that_of_placing(exo, node):
-    fake = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
+def test_chat_timeout_also_covers_placement(exo, node):
+    fake_node = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
     assert exo("chat", "hi", "-m", "smollm2", "--timeout", "100").code == 0
-    waits = [each["params"]["timeout_seconds"] for each in fake.asked if each.get("method") in {"wait", "chat"}]
-    assert len(waits) == 3
-    assert all(90 < each <= 100 for each in waits)
+    timeouts = [item["params"]["timeout_seconds"] for item in fake_node.asked if item.get("method") in {"wait", "chat"}]
+    assert len(timeouts) == 3
+    assert all(90 < item <= 100 for item in timeouts)
 
 
-def test_without_a_name_the_model_of_the_last_chat_is_meant(exo, node, home):
-    fake = node(**bringing(chat=error(SEVERAL)))
-    ended = exo("chat", "hi")
-    assert (ended.code, ended.err) == (2, "error: several models are placed: a, b\nhint: exo chat --model a\n")
-    fake.methods["chat"] = answers("x")
+def test_chat_defaults_to_last_used_model(exo, node, home):
+    fake_node = node(**bringing(chat=error(SEVERAL)))
+    outcome = exo("chat", "hi")
+    assert (outcome.code, outcome.err) == (2, "error: multiple models are placed: a, b\nhint: exo chat --model a\n")
+    fake_node.methods["chat"] = answers("x")
     assert exo("chat", "hi", "-m", "b").code == 0
     assert (home / "state/last-model").read_text() == "b\n"
-    fake.asked.clear()
-    fake.methods["chat"] = refusing(SEVERAL, NOT_PLACED, then=answers("x"))
+    fake_node.asked.clear()
+    fake_node.methods["chat"] = refusing(SEVERAL, NOT_PLACED, then=answers("x"))
     assert exo("chat", "hi").out == "x\n"
-    assert asked_for(fake) == [("chat", None), ("chat", "b"), ("place", "b"), ("wait", None), ("chat", "smollm2")]
+    assert asked_for(fake_node) == [("chat", None), ("chat", "b"), ("place", "b"), ("wait", None), ("chat", "smollm2")]
     assert (home / "state/last-model").read_text() == "b\n"
 
 
-def test_a_last_model_that_cannot_be_kept_or_read_is_in_nobodys_way(exo, node, home):
+def test_unreadable_or_unwritable_last_model_file_is_ignored(exo, node, home):
     node(chat=answers("x"))
     (home / "state/last-model").mkdir(parents=True)
     assert exo("chat", "hi").code == 0
@@ -478,45 +484,45 @@ def test_a_last_model_that_cannot_be_kept_or_read_is_in_nobodys_way(exo, node, h
 
 
 @pytest.mark.parametrize("name", DEFAULT_SAMPLING.model_dump(exclude_none=True))
-def test_the_help_tells_what_the_node_takes_where_nothing_is_said(exo, name):
+def test_help_defaults_match_node_sampling_defaults(exo, name):
     option, default = f"--{name.replace('_', '-')} ", getattr(DEFAULT_SAMPLING, name)
-    said = " ".join(exo("chat", "--help").out.partition(option)[2].split()).partition("[default: (")[2]
-    assert re.match(rf"(the model's, else )?{re.escape(str(default))}[,)]", said)
+    default_text = " ".join(exo("chat", "--help").out.partition(option)[2].split()).partition("[default: (")[2]
+    assert re.match(rf"(the model's, else )?{re.escape(str(default))}[,)]", default_text)
 
 
 @pytest.mark.parametrize("option", ["--max-tokens", "--timeout", "--seed"])
-def test_the_help_has_a_default_for_what_is_open(exo, option):
-    said = " ".join(exo("chat", "--help").out.partition(f"  {option} ")[2].partition("  --")[0].split())
-    assert "[default: (" in said
+def test_help_describes_defaults_of_unset_options(exo, option):
+    option_help = " ".join(exo("chat", "--help").out.partition(f"  {option} ")[2].partition("  --")[0].split())
+    assert "[default: (" in option_help
 
 
-def test_thoughts_are_no_part_of_the_answer(exo, node):
+def test_reasoning_is_separate_from_response_text(exo, node):
     node(chat=script(STARTED, *ACTING[:2], ends={"item": ANSWER}))
-    ended = exo("chat", "hi", "--think")
-    assert (ended.code, ended.out, ended.err) == (0, "Let me\n", "so\n")
+    outcome = exo("chat", "hi", "--think")
+    assert (outcome.code, outcome.out, outcome.err) == (0, "Let me\n", "so\n")
     assert json.loads(exo("chat", "hi", "-o", "json").out)["item"]["reasoning"] == "so"
     assert exo("--color", "always", "chat", "hi").err == "\x1b[2mso\x1b[0m\x1b[2m\n\x1b[0m"
 
 
-def test_calls_are_lines_of_json(exo, node, tmp_path):
-    asked = node(chat=script(STARTED, *ACTING, ends={"item": ANSWER})).asked
+def test_tool_calls_are_printed_as_json_lines(exo, node, tmp_path):
+    requests = node(chat=script(STARTED, *ACTING, ends={"item": ANSWER})).asked
     tool = {"name": "weather", "parameters": {"type": "object"}}
     (tmp_path / "tools").write_text(json.dumps([{"type": "function", "function": {**tool, "strict": True}}]))
-    ended = exo("chat", "hi", "--tools", tmp_path / "tools", "--no-think")
-    text, call = ended.out.splitlines()
-    assert (ended.code, text) == (0, "Let me see")
+    outcome = exo("chat", "hi", "--tools", tmp_path / "tools", "--no-think")
+    text, call = outcome.out.splitlines()
+    assert (outcome.code, text) == (0, "Let me see")
     assert json.loads(call) == {"id": "c1", "name": "weather", "arguments": {"city": "Rome"}}
-    assert (asked[0]["params"]["tools"], asked[0]["params"]["think"]) == ([tool], False)
+    assert (requests[0]["params"]["tools"], requests[0]["params"]["think"]) == ([tool], False)
     lines = [json.loads(line)["choices"][0] for line in exo("chat", "hi", "-o", "jsonl").out.splitlines()]
     assert lines[-2]["delta"]["tool_calls"][0]["function"] == {"name": "weather", "arguments": '{"city": "Rome"}'}
     assert lines[-1]["finish_reason"] == "tool_calls"
     assert json.loads(exo("chat", "hi", "-o", "json").out)["item"]["calls"][0]["name"] == "weather"
 
 
-@pytest.mark.parametrize(("content", "code"), [(None, 3), ("no JSON", 12), ("[]", 12), ("[3]", 12), ('{"a": 1}', 12)])
-def test_a_file_without_tools(exo, tmp_path, content, code):
+@pytest.mark.parametrize(("content", "code"), [(None, 3), ("not JSON", 12), ("[]", 12), ("[3]", 12), ('{"a": 1}', 12)])
+def test_chat_rejects_invalid_tools_file(exo, tmp_path, content, code):
     if content is not None:
         (tmp_path / "tools").write_text(content)
-    ended = exo("chat", "hi", "--tools", tmp_path / "tools")
-    assert ended.code == code
-    assert "--tools: " in ended.err
+    outcome = exo("chat", "hi", "--tools", tmp_path / "tools")
+    assert outcome.code == code
+    assert "--tools: " in outcome.err

@@ -1,4 +1,4 @@
-"""Stories as text: what comes again and again is one line, what comes back is said to, and floods lead to a story."""
+"""Tests for event trace formatting: repeated events, omitted events and floods."""
 
 import json
 
@@ -16,10 +16,10 @@ def a_moment(index, what, by="a"):
     return {"index": index, "at": None, "by": by, "client": None, "cause": None, "what": what}
 
 
-def lines_of(*whats, resumes_at=None):
-    story = {
+def lines_of(*descriptions, resumes_at=None):
+    trace = {
         "id": "x",
-        "moments": [a_moment(index, what) for index, what in enumerate(whats)],
+        "moments": [a_moment(index, description) for index, description in enumerate(descriptions)],
         "left_out": 0 if resumes_at is None else 7,
         "left_out_before": resumes_at,
         "refused": [],
@@ -27,11 +27,11 @@ def lines_of(*whats, resumes_at=None):
         "findings": [],
         "output": [],
     }
-    return [each.strip() for each in format_event_trace(story)[:-2]]
+    return [line.strip() for line in format_event_trace(trace)[:-2]]
 
 
 @pytest.mark.parametrize(
-    ("whats", "lines"),
+    ("descriptions", "lines"),
     [
         (["x: 1 of 9", "x: 2 of 9"], ["0  x: 1 of 9  (a)", "1  x: 2 of 9  (a)"]),
         (["x: 1 of 9", "x: 2 of 9", "x: 3 of 9"], ["0  3 times, up to record 2: x: 3 of 9  (a)"]),
@@ -43,47 +43,47 @@ def lines_of(*whats, resumes_at=None):
         ([], []),
     ],
 )  # fmt: skip
-def test_what_comes_again_and_again_is_one_line(whats, lines):
-    assert lines_of(*whats) == lines
+def test_repeated_events_collapse_into_one_line(descriptions, lines):
+    assert lines_of(*descriptions) == lines
 
 
-def test_what_is_left_out_is_said_where_it_was():
+def test_omission_marker_appears_at_the_gap():
     assert lines_of(*["x"] * 3, *["y"] * 3, resumes_at=3) == [
         "0  3 times, up to record 2: x  (a)",
-        "... 7 events are left out",
+        "... 7 events omitted",
         "3  3 times, up to record 5: y  (a)",
     ]
 
 
 @pytest.fixture
 def flood(tmp_path):
-    """A download that fails and begins again twice a second."""
+    """A log in which a download alternates between failed and ongoing twice a second."""
     downloads = [a_download("b", "org/llama", "Failed" if n % 2 else "Ongoing", **FAILED) for n in range(900)]
-    events = [NodeDownloadProgress(download_progress=each) for each in downloads]
+    events = [NodeDownloadProgress(download_progress=download) for download in downloads]
     joined = NodeJoined(node_id="b", facts=a_node("b"), incarnation=1)
     return a_log(tmp_path / "log", [joined, *events], seconds=0.5)
 
 
-def test_a_flood_leads_to_its_story_and_that_is_short_but_whole_in_json(exo, flood):
+def test_flood_trace_is_collapsed_in_text_and_complete_in_json(exo, flood):
     stats = exo("replay", flood, "--stats").out
-    assert "\nflood download b/org/llama: 900 NodeDownloadProgress, up to 120 in a minute\n" in stats
-    assert f"\n  story:  exo replay {flood} --explain b/org/llama\n" in stats
+    assert "\nflood download b/org/llama: 900 NodeDownloadProgress, up to 120 per minute\n" in stats
+    assert f"\n  trace:  exo replay {flood} --explain b/org/llama\n" in stats
     first, _, last = exo("replay", flood, "--explain", "b/org/llama").out.splitlines()
     assert "450 times, up to record 900: org/llama on b: DownloadOngoing, " in first
     assert "then DownloadFailed, 0 of 9 bytes: 404" in first
     assert last == "b/org/llama: it is DownloadFailed: 404"
-    story = json.loads(exo("replay", flood, "--explain", "b/org/llama", "-o", "json").out)["item"]["story"]
-    assert len(story["moments"]) == 900
+    trace = json.loads(exo("replay", flood, "--explain", "b/org/llama", "-o", "json").out)["item"]["story"]
+    assert len(trace["moments"]) == 900
 
 
-def test_a_runner_that_was_there_before_comes_back(exo, tmp_path):
+def test_runner_status_after_shutdown_is_marked_as_revived(exo, tmp_path):
     statuses = [status("i-0", name) for name in ("Idle", "Loading", "Shutdown", "Idle")]
     events = [InstanceCreated(instance=an_instance("i")), *statuses]
-    told = exo("replay", a_log(tmp_path / "log", events), "--events").out.splitlines()
-    assert [each.split("i-0: ")[1].split(" (attempt")[0] for each in told[1:]] == [
-        "nothing -> RunnerIdle",
+    lines = exo("replay", a_log(tmp_path / "log", events), "--events").out.splitlines()
+    assert [line.split("i-0: ")[1].split(" (attempt")[0] for line in lines[1:]] == [
+        "none -> RunnerIdle",
         "RunnerIdle -> RunnerLoading",
         "RunnerLoading -> RunnerShutdown",
         "RunnerShutdown -> RunnerIdle",
     ]
-    assert told[-1].endswith("; it comes back  (a)")
+    assert lines[-1].endswith("; revived after shutdown  (a)")

@@ -1,4 +1,4 @@
-"""The page: nothing of a log breaks out of its data, its policy names what is in it, and what it may be put over."""
+"""Tests for `exo replay --html`: escaping, Content Security Policy and overwrite protection."""
 
 import base64
 import errno
@@ -30,7 +30,7 @@ HOSTILE = [
 
 
 class Parsed(HTMLParser):
-    """The elements of a page, and the text in those that are not read as markup."""
+    """The elements of an HTML page and their text content."""
 
     def __init__(self, text):
         super().__init__(convert_charrefs=True)
@@ -69,12 +69,12 @@ PLAIN = [tag for tag, _ in Parsed(a_page()).elements]
 
 
 @pytest.mark.parametrize("text", HOSTILE, ids=ascii)
-def test_nothing_breaks_out(text):
-    written = a_page(name=text, why=text, lane=text)
-    written.encode("ascii")
-    parsed = Parsed(written)
+def test_hostile_log_text_cannot_inject_markup(text):
+    html = a_page(name=text, why=text, lane=text)
+    html.encode("ascii")
+    parsed = Parsed(html)
     assert [tag for tag, _ in parsed.elements] == PLAIN
-    assert [each.get("type") for each in parsed.every("script")] == ["application/json", None]
+    assert [attrs.get("type") for attrs in parsed.every("script")] == ["application/json", None]
     data, script = parsed.text("script")
     assert script == Parsed(a_page()).text("script")[1]
     [lane] = json.loads(data)["lanes"]
@@ -82,59 +82,59 @@ def test_nothing_breaks_out(text):
     assert parsed.text("title")[0] == parsed.text("h1")[0] == sanitize(text)
 
 
-def test_no_attribute_of_the_page_is_from_the_log():
+def test_html_attributes_contain_no_log_data():
     attributes = [attrs for tag, attrs in Parsed(a_page(*HOSTILE[:3])).elements]
     assert attributes == [attrs for tag, attrs in Parsed(a_page()).elements]
 
 
-def test_the_policy_names_what_is_in_the_page():
+def test_csp_allows_only_the_inline_script_and_style():
     parsed = Parsed(a_page())
-    [policy] = [each["content"] for each in parsed.every("meta") if "http-equiv" in each]
-    named = dict(part.strip().split(" ", 1) for part in policy.split(";"))
+    [policy] = [meta["content"] for meta in parsed.every("meta") if "http-equiv" in meta]
+    directives = dict(part.strip().split(" ", 1) for part in policy.split(";"))
     for directive, text in (("script-src", parsed.text("script")[1]), ("style-src", parsed.text("style")[0])):
-        hashed = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
-        assert named[directive] == f"'sha256-{hashed}'"
-    assert named["default-src"] == "'none'"
-    assert set(named) == {"default-src", "script-src", "style-src", "base-uri", "form-action"}
+        digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
+        assert directives[directive] == f"'sha256-{digest}'"
+    assert directives["default-src"] == "'none'"
+    assert set(directives) == {"default-src", "script-src", "style-src", "base-uri", "form-action"}
 
 
-def test_the_page_asks_for_nothing_and_makes_no_markup():
-    written = a_page()
-    assert written.encode().startswith(PAGE_MARKER)
-    assert not {attrs.get(name) for _, attrs in Parsed(written).elements for name in ("src", "href", "style")} - {None}
-    _, script = Parsed(written).text("script")
-    for word in ("innerHTML", "outerHTML", "insertAdjacent", "document.write", "eval(", "fetch(", "import(", ".style"):
-        assert word not in script
-    assert written.count("http://") == script.count("http://www.w3.org/2000/svg") == 1
+def test_page_uses_no_external_resources_or_unsafe_dom_apis():
+    html = a_page()
+    assert html.encode().startswith(PAGE_MARKER)
+    assert not {attrs.get(name) for _, attrs in Parsed(html).elements for name in ("src", "href", "style")} - {None}
+    _, script = Parsed(html).text("script")
+    for api in ("innerHTML", "outerHTML", "insertAdjacent", "document.write", "eval(", "fetch(", "import(", ".style"):
+        assert api not in script
+    assert html.count("http://") == script.count("http://www.w3.org/2000/svg") == 1
 
 
-def test_the_data_of_a_recording(exo):
-    ended = exo("replay", LOST, "--html", "-")
-    data = json.loads(Parsed(ended.out).text("script")[0])
-    assert (ended.code, ended.err) == (0, "")
+def test_page_embeds_spans_and_findings(exo):
+    outcome = exo("replay", LOST, "--html", "-")
+    data = json.loads(Parsed(outcome.out).text("script")[0])
+    assert (outcome.code, outcome.err) == (0, "")
     stale = [
-        (lane["id"], each["status"], each["begin"], each["end"], each["stale"])
+        (lane["id"], item["status"], item["begin"], item["end"], item["stale"])
         for lane in data["lanes"]
-        for each in lane["stretches"]
-        if each["stale"]
+        for item in lane["stretches"]
+        if item["stale"]
     ]
     runner = "runner-795e8229451abd81"
     assert stale == [(runner, "Running", 96, 101, ["stale_runner"]), (runner, "Ready", 101, 113, ["stale_runner"])]
-    assert [each["kind"] for each in data["findings"]] == ["stale_runner", "orphan_task", "ghost_download"]
+    assert [item["kind"] for item in data["findings"]] == ["stale_runner", "orphan_task", "ghost_download"]
 
 
-def test_a_page_is_written_and_written_over(exo, tmp_path):
+def test_html_option_writes_and_overwrites_page(exo, tmp_path):
     file = tmp_path / "page.html"
     first = exo("replay", LOST, "--html", str(file), "--check")
     assert (first.code, first.out) == (1, "")
-    assert first.err == f"the page is {file}: open it in a browser\n"
+    assert first.err == f"timeline written to {file}; open it in a browser\n"
     assert "<title>node-lost.bin.zst</title>" in file.read_text()
     assert exo("replay", CLEAN, "--html", str(file), "--timeline").out.startswith("node ")
     assert "<title>clean.bin</title>" in file.read_text()
-    assert [each.name for each in tmp_path.iterdir()] == ["page.html"]
+    assert [path.name for path in tmp_path.iterdir()] == ["page.html"]
 
 
-def test_a_link_to_a_page_stays_a_link(exo, tmp_path):
+def test_html_output_preserves_symlink(exo, tmp_path):
     (tmp_path / "link.html").symlink_to(tmp_path / "page.html")
     assert exo("replay", CLEAN, "--html", str(tmp_path / "link.html")).code == 0
     assert (tmp_path / "link.html").is_symlink()
@@ -142,18 +142,18 @@ def test_a_link_to_a_page_stays_a_link(exo, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "there", [b"", b"<!doctype html>", PAGE_MARKER[:-1], b"\x00" * 100, b"my notes\n" + PAGE_MARKER]
+    "content", [b"", b"<!doctype html>", PAGE_MARKER[:-1], b"\x00" * 100, b"my notes\n" + PAGE_MARKER]
 )
-def test_what_is_no_page_of_ours_is_left_as_it_is(exo, tmp_path, there):
+def test_html_output_does_not_overwrite_unrelated_file(exo, tmp_path, content):
     file = tmp_path / "notes"
-    file.write_bytes(there)
-    ended = exo("replay", CLEAN, "--html", str(file))
-    assert (ended.code, ended.out) == (2, "")
-    assert "is no page of exo replay" in ended.err
-    assert file.read_bytes() == there
+    file.write_bytes(content)
+    outcome = exo("replay", CLEAN, "--html", str(file))
+    assert (outcome.code, outcome.out) == (2, "")
+    assert "is not an exo replay page" in outcome.err
+    assert file.read_bytes() == content
 
 
-def test_neither_the_log_nor_its_folder_is_written_to(exo, tmp_path):
+def test_html_output_cannot_target_log_or_log_directory(exo, tmp_path):
     log = tmp_path / "log.bin"
     log.write_bytes(Path(CLEAN).read_bytes())
     (tmp_path / "other").symlink_to(log)
@@ -168,38 +168,38 @@ def test_neither_the_log_nor_its_folder_is_written_to(exo, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("file", "code", "why"),
+    ("file", "code", "reason"),
     [
-        ("", 2, "is a folder"),
-        ("none/page.html", 1, "no such folder"),
+        ("", 2, "is a directory"),
+        ("none/page.html", 1, "no such directory"),
         ("n" * 300, 1, "name too long"),
-        ("fifo", 2, "no page"),
+        ("fifo", 2, "not an exo replay page"),
     ],
 )
-def test_where_it_cannot_be_written_is_one_line(exo, tmp_path, file, code, why):
+def test_unwritable_html_path_prints_one_error(exo, tmp_path, file, code, reason):
     os.mkfifo(tmp_path / "fifo")
-    ended = exo("replay", CLEAN, "--html", str(tmp_path / file))
-    assert (ended.code, ended.out) == (code, "")
-    assert why in ended.err
-    assert [line.split(":")[0] for line in ended.err.splitlines()] == ["error", *["hint"] * (2 if code == 1 else 1)]
+    outcome = exo("replay", CLEAN, "--html", str(tmp_path / file))
+    assert (outcome.code, outcome.out) == (code, "")
+    assert reason in outcome.err
+    assert [line.split(":")[0] for line in outcome.err.splitlines()] == ["error", *["hint"] * (2 if code == 1 else 1)]
 
 
-def test_a_full_disk_leaves_what_was_there(tmp_path):
+def test_failed_write_preserves_existing_page(tmp_path):
     file = tmp_path / "page.html"
     file.write_bytes(PAGE_MARKER + b" the old one")
-    limited = (
+    script = (
         "import resource, signal, sys\nfrom exo_cli.commands.replay import timeline\n"
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\nresource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))\n"
         "timeline.save_html('x' * 5000, sys.argv[1], ())\n"
     )
-    done = subprocess.run([sys.executable, "-c", limited, file], capture_output=True, text=True, check=False)
-    assert f"FailedError: {file} cannot be written: {os.strerror(errno.EFBIG)}" in done.stderr
+    completed = subprocess.run([sys.executable, "-c", script, file], capture_output=True, text=True, check=False)
+    assert f"FailedError: cannot write {file}: {os.strerror(errno.EFBIG)}" in completed.stderr
     assert file.read_bytes() == PAGE_MARKER + b" the old one"
-    assert [each.name for each in tmp_path.iterdir()] == ["page.html"]
+    assert [item.name for item in tmp_path.iterdir()] == ["page.html"]
 
 
-@pytest.mark.parametrize("words", [["-o", "json"], ["--stats"], ["--show", "runners"], ["--follow"]])
-def test_what_makes_no_sense_with_a_page_is_refused(exo, tmp_path, words):
-    assert exo("replay", STALE, "--html", str(tmp_path / "page.html"), *words).code == 2
+@pytest.mark.parametrize("args", [["-o", "json"], ["--stats"], ["--show", "runners"], ["--follow"]])
+def test_html_rejects_incompatible_options(exo, tmp_path, args):
+    assert exo("replay", STALE, "--html", str(tmp_path / "page.html"), *args).code == 2
     assert list(tmp_path.iterdir()) == []
     assert exo("replay", STALE, "--html", "-", "--timeline").code == 2

@@ -1,4 +1,4 @@
-"""Which options go together: every pair of them chooses a way or is refused, and no way lets one through unheard."""
+"""Tests for replay mode selection: no option is silently ignored."""
 
 from dataclasses import fields
 from itertools import combinations
@@ -27,51 +27,52 @@ GIVEN = {
     "output": ReplayFormat.JSON,
     **dict.fromkeys(("at", "show", "explain", "why", "node", "shrink", "bisect", "reducer", "export", "html"), "x"),
 }
-NAMES = [each.name for each in fields(ReplayArgs) if each.name not in {"host", "logs", "implicit_options"}]
+NAMES = [field.name for field in fields(ReplayArgs) if field.name not in {"host", "logs", "implicit_options"}]
 
 
 def asked(*names, logs=("a",)):
     return ReplayArgs(HOST, logs, **{name: GIVEN.get(name, True) for name in names})
 
 
-def test_every_option_is_known_to_some_way():
-    known = {name for way in (*MODES, REPORT_MODE, COMPARE_MODE) for name in (*way.selected_by, *way.accepts)}
-    assert known == set(NAMES)
+def test_every_option_belongs_to_a_mode():
+    supported = {name for mode in (*MODES, REPORT_MODE, COMPARE_MODE) for name in (*mode.selected_by, *mode.accepts)}
+    assert supported == set(NAMES)
 
 
-@pytest.mark.parametrize(("one", "other"), list(combinations(NAMES, 2)))
-def test_a_pair_is_taken_by_the_way_or_refused(one, other):
-    choosers = [way for way in MODES if {one, other} & {*way.selected_by}] or [REPORT_MODE]
-    alone = choosers == [REPORT_MODE] and any(
-        each in DEPENDENT_OPTIONS and not {one, other} & {*DEPENDENT_OPTIONS[each][0]} for each in (one, other)
+@pytest.mark.parametrize(("first", "second"), list(combinations(NAMES, 2)))
+def test_option_pair_is_supported_by_selected_mode_or_rejected(first, second):
+    candidates = [mode for mode in MODES if {first, second} & {*mode.selected_by}] or [REPORT_MODE]
+    missing_dependency = candidates == [REPORT_MODE] and any(
+        option in DEPENDENT_OPTIONS and not {first, second} & {*DEPENDENT_OPTIONS[option][0]}
+        for option in (first, second)
     )
-    if not alone and any({one, other} <= {*way.selected_by, *way.accepts} for way in choosers):
-        way = select_mode(asked(one, other))
-        assert {one, other} <= {*way.selected_by, *way.accepts}
+    if not missing_dependency and any({first, second} <= {*mode.selected_by, *mode.accepts} for mode in candidates):
+        mode = select_mode(asked(first, second))
+        assert {first, second} <= {*mode.selected_by, *mode.accepts}
     else:
         with pytest.raises(UsageError):
-            select_mode(asked(one, other))
+            select_mode(asked(first, second))
 
 
 @pytest.mark.parametrize(
-    ("names", "way"), [((), COMPARE_MODE), (("check",), COMPARE_MODE), (("explain", "check"), COMPARE_MODE)]
+    ("names", "mode"), [((), COMPARE_MODE), (("check",), COMPARE_MODE), (("explain", "check"), COMPARE_MODE)]
 )
-def test_several_logs_are_compared(names, way):
-    assert select_mode(asked(*names, logs=("a", "b"))) is way
+def test_multiple_logs_select_compare_mode(names, mode):
+    assert select_mode(asked(*names, logs=("a", "b"))) is mode
 
 
 @pytest.mark.parametrize(
-    ("names", "said"),
+    ("names", "expected"),
     [
-        (("redact",), "--redact belongs to --export"),
-        (("node", "check"), "--node belongs to --why"),
-        (("first", "check"), "--from belongs to --events, --filter, --explain or --stats"),
-        (("show", "stats"), "--show and --stats do not go together"),
-        (("export", "at"), "--export and --at do not go together: beside it goes --redact, --from, --to"),
-        (("bisect", "check"), "--bisect and --check do not go together: beside it goes nothing"),
-        (("follow", "last"), "--follow and --to do not go together"),
+        (("redact",), "--redact requires --export"),
+        (("node", "check"), "--node requires --why"),
+        (("first", "check"), "--from requires --events, --filter, --explain or --stats"),
+        (("show", "stats"), "--show cannot be combined with --stats"),
+        (("export", "at"), r"--export cannot be combined with --at \(compatible options: --redact, --from, --to"),
+        (("bisect", "check"), r"--bisect cannot be combined with --check \(compatible options: none"),
+        (("follow", "last"), "--follow cannot be combined with --to"),
     ],
 )
-def test_what_does_not_go_together_is_named(names, said):
-    with pytest.raises(UsageError, match=said):
+def test_usage_error_names_the_incompatible_options(names, expected):
+    with pytest.raises(UsageError, match=expected):
         select_mode(asked(*names))

@@ -1,4 +1,4 @@
-"""How far the reading of a long log is: parts that only grow, and nothing where nobody looks."""
+"""Tests for progress reporting while `exo replay` reads a log."""
 
 import os
 import pty
@@ -17,56 +17,62 @@ from exo_cli.engine.replay.source import LogSource
 
 @pytest.fixture(scope="module")
 def log(tmp_path_factory):
-    """Packed segments and plain ones."""
+    """A log with both compressed and uncompressed segments."""
     return write_segments(
         tmp_path_factory.mktemp("log") / "log", generate_events(30_000), LogLimits(segment_bytes=1 << 20)
     )
 
 
 @pytest.mark.long
-def test_the_parts_of_a_log_grow(log, monkeypatch):
-    told = []
-    monkeypatch.setattr(LogSource, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
+def test_read_progress_is_monotonic(log, monkeypatch):
+    updates = []
+    monkeypatch.setattr(
+        LogSource, "on_progress", staticmethod(lambda lines, fraction: updates.append((lines, fraction)))
+    )
     replay(str(log))
     assert len(list(log.glob("*.zst"))) > 1
-    assert told == sorted(told)
-    assert told[0] == (0, 0.0)
-    assert 0.8 < told[-1][1] <= 1
-    assert [lines for lines, _ in told] == list(range(0, told[-1][0] + 1, 4096))
+    assert updates == sorted(updates)
+    assert updates[0] == (0, 0.0)
+    assert 0.8 < updates[-1][1] <= 1
+    assert [lines for lines, _ in updates] == list(range(0, updates[-1][0] + 1, 4096))
 
 
 @pytest.mark.parametrize("name", ["late-status.bin", "node-lost.bin.zst"])
-def test_of_a_stream_only_the_records_are_known(name, monkeypatch):
-    told = []
-    monkeypatch.setattr(LogSource, "on_progress", staticmethod(lambda lines, part: told.append((lines, part))))
+def test_progress_fraction_is_unknown_for_compressed_stream(name, monkeypatch):
+    updates = []
+    monkeypatch.setattr(
+        LogSource, "on_progress", staticmethod(lambda lines, fraction: updates.append((lines, fraction)))
+    )
     replay(f"tests/data/recordings/{name}")
-    assert told == [(0, None if name.endswith(".zst") else 0.0)]
+    assert updates == [(0, None if name.endswith(".zst") else 0.0)]
 
 
 @pytest.mark.parametrize(
-    ("lines", "part", "text"),
+    ("lines", "fraction", "text"),
     [
         (4096, None, "4,096 records read"),
         (4096, 0.5, "###############                 50%  4,096 records read"),
         (1_000_000, 1.0, "############################## 100%  1,000,000 records read"),
     ],
 )
-def test_the_line(lines, part, text):
-    assert format_progress(lines, part) == text
+def test_format_progress_shows_bar_and_record_count(lines, fraction, text):
+    assert format_progress(lines, fraction) == text
 
 
 @pytest.mark.long
-def test_a_person_sees_it_and_a_pipe_does_not(program_path, tmp_path):
-    long = write_segments(tmp_path / "long", generate_events(150_000), LogLimits(segment_bytes=8 << 20))
-    words = [program_path, "replay", str(long), "--check"]
-    ours, theirs = pty.openpty()
-    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=theirs, env={**os.environ, "TERM": "xterm"}) as seen:
-        said, end = "", time.monotonic() + 60
-        while (seen.poll() is None or select.select([ours], [], [], 0)[0]) and time.monotonic() < end:
-            if select.select([ours], [], [], 0.1)[0]:
-                said += os.read(ours, 65536).decode()
-    os.close(ours)
-    os.close(theirs)
-    assert "records read" in said
-    assert said.endswith("\r\x1b[K"), "nothing of it stays"
-    assert subprocess.run(words, capture_output=True, check=True).stderr == b""
+def test_progress_is_shown_only_on_a_terminal(program_path, tmp_path):
+    long_log = write_segments(tmp_path / "long", generate_events(150_000), LogLimits(segment_bytes=8 << 20))
+    args = [program_path, "replay", str(long_log), "--check"]
+    parent_fd, child_fd = pty.openpty()
+    with subprocess.Popen(
+        args, stdout=subprocess.DEVNULL, stderr=child_fd, env={**os.environ, "TERM": "xterm"}
+    ) as process:
+        output, deadline = "", time.monotonic() + 60
+        while (process.poll() is None or select.select([parent_fd], [], [], 0)[0]) and time.monotonic() < deadline:
+            if select.select([parent_fd], [], [], 0.1)[0]:
+                output += os.read(parent_fd, 65536).decode()
+    os.close(parent_fd)
+    os.close(child_fd)
+    assert "records read" in output
+    assert output.endswith("\r\x1b[K"), "the progress line must be erased"
+    assert subprocess.run(args, capture_output=True, check=True).stderr == b""

@@ -1,4 +1,4 @@
-"""replay: the document and the summary of a log, and the exit code that says what is wrong with it."""
+"""Tests for the summary, JSON output and exit codes of `exo replay`."""
 
 import json
 import shutil
@@ -20,7 +20,7 @@ def _record(index: int, term: int = 1) -> bytes:
 
 @pytest.fixture
 def log(tmp_path):
-    """A log of three records, as the pieces that a test puts together."""
+    """Return a function that writes a header and the given encoded records, and returns the log path."""
     state = State()
     header = encode_header(
         SegmentHeader(
@@ -34,18 +34,18 @@ def log(tmp_path):
         )
     )
 
-    def write(*pieces: bytes):
+    def write(*records: bytes):
         path = tmp_path / "log.jsonl"
-        path.write_bytes(b"".join((header, *pieces)))
+        path.write_bytes(b"".join((header, *records)))
         return str(path)
 
     return write
 
 
-def test_the_document(exo, log):
-    ended = exo("replay", log(_record(0), _record(1)), "-o", "json")
-    document = json.loads(ended.out)
-    assert (ended.code, ended.err) == (0, "")
+def test_replay_json_has_expected_fields(exo, log):
+    outcome = exo("replay", log(_record(0), _record(1)), "-o", "json")
+    document = json.loads(outcome.out)
+    assert (outcome.code, outcome.err) == (0, "")
     assert (document["kind"], document["schema"], document["revision"]) == ("Replay", 1, 1)
     assert document["item"].keys() >= {
         "format",
@@ -61,69 +61,69 @@ def test_the_document(exo, log):
     assert document["item"]["torn_tail"] is None
 
 
-def test_the_summary(exo, log):
+def test_summary_shows_event_and_finding_counts(exo, log):
     lines = exo("replay", log(_record(0), _record(1))).out.splitlines()
     assert "events      2 (0 to 1)" in lines
-    assert "findings    not looked for (--check)" in lines
+    assert "findings    not checked (use --check)" in lines
     assert "findings    0" in exo("replay", log(_record(0)), "--check").out.splitlines()
 
 
-def test_at_an_index(exo, log):
+def test_at_option_stops_at_record_index(exo, log):
     path = log(_record(0), _record(1), _record(2))
     assert json.loads(exo("replay", path, "--at", "1", "-o", "json").out)["revision"] == 1
     assert exo("replay", path, "--at", "9").code == 3
 
 
-def test_findings_are_1_when_they_are_looked_for(exo, log):
+def test_findings_exit_1_only_with_check(exo, log):
     path = log(_record(0), _record(5))
-    ended = exo("replay", path, "--check")
-    assert ended.code == 1
-    assert "index_gap" in ended.out
+    outcome = exo("replay", path, "--check")
+    assert outcome.code == 1
+    assert "index_gap" in outcome.out
     assert json.loads(exo("replay", path, "--check", "-o", "json").out)["item"]["findings"][0]["kind"] == "index_gap"
     assert exo("replay", path).code == 0
 
 
-def test_what_is_wrong_at_one_point_is_followed_with_its_remedy(start_program, log):
+def test_follow_prints_index_gap_with_remedy(start_program, log):
     process = start_program("replay", log(_record(0), _record(5)), "--follow")
     lines = [process.stdout.readline().decode().split() for _ in range(4)]
-    assert [each[0] for each in lines] == ["0", "5", "finding", "remedy:"]
+    assert [fields[0] for fields in lines] == ["0", "5", "finding", "remedy:"]
     assert lines[2][1] == "index_gap"
 
 
-def test_a_torn_tail_is_a_warning_unless_strict(exo, log):
+def test_torn_tail_is_a_warning_unless_strict(exo, log):
     path = log(_record(0), _record(1)[:-20])
-    ended = exo("replay", path, "-o", "json")
-    assert ended.code == 0
-    assert ended.err.startswith("warning: the log ends in the middle of a record")
-    assert json.loads(ended.out)["item"]["torn_tail"]
+    outcome = exo("replay", path, "-o", "json")
+    assert outcome.code == 0
+    assert outcome.err.startswith("warning: the log ends in the middle of a record")
+    assert json.loads(outcome.out)["item"]["torn_tail"]
     assert exo("replay", path, "--strict").code == 12
-    for words in (("--export", "-"), ("--reducer", "exo_cli.engine.core.reducer:apply")):
-        ended = exo("replay", path, *words)
-        assert ended.code == 0
-        assert ended.err.startswith("warning: the log ends in the middle of a record")
+    for args in (("--export", "-"), ("--reducer", "exo_cli.engine.core.reducer:apply")):
+        outcome = exo("replay", path, *args)
+        assert outcome.code == 0
+        assert outcome.err.startswith("warning: the log ends in the middle of a record")
 
 
-def test_damage_in_the_middle_is_12_with_its_place(exo, log):
+def test_corrupt_record_exits_12_with_location(exo, log):
     bad = bytearray(_record(1))
     bad[30] ^= 1
     path = log(_record(0), bytes(bad), _record(2))
-    ended = exo("replay", path)
-    assert (ended.code, ended.out) == (12, "")
-    assert "line 3, byte " in ended.err
+    outcome = exo("replay", path)
+    assert (outcome.code, outcome.out) == (12, "")
+    assert "line 3, byte " in outcome.err
     assert json.loads(exo("replay", path, "-o", "json").err)["error"]["details"]["line"] == 3
     assert exo("replay", path, "--skip-bad").code == 0
 
 
-def test_a_log_from_stdin(exo, log, tmp_path):
+def test_replay_reads_log_from_stdin(exo, log, tmp_path):
     log(_record(0))
     assert exo("replay", "-", stdin=(tmp_path / "log.jsonl").read_bytes()).code == 0
 
 
-def test_no_log_is_3(exo, tmp_path):
+def test_missing_log_exits_3(exo, tmp_path):
     assert exo("replay", str(tmp_path / "none")).code == 3
 
 
-def test_a_gap_in_one_of_several_logs_is_looked_at_in_that_one(exo, log, tmp_path):
+def test_trace_hint_names_the_log_with_the_gap(exo, log, tmp_path):
     shorter = str(shutil.copy(log(_record(0)), tmp_path / "shorter.jsonl"))
     path = log(_record(0), _record(5))
-    assert f"  story:  exo replay {path} --events --from 0 --to 10\n" in exo("replay", shorter, path, "--check").out
+    assert f"  trace:  exo replay {path} --events --from 0 --to 10\n" in exo("replay", shorter, path, "--check").out

@@ -1,4 +1,4 @@
-"""`exo replay FILE --rerun` as people run it, and whatever is given to it in place of a recording."""
+"""Tests for `exo replay FILE --rerun` with valid, diverging and corrupt recordings."""
 
 import json
 
@@ -23,11 +23,11 @@ def lines(tmp_path_factory):
 
 @pytest.fixture
 def recording(tmp_path):
-    """A function that writes the pieces of one."""
+    """Return a function that writes byte chunks to a recording file and returns its path."""
 
-    def write(*pieces):
+    def write(*chunks):
         file = tmp_path / "r"
-        file.write_bytes(b"".join(pieces))
+        file.write_bytes(b"".join(chunks))
         return str(file)
 
     return write
@@ -37,13 +37,13 @@ def with_changes(line, **changes):
     return json.dumps({**json.loads(line), **changes}).encode() + b"\n"
 
 
-def test_no_difference_is_one_line(exo, recording, lines):
-    ended = exo("replay", recording(*lines), "--rerun")
-    assert (ended.code, ended.out, ended.err) == (0, f"{len(lines) - 1} inputs, no difference\n", "")
+def test_matching_rerun_prints_one_line(exo, recording, lines):
+    outcome = exo("replay", recording(*lines), "--rerun")
+    assert (outcome.code, outcome.out, outcome.err) == (0, f"{len(lines) - 1} inputs, no difference\n", "")
     assert exo("replay", recording(lines[0]), "--rerun").out == "0 inputs, no difference\n"
 
 
-def test_the_document(exo, recording, lines):
+def test_rerun_json_has_expected_fields(exo, recording, lines):
     path = recording(*lines)
     document = json.loads(exo("replay", path, "--rerun", "-o", "json").out)
     assert document == {
@@ -62,108 +62,110 @@ def test_the_document(exo, recording, lines):
     }
 
 
-def test_a_changed_rule_is_told_with_its_input(exo, recording, lines, monkeypatch):
+def test_changed_planner_rule_reports_the_diverging_input(exo, recording, lines, monkeypatch):
     number = next(n for n, line in enumerate(lines[1:], 1) if b'"type":"CreateRunner"' in line)
     monkeypatch.setitem(planner.RULES, "create runner", lambda view: iter(()))
-    ended = exo("replay", recording(*lines), "--rerun")
-    assert (ended.code, ended.err) == (10, "")
-    first, *rest = ended.out.splitlines()
+    outcome = exo("replay", recording(*lines), "--rerun")
+    assert (outcome.code, outcome.err) == (10, "")
+    first, *rest = outcome.out.splitlines()
     assert first.startswith(f"input {number} (line {number + 1}) at 2026-01-01T00:00:0")
-    assert first.endswith("differs from what version 1 did: Appended")
+    assert first.endswith("differs from the recording made by version 1: Appended")
     fields = {"upto": json.loads(lines[number])["input"]["upto"]}
     assert rest[0] == f"  upto: {fields['upto']}"
     assert rest[1] == "effects.act"
     assert rest[2].startswith('  recorded [{"instance_id": ')
     assert rest[3] == "  now      nothing"
-    told = exo("replay", recording(*lines), "--rerun", "-o", "json")
-    assert told.code == 10
-    difference = json.loads(told.out)["item"]["difference"]
+    json_outcome = exo("replay", recording(*lines), "--rerun", "-o", "json")
+    assert json_outcome.code == 10
+    difference = json.loads(json_outcome.out)["item"]["difference"]
     assert (difference["input"], difference["fields"]) == (number, fields)
 
 
-def test_of_many_changes_twenty_are_told(exo, recording, lines):
+def test_rerun_reports_at_most_twenty_changes(exo, recording, lines):
     effects = {"note": [{"type": "Note", "kind": str(number), "fields": {}} for number in range(30)], "act": []}
     path = recording(lines[0], with_changes(lines[1], effects=effects | {"send": None}))
-    ended = exo("replay", path, "--rerun")
-    assert ended.code == 10
-    told = json.loads(exo("replay", path, "--rerun", "-o", "json").out)["item"]["difference"]
-    assert len(told["changes"]) <= 20
+    outcome = exo("replay", path, "--rerun")
+    assert outcome.code == 10
+    difference = json.loads(exo("replay", path, "--rerun", "-o", "json").out)["item"]["difference"]
+    assert len(difference["changes"]) <= 20
 
 
-def test_hostile_text_is_written_out(exo, recording, lines):
+def test_rerun_escapes_control_characters(exo, recording, lines):
     hostile = "\x1b[31mred\u202e"
     effects = {"note": [{"type": "Note", "kind": hostile, "fields": {hostile: 1}}]}
-    told = {"type": "AppendFailed", "error": hostile}
-    ended = exo("replay", recording(*lines[:2], with_changes(lines[2], input=told, effects=effects)), "--rerun")
-    assert ended.code == 10
-    assert "\x1b" not in ended.out
-    assert "\u202e" not in ended.out
+    recorded_input = {"type": "AppendFailed", "error": hostile}
+    outcome = exo(
+        "replay", recording(*lines[:2], with_changes(lines[2], input=recorded_input, effects=effects)), "--rerun"
+    )
+    assert outcome.code == 10
+    assert "\x1b" not in outcome.out
+    assert "\u202e" not in outcome.out
 
 
 @pytest.mark.parametrize("cut", [1, 20, -1])
-def test_what_a_kill_left_of_the_last_line_is_said_and_passed_over(exo, recording, lines, cut):
-    ended = exo("replay", recording(*lines[:5], lines[5][:cut]), "--rerun")
-    assert (ended.code, ended.out) == (0, "4 inputs, no difference\n")
-    assert ended.err.startswith("warning: the recording ends in the middle of a line (line 6, ")
+def test_torn_last_line_is_skipped_with_warning(exo, recording, lines, cut):
+    outcome = exo("replay", recording(*lines[:5], lines[5][:cut]), "--rerun")
+    assert (outcome.code, outcome.out) == (0, "4 inputs, no difference\n")
+    assert outcome.err.startswith("warning: the recording ends in the middle of a line (line 6, ")
 
 
-def test_it_comes_through_a_pipe(exo, lines):
+def test_rerun_reads_recording_from_stdin(exo, lines):
     assert exo("replay", "-", "--rerun", stdin=b"".join(lines)).out == f"{len(lines) - 1} inputs, no difference\n"
 
 
-def test_what_is_none_is_refused_in_one_line(exo, recording, lines, tmp_path):
-    for pieces, says in (
-        ((), "holds no recording"),
-        ((b'{"kind":"exo-log","format":1}\n',), "line 1 cannot be used: it is no recording"),
-        ((b"\x80\n",), "line 1 cannot be used"),
-        ((lines[0], b"nonsense\n", lines[1]), "line 2 cannot be used"),
-        ((lines[0], lines[1], b"\n"), "line 3 cannot be used"),
-        ((with_changes(lines[0], state={"nodes": 1}),), "line 1 cannot be used: nodes"),
-        ((lines[0][:50],), "line 1 cannot be used"),
+def test_rerun_rejects_invalid_recording(exo, recording, lines, tmp_path):
+    for chunks, expected in (
+        ((), "is empty: expected a recording"),
+        ((b'{"kind":"exo-log","format":1}\n',), "line 1 is invalid: not a recording"),
+        ((b"\x80\n",), "line 1 is invalid"),
+        ((lines[0], b"nonsense\n", lines[1]), "line 2 is invalid"),
+        ((lines[0], lines[1], b"\n"), "line 3 is invalid"),
+        ((with_changes(lines[0], state={"nodes": 1}),), "line 1 is invalid: nodes"),
+        ((lines[0][:50],), "line 1 is invalid"),
     ):
-        ended = exo("replay", recording(*pieces), "--rerun")
-        assert (ended.code, ended.out) == (12, "")
-        assert says in ended.err
-        assert "hint: exo node start --record FILE" in ended.err
+        outcome = exo("replay", recording(*chunks), "--rerun")
+        assert (outcome.code, outcome.out) == (12, "")
+        assert expected in outcome.err
+        assert "hint: exo node start --record FILE" in outcome.err
     assert exo("replay", str(tmp_path / "nothing"), "--rerun").code == 3
     assert exo("replay", str(tmp_path), "--rerun").code == 12
 
 
-def test_without_the_option_it_is_named(exo, recording, lines):
+def test_replaying_a_recording_suggests_rerun(exo, recording, lines):
     path = recording(*lines)
-    for question in ((), ("--check",), ("--explain", "a")):
-        ended = exo("replay", path, *question)
-        assert (ended.code, ended.out) == (12, "")
-        assert f"hint: exo replay {path} --rerun" in ended.err
+    for args in ((), ("--check",), ("--explain", "a")):
+        outcome = exo("replay", path, *args)
+        assert (outcome.code, outcome.out) == (12, "")
+        assert f"hint: exo replay {path} --rerun" in outcome.err
 
 
-def test_a_newer_one_asks_for_a_newer_program(exo, recording, lines):
-    unheard_of = with_changes(lines[1], input={"type": "Novelty"})
-    for pieces in ((with_changes(lines[0], format=2, novelty=1), *lines[1:]), (lines[0], unheard_of)):
-        ended = exo("replay", recording(*pieces), "--rerun")
-        assert (ended.code, ended.out) == (12, "")
-        assert f"hint: {upgrade_command()}" in ended.err
+def test_newer_recording_format_suggests_upgrade(exo, recording, lines):
+    unknown_input = with_changes(lines[1], input={"type": "Novelty"})
+    for chunks in ((with_changes(lines[0], format=2, novelty=1), *lines[1:]), (lines[0], unknown_input)):
+        outcome = exo("replay", recording(*chunks), "--rerun")
+        assert (outcome.code, outcome.out) == (12, "")
+        assert f"hint: {upgrade_command()}" in outcome.err
 
 
-def test_a_line_without_end_is_not_read_to_its_end(exo, recording, lines, monkeypatch):
+def test_rerun_rejects_oversized_line(exo, recording, lines, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.replay.experiments.MAX_RECORDING_LINE_BYTES", 50_000)
-    ended = exo("replay", recording(*lines[:2], b"[" * 60_000), "--rerun")
-    assert (ended.code, ended.out) == (12, "")
-    assert "longer than 50000 bytes" in ended.err
+    outcome = exo("replay", recording(*lines[:2], b"[" * 60_000), "--rerun")
+    assert (outcome.code, outcome.out) == (12, "")
+    assert "longer than 50000 bytes" in outcome.err
 
 
-@pytest.mark.parametrize("other", [("--check",), ("--at", "3"), ("--events",), ("--follow",), ("--bisect", "x")])
-def test_it_goes_with_no_other_question(exo, recording, lines, other):
-    ended = exo("replay", recording(*lines), "--rerun", *other)
-    assert (ended.code, ended.out) == (2, "")
+@pytest.mark.parametrize("args", [("--check",), ("--at", "3"), ("--events",), ("--follow",), ("--bisect", "x")])
+def test_rerun_rejects_other_modes(exo, recording, lines, args):
+    outcome = exo("replay", recording(*lines), "--rerun", *args)
+    assert (outcome.code, outcome.out) == (2, "")
 
 
-def test_it_takes_one_recording(exo, recording, lines):
+def test_rerun_requires_exactly_one_recording(exo, recording, lines):
     path = recording(*lines)
     assert exo("replay", path, path, "--rerun").code == 2
-    ended = exo("replay", "--rerun")
-    assert (ended.code, ended.out) == (2, "")
-    assert "hint: exo replay FILE --rerun" in ended.err
+    outcome = exo("replay", "--rerun")
+    assert (outcome.code, outcome.out) == (2, "")
+    assert "hint: exo replay FILE --rerun" in outcome.err
 
 
 EDITS = st.tuples(st.integers(0, 1 << 16), st.integers(0, 40), st.binary(max_size=12))
@@ -172,19 +174,19 @@ EDITS = st.tuples(st.integers(0, 1 << 16), st.integers(0, 40), st.binary(max_siz
 @pytest.mark.long
 @settings(max_examples=150, deadline=None, database=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.binary(max_size=200) | st.lists(EDITS, min_size=1, max_size=3))
-def test_whatever_it_reads_there_is_an_answer_and_no_traceback(lines, tmp_path, capsys, edits):
+def test_rerun_does_not_crash_on_fuzzed_bytes(lines, tmp_path, capsys, edits):
     text = b"".join(lines)
     if isinstance(edits, bytes):
         text = edits
     else:
-        for place, length, put in edits:
-            text = text[: place % len(text)] + put + text[place % len(text) + length :]
+        for offset, length, replacement in edits:
+            text = text[: offset % len(text)] + replacement + text[offset % len(text) + length :]
     (tmp_path / "r").write_bytes(text)
     code = main(["replay", str(tmp_path / "r"), "--rerun"])
-    said = capsys.readouterr()
+    captured = capsys.readouterr()
     assert code in {0, 10, 12}
-    assert "Traceback" not in said.err
-    assert "\x1b" not in said.out + said.err
+    assert "Traceback" not in captured.err
+    assert "\x1b" not in captured.out + captured.err
 
 
 VALUES = st.none() | st.booleans() | st.integers() | st.text(max_size=5) | st.just([]) | st.just({}) | st.just({"a": 1})
@@ -193,7 +195,7 @@ VALUES = st.none() | st.booleans() | st.integers() | st.text(max_size=5) | st.ju
 @pytest.mark.long
 @settings(max_examples=150, deadline=None, database=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
-def test_nor_when_a_value_in_it_is_another(lines, tmp_path, capsys, data):
+def test_rerun_does_not_crash_on_fuzzed_json_values(lines, tmp_path, capsys, data):
     number = data.draw(st.integers(0, len(lines) - 1))
     changed = inner = json.loads(lines[number])
     while True:
@@ -205,6 +207,6 @@ def test_nor_when_a_value_in_it_is_another(lines, tmp_path, capsys, data):
     lines = [*lines[:number], json.dumps(changed).encode() + b"\n", *lines[number + 1 :]]
     (tmp_path / "r").write_bytes(b"".join(lines))
     code = main(["replay", str(tmp_path / "r"), "--rerun"])
-    said = capsys.readouterr()
+    captured = capsys.readouterr()
     assert code in {0, 10, 12}
-    assert "Traceback" not in said.err
+    assert "Traceback" not in captured.err

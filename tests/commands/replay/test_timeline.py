@@ -1,4 +1,4 @@
-"""The timeline: what stands in which column, what is marked in it, and what may not be asked beside it."""
+"""Tests for the text timeline of `exo replay --timeline`."""
 
 import json
 
@@ -20,9 +20,9 @@ def a_lane(*spans, sort="runner", name="r", of=None, refused=()):
     return {"sort": sort, "id": name, "of": of, "spans": spans, "refused": marks}
 
 
-def lanes(*drawn, first=0, last=9, **other):
-    times = {"first_at": None, "last_at": None, "left_out": 0}
-    return {"first_index": first, "last_index": last, "lanes": list(drawn), **times, **other}
+def lanes(*rows, first=0, last=9, **overrides):
+    defaults = {"first_at": None, "last_at": None, "left_out": 0}
+    return {"first_index": first, "last_index": last, "lanes": list(rows), **defaults, **overrides}
 
 
 def held(since, until=None, kind="stale_runner"):
@@ -30,7 +30,7 @@ def held(since, until=None, kind="stale_runner"):
 
 
 @pytest.mark.parametrize(
-    ("span", "cut"),
+    ("span", "expected"),
     [
         (a_span("Ready", 2, 5), [(2, 5, ())]),
         (a_span("Ready", 2), [(2, 10, ())]),
@@ -44,8 +44,10 @@ def held(since, until=None, kind="stale_runner"):
         (a_span("Ready", 2, 8, held(1), held(1)), [(2, 8, ("stale_runner",))]),
     ],
 )  # fmt: skip
-def test_spans_are_cut_where_a_finding_begins_or_ends(span, cut):
-    assert [(each.begin, each.end, each.finding_kinds) for each in split_lane(lanes(), a_lane(span))] == cut
+def test_spans_split_at_finding_boundaries(span, expected):
+    assert [
+        (segment.begin, segment.end, segment.finding_kinds) for segment in split_lane(lanes(), a_lane(span))
+    ] == expected
 
 
 @pytest.mark.parametrize(
@@ -59,35 +61,35 @@ def test_spans_are_cut_where_a_finding_begins_or_ends(span, cut):
         (a_lane(a_span("Present", 0), sort="node"), "===================="),
     ],
 )
-def test_rows(lane, row):
+def test_lane_renders_as_status_glyphs(lane, row):
     name = "node r" if lane["sort"] == "node" else "r"
     first, *_ = replay_timeline.render_text_timeline(lanes(lane), (), width=len(name) + 22, color=False)
     assert first == f"{name}  {row}"
 
 
 @pytest.mark.parametrize(
-    ("spans", "letter"),
+    ("spans", "glyph"),
     [
         ([a_span("Ready", 0, 3), a_span("Running", 3, 100)], "R"),
         ([a_span("Ready", 0, 3), a_span("Failed", 3, 4), a_span("Idle", 4, 100)], "F"),
         ([a_span("Ready", 0, 3, held(1, 2)), a_span("Failed", 3, 4)], "!"),
     ],
 )
-def test_of_what_shares_a_column_the_most_is_seen_and_what_is_wrong_never_hidden(spans, letter):
+def test_shared_column_prefers_findings_then_failures_then_longest_span(spans, glyph):
     first, *_ = replay_timeline.render_text_timeline(lanes(a_lane(*spans), last=1999), (), width=23, color=False)
-    assert first[3] == letter
+    assert first[3] == glyph
 
 
-def test_runners_stand_indented_below_their_instance_and_names_are_harmless():
-    drawn = lanes(a_lane(sort="instance", name="i"), a_lane(name="\x1b[2J\u202er", of="i"))
-    lines = list(replay_timeline.render_text_timeline(drawn, (), width=60, color=False))
+def test_runner_labels_are_indented_and_sanitized():
+    timeline = lanes(a_lane(sort="instance", name="i"), a_lane(name="\x1b[2J\u202er", of="i"))
+    lines = list(replay_timeline.render_text_timeline(timeline, (), width=60, color=False))
     assert lines[:2] == ["i", "  \\x1b[2J\\u202er"]
 
 
-def test_only_color_makes_escapes():
-    drawn = lanes(a_lane(a_span("Ready", 0, None, held(5))))
+def test_timeline_has_ansi_escapes_only_with_color():
+    timeline = lanes(a_lane(a_span("Ready", 0, None, held(5))))
     plain, colored = (
-        "\n".join(replay_timeline.render_text_timeline(drawn, (), width=40, color=color)) for color in (False, True)
+        "\n".join(replay_timeline.render_text_timeline(timeline, (), width=40, color=color)) for color in (False, True)
     )
     assert "\x1b" not in plain
     assert "\x1b[32mrrr" in colored
@@ -95,42 +97,44 @@ def test_only_color_makes_escapes():
     assert "\x1b[7;31m!\x1b[0m stale" in colored
 
 
-def test_axis_legend_findings_and_what_is_left_out():
-    over = {**STALE_SINCE_4, "until_index": 7}
-    past = {**STALE_SINCE_4, "since_index": 20}
-    drawn = lanes(
+def test_timeline_shows_axis_legend_findings_and_omissions():
+    resolved = {**STALE_SINCE_4, "until_index": 7}
+    out_of_range = {**STALE_SINCE_4, "since_index": 20}
+    timeline = lanes(
         a_lane(a_span("Ready", 0, None, held(4))), left_out=3, first_at="2026-01-01T00:00:00Z", last_at="then"
     )
-    lines = list(replay_timeline.render_text_timeline(drawn, [STALE_SINCE_4, over, past], width=40, color=False))
+    lines = list(
+        replay_timeline.render_text_timeline(timeline, [STALE_SINCE_4, resolved, out_of_range], width=40, color=False)
+    )
     assert lines[2] == "   0" + " " * 35 + "9"
     assert lines[3].split() == ["2026-01-01T00:00:00Z", "then"]
     assert "r Ready  ! stale" in lines
     text = "\n".join(lines)
     assert "findings: 2\n  stale_runner r, since record 4: w\n    remedy: x\n" in text
     assert "since record 4: w, until 7" in text
-    assert "findings outside of these records: 1" in text
-    assert "left out: the 3 oldest spans" in text
+    assert "findings outside this range: 1" in text
+    assert "omitted: the 3 oldest finished spans" in text
 
 
 @pytest.mark.parametrize(
-    ("since", "until", "is_drawn"), [(0, 2, False), (0, 6, True), (9, None, True), (10, None, False), (5, 5, True)]
+    ("since", "until", "is_visible"), [(0, 2, False), (0, 6, True), (9, None, True), (10, None, False), (5, 5, True)]
 )
-def test_findings_of_what_is_drawn(since, until, is_drawn):
-    assert bool(select_visible_findings(lanes(first=5), [held(since, until)])) is is_drawn
+def test_only_findings_in_range_are_visible(since, until, is_visible):
+    assert bool(select_visible_findings(lanes(first=5), [held(since, until)])) is is_visible
 
 
-def test_no_line_of_a_drawing_is_wider_than_asked():
-    every = [a_span(name, index, index + 1) for index, name in enumerate(replay_timeline.STATUS_GLYPHS)]
-    drawn = lanes(*(a_lane(*every, name="n" * size) for size in (3, 300)), last=11)
+def test_timeline_fits_requested_width():
+    spans = [a_span(name, index, index + 1) for index, name in enumerate(replay_timeline.STATUS_GLYPHS)]
+    timeline = lanes(*(a_lane(*spans, name="n" * size) for size in (3, 300)), last=11)
     for width in (20, 40, 80, 100, 200):
-        lines = list(replay_timeline.render_text_timeline(drawn, (), width=width, color=False))
+        lines = list(replay_timeline.render_text_timeline(timeline, (), width=width, color=False))
         assert max(map(len, lines)) <= width
 
 
-def test_the_real_program_draws_a_recording(exo):
-    ended = exo("replay", LOST, "--timeline")
-    rows = ended.out.splitlines()
-    assert (ended.code, ended.err) == (0, "")
+def test_timeline_command_renders_recorded_log(exo):
+    outcome = exo("replay", LOST, "--timeline")
+    rows = outcome.out.splitlines()
+    assert (outcome.code, outcome.err) == (0, "")
     assert max(map(len, rows[:10])) == replay_timeline.PIPE_COLUMNS
     [stale] = [row for row in rows[:8] if "!" in row]
     assert stale.startswith("  runner-795e8229451abd81 ")
@@ -138,19 +142,19 @@ def test_the_real_program_draws_a_recording(exo):
     assert "\x1b[32mr" in exo("--color", "always", "replay", LOST, "--timeline").out
 
 
-def test_from_and_to_clip_and_json_has_the_lanes(exo):
-    ended = exo("replay", STALE, "--timeline", "--from", "-23", "--to", "90", "-o", "json")
-    told = json.loads(ended.out)
-    assert told["kind"] == "Lanes"
-    assert (told["item"]["first_index"], told["item"]["last_index"]) == (74, 90)
-    assert [each["id"] for each in told["item"]["findings"]] == ["runner-2217beaddbc496cb"]
+def test_range_options_clip_timeline_json(exo):
+    outcome = exo("replay", STALE, "--timeline", "--from", "-23", "--to", "90", "-o", "json")
+    document = json.loads(outcome.out)
+    assert document["kind"] == "Lanes"
+    assert (document["item"]["first_index"], document["item"]["last_index"]) == (74, 90)
+    assert [finding["id"] for finding in document["item"]["findings"]] == ["runner-2217beaddbc496cb"]
     assert json.loads(exo("replay", STALE, "--timeline", "--at", "50", "-o", "json").out)["item"]["last_index"] == 50
     assert exo("replay", STALE, "--timeline", "--from", "97").code == 3
     assert exo("replay", STALE, "--timeline", "--from", "9", "--to", "8").code == 3
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["--show", "runners"],
         ["--explain", "x"],
@@ -163,7 +167,7 @@ def test_from_and_to_clip_and_json_has_the_lanes(exo):
         [LOST],
     ],
 )
-def test_what_makes_no_sense_with_it_is_refused(exo, words):
-    ended = exo("replay", STALE, "--timeline", *words)
-    assert (ended.code, ended.out) == (2, "")
-    assert "error: " in ended.err
+def test_timeline_rejects_incompatible_options(exo, args):
+    outcome = exo("replay", STALE, "--timeline", *args)
+    assert (outcome.code, outcome.out) == (2, "")
+    assert "error: " in outcome.err
