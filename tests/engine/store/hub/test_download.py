@@ -335,7 +335,13 @@ def test_card_metadata_needs_no_weight_download(hub):
         ({"config.json": b"{}", "pytorch_model.bin": b"x"}, "no safetensors weights"),
         ({"config.json": b"{}", "consolidated.safetensors": b"x"}, "no safetensors weights"),
         ({LARGE: b"x"}, "no safetensors weights"),
-        ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "gone.safetensors"}}'}, "missing gone"),
+        (
+            {
+                **FILES,
+                "model.safetensors.index.json": b'{"weight_map": {"a":"model.safetensors","b":"model-2.safetensors"}}',
+            },
+            "missing model-2",
+        ),
         ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "../x.safetensors"}}'}, "invalid weight"),
         ({**FILES, "model.safetensors.index.json": b"{}"}, "lists no files"),
         ({**FILES, "config.json": b"<html>"}, r"config.json: invalid JSON"),
