@@ -125,7 +125,7 @@ def network(
 
 def probe_peers(host: Host, addresses: list[str]) -> list[Message]:
     """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
-    from exo_cli.engine.client.remote import probe_node_ports
+    from exo_cli.engine.client.port_probe import probe_node_ports
     from exo_cli.engine.system.cluster_files import read_secret
 
     secret = read_secret(host.config.secret)

@@ -4,15 +4,14 @@ The rank 0 node of a ready instance admits requests without involving the master
 point and are never logged. Text and image requests share this path.
 """
 
-import itertools
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import nullcontext
 
 import trio
 
-from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Finish, FinishReason, Frame
+from exo_cli.engine.core.chunks import Finish, FinishReason, Frame
 from exo_cli.engine.core.consensus.effects import EndTask, Input, TaskAdmitted, TaskCancelled, TaskEnded
-from exo_cli.engine.core.errors import BadStateError, FailedError, UnavailableError
+from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.protocol.messages import (
     Ack,
     AdmitTask,
@@ -27,170 +26,9 @@ from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, TaskStatus
+from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests
 from exo_cli.engine.dataplane.streams import Stream, StreamRegistry, coalesce_frames, collect_frames
 from exo_cli.engine.runner.protocol import Done, Step, StepImage, StepText
-
-POLL_SECONDS = 2.0
-UNREACHABLE_TIMEOUT_SECONDS = 6.0
-CATCH_UP_SECONDS = 5.0
-REPOLL_DELAY_SECONDS = 0.05
-MIN_POLL_INTERVAL_SECONDS = 0.016
-"""The minimum time between polls, so that fast output arrives several tokens at a time."""
-
-PeerRequester = Callable[[str, Message, float], Awaitable[Message]]
-
-
-class RemoteRequests:
-    """Starts and cancels requests on other nodes, and long-polls their output.
-
-    Polling continues however slow the local reader is. Otherwise, the remote node would treat the stream as abandoned.
-    """
-
-    def __init__(self, send_request: PeerRequester, nursery: trio.Nursery) -> None:
-        """Reach peers' data sockets with `send_request(address, message, timeout)`, and poll in `nursery`."""
-        self._send_request, self._nursery = send_request, nursery
-        self._poll_groups: dict[tuple[str, str | int], _PollGroup] = {}
-
-    async def open(self, address: str, request: StartGeneration) -> None:
-        """Submit a request to rank 0's node. Raises UnavailableError or BadStateError."""
-        deadline = trio.current_time() + CATCH_UP_SECONDS
-        while isinstance(response := await self._request_admission(address, request), ErrorResponse):
-            # That node's state may lag ours and not show all runners as ready yet.
-            if response.code != "not_ready" or trio.current_time() > deadline:
-                raise BadStateError(response.reason, response.hint or "exo runners", code=response.code)
-            await trio.sleep(0.1)
-
-    async def _request_admission(self, address: str, request: StartGeneration) -> Message:
-        try:
-            return await self._send_request(address, request, 10.0)
-        except (trio.BrokenResourceError, trio.TooSlowError):
-            raise UnavailableError(f"rank 0's node at {address} cannot be reached", "exo node list") from None
-
-    async def cancel(self, task_id: str, address: str) -> None:
-        """Cancel a remote task. Raises UnavailableError if the cancellation is not confirmed."""
-        try:
-            response = await self._send_request(address, CancelGeneration(task_id=task_id), 5.0)
-        except (trio.BrokenResourceError, trio.TooSlowError):
-            error_message = f"the node at {address}, which is running {task_id}, cannot be reached"
-            raise UnavailableError(error_message, "exo node list") from None
-        if isinstance(response, ErrorResponse):
-            raise _rejection_error(address, response)
-
-    @contextmanager
-    def subscribe(self, task_id: str, address: str, *, dedicated: bool = False) -> Iterator[Stream]:
-        """Yield a local stream that mirrors a remote task's output until the context exits.
-
-        A `dedicated` stream is polled separately, so that its large frames do not delay others.
-        """
-        group = self._get_poll_group(address, [task_id] if dedicated else itertools.count())
-        stream = group.add_stream(task_id)
-        try:
-            yield stream
-        finally:
-            group.remove_stream(task_id)
-
-    def _get_poll_group(self, address: str, group_ids: Iterable[str | int]) -> "_PollGroup":
-        for group_id in group_ids:
-            group = self._poll_groups.get((address, group_id))
-            if group is None:
-                group = self._poll_groups[address, group_id] = _PollGroup(address)
-                self._nursery.start_soon(self._run_poll_loop, (address, group_id), group)
-            if len(group.streams) < MAX_STREAMS_PER_POLL:
-                return group
-        raise AssertionError("no poll group has capacity")
-
-    async def _run_poll_loop(self, key: tuple[str, str | int], group: "_PollGroup") -> None:
-        """Poll a group's streams together until none remain."""
-        while group.streams:
-            try:
-                with group.poll_scope():
-                    group.dispatch_frames(await self._poll_frames(group))
-            except Exception as error:  # Any error must reach the waiting readers.
-                group.fail_all(error)
-            await trio.sleep_until(group.polled_at + MIN_POLL_INTERVAL_SECONDS)
-        del self._poll_groups[key]
-
-    async def _poll_frames(self, group: "_PollGroup") -> PollResponse:
-        """Long-poll rank 0's node for frames, retrying until it has been unreachable for the timeout."""
-        while True:
-            message = PollRequest(after=group.last_sequences, wait_seconds=POLL_SECONDS)
-            try:
-                response = await self._send_request(group.address, message, POLL_SECONDS + 3.0)
-            except (trio.BrokenResourceError, trio.TooSlowError):
-                if trio.current_time() > group.last_contact_at + UNREACHABLE_TIMEOUT_SECONDS:
-                    error_message = f"the node at {group.address} serving this request cannot be reached"
-                    raise UnavailableError(error_message, "exo node list", code="node_lost") from None
-                await trio.sleep(0.2)
-                continue
-            if not isinstance(response, PollResponse):
-                raise _rejection_error(group.address, response)
-            return response
-
-
-class _PollGroup:
-    """Streams from one remote node that share a long poll."""
-
-    def __init__(self, address: str) -> None:
-        self.address = address
-        self.streams: dict[str, Stream] = {}
-        self.last_contact_at = self.polled_at = trio.current_time()
-        self._cancel_scope = trio.CancelScope()
-
-    @property
-    def last_sequences(self) -> dict[str, int]:
-        """The last sequence number received for each task."""
-        return {task_id: stream.last_sequence for task_id, stream in self.streams.items()}
-
-    @contextmanager
-    def poll_scope(self) -> Iterator[None]:
-        """Run a poll in a cancel scope. Canceling loses no frames, since only the next poll acknowledges them."""
-        self.polled_at = trio.current_time()
-        with trio.CancelScope() as self._cancel_scope:
-            yield
-
-    def add_stream(self, task_id: str) -> Stream:
-        """Add a stream, and cut the current poll short so that the next one includes it."""
-        self.last_contact_at = trio.current_time()
-        # Canceling immediately would starve all readers during a burst of new requests.
-        self._cancel_scope.deadline = min(self._cancel_scope.deadline, self.polled_at + REPOLL_DELAY_SECONDS)
-        stream = self.streams[task_id] = Stream(task_id, "")
-        return stream
-
-    def remove_stream(self, task_id: str) -> None:
-        """Remove a stream, and cancel the poll if it was the last."""
-        if self.streams.pop(task_id, None) is not None and not self.streams:
-            self._cancel_scope.cancel()
-
-    def dispatch_frames(self, response: PollResponse) -> None:
-        """Deliver a poll response to its streams, and drop those that finished or failed."""
-        self.last_contact_at = trio.current_time()
-        for task_id in response.unknown:
-            self._fail_stream(task_id, FailedError("the stream was lost: the serving node restarted", "exo runners"))
-        for task_id, frames in response.frames.items():
-            if (stream := self.streams.get(task_id)) is None:
-                continue
-            stream.put_frames(frames)
-            if isinstance(frames[-1], Finish):
-                del self.streams[task_id]
-            elif stream.is_over_limit:
-                self._fail_stream(
-                    task_id, FailedError("stream buffer overflow: the client reads too slowly", "exo chat --help")
-                )
-
-    def fail_all(self, error: Exception) -> None:
-        """Fail every stream in the group with `error`."""
-        for task_id in list(self.streams):
-            self._fail_stream(task_id, error)
-
-    def _fail_stream(self, task_id: str, error: Exception) -> None:
-        if (stream := self.streams.pop(task_id, None)) is not None:
-            stream.fail(error)
-
-
-def _rejection_error(address: str, response: Message) -> UnavailableError:
-    reason = response.reason if isinstance(response, ErrorResponse) else "unexpected response"
-    return UnavailableError(f"the node at {address} rejected the request: {reason}", "exo node list")
-
 
 _STATUS_BY_FINISH_REASON: dict[FinishReason, TaskStatus] = {
     "stop": TaskStatus.COMPLETE,

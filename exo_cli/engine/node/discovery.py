@@ -9,7 +9,7 @@ from random import uniform
 
 import trio
 
-from exo_cli.engine.client.remote import diagnose_address
+from exo_cli.engine.client.port_probe import diagnose_address
 from exo_cli.engine.core.consensus.effects import PeersDiscovered, PeersRestored
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, ExoError, NotFoundError

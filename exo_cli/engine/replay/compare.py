@@ -28,7 +28,8 @@ from exo_cli.engine.core.state import load
 from exo_cli.engine.log.reader import ScannedLine, TornTail, list_segments
 from exo_cli.engine.log.upstream import RawUpstreamEvent
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.query import ReplayQuery, finding_mentions, read_journal_entries, read_node_id
+from exo_cli.engine.replay.journal import read_journal_entries, read_node_id
+from exo_cli.engine.replay.query import ReplayQuery, finding_mentions
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
 from exo_cli.engine.system.files import quote_path
 

@@ -11,7 +11,8 @@ from exo_cli.engine.core.invariants.findings import Finding
 from exo_cli.engine.core.protocol.log_format import BadLineError
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.log.reader import list_segments, tail_log
-from exo_cli.engine.replay.query import ReplayQuery, Row
+from exo_cli.engine.replay.journal import Row
+from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.engine.replay.source import LogSource, is_pipe, is_url, read_last_index
 
 POLL_SECONDS = 0.1

@@ -9,7 +9,7 @@ import trio.testing
 from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL
 from exo_cli.engine.core.errors import FailedError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ErrorResponse, PollResponse
-from exo_cli.engine.dataplane.requests import UNREACHABLE_TIMEOUT_SECONDS, RemoteRequests
+from exo_cli.engine.dataplane.forwarding import UNREACHABLE_TIMEOUT_SECONDS, RemoteRequests
 from exo_cli.engine.dataplane.streams import MAX_BATCH_BYTES, StreamRegistry, collect_frames
 
 

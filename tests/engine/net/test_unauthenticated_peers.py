@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from exo_cli.engine.net.transport import HANDSHAKE_TIMEOUT_SECONDS, HandshakeReaper
+from exo_cli.engine.net.handshakes import HANDSHAKE_TIMEOUT_SECONDS, HandshakeReaper
 
 
 @contextmanager

@@ -27,7 +27,8 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
-from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, StepwiseCompletion, TokenizerMetadata
+from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, StepwiseCompletion
+from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.resources import memory_bytes

@@ -10,7 +10,7 @@ from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
-from exo_cli.engine.dataplane.requests import CATCH_UP_SECONDS
+from exo_cli.engine.dataplane.forwarding import CATCH_UP_SECONDS
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.handlers.presets import find_preset
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route

@@ -1,10 +1,10 @@
-"""RPC handlers that search, download, verify, import and quantize models.
+"""RPC handlers that download, verify, import and quantize models.
 
 They need only a `ModelHost`, so they also work without a running node. Disk access runs in worker threads.
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -14,24 +14,19 @@ import trio
 
 from exo_cli.engine.core.errors import (
     ConflictError,
-    ExoError,
-    Rejection,
-    UnavailableError,
     UsageError,
-    rejection_to_error,
 )
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.placement import Plan, choose_plan, estimate_tokens_per_second
-from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.probe import probe_node
 from exo_cli.engine.rpc.context import ModelHost
+from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.rpc.handlers.presets import PresetHandlers, find_preset, preset_items, stored_model_item
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.runner import supervisor
-from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog, resolve_short_name
+from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.inventory import not_stored_error
@@ -43,108 +38,6 @@ from exo_cli.engine.system.paths import find_paths
 if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
     from exo_cli.engine.store.inventory import StoredModel
-
-
-class ModelSearchHandlers:
-    """Handlers that find available models and check which fit the cluster."""
-
-    def __init__(self, node: ModelHost) -> None:
-        self._node = node
-
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"search_models": self.search_models, "fit_models": self.fit_models}
-
-    async def search_models(self, params: Params, _emit: Emit) -> Item:
-        """Search the catalog, then the hub, for `words`; without them, list the whole catalog.
-
-        If the hub search fails, `note` gives the reason.
-        """
-        query = str_param(params, "words") or ""
-        stored = await trio.to_thread.run_sync(self._node.store.models)
-        local_names = {model.name for model in stored if model.is_complete}
-        items = {
-            entry.repository: _catalog_item(entry) for entry in load_catalog().values() if _matches_query(entry, query)
-        }
-        response: Item = {"revision": self._node.state.index}
-        if query:
-            try:
-                for hit in await self._node.store.search(query):
-                    item = items.setdefault(str(hit["repository"]), _hub_item(hit))
-                    item |= {"downloads": hit["downloads"], "gated": hit["gated"]}
-            except ExoError as error:
-                response["note"] = f"only the built-in catalog was searched ({error.message})"
-        return {
-            **response,
-            "items": [
-                {**item, "here": not local_names.isdisjoint((name, item["name"]))} for name, item in items.items()
-            ],
-        }
-
-    async def fit_models(self, params: Params, _emit: Emit) -> Item:
-        """List the catalog models that fit the cluster now, largest first.
-
-        With `words`, list all matching models, with `why_not` for those that do not fit.
-
-        Raises:
-            InfeasibleError: no node can run any of the models.
-            UnavailableError: this node has not joined a cluster.
-        """
-        if not self._node.state.nodes:
-            raise UnavailableError("this node has not joined a cluster yet", "exo node show")
-        query = str_param(params, "words") or ""
-        matches = (entry for entry in load_catalog().values() if _matches_query(entry, query))
-        entries = sorted(matches, key=lambda entry: -entry.card.storage_bytes)
-        # Plan on a copy: the state keeps changing while the thread runs.
-        items = await trio.to_thread.run_sync(_fit_items, self._node.state.copy(), entries)
-        return {"revision": self._node.state.index, "items": [item for item in items if query or not item["why_not"]]}
-
-
-def _fit_items(state: State, entries: Sequence[CatalogEntry]) -> list[Item]:
-    plans = [(entry, choose_plan(state, PlaceInstance(model_card=entry.card))) for entry in entries]
-    rejections = [plan for _, plan in plans if isinstance(plan, Rejection)]
-    if rejections and len(rejections) == len(plans):
-        raise rejection_to_error(rejections[0])
-    items = [_fit_item(entry, plan) for entry, plan in plans]
-    return sorted(items, key=lambda item: item["why_not"] is not None)
-
-
-def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> Item:
-    model_info: Item = {"model": entry.repository, "name": entry.name, "total_bytes": entry.card.storage_bytes}
-    if isinstance(plan, Rejection):
-        empty_fields = dict.fromkeys(("needed_bytes", "usable_bytes", "n_nodes", "context_tokens", "tokens_per_second"))
-        return {**model_info, **empty_fields, "why_not": plan.reason}
-    shortfall, speed = plan.missing_bytes, estimate_tokens_per_second(plan, entry.active_fraction)
-    return {
-        **model_info,
-        "needed_bytes": sum(part.memory_bytes for part in plan.shards),
-        "usable_bytes": sum(plan.problem.memory[part.node_id].usable_bytes for part in plan.shards),
-        "n_nodes": len(plan.shards),
-        "context_tokens": plan.context_tokens,
-        "tokens_per_second": round(speed, 1) if speed and not shortfall else None,
-        "why_not": f"needs {format_bytes(shortfall)} more memory" if shortfall else None,
-    }
-
-
-def _matches_query(entry: CatalogEntry, query: str) -> bool:
-    """Return whether every query term occurs in the entry's name, repository or architecture."""
-    names = f"{entry.name} {entry.repository} {entry.card.family}".lower()
-    return all(_term_pattern(term).search(names) for term in query.lower().split())
-
-
-def _term_pattern(term: str) -> re.Pattern[str]:
-    """Compile a search term so that `8b` does not match 8bit, 1.8b or 48b."""
-    return re.compile((r"(?<![\d.])" if term[0].isdigit() else "") + re.escape(term) + "(?!it)")
-
-
-def _catalog_item(entry: CatalogEntry) -> Item:
-    card = entry.card
-    metadata: Item = {"total_bytes": card.storage_bytes, "bits": card.bits or 16, "context_tokens": card.context_length}
-    return {"model": entry.repository, "name": entry.name, **metadata, "downloads": None, "gated": None}
-
-
-def _hub_item(hit: Mapping[str, object]) -> Item:
-    metadata: Item = {"total_bytes": hit["bytes"], "bits": None, "context_tokens": None}
-    return {"model": hit["repository"], "name": None, **metadata}
 
 
 PROGRESS_INTERVAL_SECONDS = 1.0

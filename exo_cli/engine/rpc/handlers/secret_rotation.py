@@ -12,7 +12,7 @@ from typing import cast
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.client.remote import PORT_HEALTHY, probe_node_ports
+from exo_cli.engine.client.port_probe import PORT_HEALTHY, probe_node_ports
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.core.protocol.views import Item

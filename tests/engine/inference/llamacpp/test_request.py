@@ -8,7 +8,8 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.llamacpp.engine import MAX_CONCURRENT_REQUESTS, LlamaCppEngine
-from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion, TokenizerMetadata
+from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion
+from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from tests.engine.core.test_gguf import STRING, a_file, facts
 from tests.engine.inference.tiny_models import TOLD, write_gguf_model
 from tests.engine.runner.child_harness import an_instance

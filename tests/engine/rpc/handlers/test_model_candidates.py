@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.rpc.handlers.models import ModelSearchHandlers
+from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import a_node, a_state
 

@@ -8,7 +8,7 @@ import trio
 from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.protocol.messages import Ack, ControlResponse, ErrorResponse
-from exo_cli.engine.dataplane.requests import RemoteRequests
+from exo_cli.engine.dataplane.forwarding import RemoteRequests
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from tests.support.builders import a_node, a_state
 

@@ -1,0 +1,103 @@
+"""Probe the ports of a node at HOST:PORT. This module imports pynng and pydantic, so callers import it lazily."""
+
+import os
+import socket
+import time
+from contextlib import closing
+
+from exo_cli import __version__
+from exo_cli.engine.client.endpoint import (
+    Message,
+)
+from exo_cli.engine.core.protocol import messages
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.net.addresses import (
+    CONTROL_PORT_OFFSET,
+    DATA_PORT_OFFSET,
+    PUBLISH_PORT_OFFSET,
+    split_address,
+)
+from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
+
+TCP_CONNECT_SECONDS = 3.0
+PORT_HEALTHY = "well"
+PORT_ROLES = ((CONTROL_PORT_OFFSET, "control"), (PUBLISH_PORT_OFFSET, "events"), (DATA_PORT_OFFSET, "data"))
+_PROBE_REQUESTS: dict[int, tuple[messages.Message, type]] = {
+    CONTROL_PORT_OFFSET: (messages.ControlRequest(method="node"), messages.ControlResponse),
+    DATA_PORT_OFFSET: (messages.PollRequest(after={}, wait_seconds=0.0), messages.PollResponse),
+}
+
+
+def probe_node_ports(address: str, secret: Secret | None) -> list[Message]:
+    """Probe a node's three ports and return a result for each. Raises ValueError for an invalid address."""
+    host, port = split_address(address)
+    items = list[Message]()
+    for port_offset, role in PORT_ROLES:
+        state, detail, seconds = _probe_tcp(host, port, port_offset)
+        if state == PORT_HEALTHY and port_offset in _PROBE_REQUESTS:
+            state, detail, seconds = _probe_protocol(address, port_offset, secret)
+        items.append(
+            {
+                "peer": address,
+                "port": port + port_offset,
+                "part": role,
+                "state": state,
+                "round_trip_ms": None if seconds is None else round(seconds * 1000, 2),
+                "detail": detail,
+            }
+        )
+    return items
+
+
+def diagnose_address(address: str) -> str:
+    """Return the reason a TCP connection to a node's control port fails, or "" if it succeeds."""
+    try:
+        state, detail, _ = _probe_tcp(*split_address(address), CONTROL_PORT_OFFSET)
+    except ValueError as error:
+        return str(error)
+    return "" if state == PORT_HEALTHY else f"{state} ({detail})"
+
+
+def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None, float | None]:
+    """Try a TCP connection and return (state, detail, round-trip seconds)."""
+    start = time.monotonic()
+    try:
+        socket.create_connection((host, port + port_offset), timeout=TCP_CONNECT_SECONDS).close()
+    except socket.gaierror as error:
+        return "unknown name", f"{host}: {error.strerror}", None
+    except ConnectionRefusedError:
+        return "nobody there", "the host is up, but nothing is listening on this port", None
+    except TimeoutError:
+        return "blocked", f"timed out: the host is down or firewalled (open TCP {port} to {port + 2})", None
+    except OSError as error:
+        return "unreachable", error.strerror or str(error), None
+    return PORT_HEALTHY, None, time.monotonic() - start
+
+
+def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tuple[str, str | None, float | None]:
+    message, response_type = _PROBE_REQUESTS[port_offset]
+    request = messages.encode_envelope(
+        messages.Envelope(source=f"command-{os.getpid()}", version=__version__, body=message)
+    )
+    try:
+        with closing(BlockingRequester(address, secret)) as requester:
+            response = messages.decode_envelope(
+                requester.request(request, TCP_CONNECT_SECONDS, port_offset == DATA_PORT_OFFSET)
+            )
+            start = time.monotonic()
+            requester.request(request, TCP_CONNECT_SECONDS, port_offset == DATA_PORT_OFFSET)
+            seconds = time.monotonic() - start
+    except WrongSecretError as error:
+        return "other secret", str(error), None
+    except messages.InvalidMessageError as error:
+        return ("other version" if error.reason == "protocol" else "no node"), str(error), None
+    except TimeoutError:
+        return "silent", "the request was accepted but got no response", None
+    except OSError as error:
+        return "no node", str(error), None
+    body = response.body
+    if isinstance(body, messages.ErrorResponse) and body.code == "protocol":
+        return "other version", f"{body.reason} (exo {response.version})", None
+    if not isinstance(body, response_type):
+        return "no node", "unexpected response", None
+    return PORT_HEALTHY, f"node {response.source}, exo {response.version}", seconds
