@@ -10,11 +10,11 @@ def test_remote_node_and_runner_logs_are_readable(new_home, script):
     first.start(engine=engine, name="first")
     second.start("--chaos", "delay=1ms", engine=engine, name="second", peer=first)
     tail = first.begin("node", "logs", "second", "--follow")
-    tail.wait_says("--chaos delay=1ms is on")
+    tail.wait_says("--chaos delay=1ms is enabled")
     first.exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline").ok()
     runners, local_id = first.exo("runners", "-o", "json").ok().items, first.show()["node_id"]
     remote_runner = next(runner for runner in runners if runner["node_id"] != local_id)
     first.exo("runners", "logs", remote_runner["runner_id"]).ok()
     second.stop()
     first.exo("node", "logs", "second", seconds=15).failed(5, "cannot reach node")
-    assert "--chaos delay=1ms is on" in second.exo("node", "logs").ok().out
+    assert "--chaos delay=1ms is enabled" in second.exo("node", "logs").ok().out
