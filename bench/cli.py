@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bench.measure import Measurement, median_ratio, relative_spread, time_interleaved
 from tests.e2e.cluster import PROGRAM, Home
-from tests.support.fake_rpc_server import FakeNode, result
+from tests.support.fake_rpc_server import FakeNode, reply_with
 from tests.support.shells import Shell
 
 ROUNDS, BEST_OF, PLUGINS, TABS = 30, 6, 50, 8
@@ -87,7 +87,7 @@ def measure_completion_with_hung_node(home: Home, directory: Path, noise: float)
     """Measure how long TAB blocks each installed shell when the node responds once and then hangs."""
     rows = list[Measurement]()
     os.environ["EXO_HOME"] = str(home.path)  # inherited by the shells
-    with FakeNode(home.paths.control_socket, {"complete": result({"lines": ["i-7b2e\tsmollm2"]})}) as node:
+    with FakeNode(home.paths.control_socket, {"complete": reply_with({"lines": ["i-7b2e\tsmollm2"]})}) as node:
         subprocess.run(
             (str(PROGRAM), *COMMAND_THRESHOLDS["TAB for an instance"][0]), stdout=subprocess.DEVNULL, check=True
         )
@@ -95,7 +95,7 @@ def measure_completion_with_hung_node(home: Home, directory: Path, noise: float)
         for name in filter(shutil.which, ("bash", "zsh", "fish")):
             (directory / name).mkdir()
             with closing(Shell(name, PROGRAM, directory / name)) as shell:
-                timings = [shell.tab_seconds("exo delete ") for _ in range(TABS)]
+                timings = [shell.time_completion("exo delete ") for _ in range(TABS)]
             label = f"{name}: TAB with a hung node"
             rows.append(Measurement(label, 1000 * min(timings), 150, at_least=False, spread=noise, unit="ms"))
     return rows

@@ -24,9 +24,9 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done, Step
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import free_port
-from tests.engine.inference.rank_groups import Group
+from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.smollm import LAYERS, gguf_file
-from tests.engine.runner.child_harness import Child
+from tests.engine.runner.child_harness import RunnerProcess
 
 ROUNDS, TOKENS, COMPLETION_TOKENS, BATCH_SIZE, CONTEXT = 5, 32, 128, 8, 8192
 BASELINE_TOKENS, BASELINE_PROMPT_WORDS = 12, 48
@@ -65,10 +65,10 @@ class BenchRunner:
         has_blas: bool = True,
     ) -> None:
         """Start the ranks and wait until they are ready."""
-        child = partial(Child, cache=cache, env=blas_environment(cache, threads) if has_blas else {})
+        child = partial(RunnerProcess, cache=cache, env=blas_environment(cache, threads) if has_blas else {})
         placement = {"layers": LAYERS, "context": CONTEXT, "strategy": strategy}
         precisions = (precision,) * ranks
-        self._group = Group(
+        self._group = RunnerGroup(
             stack,
             model_dir,
             ranks,
@@ -85,7 +85,7 @@ class BenchRunner:
         """Submit a unique prompt, to avoid prefix cache hits, and return its task ID."""
         self._count += 1
         text = " ".join(f"{self._count}{number % 10}" for number in range(words // 4))
-        self._group.ask(f"t-{self._count}", text, temperature=0, max_tokens=tokens)
+        self._group.submit(f"t-{self._count}", text, temperature=0, max_tokens=tokens)
         return f"t-{self._count}"
 
     def wait_done(self, count: int = 1) -> list[Done]:
@@ -166,7 +166,7 @@ def time_mlx_launch(model_dir: Path, ranks: int) -> float:
 def time_decode_during_prefill(runner: BenchRunner) -> list[float]:
     """Return one request's inter-token latencies, in seconds, while a long prompt is prefilled."""
     decode_id = runner.submit(32, 4000)
-    runner.rank0.until_tokens(8)
+    runner.rank0.wait_for_tokens(8)
     prefill_id = runner.submit(LONG_PROMPT_WORDS, 1)
     timestamps: list[float] = []
     while not isinstance(report := runner.rank0.next(600), Done):

@@ -23,9 +23,9 @@ from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done
 from exo_cli.engine.system.resources import usable_cpu_count
-from tests.engine.inference.llamacpp_env import FOLDER
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.engine.inference.smollm import LAYERS, gguf_file
-from tests.engine.runner.child_harness import Child
+from tests.engine.runner.child_harness import RunnerProcess
 
 ROUNDS, TOKENS, BATCH_SIZE, CONTEXT = 5, 64, 8, 4096
 WORKLOADS = {"prefill": (1, 400, 1), "decode": (1, 0, TOKENS), "batch": (BATCH_SIZE, 0, TOKENS)}
@@ -39,11 +39,11 @@ def make_prompts(workload: str, round_index: int) -> list[str]:
     return [f"{round_index} ships and {index} birds: tell a long story. {'word ' * words}" for index in range(count)]
 
 
-def time_runner(child: Child, workload: str, round_index: int) -> float:
+def time_runner(child: RunnerProcess, workload: str, round_index: int) -> float:
     """Return the seconds an exo runner takes to complete one round of a workload."""
     start = time.perf_counter()
     for index, text in enumerate(make_prompts(workload, round_index)):
-        child.ask(f"{workload}-{round_index}-{index}", text, temperature=0, max_tokens=WORKLOADS[workload][2])
+        child.submit(f"{workload}-{round_index}-{index}", text, temperature=0, max_tokens=WORKLOADS[workload][2])
     for _ in range(WORKLOADS[workload][0]):
         assert child.until(lambda report: isinstance(report, Done), 600).reason != "error"
     return time.perf_counter() - start
@@ -88,11 +88,11 @@ def run() -> list[Measurement]:
     timings: dict[tuple[str, str], list[float]] = {}
     with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
         cache = Path(temp_dir)
-        mlx_runner = stack.enter_context(Child(cache=cache, env=blas_environment(cache, threads)))
-        llamacpp_runner = stack.enter_context(Child(cache=cache, env={"PYTHONPATH": str(FOLDER)}))
+        mlx_runner = stack.enter_context(RunnerProcess(cache=cache, env=blas_environment(cache, threads)))
+        llamacpp_runner = stack.enter_context(RunnerProcess(cache=cache, env={"PYTHONPATH": str(LLAMACPP_DIR)}))
         for engine, child in (("mlx", mlx_runner), ("llamacpp", llamacpp_runner)):
             child.make_ready(engine, model=gguf_file(), threads=threads, layers=LAYERS, context=CONTEXT)
-        environment = {**os.environ, "PYTHONPATH": str(FOLDER)}
+        environment = {**os.environ, "PYTHONPATH": str(LLAMACPP_DIR)}
         pid, query_worker = stack.enter_context(spawn_worker("bench.llamacpp", threads, environment=environment))
         # Run the mlx engine separately: it would evict the next measurement's data from the CPU caches.
         llamacpp_sides = {

@@ -10,7 +10,7 @@ from exo_cli.engine.core.placement import list_plan_options, plan_placement
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge
-from tests.support.builders import MIB, a_card, a_node, a_state, a_wish
+from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 
 THRESHOLDS_MS = {16: 10.0, 100: 100.0}
 REPETITIONS = 10
@@ -19,15 +19,18 @@ NODE_BYTES, LAYERS = 16_000 * MIB, 80
 
 def make_mesh_state(n_nodes: int) -> State:
     """Build a fully connected cluster whose nodes have slightly different memory sizes."""
-    facts = {f"n{index}": a_node(f"n{index}", memory_bytes=NODE_BYTES + 100 * index * MIB) for index in range(n_nodes)}
-    state = a_state(nodes=facts)
+    facts = {
+        f"n{index}": make_node_facts(f"n{index}", memory_bytes=NODE_BYTES + 100 * index * MIB)
+        for index in range(n_nodes)
+    }
+    state = make_state(nodes=facts)
     state.edges = {f"{a} {b}": Edge(source=a, sink=b, address="x:1") for a, b in permutations(facts, 2)}
     return state
 
 
-def make_place_command(size_bytes: float) -> PlaceInstance:
+def make_sized_place_command(size_bytes: float) -> PlaceInstance:
     """Build a placement command for a model of the given size."""
-    return a_wish(a_card(n_layers=LAYERS, layer_bytes=int(size_bytes / LAYERS), context_length=8192))
+    return make_place_command(make_card(n_layers=LAYERS, layer_bytes=int(size_bytes / LAYERS), context_length=8192))
 
 
 def make_placement_workload(state: State, command: PlaceInstance) -> Callable[[], object]:
@@ -40,7 +43,7 @@ def run() -> list[Measurement]:
     for n_nodes, threshold in THRESHOLDS_MS.items():
         state = make_mesh_state(n_nodes)
         sizes = {"fits on one": 0.5, "fits on a third": 0.3 * n_nodes, "fits nowhere": 2.0 * n_nodes}
-        commands = {name: make_place_command(scale * NODE_BYTES) for name, scale in sizes.items()}
+        commands = {name: make_sized_place_command(scale * NODE_BYTES) for name, scale in sizes.items()}
         for name, timings in time_interleaved(
             {name: make_placement_workload(state, command) for name, command in commands.items()}
         ).items():

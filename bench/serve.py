@@ -28,7 +28,7 @@ from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import Home, free_port, wait_until
-from tests.engine.inference.llamacpp_env import FOLDER
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.engine.inference.smollm import gguf_file
 
 ROUNDS, TOKENS, TOKEN = 20, 2000, "word"
@@ -59,7 +59,7 @@ def stream_http_chat(connection: http.client.HTTPConnection, **params: object) -
 @contextmanager
 def start_exo_serve(home: Home) -> Iterator[tuple[int, int]]:
     """Start `exo serve` for a node and yield its port and PID."""
-    server = home.begin("serve", "--listen", "127.0.0.1:0")
+    server = home.spawn("serve", "--listen", "127.0.0.1:0")
     url = wait_until(lambda: server.err.partition("/v1")[0] if "/v1" in server.err else "", "its address", 30)
     yield int(url.rpartition(":")[2]), server.process.pid
 
@@ -190,7 +190,7 @@ def _is_server_ready(port: int) -> bool:
 def spawn_llamacpp_server(threads: int) -> Iterator[BenchServer]:
     """Run llama.cpp's server in a subprocess, with the same slot count as exo's engine."""
     command = [sys.executable, "-m", "bench.serve", str(threads)]
-    environment = os.environ | {"PYTHONPATH": str(FOLDER)}
+    environment = os.environ | {"PYTHONPATH": str(LLAMACPP_DIR)}
     with subprocess.Popen(
         command, env=environment, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as process:
@@ -218,9 +218,9 @@ def compare_with_mlx_lm(home: Home, folder: Path) -> list[Measurement]:
 
 def compare_with_llamacpp(home: Home, _folder: Path) -> list[Measurement]:
     """Compare `exo serve` with llama.cpp's server on the same GGUF file, if the library is installed."""
-    if not FOLDER.is_dir():
+    if not LLAMACPP_DIR.is_dir():
         return []
-    home.environment["PYTHONPATH"] = str(FOLDER)
+    home.environment["PYTHONPATH"] = str(LLAMACPP_DIR)
     baseline = spawn_llamacpp_server(threads_per_runner(usable_cpu_count(), 1))
     return _compare_servers(home, "llama.cpp's server", baseline, model=str(gguf_file()), engine="llamacpp")
 

@@ -16,7 +16,16 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.core.models.weight_files import FileSelection
 from exo_cli.engine.store.manifest import Manifest
 from tests.e2e.cluster import Home, wait_until
-from tests.support.fake_hub import COMMIT, LARGE, NEEDED, WEIGHTS, Hub, git_blob, running, sha256
+from tests.support.fake_hub import (
+    COMMIT,
+    REQUIRED_FILES,
+    WEIGHTS,
+    WEIGHTS_FILE,
+    FakeHub,
+    git_blob_id,
+    serve_hub,
+    sha256,
+)
 
 ROUNDS, MEGABYTES = 3, 256
 PLAIN_DOWNLOAD_SCRIPT = """
@@ -44,9 +53,9 @@ def time_python_process(*args: object) -> float:
 def time_hub_download(files: dict[str, bytes], directory: Path) -> tuple[list[float], list[float]]:
     """Return seconds per round for a plain HTTP download and for exo's hub download process."""
     baseline, exo = [], []
-    with running(Hub(files=files)) as hub:
+    with serve_hub(FakeHub(files=files)) as hub:
         for number in range(ROUNDS + 1):
-            path = f"/org/tiny/resolve/{COMMIT}/{LARGE}"
+            path = f"/org/tiny/resolve/{COMMIT}/{WEIGHTS_FILE}"
             baseline.append(
                 time_python_process(
                     "-c", PLAIN_DOWNLOAD_SCRIPT, hub.url.removeprefix("http://"), path, directory / "plain"
@@ -69,7 +78,9 @@ def time_peer_download(files: dict[str, bytes], directory: Path) -> tuple[float,
     source_dir.mkdir(parents=True)
     for name, content in files.items():
         (source_dir / name).write_bytes(content)
-    hashes = {name: sha256(content) if name == LARGE else git_blob(content) for name, content in files.items()}
+    hashes = {
+        name: sha256(content) if name == WEIGHTS_FILE else git_blob_id(content) for name, content in files.items()
+    }
     Manifest("org/tiny", COMMIT, {name: len(content) for name, content in files.items()}, hashes).write(source_dir)
     try:
         homes[0].start()
@@ -77,9 +88,9 @@ def time_peer_download(files: dict[str, bytes], directory: Path) -> tuple[float,
         wait_until(lambda: len(homes[0].nodes()) == 2, "two nodes")
         homes[0].call("place", model="org/tiny", engine="mlx", nodes=[homes[1].show()["node_id"]])
         sender = psutil.Process(homes[0].pid)
-        wait_until((target_dir / f".{LARGE}.partial").exists, "the first byte", 30)
+        wait_until((target_dir / f".{WEIGHTS_FILE}.partial").exists, "the first byte", 30)
         start, cpu_before = time.perf_counter(), sum(sender.cpu_times()[:2])
-        wait_until((target_dir / LARGE).exists, "the model", 120)
+        wait_until((target_dir / WEIGHTS_FILE).exists, "the model", 120)
         return time.perf_counter() - start, sum(sender.cpu_times()[:2]) - cpu_before
     finally:
         for home in reversed(homes):
@@ -88,8 +99,8 @@ def time_peer_download(files: dict[str, bytes], directory: Path) -> tuple[float,
 
 def run() -> list[Measurement]:
     """Measure download throughput with files that fit in the page cache."""
-    files = {**NEEDED, LARGE: WEIGHTS * MEGABYTES}
-    megabytes = len(files[LARGE]) / 1e6
+    files = {**REQUIRED_FILES, WEIGHTS_FILE: WEIGHTS * MEGABYTES}
+    megabytes = len(files[WEIGHTS_FILE]) / 1e6
     with tempfile.TemporaryDirectory() as temp_dir:
         baseline, exo = time_hub_download(files, Path(temp_dir))
     peer_timings = []

@@ -8,7 +8,7 @@ import pytest
 
 pytest_plugins = ["tests.support.cli_fixtures"]
 
-_COUNT = itertools.count()
+_HOME_IDS = itertools.count()
 
 
 def pytest_addoption(parser):
@@ -31,15 +31,15 @@ def pytest_collection_modifyitems(items):
 
 
 @pytest.fixture(scope="session")
-def homes(tmp_path_factory):
+def homes_root(tmp_path_factory):
     """Parent directory of the per-test home directories."""
     return tmp_path_factory.mktemp("h")
 
 
 @pytest.fixture(autouse=True)
-def own_home(homes, monkeypatch):
+def isolated_home(homes_root, monkeypatch):
     """Point HOME and EXO_HOME at a per-test directory, without creating it."""
-    home = homes / str(next(_COUNT))
+    home = homes_root / str(next(_HOME_IDS))
     for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
         if name != "EXO_TEST_NEED_ALL":
             monkeypatch.delenv(name)

@@ -17,37 +17,37 @@ from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.core.errors import ExoError
-from tests.e2e.cluster import Home, Item, alive, called, processes_of
-from tests.support.soak_clients import Chatter, Diary
+from tests.e2e.cluster import Home, Item, filter_alive, filter_by_argument, find_home_processes
+from tests.support.soak_clients import ChatClient, History
 
-NODES, CHATTERS = 3, 4
-WELL_SECONDS = 60.0
+NODES, CLIENTS = 3, 4
+RECOVERY_SECONDS = 60.0
 CHAOS = "drop=5%,lose=2%,delay=1ms-60ms"
 EXTRA_INSTANCES = 3
 _SERVING = {"RunnerReady", "RunnerRunning"}
 
 
-class BrokenPromiseError(AssertionError):
+class InvariantError(AssertionError):
     """The cluster violated an invariant or did not recover in time."""
 
 
 class Soak:
     """A cluster under test, its chat clients, and the commands it has acknowledged."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
-        self.seed, self.dice, self.diary = seed, random.Random(seed), Diary()
-        self.script = folder / "script.txt"
+    def __init__(self, directory: Path, seed: int) -> None:
+        self.seed, self.rng, self.history = seed, random.Random(seed), History()
+        self.script = directory / "script.txt"
         self.script.write_text('seats 8\nrate 50\nrepeat forever token "w{n} "\n')
-        self.homes = [Home(folder / f"n{n}", folder / f"s{n}", folder / "cache") for n in range(NODES)]
+        self.homes = [Home(directory / f"n{n}", directory / f"s{n}", directory / "cache") for n in range(NODES)]
         self.node_ids: list[str] = []
-        self.chatters = [
-            Chatter(self.diary, self.homes, self.node_ids, random.Random(f"{seed} {index}"))
-            for index in range(CHATTERS)
+        self.clients = [
+            ChatClient(self.history, self.homes, self.node_ids, random.Random(f"{seed} {index}"))
+            for index in range(CLIENTS)
         ]
-        self.chaotic: int | None = None
+        self.chaos_node: int | None = None
         self.placed: set[str] = set()
         self.deleted: set[str] = set()
-        self._acts: list[Callable[[int], None]] = []
+        self._actions: list[Callable[[int], None]] = []
 
     def run(self, seconds: float) -> None:
         """Run fault rounds for about `seconds`. Raises InvariantError."""
@@ -55,84 +55,93 @@ class Soak:
         for index in range(NODES):
             self.start(index)
             self.node_ids.append(str(self.homes[index].call("node")["item"]["node_id"]))
-        self.wait_well()
-        for client in self.chatters:
+        self.wait_until_healthy()
+        for client in self.clients:
             client.start()
         while time.monotonic() < deadline:
-            self.round()
-        for client in self.chatters:
-            client.leave()
-        self.wait_well(at_rest=True)
-        self.diary.note(f"{self.diary.ended} chats completed, {self.diary.broken_off} were interrupted by faults")
-        if not self.diary.ended:
-            raise BrokenPromiseError("no chat completed")
+            self.run_round()
+        for client in self.clients:
+            client.stop()
+        self.wait_until_healthy(expect_idle=True)
+        self.history.log(
+            f"{self.history.n_completed} chats completed, {self.history.n_interrupted} were interrupted by faults"
+        )
+        if not self.history.n_completed:
+            raise InvariantError("no chat completed")
         for home in self.homes:
             home.stop().ok()
-        if leaked := [process for home in self.homes for process in processes_of(home)]:
-            raise BrokenPromiseError(f"processes leaked after shutdown: {leaked}")
+        if leaked := [process for home in self.homes for process in find_home_processes(home)]:
+            raise InvariantError(f"processes leaked after shutdown: {leaked}")
 
-    def start(self, number: int) -> None:
+    def start(self, index: int) -> None:
         """Start a node. A restarted node must rediscover its peers without `--peer`."""
-        home, argv = self.homes[number], ["--no-beacon"]
-        if self.chaotic == number:
+        home, argv = self.homes[index], ["--no-beacon"]
+        if self.chaos_node == index:
             argv += ["--chaos", f"{CHAOS},seed={self.seed}"]
-        peer = self.homes[0] if number and number >= len(self.node_ids) else None
-        home.start(*argv, engine=self.script, name=f"n{number}", peer=peer)
+        peer = self.homes[0] if index and index >= len(self.node_ids) else None
+        home.start(*argv, engine=self.script, name=f"n{index}", peer=peer)
 
-    def round(self) -> None:
+    def run_round(self) -> None:
         """Inject one fault, wait for recovery and check the chat outcomes."""
-        if not self._acts:  # sample without replacement so that short runs cover every fault
-            self._acts = [self.kill, self.kill, self.freeze, self.freeze, self.disturb, self.only_wish]
-            self.dice.shuffle(self._acts)
-        action = self._acts.pop()
-        index = self.dice.randrange(NODES)
-        fault = self.diary.begin(index)
+        if not self._actions:  # sample without replacement so that short runs cover every fault
+            self._actions = [
+                self.kill,
+                self.kill,
+                self.freeze,
+                self.freeze,
+                self.toggle_chaos,
+                self.submit_without_fault,
+            ]
+            self.rng.shuffle(self._actions)
+        action = self._actions.pop()
+        index = self.rng.randrange(NODES)
+        fault = self.history.begin_fault(index)
         action(index)
-        self.wait_well()
-        self.diary.end(fault)
-        self.diary.judge()
+        self.wait_until_healthy()
+        self.history.end_fault(fault)
+        self.history.check_chats()
 
-    def kill(self, number: int) -> None:
+    def kill(self, index: int) -> None:
         """Kill a node with SIGKILL and restart it after a random delay."""
-        pause = self.dice.choice([0.0, 1.0, 3.0])
-        self.diary.note(f"kill -9 n{number}, start after {pause} s")
-        children = self.homes[number].kill()
-        self.wish(number)
+        pause = self.rng.choice([0.0, 1.0, 3.0])
+        self.history.log(f"kill -9 n{index}, start after {pause} s")
+        children = self.homes[index].kill()
+        self.submit_random_command(index)
         time.sleep(pause)
-        self.start(number)
-        self._wait(lambda: str(alive(children) or ""), "orphans", 15)
+        self.start(index)
+        self._wait(lambda: str(filter_alive(children) or ""), "orphans", 15)
 
-    def freeze(self, number: int) -> None:
+    def freeze(self, index: int) -> None:
         """Pause a node with SIGSTOP, sometimes for longer than the node timeout."""
-        pause = self.dice.choice([1.0, 2.0, 4.0, 12.0])
-        self.diary.note(f"freeze n{number} for {pause} s")
-        os.kill(self.homes[number].pid, signal.SIGSTOP)
+        pause = self.rng.choice([1.0, 2.0, 4.0, 12.0])
+        self.history.log(f"freeze n{index} for {pause} s")
+        os.kill(self.homes[index].pid, signal.SIGSTOP)
         try:
-            self.wish(number)
+            self.submit_random_command(index)
             time.sleep(pause)
         finally:
-            os.kill(self.homes[number].pid, signal.SIGCONT)
+            os.kill(self.homes[index].pid, signal.SIGCONT)
 
-    def disturb(self, number: int) -> None:
+    def toggle_chaos(self, index: int) -> None:
         """Restart a node with `--chaos`, or restart the current chaos node without it."""
-        before, self.chaotic = self.chaotic, None if self.chaotic is not None else number
-        number = number if before is None else before
-        self.diary.strikes(number)
-        self.diary.note(f"restart n{number} {'with --chaos ' + CHAOS if before is None else 'without --chaos'}")
-        self.homes[number].stop().ok()
-        self.start(number)
-        self.diary.lossy = self.chaotic
+        before, self.chaos_node = self.chaos_node, None if self.chaos_node is not None else index
+        index = index if before is None else before
+        self.history.set_fault_targets(index)
+        self.history.log(f"restart n{index} {'with --chaos ' + CHAOS if before is None else 'without --chaos'}")
+        self.homes[index].stop().ok()
+        self.start(index)
+        self.history.lossy_node = self.chaos_node
 
-    def only_wish(self, _number: int) -> None:
-        self.diary.strikes()
-        self.wish(None)
-        self.wish(None)
+    def submit_without_fault(self, _index: int) -> None:
+        self.history.set_fault_targets()
+        self.submit_random_command(None)
+        self.submit_random_command(None)
 
-    def wish(self, besides: int | None) -> None:
+    def submit_random_command(self, excluded: int | None) -> None:
         """Place or delete an instance through a node other than `excluded`, and record the acknowledgment."""
-        entry_node = self.dice.choice([index for index in range(NODES) if index != besides])
-        placing = len(self.placed) < EXTRA_INSTANCES and (not self.placed or self.dice.random() < 0.6)
-        delete_id = None if placing else self.dice.choice(sorted(self.placed))
+        entry_node = self.rng.choice([index for index in range(NODES) if index != excluded])
+        placing = len(self.placed) < EXTRA_INSTANCES and (not self.placed or self.rng.random() < 0.6)
+        delete_id = None if placing else self.rng.choice(sorted(self.placed))
         description = (
             f"place through n{entry_node}" if delete_id is None else f"delete {delete_id} through n{entry_node}"
         )
@@ -144,33 +153,33 @@ class Soak:
                     self.placed.discard(delete_id)  # the delete may take effect even if the call fails
                     item = client.call("delete", instance_id=delete_id, deadline_seconds=30)["item"]
         except ExoError as error:
-            self.diary.note(f"{description}: {error.code}: {error.message}")
+            self.history.log(f"{description}: {error.code}: {error.message}")
             return
-        self.diary.note(f"{description}: {item['instance_id']}, replicated: {item['replicated']}")
+        self.history.log(f"{description}: {item['instance_id']}, replicated: {item['replicated']}")
         if item["replicated"]:
             (self.placed if delete_id is None else self.deleted).add(str(item["instance_id"]))
 
-    def wait_well(self, *, at_rest: bool = False) -> None:
+    def wait_until_healthy(self, *, expect_idle: bool = False) -> None:
         """Wait until all checks pass. Raises InvariantError with the last problem on timeout."""
         start = time.monotonic()
-        self._wait(lambda: self.fault(at_rest), "cluster recovery", WELL_SECONDS)
-        self.diary.note(f"healthy after {time.monotonic() - start:.1f} s")
+        self._wait(lambda: self.find_problem(expect_idle), "cluster recovery", RECOVERY_SECONDS)
+        self.history.log(f"healthy after {time.monotonic() - start:.1f} s")
 
-    def _wait(self, fault: Callable[[], str], what: str, seconds: float) -> None:
+    def _wait(self, check: Callable[[], str], description: str, seconds: float) -> None:
         deadline = time.monotonic() + seconds
-        while problem := fault():
+        while problem := check():
             if time.monotonic() > deadline:
-                raise BrokenPromiseError(f"timed out after {seconds:g} s ({what}): {problem}")
+                raise InvariantError(f"timed out after {seconds:g} s ({description}): {problem}")
             time.sleep(0.2)
 
-    def fault(self, at_rest: bool) -> str:
+    def find_problem(self, expect_idle: bool) -> str:
         """Describe the first failing check, or return an empty string if the cluster is healthy."""
         try:
-            return self._fault_of_cluster(at_rest) or self._fault_of_runners() or self._fault_of_promises()
+            return self._check_cluster(expect_idle) or self._check_runners() or self._check_durability()
         except ExoError as error:
             return f"node is unreachable: {error.message}"
 
-    def _fault_of_cluster(self, at_rest: bool) -> str:
+    def _check_cluster(self, expect_idle: bool) -> str:
         statuses = [home.call("status")["item"] for home in self.homes]
         for key, expected in (("nodes", NODES), ("node_states", {"alive": NODES})):
             if any(status[key] != expected for status in statuses):
@@ -179,16 +188,16 @@ class Soak:
             return f"masters: {[status['master'] for status in statuses]}"
         if any(len(status["voters"]) != NODES for status in statuses):
             return f"voters: {[status['voters'] for status in statuses]}"
-        if at_rest and any(status["open_streams"] for status in statuses):
+        if expect_idle and any(status["open_streams"] for status in statuses):
             return f"open streams: {[status['open_streams'] for status in statuses]}"
-        if at_rest and (tasks := [home.call("own_tasks")["items"] for home in self.homes]) != [[]] * NODES:
+        if expect_idle and (tasks := [home.call("own_tasks")["items"] for home in self.homes]) != [[]] * NODES:
             return f"tasks: {tasks}"
         return ""
 
-    def _known_ids(self, seen: list[Item]) -> set[str]:
-        return set(self.node_ids) or set(seen[0]["voters"])
+    def _known_ids(self, statuses: list[Item]) -> set[str]:
+        return set(self.node_ids) or set(statuses[0]["voters"])
 
-    def _fault_of_runners(self) -> str:
+    def _check_runners(self) -> str:
         runner_lists = [home.runners() for home in self.homes]
         placements = [
             sorted((str(item["runner_id"]), str(item["node_id"])) for item in runners) for runners in runner_lists
@@ -204,23 +213,23 @@ class Soak:
             )
             if len(children) != len(expected):
                 return f"runner processes of {home.path.name}: {children} for {expected}"
-            processes = called(processes_of(home), "exo_cli.engine.runner.child")
+            processes = filter_by_argument(find_home_processes(home), "exo_cli.engine.runner.child")
             if {item.pid for item in processes} != {item.pid for item in children}:
                 return f"orphans of {home.path.name}: {processes} beside {children}"
         return ""
 
-    def _fault_of_promises(self) -> str:
+    def _check_durability(self) -> str:
         for home in self.homes:
             instance_ids = {str(instance["instance_id"]) for instance in home.call("instances")["items"]}
             if resurrected := instance_ids & self.deleted:
                 return f"{home.path.name} resurrected deleted instances: {resurrected}"
             for instance_id in self.placed - instance_ids:
-                if not self._went(instance_id):
+                if not self._has_deletion_record(instance_id):
                     return f"{home.path.name} has lost {instance_id}, which was acknowledged"
                 self.placed.discard(instance_id)
         return ""
 
-    def _went(self, instance_id: str) -> bool:
+    def _has_deletion_record(self, instance_id: str) -> bool:
         """Return whether any node logged the instance's deletion, e.g. after losing its host."""
         deletion = ("InstanceDeleted", instance_id)
         with suppress(ValueError):  # the last line is being written
@@ -233,26 +242,26 @@ class Soak:
 
     def close(self) -> None:
         """Stop all clients and nodes."""
-        for client in self.chatters:
-            client.is_leaving = True
+        for client in self.clients:
+            client.is_stopping = True
         for home in reversed(self.homes):
             with suppress(ProcessLookupError, AssertionError):
                 os.kill(home.pid, signal.SIGCONT)
             home.close()
 
 
-def soak(folder: Path, seed: int, seconds: float) -> None:
+def run_soak(directory: Path, seed: int, seconds: float) -> None:
     """Run a soak test. On failure, raise InvariantError with the history, log paths and a command to reproduce it."""
-    soak_run = Soak(folder, seed)
+    soak_run = Soak(directory, seed)
     try:
         soak_run.run(seconds)
     except Exception as error:
-        lines = "\n".join(soak_run.diary.lines)
+        lines = "\n".join(soak_run.history.lines)
         logs = "\n".join(
-            f"  {home.path}/data/log, {folder}/s{n}/command-*/err" for n, home in enumerate(soak_run.homes)
+            f"  {home.path}/data/log, {directory}/s{n}/command-*/err" for n, home in enumerate(soak_run.homes)
         )
         command = f"python -m tests.soak --seed {seed} --minutes {seconds / 60:g}"
-        raise BrokenPromiseError(f"{error}\nhistory:\n{lines}\nlogs:\n{logs}\nreproduce: {command}") from error
+        raise InvariantError(f"{error}\nhistory:\n{lines}\nlogs:\n{logs}\nreproduce: {command}") from error
     finally:
         soak_run.close()
 
@@ -265,10 +274,10 @@ def main() -> int:
     seed = random.SystemRandom().randrange(10**6) if args.seed is None else args.seed
     directory = Path(tempfile.mkdtemp(prefix="soak-"))
     print(f"seed {seed}, in {directory}", flush=True)
-    Diary.is_loud = True
+    History.verbose = True
     try:
-        soak(directory, seed, args.minutes * 60)
-    except BrokenPromiseError as error:
+        run_soak(directory, seed, args.minutes * 60)
+    except InvariantError as error:
         print(f"FAILED {error}", flush=True)
         return 1
     shutil.rmtree(directory, ignore_errors=True)

@@ -17,12 +17,21 @@ from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.manual import build_root_command, iter_subcommands
 from exo_cli.plugins.loader import load_bundled_plugins
-from tests.support.fake_rpc_server import answers, error, result, script
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
 
 RUNNERS = {"revision": 5, "items": []}
 # Short commands may import only these packages, and none of these standard library modules.
-LIGHT = {"exo_cli", "typer", "annotated_doc", "shellingham"}
-HEAVY = {"asyncio", "concurrent", "email", "http", "importlib.metadata", "multiprocessing", "ssl", "urllib.request"}
+ALLOWED_PACKAGES = {"exo_cli", "typer", "annotated_doc", "shellingham"}
+SLOW_STDLIB_MODULES = {
+    "asyncio",
+    "concurrent",
+    "email",
+    "http",
+    "importlib.metadata",
+    "multiprocessing",
+    "ssl",
+    "urllib.request",
+}
 
 
 @pytest.mark.parametrize("argv", [["--help"], ["-h"], ["chat", "-h"], ["node", "start", "--help"], ["plugin", "-h"]])
@@ -34,13 +43,13 @@ def test_help_prints_to_stdout_and_exits_0(exo, argv):
 
 
 def test_help_lists_builtin_commands_in_order_then_plugins(exo):
-    def listed(*argv):
+    def list_commands(*argv):
         lines = exo(*argv, "--help").out.partition("Commands:\n")[2].splitlines()
         return [tuple(line.split(maxsplit=1)) for line in lines]
 
     table = [(row.name, row.summary) for row in COMMANDS]
-    assert listed("--no-plugins") == table
-    assert listed() == [*table, ("serve", "Serve the OpenAI, Anthropic and Ollama APIs over HTTP")]
+    assert list_commands("--no-plugins") == table
+    assert list_commands() == [*table, ("serve", "Serve the OpenAI, Anthropic and Ollama APIs over HTTP")]
 
 
 @pytest.mark.parametrize(
@@ -59,10 +68,10 @@ def test_help_lists_builtin_commands_in_order_then_plugins(exo):
     ],
 )
 def test_short_commands_avoid_slow_imports(node, argv):
-    empty_reply = result({"revision": 1, "items": [], "item": {"instance_id": "i-a"}, "lines": [], "silent": []})
+    empty_reply = reply_with({"revision": 1, "items": [], "item": {"instance_id": "i-a"}, "lines": [], "silent": []})
     node(
         **dict.fromkeys(("runners", "status", "nodes", "tasks", "delete", "wait", "complete"), empty_reply),
-        chat=answers("a"),
+        chat=reply_with_chat("a"),
     )
     code = "import sys; from exo_cli.__main__ import main; print(main(), *sys.modules, file=sys.stderr)"
     process = subprocess.run(
@@ -72,8 +81,8 @@ def test_short_commands_avoid_slow_imports(node, argv):
     assert exit_code == "0", process.stderr
     packages = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {"__main__", "_distutils_hack"}
     assert "exo_cli" in packages
-    assert packages <= LIGHT
-    assert HEAVY.isdisjoint(loaded), HEAVY & set(loaded)
+    assert packages <= ALLOWED_PACKAGES
+    assert SLOW_STDLIB_MODULES.isdisjoint(loaded), SLOW_STDLIB_MODULES & set(loaded)
     assert not any(name.startswith("exo_cli.engine.node.node") for name in loaded)
 
 
@@ -148,21 +157,21 @@ def test_output_option_after_double_dash_is_ignored(exo):
 
 @pytest.mark.parametrize("argv", [["-o", "json", "runners"], ["runners", "-o", "json"], ["runners", "list", "-ojson"]])
 def test_options_work_before_and_after_the_command(exo, node, argv):
-    node(runners=result(RUNNERS))
+    node(runners=reply_with(RUNNERS))
     outcome = exo(*argv)
     assert json.loads(outcome.out) == {"kind": "RunnerList", "schema": 1, **RUNNERS}
     assert (outcome.code, outcome.err) == (0, "")
 
 
 def test_leaf_commands_accept_global_options():
-    def leaves(command, context, path):
+    def iter_leaves(command, context, path):
         subcommands = list(iter_subcommands(command, context))
         if not subcommands:
             yield path, {param.name: param for param in command.params}
         for name, child, child_context in subcommands:
-            yield from leaves(child, child_context, (*path, name))
+            yield from iter_leaves(child, child_context, (*path, name))
 
-    options_by_path = dict(leaves(*build_root_command(), ()))
+    options_by_path = dict(iter_leaves(*build_root_command(), ()))
     # Plugins define their own options.
     assert {
         path[0] for path, options in options_by_path.items() if "color" not in options
@@ -197,17 +206,17 @@ def test_missing_node_error_suggests_node_start(exo):
 
 def test_node_error_prints_escaped_details_and_at_most_two_hints(exo, node):
     reason = NotFoundError("no such thing\n  it was \x1b[2J here", "exo runners", "exo node list", "exo a third")
-    node(runners=error(reason))
+    node(runners=fail_with(reason))
     outcome = exo("runners")
     assert outcome.code == 3
     assert outcome.err == "error: no such thing\n  it was \\x1b[2J here\nhint: exo runners\nhint: exo node list\n"
 
 
 def test_internal_error_writes_crash_report_without_traceback(exo, monkeypatch, home):
-    def boom(*_: object) -> int:
+    def crash(*_: object) -> int:
         raise ValueError("unforeseen")
 
-    monkeypatch.setattr(app_module, "run_command", boom)
+    monkeypatch.setattr(app_module, "run_command", crash)
     outcome = exo("runners")
     assert outcome.code == 70
     assert "Traceback" not in outcome.err
@@ -244,7 +253,7 @@ def test_a_relative_home_is_a_usage_error(exo, monkeypatch):
 
 
 def test_ctrl_c_prints_one_line_and_exits_by_sigint(node, start_program):
-    node(watch=script({"type": "changed", "revision": 1, "items": []}, ends=None))
+    node(watch=reply_with_events({"type": "changed", "revision": 1, "items": []}, outcome=None))
     process = start_program("runners", "--watch", "-o", "jsonl")
     assert b"SYNCED" in process.stdout.readline()
     process.send_signal(signal.SIGINT)
@@ -254,7 +263,7 @@ def test_ctrl_c_prints_one_line_and_exits_by_sigint(node, start_program):
 
 
 def test_ctrl_c_stops_enclosing_shell_loop(node, program_path, tmp_path):
-    node(watch=script({"type": "changed", "revision": 1, "items": []}, ends=None))
+    node(watch=reply_with_events({"type": "changed", "revision": 1, "items": []}, outcome=None))
     loop = 'for i in 1 2; do echo "$i" >> "$1"; "$2" runners --watch; done'
     shell = subprocess.Popen(
         ["bash", "-c", loop, "loop", str(tmp_path / "turns"), program_path],
@@ -271,7 +280,7 @@ def test_ctrl_c_stops_enclosing_shell_loop(node, program_path, tmp_path):
 
 def test_broken_pipe_exits_silently_by_sigpipe(node, start_program):
     items = [{"runner_id": f"i-{number}-0", "status": "RunnerReady"} for number in range(5000)]
-    node(runners=result({"revision": 1, "items": items}))
+    node(runners=reply_with({"revision": 1, "items": items}))
     process = start_program("runners")
     process.stdout.readline()
     process.stdout.close()
@@ -280,7 +289,7 @@ def test_broken_pipe_exits_silently_by_sigpipe(node, start_program):
 
 
 def test_full_disk_prints_error_without_traceback(node, program_path):
-    node(runners=result(RUNNERS))
+    node(runners=reply_with(RUNNERS))
     with Path("/dev/full").open("wb") as full:
         process = subprocess.run(
             [program_path, "runners"],
@@ -295,17 +304,17 @@ def test_full_disk_prints_error_without_traceback(node, program_path):
 
 
 def test_ascii_stdout_escapes_unicode(node, program):
-    node(runners=result({"revision": 1, "items": [{"runner_id": "i-1-0", "model": "日本"}]}))
+    node(runners=reply_with({"revision": 1, "items": [{"runner_id": "i-1-0", "model": "日本"}]}))
     outcome = program("runners", PYTHONIOENCODING="ascii", PYTHONUTF8="0")
     assert outcome.code == 0
     assert "\\u65e5" in outcome.out
 
 
 def test_main_returns_exit_code_of_raised_error(monkeypatch, capsys):
-    def leave(*_: object) -> int:
+    def raise_bad_data(*_: object) -> int:
         raise BadDataError("torn")
 
-    monkeypatch.setattr(app_module, "run_command", leave)
+    monkeypatch.setattr(app_module, "run_command", raise_bad_data)
     assert main(["runners"]) == 12
     assert typer.Exit(9).exit_code == 9
     assert "torn" in capsys.readouterr().err

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli_fixtures import PROGRAM
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
 
-def without(closed: str, *argv: str) -> "subprocess.CompletedProcess[str]":
+def run_with_closed_fds(closed: str, *argv: str) -> "subprocess.CompletedProcess[str]":
     """Run the CLI with the file descriptors in `closed` (one digit each) closed."""
     line = 'exec "$0" "$@" ' + " ".join(f"{fd}>&-" for fd in closed)
     return subprocess.run(
@@ -26,15 +26,15 @@ def without(closed: str, *argv: str) -> "subprocess.CompletedProcess[str]":
 
 @pytest.mark.parametrize("argv", [("runners",), ("--version",), ("chat", "--help"), ("completion", "bash")])
 def test_closed_stdout_prints_error_and_hint(node, argv):
-    node(runners=result({"revision": 1, "items": []}))
-    process = without("1", *argv)
+    node(runners=reply_with({"revision": 1, "items": []}))
+    process = run_with_closed_fds("1", *argv)
     assert process.returncode == 1
     assert process.stderr.splitlines() == [
         "error: cannot write output: Bad file descriptor",
         f"hint: exo {' '.join(argv)} > output.txt",
     ]
     for closed in ("12", "012"):
-        process = without(closed, *argv)
+        process = run_with_closed_fds(closed, *argv)
         assert (process.returncode, process.stdout, process.stderr) == (1, "", "")
 
 
@@ -45,22 +45,22 @@ def test_version_reports_full_disk():
 
 
 def test_errors_reach_stderr_when_stdout_is_closed():
-    process = without("01", "runners")
+    process = run_with_closed_fds("01", "runners")
     assert process.returncode == 5
     assert process.stderr.startswith("error: no node is running")
 
 
 def test_closed_stderr_discards_diagnostics():
-    process = without("2", "--version")
+    process = run_with_closed_fds("2", "--version")
     assert (process.returncode, process.stderr) == (0, "")
     assert process.stdout.startswith("exo ")
-    process = without("2", "runners")
+    process = run_with_closed_fds("2", "runners")
     assert (process.returncode, process.stdout, process.stderr) == (5, "", "")
 
 
 @pytest.mark.parametrize("closed", ["1", "12"])
 def test_completion_with_closed_stdout_is_silent(closed):
-    process = without(closed, "__complete", "bash", "exo ru")
+    process = run_with_closed_fds(closed, "__complete", "bash", "exo ru")
     assert (process.returncode, process.stderr) == (1, "")
 
 

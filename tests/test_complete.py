@@ -9,11 +9,11 @@ import pytest
 from exo_cli import complete
 from exo_cli.complete import find_candidates, split_partial_line
 from exo_cli.manual import build_root_command, iter_subcommands
-from tests.support.fake_rpc_server import FakeNode, result
-from tests.support.system_requirements import needs
+from tests.support.fake_rpc_server import FakeNode, reply_with
+from tests.support.system_requirements import require_programs
 
 COMPLETIONS = Path(__file__).parents[1] / "completions"
-EVIL = [
+UNSAFE_CANDIDATES = [
     "$(touch {})\tx",
     "`touch {}`\tx",
     "\\$(touch {})\tx",
@@ -27,12 +27,12 @@ EVIL = [
 
 
 @pytest.fixture(autouse=True)
-def _patience(monkeypatch):
+def _extend_timeout(monkeypatch):
     """On a loaded machine, the fake node can exceed the interactive completion timeout."""
     monkeypatch.setattr(complete, "TIMEOUT_SECONDS", 2.0)
 
 
-def _offers(*argv: str) -> list[str] | None:
+def _get_candidates(*argv: str) -> list[str] | None:
     candidates, prefix = find_candidates(list(argv[:-1]), argv[-1], list)
     return None if candidates is None else [prefix + value for value, _ in candidates]
 
@@ -61,17 +61,17 @@ def _offers(*argv: str) -> list[str] | None:
     ],
 )
 def test_static_candidates_come_from_command_table(argv, expected):
-    assert _offers(*argv) == expected
+    assert _get_candidates(*argv) == expected
 
 
 @pytest.mark.parametrize("argv", [["replay", ""], ["replay", "x"], ["replay", "--check", "x"]])
 def test_file_completion_is_delegated_to_shell(argv):
-    assert _offers(*argv) is None
+    assert _get_candidates(*argv) is None
 
 
 def test_short_options_are_offered_only_after_single_dash():
-    assert "-o" in (_offers("runners", "-") or ())
-    assert "-o" not in (_offers("runners", "--") or ())
+    assert "-o" in (_get_candidates("runners", "-") or ())
+    assert "-o" not in (_get_candidates("runners", "--") or ())
 
 
 @pytest.mark.parametrize(
@@ -120,43 +120,43 @@ def test_command_table_covers_every_command_and_option():
     ],
 )
 def test_resource_names_are_fetched_from_node(node, argv, kind):
-    fake = node(complete=result({"lines": ["one\tfirst", "two\tsecond"]}))
-    assert _offers(*argv) == ["one", "two"]
-    assert fake.asked[0]["params"] == {"kind": kind}
+    fake = node(complete=reply_with({"lines": ["one\tfirst", "two\tsecond"]}))
+    assert _get_candidates(*argv) == ["one", "two"]
+    assert fake.requests[0]["params"] == {"kind": kind}
 
 
 def test_cached_names_are_used_when_node_is_down(node):
-    fake = node(complete=result({"lines": ["i-a\tsmollm2"]}))
-    assert _offers("delete", "") == ["i-a"]
+    fake = node(complete=reply_with({"lines": ["i-a\tsmollm2"]}))
+    assert _get_candidates("delete", "") == ["i-a"]
     fake.close()
-    assert _offers("delete", "") == ["i-a"]
+    assert _get_candidates("delete", "") == ["i-a"]
 
 
 def test_completion_times_out_on_hung_node(node):
     node().hello = None
     start = time.monotonic()
-    assert _offers("delete", "") == []
+    assert _get_candidates("delete", "") == []
     assert time.monotonic() - start < complete.TIMEOUT_SECONDS + 0.5
 
 
 @pytest.mark.parametrize("lines", [["x" * 300] * 500, "no list", None, [1, None, {}]])
 def test_completion_tolerates_malformed_node_response(node, lines):
-    node(complete=result({"lines": lines}))
-    assert len(_offers("delete", "") or []) <= complete.MAX_CANDIDATES
+    node(complete=reply_with({"lines": lines}))
+    assert len(_get_candidates("delete", "") or []) <= complete.MAX_CANDIDATES
 
 
 def test_completion_without_node_is_empty_and_creates_no_home(home):
-    assert _offers("delete", "") == []
+    assert _get_candidates("delete", "") == []
     assert not home.exists()
 
 
 def test_model_aliases_complete_without_node(home):
-    assert "qwen3-4b" in _offers("models", "pull", "qwen")
+    assert "qwen3-4b" in _get_candidates("models", "pull", "qwen")
 
 
 def test_hostile_names_are_not_offered(node):
-    node(complete=result({"lines": [*EVIL, "n-good\te\x1b[31mvil\u202e"]}))
-    assert _offers("node", "show", "") == ["n-good"]
+    node(complete=reply_with({"lines": [*UNSAFE_CANDIDATES, "n-good\te\x1b[31mvil\u202e"]}))
+    assert _get_candidates("node", "show", "") == ["n-good"]
 
 
 def test_invalid_completion_arguments_exit_1_silently(capsys):
@@ -168,7 +168,7 @@ def test_invalid_completion_arguments_exit_1_silently(capsys):
 # -- in the shells ----------------------------------------------------------------------------------------------------
 
 
-def _bash(line: str, program_path: Path, breaks: str = " \t\n\"'><=;|&(:") -> list[str]:
+def _complete_in_bash(line: str, program_path: Path, breaks: str = " \t\n\"'><=;|&(:") -> list[str]:
     """Return the COMPREPLY entries that the bash completion script produces for `line`."""
     script = (
         f'source "{COMPLETIONS}/exo.bash"\n'
@@ -193,13 +193,13 @@ def _bash(line: str, program_path: Path, breaks: str = " \t\n\"'><=;|&(:") -> li
     ],
 )
 def test_bash_completes_commands_and_option_values(line, expected, program_path):
-    assert _bash(line, program_path) == expected
+    assert _complete_in_bash(line, program_path) == expected
 
 
 def test_bash_completes_names_with_colons_and_slashes(node, program_path):
-    node(complete=result({"lines": ["gemma3:270m\tx", "mlx-community/Qwen3\ty"]}))
-    assert _bash("exo place gemma3:", program_path) == ["270m |"]
-    assert _bash("exo place mlx-community/Q", program_path) == ["mlx-community/Qwen3 |"]
+    node(complete=reply_with({"lines": ["gemma3:270m\tx", "mlx-community/Qwen3\ty"]}))
+    assert _complete_in_bash("exo place gemma3:", program_path) == ["270m |"]
+    assert _complete_in_bash("exo place mlx-community/Q", program_path) == ["mlx-community/Qwen3 |"]
 
 
 def test_bash_without_compopt_completes_files(program_path, tmp_path, monkeypatch):
@@ -218,8 +218,8 @@ def test_bash_without_compopt_completes_files(program_path, tmp_path, monkeypatc
 
 def test_bash_does_not_execute_candidates(node, program_path, tmp_path):
     canary = tmp_path / "ran"
-    node(complete=result({"lines": [line.format(canary) for line in EVIL]}))
-    assert _bash("exo delete ", program_path) == []
+    node(complete=reply_with({"lines": [line.format(canary) for line in UNSAFE_CANDIDATES]}))
+    assert _complete_in_bash("exo delete ", program_path) == []
     assert not canary.exists()
 
 
@@ -242,7 +242,7 @@ def test_completion_command_prints_script(exo, shell, file):
     [(["zsh", "-n"], "_exo"), (["fish", "-n"], "exo.fish"), (["shellcheck", "-s", "bash"], "exo.bash")],
 )
 def test_completion_scripts_pass_syntax_check(check, file):
-    needs(check[0])
+    require_programs(check[0])
     process = subprocess.run([*check, COMPLETIONS / file], capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
 

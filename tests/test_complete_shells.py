@@ -2,35 +2,43 @@
 
 import pytest
 
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 from tests.support.shells import Shell
-from tests.support.system_requirements import needs
+from tests.support.system_requirements import require_programs
 
 pytestmark = pytest.mark.system
-KNOWN = {
+CANDIDATES = {
     "instance": ["i-7b2e4c19\tsmollm2"],
     "model": ["smollm2\ta small one", "gemma3:270m\tx", "mlx-community/Qwen3-4B\ty"],
     "node": ["n-4f1e\t[red]desk\x1b[31m"],
 }
-EVIL = ["$(touch {})", "`touch {}`", "\\$(touch {})", ";touch {};", "'\"; touch {} #", "a\\ntouch {}", "\x1b[31m{}"]
+UNSAFE_NAMES = [
+    "$(touch {})",
+    "`touch {}`",
+    "\\$(touch {})",
+    ";touch {};",
+    "'\"; touch {} #",
+    "a\\ntouch {}",
+    "\x1b[31m{}",
+]
 
 
 @pytest.fixture(params=["bash", "zsh", "fish"])
 def shell(request, program_path, tmp_path):
-    needs(request.param)
+    require_programs(request.param)
     shell = Shell(request.param, program_path, tmp_path)
     yield shell
     shell.close()
 
 
-def known(params):
+def handle_complete(params):
     """Serve the `complete` RPC from `CANDIDATES`."""
-    return {"lines": KNOWN.get(params["kind"], [])}
+    return {"lines": CANDIDATES.get(params["kind"], [])}
     yield {}
 
 
 def test_tab_completes_commands_names_and_files(shell, node, tmp_path):
-    node(complete=known)
+    node(complete=handle_complete)
     (tmp_path / "recorded events.bin").touch()
     for line, argv in (
         ("exo pla", ["place"]),
@@ -42,23 +50,23 @@ def test_tab_completes_commands_names_and_files(shell, node, tmp_path):
         ("exo runners --output=js", ["runners", "--output=json"]),
         ("exo replay rec", ["replay", "recorded events.bin"]),
     ):
-        assert shell.completed(line) == argv, line
+        assert shell.complete_line(line) == argv, line
 
 
 def test_candidates_cannot_inject_commands_or_escape_sequences(shell, node, tmp_path):
     canary = tmp_path / "trap"
-    lines = [line.format(canary) for line in EVIL]
-    node(complete=result({"lines": [*lines, *(f"i-{number}\t{line}" for number, line in enumerate(lines))]}))
+    lines = [line.format(canary) for line in UNSAFE_NAMES]
+    node(complete=reply_with({"lines": [*lines, *(f"i-{number}\t{line}" for number, line in enumerate(lines))]}))
     shell.type("exo delete \t")
     shell.terminal.expect_exact("i-6")
     assert "\x1b[31m" + str(canary) not in shell.terminal.before
     shell.clear()
-    assert shell.completed("exo delete i-3") == ["delete", "i-3"]
+    assert shell.complete_line("exo delete i-3") == ["delete", "i-3"]
     assert not canary.exists()
 
 
 def test_shell_stays_responsive_when_node_hangs(shell, node):
     """`bench/cli.py` measures the exact latency."""
     node().hello = None
-    assert shell.tab_seconds("exo delete ") < 2
-    assert shell.completed("exo pla") == ["place"]
+    assert shell.time_completion("exo delete ") < 2
+    assert shell.complete_line("exo pla") == ["place"]

@@ -13,14 +13,16 @@ from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import ENGINES as INFERENCE
 
 ROOT = Path(__file__).parent.parent
-ROOMS = ("exo_cli", "exo_serve", "tests", "tools", "bench")
-FILES = sorted(path for package in ROOMS for path in (ROOT / package).rglob("*.py") if "__pycache__" not in path.parts)
-OURS = [path for path in FILES if path.is_relative_to(ROOT / "exo_cli")]
-WORDS = re.compile(r"\b(FIXME|XXX|TODO)\b|#.*\b[Hh]ack(s|y|ish)?\b")
+SOURCE_DIRS = ("exo_cli", "exo_serve", "tests", "tools", "bench")
+FILES = sorted(
+    path for package in SOURCE_DIRS for path in (ROOT / package).rglob("*.py") if "__pycache__" not in path.parts
+)
+PACKAGE_FILES = [path for path in FILES if path.is_relative_to(ROOT / "exo_cli")]
+TODO_PATTERN = re.compile(r"\b(FIXME|XXX|TODO)\b|#.*\b[Hh]ack(s|y|ish)?\b")
 MAY_PRINT = {"exo_cli/ui/console.py"}
 
 
-def name_of(path: Path) -> str:
+def relative_path(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
@@ -31,20 +33,20 @@ def trees():
 
 def test_source_has_no_todo_markers():
     violations = [
-        f"{name_of(path)}:{number}: {line.strip()}"
+        f"{relative_path(path)}:{number}: {line.strip()}"
         for path in FILES
         if path != Path(__file__)
         for number, line in enumerate(path.read_text().splitlines(), 1)
-        if WORDS.search(line)
+        if TODO_PATTERN.search(line)
     ]
     assert not violations
 
 
 def test_only_the_console_prints(trees):
     violations = [
-        f"{name_of(path)}:{node.lineno}"
-        for path in OURS
-        if name_of(path) not in MAY_PRINT
+        f"{relative_path(path)}:{node.lineno}"
+        for path in PACKAGE_FILES
+        if relative_path(path) not in MAY_PRINT
         for node in ast.walk(trees[path])
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "print"
     ]
@@ -53,7 +55,7 @@ def test_only_the_console_prints(trees):
 
 def test_imports_are_absolute(trees):
     violations = [
-        f"{name_of(path)}:{node.lineno}"
+        f"{relative_path(path)}:{node.lineno}"
         for path in FILES
         for node in ast.walk(trees[path])
         if isinstance(node, ast.ImportFrom) and node.level
@@ -62,7 +64,9 @@ def test_imports_are_absolute(trees):
 
 
 def test_every_module_has_docstring(trees):
-    assert [name_of(path) for path in OURS if path.read_text().strip() and not ast.get_docstring(trees[path])] == []
+    assert [
+        relative_path(path) for path in PACKAGE_FILES if path.read_text().strip() and not ast.get_docstring(trees[path])
+    ] == []
 
 
 def test_every_command_module_is_registered():

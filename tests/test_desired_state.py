@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
 
 @pytest.mark.parametrize(
@@ -32,12 +32,12 @@ def test_missing_placement_file_exits_3(exo):
     assert exo("apply", "-f", "nowhere.toml").code == 3
 
 
-def an_item(instance_id, model):
+def make_instance_item(instance_id, model):
     return {"instance_id": instance_id, "model": model, "status": "ready", "keep_alive_seconds": None}
 
 
 def test_duplicate_model_under_alias_is_rejected(exo, node):
-    node(instances=result({"items": []}), place=result({"item": {"model": "org/a", "fitting": []}}))
+    node(instances=reply_with({"items": []}), place=reply_with({"item": {"model": "org/a", "fitting": []}}))
     outcome = exo("apply", "-f", "-", stdin="[models.a]\n[models.'org/a']")
     assert outcome.code == 12
     assert "a and org/a are the same model" in outcome.err
@@ -51,7 +51,7 @@ def test_prune_deletes_first_when_capacity_is_insufficient(exo, node):
             return {"item": {"model": "big", "fitting": []}}
         if not deleted_ids:
             raise InfeasibleError("not enough memory", "exo models fit")
-        return {"item": an_item("i-2", "big")}
+        return {"item": make_instance_item("i-2", "big")}
         yield {}
 
     def delete(params):
@@ -60,10 +60,10 @@ def test_prune_deletes_first_when_capacity_is_insufficient(exo, node):
         yield {}
 
     node(
-        instances=result({"items": [an_item("i-1", "old")]}),
+        instances=reply_with({"items": [make_instance_item("i-1", "old")]}),
         place=place,
         delete=delete,
-        wait=result({"item": an_item("i-2", "big")}),
+        wait=reply_with({"item": make_instance_item("i-2", "big")}),
     )
     text = "[models.big]"
     assert exo("apply", "-f", "-", stdin=text).code == 9

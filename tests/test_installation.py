@@ -9,26 +9,26 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fake_rpc_server import result
-from tests.support.system_requirements import needs
+from tests.support.fake_rpc_server import reply_with
+from tests.support.system_requirements import require_programs
 
 CHECKOUT = Path(__file__).parents[1]
 EXAMPLE = CHECKOUT / "examples" / "exo-where"
-PAGE = (CHECKOUT / "docs" / "plugins.md").read_text()
+PLUGIN_DOCS = (CHECKOUT / "docs" / "plugins.md").read_text()
 
 
-def install(project, folder, *install_args):
+def install(project, directory, *install_args):
     """Build a project's wheel and install it without dependencies."""
-    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder]
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", directory]
     subprocess.run(build, cwd=project, check=True, capture_output=True)
     command = ["sh", CHECKOUT / "tools/uv.sh", "pip", "install", "--quiet", "--no-cache", "--no-deps", *install_args]
-    subprocess.run([*command, *folder.glob("*.whl")], check=True)
+    subprocess.run([*command, *directory.glob("*.whl")], check=True)
 
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
     """A virtual environment that contains only the exo-cli wheel."""
-    needs("man")
+    require_programs("man")
     directory = tmp_path_factory.mktemp("installed")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "venv"], check=True)
     install(CHECKOUT, directory, "--python", directory / "venv/bin/python")
@@ -57,7 +57,7 @@ def test_wheel_includes_completion_scripts(environment):
 def test_installed_example_plugin_adds_command(program, node, tmp_path):
     install(EXAMPLE, tmp_path, "--python", sys.executable, "--target", tmp_path / "site")
     items = [{"node_id": "n-a", "model": "org/Qwen3-4B-4bit"}, {"node_id": "n-b\x1b", "model": None}]
-    node(runners=result({"revision": 1, "items": items}))
+    node(runners=reply_with({"revision": 1, "items": items}))
     site = {"PYTHONPATH": str(tmp_path / "site")}
     assert program("where", "qwen3-4b", **site).out == "n-a\n"
     assert re.search(r"^ +where +List the nodes that run a model$", program("--help", **site).out, re.MULTILINE)
@@ -65,17 +65,17 @@ def test_installed_example_plugin_adds_command(program, node, tmp_path):
 
 
 def test_plugin_docs_match_example_source():
-    blocks = re.findall(r"```(?:python|toml)\n(.*?)```", PAGE, re.DOTALL)
+    blocks = re.findall(r"```(?:python|toml)\n(.*?)```", PLUGIN_DOCS, re.DOTALL)
     assert blocks == [(EXAMPLE / name).read_text() for name in ("exo_where.py", "pyproject.toml")]
 
 
 @pytest.mark.system
 def test_documented_shell_plugin_runs(program, node, tmp_path):
-    needs("jq")
-    (text,) = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+    require_programs("jq")
+    (text,) = re.findall(r"```sh\n(.*?)```", PLUGIN_DOCS, re.DOTALL)
     plugin_path = tmp_path / "exo-loaded"
     plugin_path.write_text(text)
     plugin_path.chmod(0o755)
-    node(runners=result({"revision": 1, "items": [{"model": "b"}, {"model": "a"}, {"model": "b"}]}))
+    node(runners=reply_with({"revision": 1, "items": [{"model": "b"}, {"model": "a"}, {"model": "b"}]}))
     path = f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     assert program("loaded", PATH=path).out == "a\nb\n"

@@ -14,7 +14,7 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES
 from exo_cli.engine.core.invariants.findings import PERMANENT_KINDS
 from exo_cli.engine.core.replay.upstream import UPSTREAM_EVENT_TYPES
-from tests.support.system_requirements import needs
+from tests.support.system_requirements import require_programs
 
 CHECKOUT = Path(__file__).parents[1]
 PAGES = sorted((CHECKOUT / "man").glob("man*/*"))
@@ -103,7 +103,7 @@ def test_pages_are_plain_ascii_with_a_name_line(page):
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_pages_pass_mandoc_and_groff_lint(page):
     for check in (["mandoc", "-Tlint", "-W", "warning"], ["groff", "-man", "-ww", "-z", "-Tutf8"]):
-        needs(check[0])
+        require_programs(check[0])
         process = subprocess.run([*check, page], capture_output=True, text=True, check=False)
         assert (process.stdout + process.stderr).strip() == ""
 

@@ -11,11 +11,11 @@ from exo_cli.commands.config import edit_toml, iter_config_options
 from exo_cli.settings import env_var_name
 from tests.commands.replay.test_report import STALE
 from tests.commands.test_node_runners import RUNNER
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
 
 @pytest.fixture
-def file(home):
+def write_config(home):
     """Return a function that writes the user's config file."""
 
     def write(text):
@@ -27,19 +27,19 @@ def file(home):
 
 
 @pytest.fixture
-def system(tmp_path, monkeypatch):
+def system_config(tmp_path, monkeypatch):
     """Path of the system-wide config file."""
     (tmp_path / "exo-cli").mkdir()
     monkeypatch.setenv("XDG_CONFIG_DIRS", str(tmp_path))
     return tmp_path / "exo-cli/config.toml"
 
 
-def test_precedence_is_flag_then_env_then_user_then_system_config(exo, node, file, system, monkeypatch):
-    node(runners=result({"revision": 7, "items": [RUNNER]}))
+def test_precedence_is_flag_then_env_then_user_then_system_config(exo, node, write_config, system_config, monkeypatch):
+    node(runners=reply_with({"revision": 7, "items": [RUNNER]}))
     default_output = exo("runners").out
-    system.write_text('output = "name"\n')
+    system_config.write_text('output = "name"\n')
     assert exo("runners").out == "runner/i-abc-0\n"
-    file('output = "value=.rank"\n')
+    write_config('output = "value=.rank"\n')
     assert exo("runners").out == "0\n"
     monkeypatch.setenv("EXO_OUTPUT", "jsonl")
     assert json.loads(exo("runners").out) == RUNNER
@@ -50,9 +50,9 @@ def test_precedence_is_flag_then_env_then_user_then_system_config(exo, node, fil
     assert exo("runners").out == default_output
 
 
-def test_config_supports_int_bool_duration_and_choice_options(exo, node, file, monkeypatch):
-    requests = node(place=result({"revision": 1, "item": {"instance_id": "i-1", "status": "ready"}})).asked
-    file('[place]\nmin-nodes = 2\nnew = true\nkeep-alive = "10m"\nstrategy = "tensor"\n')
+def test_config_supports_int_bool_duration_and_choice_options(exo, node, write_config, monkeypatch):
+    requests = node(place=reply_with({"revision": 1, "item": {"instance_id": "i-1", "status": "ready"}})).requests
+    write_config('[place]\nmin-nodes = 2\nnew = true\nkeep-alive = "10m"\nstrategy = "tensor"\n')
     monkeypatch.setenv("EXO_PLACE_WAIT", "no")
     assert exo("place", "tiny", "--strategy", "pipeline").code == 0
     params = requests[0]["params"]
@@ -69,8 +69,8 @@ def test_config_supports_int_bool_duration_and_choice_options(exo, node, file, m
         ("endpoint = 'nowhere'\n", None, "config.toml): expected HOST:PORT"),
     ],
 )
-def test_invalid_value_error_names_setting_source(exo, file, monkeypatch, text, variable, message):
-    file(text)
+def test_invalid_value_error_names_setting_source(exo, write_config, monkeypatch, text, variable, message):
+    write_config(text)
     if variable:
         monkeypatch.setenv(*variable)
     outcome = exo("place", "x")
@@ -78,8 +78,8 @@ def test_invalid_value_error_names_setting_source(exo, file, monkeypatch, text, 
     assert message in outcome.err
 
 
-def test_malformed_config_error_names_file(exo, file):
-    path = file("output = \n")
+def test_malformed_config_error_names_file(exo, write_config):
+    path = write_config("output = \n")
     outcome = exo("runners")
     assert outcome.code == 12
     assert f"{path} is not valid TOML" in outcome.err
@@ -90,8 +90,8 @@ def test_malformed_config_error_names_file(exo, file):
     "argv",
     ["--help", "place --help", "runners list -h", "help config", "completion bash", "version", "schema", "config path"],
 )
-def test_help_commands_work_with_malformed_config(exo, file, argv):
-    file("output = \n")
+def test_help_commands_work_with_malformed_config(exo, write_config, argv):
+    write_config("output = \n")
     outcome = exo(*argv.split())
     assert (outcome.code, bool(outcome.out), outcome.err) == (0, True, "")
 
@@ -99,9 +99,9 @@ def test_help_commands_work_with_malformed_config(exo, file, argv):
 @pytest.mark.parametrize(
     "text", ["output = 'yaml'\n", "color = 5\n", "endpoint = 'nowhere'\n", "verbose = 'perhaps'\n"]
 )
-def test_invalid_value_does_not_block_config_commands(exo, file, text):
+def test_invalid_value_does_not_block_config_commands(exo, write_config, text):
     key = text.partition(" ")[0]
-    file(text)
+    write_config(text)
     assert exo("status").code == 2
     assert exo("completion", "bash").code == exo("status", "--help").code == 0
     assert key in exo("config", "explain").out
@@ -109,8 +109,8 @@ def test_invalid_value_does_not_block_config_commands(exo, file, text):
     assert exo("status").code == 5
 
 
-def test_unreachable_endpoint_error_names_config_file(exo, file, tmp_path):
-    path = file(f'endpoint = "unix:{tmp_path}/x"\n')
+def test_unreachable_endpoint_error_names_config_file(exo, write_config, tmp_path):
+    path = write_config(f'endpoint = "unix:{tmp_path}/x"\n')
     outcome = exo("runners")
     assert outcome.code == 5
     assert f"(from {path})" in outcome.err
@@ -154,7 +154,7 @@ def test_config_rejects_invalid_keys_and_values(exo, argv, message):
 
 
 def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
-    requests = node(place=result({"revision": 1, "item": {"instance_id": "i", "status": "ready"}})).asked
+    requests = node(place=reply_with({"revision": 1, "item": {"instance_id": "i", "status": "ready"}})).requests
     (tmp_path / "plan").write_text('{"revision": 4, "item": {"wish": {"model": "m"}}}')
     monkeypatch.setenv("EXO_PLACE_KEEP_ALIVE", "10m")
     assert exo("place", "--plan", tmp_path / "plan").code == 0
@@ -167,14 +167,14 @@ def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
     assert exo("replay", STALE, "-o", "text").out.startswith("format")
 
 
-def test_plugin_settings_are_not_validated(exo, file):
-    file("[serve]\nwhatever = 3\n")
+def test_plugin_settings_are_not_validated(exo, write_config):
+    write_config("[serve]\nwhatever = 3\n")
     assert exo("config", "explain").err == ""
     assert exo("config", "set", "serve.whatever", "4").code == 0
 
 
-def test_config_explain_warns_about_unknown_key(exo, file):
-    file("[place]\ntimeot = 3\n")
+def test_config_explain_warns_about_unknown_key(exo, write_config):
+    write_config("[place]\ntimeot = 3\n")
     assert "unknown option place.timeot in the config file" in exo("config", "explain").err
 
 
@@ -195,15 +195,15 @@ def test_edit_toml_preserves_other_lines(before, key, value, after):
     assert edit_toml(before, key, value) == after
 
 
-def test_config_set_splits_only_on_toml_newlines(exo, file):
-    path = file("")
+def test_config_set_splits_only_on_toml_newlines(exo, write_config):
+    path = write_config("")
     path.write_bytes('# was:\u2028output = "json"\r\n[place]\r\n'.encode())
     assert exo("config", "set", "place.timeout", "6").code == 0
     assert path.read_bytes().decode() == '# was:\u2028output = "json"\r\n[place]\r\ntimeout = 6\n'
 
 
-def test_toml_time_and_nan_are_printed_as_strings(exo, file):
-    file("[place]\ntimeout = 00:10:00\nmin-nodes = nan\n")
+def test_toml_time_and_nan_are_printed_as_strings(exo, write_config):
+    write_config("[place]\ntimeout = 00:10:00\nmin-nodes = nan\n")
     assert exo("config", "get", "place.timeout").out == "00:10:00\n"
     assert {item["value"] for item in json.loads(exo("config", "explain", "-o", "json").out)["items"]} == {
         "00:10:00",
@@ -218,8 +218,8 @@ def test_fifo_config_is_rejected(exo, home):
     assert (outcome.code, "is a pipe" in outcome.err) == (12, True)
 
 
-def test_config_set_rejects_inline_table_without_modifying_file(exo, file):
-    path = file("place = { timeout = 1 }\n")
+def test_config_set_rejects_inline_table_without_modifying_file(exo, write_config):
+    path = write_config("place = { timeout = 1 }\n")
     assert exo("config", "set", "place.timeout", "2").code == 12
     assert path.read_text() == "place = { timeout = 1 }\n"
 

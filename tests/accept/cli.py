@@ -3,5 +3,5 @@
 import bench.cli
 
 
-def test_cli_benchmarks_meet_thresholds(hold):
-    hold(bench.cli.run())
+def test_cli_benchmarks_meet_thresholds(assert_thresholds):
+    assert_thresholds(bench.cli.run())

@@ -12,18 +12,18 @@ import pytest
 
 import bench.cluster
 from exo_cli.engine.core.consensus.master import SETTLE_SECONDS
-from tests.e2e.cluster import FOR_EVER, alive, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 ROUNDS = 20
 NEW_MASTER_SECONDS = 3.0
 FIRST_TOKEN_SECONDS = 0.05
 ASLEEP_SECONDS = 120
 IDLE_SECONDS = 600
-RECORDS_OF_IDLE_NODES = 12
+MAX_IDLE_RECORDS = 12
 
 
-def test_cluster_benchmarks_meet_thresholds(hold):
-    hold(bench.cluster.run())
+def test_cluster_benchmarks_meet_thresholds(assert_thresholds):
+    assert_thresholds(bench.cluster.run())
 
 
 @pytest.fixture
@@ -32,99 +32,99 @@ def engine(script):
 
 
 @pytest.fixture
-def nodes(new_home, engine):
+def start_cluster(new_home, engine):
     """Return a function that starts `count` nodes and waits for the cluster to form."""
 
-    def start(how_many):
-        homes = [new_home() for _ in range(how_many)]
+    def start(count):
+        homes = [new_home() for _ in range(count)]
         for number, home in enumerate(homes):
             home.start(engine=engine, name=f"n{number}", **({"peer": homes[0]} if number else {}))
-        settle(homes)
+        wait_for_master(homes)
         return homes
 
     return start
 
 
-def status(home):
+def get_status(home):
     return home.call("status")["item"]
 
 
-def settle(homes, seconds=30.0):
+def wait_for_master(homes, seconds=30.0):
     """Wait until all nodes agree on the master, membership and voter count. Return the master's home."""
     n_voters = 3 if len(homes) >= 3 else 1
 
-    def master():
-        statuses = [status(home) for home in homes]
+    def find_master():
+        statuses = [get_status(home) for home in homes]
         if len({view["master"] for view in statuses}) > 1 or any(len(view["voters"]) != n_voters for view in statuses):
             return None
         if any(len(home.nodes()) != len(homes) for home in homes):
             return None
         return next((home for home in homes if home.show()["node_id"] == statuses[0]["master"]), None)
 
-    return wait_until(master, "agreement on a master", seconds)
+    return wait_until(find_master, "agreement on a master", seconds)
 
 
-def words(chat):
+def count_words(chat):
     return len(chat.out.split())
 
 
-def end(chat):
+def interrupt(chat):
     chat.process.send_signal(signal.SIGINT)
     chat.wait()
 
 
-def ready_in(home):
+def list_ready_instances(home):
     return {item["instance_id"] for item in home.call("instances")["items"] if item["status"] == "ready"}
 
 
-def places_of_runners(home):
+def list_runner_placements(home):
     return sorted((item["runner_id"], item["node_id"], item["status"]) for item in home.runners())
 
 
-def test_chat_survives_repeated_master_failover(nodes, engine, figure):
+def test_chat_survives_repeated_master_failover(start_cluster, engine, record_metric):
     """The chat and its runner survive each failover, and the old master rejoins as a follower."""
-    homes, elapsed = nodes(3), []
+    homes, elapsed = start_cluster(3), []
     for _ in range(ROUNDS):
-        master = settle(homes)
+        master = wait_for_master(homes)
         worker, other = (home for home in homes if home is not master)
         instance_id = worker.exo("place", "m", "--new", "--nodes", worker.show()["node_id"]).ok().out.strip()
         runner = worker.runner_processes()[-1]
-        chat = worker.begin("chat", "hello", *FOR_EVER)
-        chat.wait_says("w3 ")
+        chat = worker.spawn("chat", "hello", *UNLIMITED_TOKENS)
+        chat.wait_for_output("w3 ")
         old_master_id = master.show()["node_id"]
         master.kill()
         start = time.monotonic()
         wait_until(
             lambda old_master_id=old_master_id, worker=worker: (
-                status(worker)["master"] not in {old_master_id, None, ""}
+                get_status(worker)["master"] not in {old_master_id, None, ""}
             ),
             "another master",
             15,
         )
         elapsed.append(time.monotonic() - start)
-        n_words = words(chat)
-        wait_until(lambda chat=chat, n_words=n_words: words(chat) > n_words + 10, "more words")
-        assert chat.out.split()[:-1] == [f"w{number}" for number in range(words(chat) - 1)]
-        assert alive([runner]) == [runner]
-        assert instance_id in ready_in(worker)
+        n_words = count_words(chat)
+        wait_until(lambda chat=chat, n_words=n_words: count_words(chat) > n_words + 10, "more words")
+        assert chat.out.split()[:-1] == [f"w{number}" for number in range(count_words(chat) - 1)]
+        assert filter_alive([runner]) == [runner]
+        assert instance_id in list_ready_instances(worker)
         wait_until(
-            lambda worker=worker, other=other: places_of_runners(worker) == places_of_runners(other),
+            lambda worker=worker, other=other: list_runner_placements(worker) == list_runner_placements(other),
             "matching runner lists",
         )
-        end(chat)
+        interrupt(chat)
         master.start(engine=engine, peer=worker)
-        assert settle(homes) is not master
+        assert wait_for_master(homes) is not master
         worker.delete(instance_id)
     p95 = sorted(elapsed)[-2]
-    figure("failover time", f"p50 {statistics.median(elapsed):.2f} s, p95 {p95:.2f} s", "p95 3 s")
+    record_metric("failover time", f"p50 {statistics.median(elapsed):.2f} s, p95 {p95:.2f} s", "p95 3 s")
     assert p95 <= NEW_MASTER_SECONDS
 
 
-def test_time_to_first_token_is_unaffected_by_master_loss(nodes, figure):
-    first, second = nodes(2)
+def test_time_to_first_token_is_unaffected_by_master_loss(start_cluster, record_metric):
+    first, second = start_cluster(2)
     instance_id = second.exo("place", "m", "--nodes", second.show()["node_id"]).ok().out.strip()
 
-    def seconds_to_a_word():
+    def measure_ttft():
         messages = [{"role": "user", "content": "hello"}]
         with second.client() as client:
             start = time.perf_counter()
@@ -135,18 +135,20 @@ def test_time_to_first_token_is_unaffected_by_master_loss(nodes, figure):
                 pass
         return elapsed
 
-    seconds_to_a_word()
-    baseline = statistics.median(seconds_to_a_word() for _ in range(ROUNDS))
+    measure_ttft()
+    baseline = statistics.median(measure_ttft() for _ in range(ROUNDS))
     first.kill()
-    without_master = [seconds_to_a_word() for _ in range(ROUNDS)]
-    assert status(second)["master"] != second.show()["node_id"], "the measurement must finish before failover"
-    figure("first token without a master", f"{1e3 * (max(without_master) - baseline):.1f} ms later at worst", "50 ms")
+    without_master = [measure_ttft() for _ in range(ROUNDS)]
+    assert get_status(second)["master"] != second.show()["node_id"], "the measurement must finish before failover"
+    record_metric(
+        "first token without a master", f"{1e3 * (max(without_master) - baseline):.1f} ms later at worst", "50 ms"
+    )
     assert max(without_master) <= baseline + FIRST_TOKEN_SECONDS
 
 
-def test_node_rejoins_after_two_minute_suspension(nodes):
-    homes = nodes(2)
-    master = settle(homes)
+def test_node_rejoins_after_two_minute_suspension(start_cluster):
+    homes = start_cluster(2)
+    master = wait_for_master(homes)
     (asleep,) = (home for home in homes if home is not master)
     node_id = asleep.show()["node_id"]
     os.kill(asleep.pid, signal.SIGSTOP)
@@ -155,26 +157,26 @@ def test_node_rejoins_after_two_minute_suspension(nodes):
         time.sleep(ASLEEP_SECONDS)
     finally:
         os.kill(asleep.pid, signal.SIGCONT)
-    assert settle(homes) is master
+    assert wait_for_master(homes) is master
     master.exo("place", "m", "--nodes", node_id).ok()
 
 
-def test_repeatedly_killed_node_is_listed_once(nodes):
-    homes = nodes(2)
-    master = settle(homes)
+def test_repeatedly_killed_node_is_listed_once(start_cluster):
+    homes = start_cluster(2)
+    master = wait_for_master(homes)
     (other,) = (home for home in homes if home is not master)
     node_id = other.show()["node_id"]
     for _ in range(5):
         other.kill()
         other.start(peer=master)
         assert [item["node_id"] for item in master.nodes()].count(node_id) == 1
-    settle(homes)
+    wait_for_master(homes)
     assert len(master.nodes()) == 2
 
 
-def test_instance_deleted_while_node_is_frozen_stays_deleted(nodes):
-    homes = nodes(3)
-    master = settle(homes)
+def test_instance_deleted_while_node_is_frozen_stays_deleted(start_cluster):
+    homes = start_cluster(3)
+    master = wait_for_master(homes)
     frozen, other = (home for home in homes if home is not master)
     instance_id = master.exo("place", "m", "--nodes", frozen.show()["node_id"]).ok().out.strip()
     (runner,) = frozen.runner_processes()
@@ -184,22 +186,22 @@ def test_instance_deleted_while_node_is_frozen_stays_deleted(nodes):
         wait_until(lambda: not master.runners() and not other.runners(), "removal of stale runners", SETTLE_SECONDS + 5)
     finally:
         os.kill(frozen.pid, signal.SIGCONT)
-    wait_until(lambda: not alive([runner]), "runner exit", 20)
-    settle(homes)
+    wait_until(lambda: not filter_alive([runner]), "runner exit", 20)
+    wait_for_master(homes)
     assert [home.runners() for home in homes] == [[], [], []]
     assert instance_id not in {item["instance_id"] for home in homes for item in home.call("instances")["items"]}
 
 
-def test_commands_are_deduplicated_by_id(nodes):
-    homes = nodes(2)
+def test_commands_are_deduplicated_by_id(start_cluster):
+    homes = start_cluster(2)
     params = {"model": "m", "new": True, "command_id": "x-once"}
     placed = {str(home.call("place", **params)["item"]["instance_id"]) for home in (*homes, homes[0])}
     assert len(placed) == 1
     assert {item["instance_id"] for item in homes[0].call("instances")["items"]} == placed
 
 
-def test_idle_cluster_uses_little_cpu_and_log_space(nodes, figure):
-    homes = nodes(3)
+def test_idle_cluster_uses_little_cpu_and_log_space(start_cluster, record_metric):
+    homes = start_cluster(3)
     time.sleep(15)  # let startup reports finish
     processes = [psutil.Process(home.pid) for home in homes]
     before = [
@@ -210,27 +212,27 @@ def test_idle_cluster_uses_little_cpu_and_log_space(nodes, figure):
     for process, home, (cpu_seconds, records) in zip(processes, homes, before, strict=True):
         cpu_usage.append((sum(process.cpu_times()[:2]) - cpu_seconds) / IDLE_SECONDS)
         counts.append(len(home.records()) - records)
-    figure("three idle nodes, CPU per node", ", ".join(f"{100 * usage:.2f} %" for usage in cpu_usage), "1 %")
-    figure(f"records per node in {IDLE_SECONDS} s", ", ".join(map(str, counts)), "a handful")
-    assert max(counts) <= RECORDS_OF_IDLE_NODES
+    record_metric("three idle nodes, CPU per node", ", ".join(f"{100 * usage:.2f} %" for usage in cpu_usage), "1 %")
+    record_metric(f"records per node in {IDLE_SECONDS} s", ", ".join(map(str, counts)), "a handful")
+    assert max(counts) <= MAX_IDLE_RECORDS
     assert max(cpu_usage) < 0.01
 
 
 @pytest.mark.parametrize("damage", ["empty", "torn"])
-def test_master_with_damaged_log_rejoins_after_single_election(nodes, damage):
-    homes = nodes(3)
-    master = settle(homes)
+def test_master_with_damaged_log_rejoins_after_single_election(start_cluster, damage):
+    homes = start_cluster(3)
+    master = wait_for_master(homes)
     others = [home for home in homes if home is not master]
-    before = status(others[0])["term"]
+    before = get_status(others[0])["term"]
     master.kill()
     newest = max(master.paths.log.glob("*.log"))
     if damage == "empty":
         shutil.rmtree(master.paths.log)
     else:
         newest.write_bytes(newest.read_bytes()[:-7])
-    wait_until(lambda: status(others[0])["term"] > before, "an election", 15)
+    wait_until(lambda: get_status(others[0])["term"] > before, "an election", 15)
     master.start(peer=others[0])
-    settle(homes)
+    wait_for_master(homes)
     time.sleep(5)  # allow time for a spurious second election
     terms = [record["term"] for record in others[0].records() if record["event"]["type"] == "TermStarted"]
     assert len([term for term in terms if term > before]) == 1, json.dumps(terms)

@@ -14,26 +14,26 @@ _ROWS: list[tuple[str, str, str]] = []
 
 
 @pytest.fixture
-def figure():
+def record_metric():
     """Return a function that adds a label, measured value and target to the summary table."""
 
-    def note(what: str, value: str, promised: str = "") -> None:
-        _ROWS.append((what, value, promised))
+    def record(label: str, value: str, target: str = "") -> None:
+        _ROWS.append((label, value, target))
 
-    return note
+    return record
 
 
 @pytest.fixture
-def hold(figure):
+def assert_thresholds(record_metric):
     """Return a function that records benchmark results and fails if any misses its threshold."""
 
-    def judge(rows):
+    def check(rows):
         for row in rows:
             threshold = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {row.bar:g}"
-            figure(row.what, f"{row.value:,.2f} {row.unit}", threshold)
+            record_metric(row.what, f"{row.value:,.2f} {row.unit}", threshold)
         assert [row.what for row in rows if row.verdict == "MISSED"] == []
 
-    return judge
+    return check
 
 
 def pytest_terminal_summary(terminalreporter):

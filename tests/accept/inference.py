@@ -14,95 +14,104 @@ from tests.e2e.cluster import wait_until
 from tests.engine.inference import smollm
 from tests.engine.inference.mlx.test_engine import cache, test_smollm_greedy_output_is_identical_across_shardings
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
-from tests.engine.runner.child_harness import Child, an_instance, tokens_of
+from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_instance
 
 __all__ = ["cache", "test_smollm_greedy_output_is_identical_across_shardings"]
 
-CHATS, ABORTED, SETTLED = 500, 5, 100
+CHATS, CANCEL_EVERY, WARMUP_CHATS = 500, 5, 100
 FAULTS = ("raise broken", "block hard", "abort", "exit 3")
-BEFORE = [("connect", 2, 1), ("connect", 3, 0), *itertools.product(("load", "warmup"), (1, 3), (0,)), ("load", 3, 2)]
+STARTUP_CASES = [
+    ("connect", 2, 1),
+    ("connect", 3, 0),
+    *itertools.product(("load", "warmup"), (1, 3), (0,)),
+    ("load", 3, 2),
+]
 """(startup phase, world size, failing rank)."""
 STALL_SECONDS = 6
-MENDED_SECONDS = 60
+RECOVERY_SECONDS = 60
 
 
 @pytest.mark.parametrize("benchmark", [bench.inference, bench.chat], ids=["inference", "chat"])
-def test_inference_benchmarks_meet_thresholds(hold, benchmark):
-    hold(benchmark.run())
+def test_inference_benchmarks_meet_thresholds(assert_thresholds, benchmark):
+    assert_thresholds(benchmark.run())
 
 
-def test_runner_memory_is_stable_over_many_chats(tmp_path, figure):
+def test_runner_memory_is_stable_over_many_chats(tmp_path, record_metric):
     """Cache memory stays bounded over many distinct prompts, every fifth of them canceled."""
     model_dir = write_model(tmp_path / "m", "llama", hidden_size=256, intermediate_size=512, head_dim=64)
     sizes = []
-    with Child(env=blas_environment(tmp_path, 1)) as child:
+    with RunnerProcess(env=blas_environment(tmp_path, 1)) as child:
         child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
         process = psutil.Process(child.pid)
         for number in range(CHATS):
-            child.ask(f"t-{number}", f"{number} " * 60, max_tokens=12)
-            if number % ABORTED == 0:
-                child.until(lambda report: tokens_of(report) or isinstance(report, Done))  # output may be empty
+            child.submit(f"t-{number}", f"{number} " * 60, max_tokens=12)
+            if number % CANCEL_EVERY == 0:
+                child.until(lambda report: count_tokens(report) or isinstance(report, Done))  # output may be empty
                 child.send(Cancel(task_id=f"t-{number}"))
-            child.until_done(f"t-{number}")
+            child.wait_for_done(f"t-{number}")
             child.reports.clear()
             sizes.append(process.memory_info().rss)
-    baseline, after = max(sizes[:SETTLED]), max(sizes[-SETTLED:])
-    figure(f"memory after {CHATS} chats / after {SETTLED}", f"{after / baseline:.3f}", "1.05")
+    baseline, after = max(sizes[:WARMUP_CHATS]), max(sizes[-WARMUP_CHATS:])
+    record_metric(f"memory after {CHATS} chats / after {WARMUP_CHATS}", f"{after / baseline:.3f}", "1.05")
     assert after <= 1.05 * baseline
 
 
 @pytest.fixture(scope="module")
-def talker(tmp_path_factory):
+def smollm_runner(tmp_path_factory):
     """A SmolLM2 runner with the KV cache budget of a real instance."""
     cache = tmp_path_factory.mktemp("cache")
-    instance = an_instance("mlx", layers=smollm.LAYERS, context=8192)
+    instance = make_instance("mlx", layers=smollm.LAYERS, context=8192)
     card = instance.model_card.model_copy(update={"n_kv_heads": 3, "head_dim": 64})
-    with Child(cache=cache, env=blas_environment(cache, 1)) as child:
+    with RunnerProcess(cache=cache, env=blas_environment(cache, 1)) as child:
         child.send(Assign(instance=instance.model_copy(update={"model_card": card}), runner_id="i-1-0", threads=1))
         child.send(Load(model_path=str(smollm.gguf_file())), Warmup())
-        child.until_status("RunnerReady", 120)
+        child.wait_for_status("RunnerReady", 120)
         yield child
 
 
-def said(child, task_id, *turns):
+def generate_reply(child, task_id, *turns):
     """Return the reply and usage for `turns`: a system prompt, then alternating user and assistant messages."""
     roles = ("system", *("user", "assistant") * len(turns))
     messages = tuple(ChatMessage(role=role, content=turn) for role, turn in zip(roles, turns, strict=False))
     sampling = Sampling(temperature=0, max_tokens=32)
     child.send(Generate(task_id=task_id, params=ChatParams(messages=messages, sampling=sampling)))
-    usage = child.until_done(task_id, 300).usage
-    return child.text_of(task_id), usage
+    usage = child.wait_for_done(task_id, 300).usage
+    return child.generated_text(task_id), usage
 
 
 @pytest.mark.model
-def test_second_turn_prefills_only_new_tokens(talker, figure):
+def test_second_turn_prefills_only_new_tokens(smollm_runner, record_metric):
     turns = ["You are a librarian.", "Here is a list of books. " + "A long story about ships and the sea. " * 200]
-    answer, usage = said(talker, "first", *turns)
+    answer, usage = generate_reply(smollm_runner, "first", *turns)
     assert usage.prompt_tokens > 1800
-    _, usage = said(talker, "second", *turns, answer, "Which of them is the shortest?")
-    figure(f"prefilled in turn 2 of {usage.prompt_tokens} tokens", str(usage.prompt_tokens - usage.cached_tokens), "64")
+    _, usage = generate_reply(smollm_runner, "second", *turns, answer, "Which of them is the shortest?")
+    record_metric(
+        f"prefilled in turn 2 of {usage.prompt_tokens} tokens", str(usage.prompt_tokens - usage.cached_tokens), "64"
+    )
     assert usage.prompt_tokens - usage.cached_tokens <= 64
 
 
 @pytest.mark.model
-def test_conversations_share_cached_system_prompt(talker, figure):
+def test_conversations_share_cached_system_prompt(smollm_runner, record_metric):
     system_prompt = "You answer in one short sentence. " * 60
     conversations = {
         name: [system_prompt, question] for name, question in (("a", "What is snow?"), ("b", "Who was Homer?"))
     }
-    _, usage = said(talker, "before", system_prompt, "Hello.")
+    _, usage = generate_reply(smollm_runner, "before", system_prompt, "Hello.")
     cached_tokens, prompt_tokens = 0, 0
     for number in range(4):
         for name, turns in conversations.items():
-            answer, usage = said(talker, f"{name}-{number}", *turns)
+            answer, usage = generate_reply(smollm_runner, f"{name}-{number}", *turns)
             turns += [answer, f"And number {number}?"]
             cached_tokens, prompt_tokens = cached_tokens + usage.cached_tokens, prompt_tokens + usage.prompt_tokens
-    figure("cache hit rate of two conversations with a shared prefix", f"{cached_tokens / prompt_tokens:.3f}", "0.95")
+    record_metric(
+        "cache hit rate of two conversations with a shared prefix", f"{cached_tokens / prompt_tokens:.3f}", "0.95"
+    )
     assert cached_tokens >= 0.95 * prompt_tokens
 
 
 @pytest.fixture(scope="module")
-def three(new_home):
+def cluster(new_home):
     """Three nodes with short stall and ring timeouts."""
     homes = [new_home() for _ in range(3)]
     for number, home in enumerate(homes):
@@ -113,7 +122,7 @@ def three(new_home):
 
 
 @pytest.fixture
-def broken_once(script, tmp_path):
+def write_fault_script(script, tmp_path):
     """Return a function that writes an engine script in which `rank` hits `fault` once, at `line`."""
 
     def write(rank, line, fault):
@@ -123,27 +132,27 @@ def broken_once(script, tmp_path):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize(("phase", "ranks", "rank"), BEFORE)
-def test_queued_chat_survives_runner_startup_fault(three, broken_once, phase, ranks, rank, fault):
-    engine = broken_once(rank, f"on {phase} {{}}", fault)
-    three[0].call("place", model="m", engine=f"scripted:{engine}", min_nodes=ranks)
-    assert three[0].exo("chat", "hello", seconds=MENDED_SECONDS).ok().out == "ok\n"
-    last_errors = [item["last_error"] for item in three[0].runners()]
+@pytest.mark.parametrize(("phase", "ranks", "rank"), STARTUP_CASES)
+def test_queued_chat_survives_runner_startup_fault(cluster, write_fault_script, phase, ranks, rank, fault):
+    engine = write_fault_script(rank, f"on {phase} {{}}", fault)
+    cluster[0].call("place", model="m", engine=f"scripted:{engine}", min_nodes=ranks)
+    assert cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS).ok().out == "ok\n"
+    last_errors = [item["last_error"] for item in cluster[0].runners()]
     assert any(last_errors), last_errors
-    three[0].clear()
-    assert [home.runner_processes() for home in three] == [[], [], []]
+    cluster[0].clear()
+    assert [home.runner_processes() for home in cluster] == [[], [], []]
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("tokens", [0, 6])
-def test_generation_fault_fails_chat_and_next_chat_succeeds(three, broken_once, ranks, tokens, fault):
+def test_generation_fault_fails_chat_and_next_chat_succeeds(cluster, write_fault_script, ranks, tokens, fault):
     """Only rank 0 generates in the scripted engine. The MLX tests cover faults on other ranks."""
-    engine = broken_once(0, f"repeat {tokens} token x\n{{}}", fault)
-    three[0].place("m", engine, min_nodes=ranks)
-    result = three[0].exo("chat", "hello", seconds=MENDED_SECONDS).failed(7)
+    engine = write_fault_script(0, f"repeat {tokens} token x\n{{}}", fault)
+    cluster[0].place("m", engine, min_nodes=ranks)
+    result = cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS).failed(7)
     assert result.out.strip() == "x" * tokens
-    answer = three[0].exo("chat", "hello", seconds=MENDED_SECONDS).ok().out
+    answer = cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS).ok().out
     assert answer == "x" * tokens + "ok\n"
-    three[0].clear()
-    assert [home.runner_processes() for home in three] == [[], [], []]
+    cluster[0].clear()
+    assert [home.runner_processes() for home in cluster] == [[], [], []]

@@ -17,26 +17,26 @@ from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.experiments import rerun_recording, shrink_log
 from tests.e2e.cluster import wait_until
-from tests.engine.replay.test_upstream_recordings import RECORDINGS, events_in, frames
+from tests.engine.replay.test_upstream_recordings import RECORDINGS, encode_frames, load_events
 from tests.sim.scenario import run
 
-SHRUNK_EVENTS, SHRUNK_SECONDS = 300_000, 60.0
-FUZZED, SEEDS, CHATS = 3000, range(100, 130), 200
-GARBAGE_BYTES = 700 << 20
+SHRINK_EVENTS, SHRINK_SECONDS = 300_000, 60.0
+FUZZ_CASES, SEEDS, CHATS = 3000, range(100, 130), 200
+MEMORY_LIMIT_BYTES = 700 << 20
 
 
-def test_replay_benchmarks_meet_thresholds(hold):
-    hold(bench.replay.run())
+def test_replay_benchmarks_meet_thresholds(assert_thresholds):
+    assert_thresholds(bench.replay.run())
 
 
-def test_long_log_shrinks_to_few_events(tmp_path, figure):
+def test_long_log_shrinks_to_few_events(tmp_path, record_metric):
     """The log is from a busy cluster, with one runner's shutdown event removed."""
     events, deleted, stale_runner_id = [], set(), None
-    for event in generate_events(SHRUNK_EVENTS):
+    for event in generate_events(SHRINK_EVENTS):
         if isinstance(event, InstanceDeleted):
             deleted.add(event.instance_id)
         is_shutdown = isinstance(event, RunnerStatusUpdated) and isinstance(event.runner_status, RunnerShutdown)
-        if stale_runner_id is None and len(events) > SHRUNK_EVENTS // 2 and is_shutdown:
+        if stale_runner_id is None and len(events) > SHRINK_EVENTS // 2 and is_shutdown:
             instance_id, _, rank = event.runner_id.rpartition("-")
             if instance_id in deleted and rank == "0":
                 stale_runner_id = event.runner_id
@@ -48,11 +48,11 @@ def test_long_log_shrinks_to_few_events(tmp_path, figure):
     start = time.monotonic()
     finding, minimal, _test = shrink_log(str(log), f"{expected['kind']}:{stale_runner_id}")
     seconds = time.monotonic() - start
-    figure(f"{SHRUNK_EVENTS:,} events shrunk", f"{len(minimal)} events in {seconds:.1f} s", "12 events, 60 s")
-    assert (finding.id, len(minimal) <= 12, seconds < SHRUNK_SECONDS) == (stale_runner_id, True, True)
+    record_metric(f"{SHRINK_EVENTS:,} events shrunk", f"{len(minimal)} events in {seconds:.1f} s", "12 events, 60 s")
+    assert (finding.id, len(minimal) <= 12, seconds < SHRINK_SECONDS) == (stale_runner_id, True, True)
 
 
-def test_replay_rejects_fuzzed_logs_without_crashing(tmp_path, figure):
+def test_replay_rejects_fuzzed_logs_without_crashing(tmp_path, record_metric):
     """Mutate native and upstream logs at random, then replay a decompression bomb under a memory limit."""
     native_log = b"".join(
         path.read_bytes()
@@ -61,12 +61,12 @@ def test_replay_rejects_fuzzed_logs_without_crashing(tmp_path, figure):
     corpus = [
         native_log,
         zstandard.compress(native_log),
-        frames(events_in("late-status.bin")),
-        json.dumps(events_in("clean.bin")).encode(),
+        encode_frames(load_events("late-status.bin")),
+        json.dumps(load_events("clean.bin")).encode(),
         (RECORDINGS / "node-lost.bin.zst").read_bytes(),
     ]
     errors, path = list[str](), tmp_path / "log"
-    for seed in range(FUZZED):
+    for seed in range(FUZZ_CASES):
         rng = random.Random(seed)
         raw = bytearray(rng.choice(corpus))
         for _ in range(rng.randint(1, 6)):
@@ -79,10 +79,10 @@ def test_replay_rejects_fuzzed_logs_without_crashing(tmp_path, figure):
         except (BadDataError, NotFoundError) as error:
             errors.append(error.message)
     assert [message for message in errors if "\n" in message] == []
-    figure("mutated logs", f"{len(errors)} of {FUZZED} rejected, no other error", "exit 12, no traceback")
+    record_metric("mutated logs", f"{len(errors)} of {FUZZ_CASES} rejected, no other error", "exit 12, no traceback")
     limited_script = (
         "import resource, sys; from exo_cli.engine.replay import replay\n"
-        f"resource.setrlimit(resource.RLIMIT_AS, ({GARBAGE_BYTES}, {GARBAGE_BYTES}))\nreplay(sys.argv[1])"
+        f"resource.setrlimit(resource.RLIMIT_AS, ({MEMORY_LIMIT_BYTES}, {MEMORY_LIMIT_BYTES}))\nreplay(sys.argv[1])"
     )
     path.write_bytes(zstandard.compress(bytes(1 << 31)))
     bomb = subprocess.run([sys.executable, "-c", limited_script, path], capture_output=True, text=True, check=False)
@@ -90,7 +90,7 @@ def test_replay_rejects_fuzzed_logs_without_crashing(tmp_path, figure):
     assert "MemoryError" not in bomb.stderr
 
 
-def test_simulator_recordings_rerun_identically(tmp_path, figure):
+def test_simulator_recordings_rerun_identically(tmp_path, record_metric):
     inputs = 0
     for seed in SEEDS:
         (directory := tmp_path / str(seed)).mkdir()
@@ -99,10 +99,10 @@ def test_simulator_recordings_rerun_identically(tmp_path, figure):
             report = rerun_recording(str(file))
             assert report["exit_code"] == 0, (seed, report["item"])
             inputs += report["item"]["inputs"]
-    figure("simulated nodes rerun", f"{inputs:,} inputs of {len(SEEDS)} seeds, no difference", "none")
+    record_metric("simulated nodes rerun", f"{inputs:,} inputs of {len(SEEDS)} seeds, no difference", "none")
 
 
-def test_busy_node_recording_reruns_identically(new_home, script, figure):
+def test_busy_node_recording_reruns_identically(new_home, script, record_metric):
     home = new_home()
     file = home.path / "recording"
     home.start("--record", file, engine=script('token "a"'))
@@ -117,11 +117,11 @@ def test_busy_node_recording_reruns_identically(new_home, script, figure):
     report = rerun_recording(str(file))
     rate = report["item"]["inputs"] / (time.monotonic() - start)
     assert report["exit_code"] == 0, report["item"]
-    figure("recording of a chat (ticks included)", f"{bytes_per_chat / 1024:.1f} KiB")
-    figure("inputs rerun", f"{rate:,.0f} a second")
+    record_metric("recording of a chat (ticks included)", f"{bytes_per_chat / 1024:.1f} KiB")
+    record_metric("inputs rerun", f"{rate:,.0f} a second")
 
 
-def test_node_log_has_no_findings_after_crashes_and_restarts(new_home, script, figure):
+def test_node_log_has_no_findings_after_crashes_and_restarts(new_home, script, record_metric):
     """The log spans several segments of chats, runner kills, node kills and restarts."""
     home = new_home()
     engine = script('repeat 20 token "w{n} "')
@@ -141,5 +141,5 @@ def test_node_log_has_no_findings_after_crashes_and_restarts(new_home, script, f
     home.clear()
     home.stop()
     report = replay(str(home.path), check=True, strict=True)
-    figure("node log after crashes and restarts", f"{report['item']['events']} records, no findings", "none")
+    record_metric("node log after crashes and restarts", f"{report['item']['events']} records, no findings", "none")
     assert (report["item"]["findings"], report["exit_code"]) == ([], 0)

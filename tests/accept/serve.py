@@ -11,7 +11,7 @@ import pytest
 import bench.serve
 from tests.e2e.cluster import wait_until
 
-MODEL, TURNS, TALKS = "smollm2", 3, 4
+MODEL, TURNS, CONVERSATIONS = "smollm2", 3, 4
 FRANCE = [{"role": "user", "content": "What is the capital of France? Answer in one sentence."}]
 PERSON = {
     "type": "object",
@@ -21,8 +21,8 @@ PERSON = {
 }
 
 
-def test_serve_benchmarks_meet_thresholds(hold):
-    hold(bench.serve.run())
+def test_serve_benchmarks_meet_thresholds(assert_thresholds):
+    assert_thresholds(bench.serve.run())
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def home(new_home):
 @pytest.fixture
 def url(home):
     """Start `exo serve --auto-place` and return its base URL."""
-    server = home.begin("serve", "--listen", "127.0.0.1:0", "--auto-place")
+    server = home.spawn("serve", "--listen", "127.0.0.1:0", "--auto-place")
     return wait_until(lambda: server.err.partition("serving ")[2].partition("/v1\n")[0], "the server address", 30)
 
 
@@ -72,29 +72,31 @@ def test_official_clients_get_same_reply_from_real_model(url):
 
 
 @pytest.mark.model
-def test_conversations_are_routed_to_replica_with_cached_prefix(home, url, figure):
+def test_conversations_are_routed_to_replica_with_cached_prefix(home, url, record_metric):
     with home.client() as client:
         for _ in range(2):
             placed = client.call("place", deadline_seconds=60, model=MODEL, new=True)["item"]
             for _ in client.stream("wait", instance_id=placed["instance_id"], **{"for": "ready"}):
                 pass
-    conversations = [[{"role": "user", "content": f"{number} birds sit in a tree. " * 20}] for number in range(TALKS)]
+    conversations = [
+        [{"role": "user", "content": f"{number} birds sit in a tree. " * 20}] for number in range(CONVERSATIONS)
+    ]
     cached_tokens = prompt_tokens = 0
     with (
         openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0) as openai_client,
-        ThreadPoolExecutor(TALKS) as pool,
+        ThreadPoolExecutor(CONVERSATIONS) as pool,
     ):
 
-        def ask(talk):
-            reply = openai_client.chat.completions.create(model=MODEL, messages=talk, temperature=0, max_tokens=12)
-            talk.append({"role": "assistant", "content": reply.choices[0].message.content})
-            talk.append({"role": "user", "content": "And then?"})
+        def send_turn(messages):
+            reply = openai_client.chat.completions.create(model=MODEL, messages=messages, temperature=0, max_tokens=12)
+            messages.append({"role": "assistant", "content": reply.choices[0].message.content})
+            messages.append({"role": "user", "content": "And then?"})
             return reply.usage
 
         for turn in range(TURNS):
-            for usage in pool.map(ask, conversations):
+            for usage in pool.map(send_turn, conversations):
                 cached_tokens += usage.prompt_tokens_details.cached_tokens if turn else 0
                 prompt_tokens += usage.prompt_tokens if turn else 0
     assert all(runner["memory"]["prompt_tokens"] for runner in home.runners()), "both replicas must serve requests"
-    figure("cache hit rate of conversations on two instances", f"{cached_tokens / prompt_tokens:.3f}", "0.80")
+    record_metric("cache hit rate of conversations on two instances", f"{cached_tokens / prompt_tokens:.3f}", "0.80")
     assert cached_tokens >= 0.8 * prompt_tokens

@@ -7,9 +7,9 @@ import pytest
 from exo_cli.commands.cluster import parse_invitation
 from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.paths import HomeLock, find_paths
-from tests.support.fake_rpc_server import FakeNode, result
+from tests.support.fake_rpc_server import FakeNode, reply_with
 
-EXAMPLE = "hint: exo cluster join k7mr-3xwt@192.168.1.20"
+JOIN_HINT = "hint: exo cluster join k7mr-3xwt@192.168.1.20"
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def closed_address():
 def test_invalid_invitation_is_rejected_without_echoing_join_code(exo, home, args):
     outcome = exo("cluster", "join", *args)
     assert (outcome.code, outcome.out) == (2, "")
-    assert outcome.err.splitlines()[-1] == EXAMPLE
+    assert outcome.err.splitlines()[-1] == JOIN_HINT
     assert "ghj" not in outcome.err.splitlines()[0]
     assert not find_paths().secret.exists()
 
@@ -61,7 +61,7 @@ def test_init_strict_rejects_existing_non_strict_cluster(exo, args, is_strict, c
     responses = {
         "cluster": {"fingerprint": secret.fingerprint}, "status": {"strict": is_strict}, "invite": invitation,
     }  # fmt: skip
-    methods = {name: result({"revision": 1, "item": item}) for name, item in responses.items()}
+    methods = {name: reply_with({"revision": 1, "item": item}) for name, item in responses.items()}
     with FakeNode(find_paths().control_socket, methods):
         outcome = exo("cluster", "init", *args)
     assert outcome.code == code, outcome
@@ -118,7 +118,7 @@ def test_rotate_requires_a_cluster_secret(exo):
 @pytest.mark.parametrize(("names", "expected"), [(["a"], "on 1 node;"), (["a", "b"], "on 2 nodes;")])
 def test_rotate_prints_only_the_fingerprint_to_stdout(exo, node, names, expected):
     write_secret(find_paths().secret, generate_secret())
-    node(rotate=result({"item": {"fingerprint": "0badcafe", "nodes": names, "late": ["c"], "outside": ["d"]}}))
+    node(rotate=reply_with({"item": {"fingerprint": "0badcafe", "nodes": names, "late": ["c"], "outside": ["d"]}}))
     outcome = exo("cluster", "rotate")
     assert (outcome.code, outcome.out) == (0, "0badcafe\n")
     lines = outcome.err.splitlines()

@@ -7,11 +7,11 @@ import pytest
 
 from exo_cli.commands.completion import SHELL_SCRIPTS, Shell
 from tests.support.shells import COMPLETIONS
-from tests.support.system_requirements import needs
+from tests.support.system_requirements import require_programs
 
 
 @pytest.fixture
-def shares(tmp_path, monkeypatch):
+def data_home(tmp_path, monkeypatch):
     """Set XDG_DATA_HOME to a path that needs shell quoting."""
     folder = tmp_path / "it's mine"
     monkeypatch.setenv("XDG_DATA_HOME", str(folder))
@@ -19,13 +19,13 @@ def shares(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("shell", Shell)
-def test_install_writes_only_the_completion_script(exo, shares, shell):
+def test_install_writes_only_the_completion_script(exo, data_home, shell):
     outcome = exo("completion", "install", "--shell", shell)
     name, relative_path, line = SHELL_SCRIPTS[shell]
     assert outcome.code == 0
-    assert [path for path in shares.rglob("*") if path.is_file()] == [shares / relative_path]
-    assert (shares / relative_path).read_text() == (COMPLETIONS / name).read_text()
-    assert f"wrote {shares / relative_path}\n" in outcome.err
+    assert [path for path in data_home.rglob("*") if path.is_file()] == [data_home / relative_path]
+    assert (data_home / relative_path).read_text() == (COMPLETIONS / name).read_text()
+    assert f"wrote {data_home / relative_path}\n" in outcome.err
     assert outcome.out.count("\n") == bool(line)
 
 
@@ -40,8 +40,8 @@ def test_install_detects_shell_from_environment(exo, home, monkeypatch):
     assert outcome.err == "error: 'tcsh' is not one of bash, zsh, fish\nhint: exo completion install --shell bash\n"
 
 
-def test_install_fails_when_directory_is_unwritable(exo, shares):
-    shares.write_text("a file where a folder should be")
+def test_install_fails_when_directory_is_unwritable(exo, data_home):
+    data_home.write_text("a file where a folder should be")
     outcome = exo("completion", "install", "--shell", "zsh")
     assert outcome.code == 1
     assert outcome.err.endswith("hint: exo completion zsh\n")
@@ -56,8 +56,8 @@ def test_install_fails_when_directory_is_unwritable(exo, shares):
         ("fish", [], "complete -C 'exo pla'"),
     ],
 )
-def test_printed_setup_line_enables_completion(exo, shares, program_path, shell, options, probe):
-    needs(shell)
+def test_printed_setup_line_enables_completion(exo, data_home, program_path, shell, options, probe):
+    require_programs(shell)
     line = exo("completion", "install", "--shell", shell).out
     environment = {**os.environ, "PATH": f"{program_path.parent}:/usr/bin:/bin"}
     completed = subprocess.run(

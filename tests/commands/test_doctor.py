@@ -6,17 +6,17 @@ import pytest
 
 from exo_cli.commands import doctor
 from exo_cli.engine.system.paths import HomeLock, find_paths
-from tests.support.builders import a_card, a_node, a_state, an_instance
-from tests.support.fake_rpc_server import HELLO, result
+from tests.support.builders import make_card, make_instance, make_node_facts, make_state
+from tests.support.fake_rpc_server import HELLO, reply_with
 
-OWN = {"node_id": "n-aaaaaaaaaaaa", "name": "fake", "read_only": None, "phase": "master", "tried": {}, "unmet": [],
+LOCAL_NODE = {"node_id": "n-aaaaaaaaaaaa", "name": "fake", "read_only": None, "phase": "master", "tried": {}, "unmet": [],
        "listen": None, "beacon": None, "chaos": None}  # fmt: skip
 NODE = {"node_id": "n-aaaaaaaaaaaa", "name": "fake", "version": HELLO["version"], "addresses": []}
 TOKEN = "hf_" + "A1b2C3d4" * 4
 
 
 @pytest.fixture
-def a_program(tmp_path):
+def make_executable(tmp_path):
     def make(folder, text):
         file = tmp_path / folder / "exo"
         file.parent.mkdir()
@@ -27,8 +27,8 @@ def a_program(tmp_path):
     return make
 
 
-def test_doctor_detects_conflicting_exo_anywhere_on_path(a_program):
-    other, ours = a_program("a", "#!/bin/sh\n"), a_program("b", "from exo_cli.__main__ import main\n")
+def test_doctor_detects_conflicting_exo_anywhere_on_path(make_executable):
+    other, ours = make_executable("a", "#!/bin/sh\n"), make_executable("b", "from exo_cli.__main__ import main\n")
     other_first = list(doctor.check_executables({"PATH": f"{other.parent}:{ours.parent}"}))
     assert [finding.state for finding in other_first] == ["wrong", "note"]
     assert "another program" in other_first[0].detail
@@ -63,17 +63,17 @@ def test_doctor_runs_and_reports_invalid_config(exo):
 
 
 def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home, tmp_path):
-    state = a_state(
-        nodes={"n-aaaaaaaaaaaa": a_node("annas-laptop", addresses=("192.168.1.7:7101",))},
-        instances=[an_instance("i-1", ("n-aaaaaaaaaaaa",), card=a_card("anna/private-model"))],
+    state = make_state(
+        nodes={"n-aaaaaaaaaaaa": make_node_facts("annas-laptop", addresses=("192.168.1.7:7101",))},
+        instances=[make_instance("i-1", ("n-aaaaaaaaaaaa",), card=make_card("anna/private-model"))],
     )
     older = {**NODE, "name": "b", "version": "0.0.1"}
     faults = [{"id": "i-1", "what": "has failed on annas-laptop", "fatal": True}]
     node(
-        node=result({"item": OWN}),
-        nodes=result({"items": [NODE, older]}),
-        status=result({"item": {"faults": faults}}),
-        state=result({"item": state.dump()}),
+        node=reply_with({"item": LOCAL_NODE}),
+        nodes=reply_with({"items": [NODE, older]}),
+        status=reply_with({"item": {"faults": faults}}),
+        state=reply_with({"item": state.dump()}),
     )
     (home / "state").mkdir(parents=True)
     (home / "state" / "node.log").write_text(

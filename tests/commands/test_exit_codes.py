@@ -24,19 +24,19 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.system.paths import find_paths
 from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
-from tests.support.fake_rpc_server import FakeNode, error, result, script
-from tests.support.output_schemas import judged
+from tests.support.fake_rpc_server import FakeNode, fail_with, reply_with, reply_with_events
+from tests.support.output_schemas import validate_output
 
-NAME = "a\x1b[31m\x07b"
-THING = {
-    "node_id": "n-a", "runner_id": "i-1-0", "instance_id": "i-1", "task_id": "t-1", "cluster_id": "c-1", "name": NAME,
-    "model": NAME, "node": NAME, "path": f"/{NAME}", "status": "ready", "changed": "created", "nodes": [], "rules": [],
+HOSTILE_NAME = "a\x1b[31m\x07b"
+ITEM = {
+    "node_id": "n-a", "runner_id": "i-1-0", "instance_id": "i-1", "task_id": "t-1", "cluster_id": "c-1", "name": HOSTILE_NAME,
+    "model": HOSTILE_NAME, "node": HOSTILE_NAME, "path": f"/{HOSTILE_NAME}", "status": "ready", "changed": "created", "nodes": [], "rules": [],
     "stuck": False, "address": "h:7100", "code": "k7mr-3xwt", "seconds_left": 600, "tries_left": 3, "health": "ok",
     "target": "instance/i-1", "strategy": "pipeline",
 }  # fmt: skip
-REPLY = {"revision": 1, "item": THING, "items": [THING], "silent": []}
+REPLY = {"revision": 1, "item": ITEM, "items": [ITEM], "silent": []}
 # Commands that call a node, with their exit code when the RPC succeeds.
-ASKING = {
+NODE_COMMANDS = {
     "cluster invite": 0, "cluster promote a": 0, "cluster show": 0, "delete i-1": 0, "models": 0, "models list": 0,
     "models list --cluster": 0, "models show m": 0, "models path m": 0, "models pull m": 0, "models search m": 0,
     "models fit": 0, "models import m": 0, "models convert m": 0, "models verify m": 0, "models rm m": 0,
@@ -46,14 +46,14 @@ ASKING = {
     "runners logs i-1-0": 0, "runners restart i-1": 0, "runners why": 0, "status": 0, "tasks": 0, "tasks list": 0,
     "tasks show t-1": 0, "tasks cancel t-1": 0, "wait i-1": 0, "events": 0, "state": 0, "top": 0,
 }  # fmt: skip
-ALONE = (
+LOCAL_COMMANDS = (
     "completion bash", "completion zsh", "completion fish",
     "config path", "config explain", "config set color never", "config get color", "help",
     "help place", "config unset place.timeout",
     "plugin list", "plugin doctor", "schema", "schema Node", "version",
 )  # fmt: skip
 # Commands covered by the named test module.
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     "apply": "test_desired_state", "diff": "test_desired_state",
     "chat": "test_chat", "completion install": "test_completion", "plugin exec": "test_plugins",
     "cluster init": "test_cluster", "cluster join": "test_cluster", "cluster rotate": "test_secret_rotation",
@@ -62,9 +62,9 @@ ELSEWHERE = {
     "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
     "serve": "test_serve",
 }  # fmt: skip
-REFUSALS = (
-    NotFoundError(f"{NAME} not found", "exo runners"),
-    UsageError(f"{NAME} is ambiguous\n  i-1\n  i-2", "exo runners", code="ambiguous"),
+RPC_ERRORS = (
+    NotFoundError(f"{HOSTILE_NAME} not found", "exo runners"),
+    UsageError(f"{HOSTILE_NAME} is ambiguous\n  i-1\n  i-2", "exo runners", code="ambiguous"),
     WaitTimeoutError("timed out after 5 s", "exo runners"),
     ConflictError("taken", "exo runners"),
     BadStateError("instance failed permanently", "exo runners why"),
@@ -72,21 +72,21 @@ REFUSALS = (
 )
 
 
-def command_of(words):
+def get_command_name(command_line):
     """Return the command name without its arguments."""
-    return next((name for name in leaves() if f"{words} ".startswith(f"{name} ")), words)
+    return next((name for name in iter_leaf_commands() if f"{command_line} ".startswith(f"{name} ")), command_line)
 
 
-def leaves(node=TABLE, path=()):
+def iter_leaf_commands(node=TABLE, path=()):
     """Yield the full name of every command that has no subcommands."""
     if not node["commands"]:
         yield " ".join(path)
     for name, child in node["commands"].items():
-        yield from leaves(child, (*path, name))
+        yield from iter_leaf_commands(child, (*path, name))
 
 
 @pytest.fixture
-def answers(home):
+def start_node(home):
     """Return a factory for fake nodes that serve every RPC method with one handler."""
     nodes = []
 
@@ -99,55 +99,57 @@ def answers(home):
         node.close()
 
 
-def batched(rows):
+def batched(command_lines):
     """Yield batches of six to limit the number of concurrent processes."""
-    remaining = iter(rows)
+    remaining = iter(command_lines)
     while batch := list(islice(remaining, 6)):
         yield batch
 
 
-def check_clean(ended):
-    assert (ended.out + ended.err).replace("\n", "").isprintable(), ended
+def assert_printable(outcome):
+    assert (outcome.out + outcome.err).replace("\n", "").isprintable(), outcome
 
 
-def check_error(ended, code):
-    check_clean(ended)
-    assert (ended.code, ended.out) == (code, ""), ended
-    assert "error: " in ended.err
-    assert "\nhint: exo " in ended.err
+def assert_error(outcome, code):
+    assert_printable(outcome)
+    assert (outcome.code, outcome.out) == (code, ""), outcome
+    assert "error: " in outcome.err
+    assert "\nhint: exo " in outcome.err
 
 
 def test_tables_cover_every_command():
-    command_lines = [*ASKING, *ALONE, *ELSEWHERE]
-    assert [name for name in leaves() if not any(f"{row} ".startswith(f"{name} ") for row in command_lines)] == []
+    command_lines = [*NODE_COMMANDS, *LOCAL_COMMANDS, *TESTED_ELSEWHERE]
+    assert [
+        name for name in iter_leaf_commands() if not any(f"{row} ".startswith(f"{name} ") for row in command_lines)
+    ] == []
 
 
-@pytest.mark.parametrize("command_line", list(leaves()))
+@pytest.mark.parametrize("command_line", list(iter_leaf_commands()))
 def test_unknown_option_exits_2(exo, command_line):
-    check_error(exo(*command_line.split(), "--bogus"), 2)
+    assert_error(exo(*command_line.split(), "--bogus"), 2)
 
 
-@pytest.mark.parametrize("command_line", ALONE)
+@pytest.mark.parametrize("command_line", LOCAL_COMMANDS)
 def test_local_command_succeeds_without_a_node(exo, command_line):
     exo("config", "set", "color", "never")
     outcome = exo(*command_line.split())
-    check_clean(outcome)
+    assert_printable(outcome)
     assert (outcome.code, bool(outcome.out)) == (0, True), outcome
 
 
-@pytest.mark.parametrize("command_line", list(ASKING))
-def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, answers, command_line):
+@pytest.mark.parametrize("command_line", list(NODE_COMMANDS))
+def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, start_node, command_line):
     if not command_line.startswith("models") or "--cluster" in command_line:
-        check_error(exo(*command_line.split()), 5)
-    node = answers(result(REPLY))
+        assert_error(exo(*command_line.split()), 5)
+    node = start_node(reply_with(REPLY))
     outcome = exo(*command_line.split())
-    check_clean(outcome)
-    assert outcome.code == ASKING[command_line], outcome
-    for rpc_error in REFUSALS:
-        node.methods = defaultdict(lambda rpc_error=rpc_error: error(rpc_error))
-        check_error(exo(*command_line.split()), rpc_error.exit_code)
+    assert_printable(outcome)
+    assert outcome.code == NODE_COMMANDS[command_line], outcome
+    for rpc_error in RPC_ERRORS:
+        node.methods = defaultdict(lambda rpc_error=rpc_error: fail_with(rpc_error))
+        assert_error(exo(*command_line.split()), rpc_error.exit_code)
     json_outcome = exo("-o", "json", *command_line.split())
-    assert judged(json_outcome.err)["error"]["exit"] == json_outcome.code
+    assert validate_output(json_outcome.err)["error"]["exit"] == json_outcome.code
     assert command_line.startswith("delete") or not json_outcome.out, "only delete prints per-target results on failure"
 
 
@@ -155,29 +157,29 @@ def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, answers, command_line
     "command_line",
     [
         command_line
-        for command_line in ASKING
-        if command_of(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
+        for command_line in NODE_COMMANDS
+        if get_command_name(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
     ],
 )
-def test_output_formats_are_consistent_across_commands(exo, answers, command_line):
-    answers(result(REPLY))
+def test_output_formats_are_consistent_across_commands(exo, start_node, command_line):
+    start_node(reply_with(REPLY))
     lines = exo(*command_line.split(), "-o", "name").out.splitlines()
     assert lines
     assert [line for line in lines if not re.match("[a-z]+/[^ ]", line)] == []
     assert all(
         isinstance(json.loads(line), dict) for line in exo(*command_line.split(), "-o", "jsonl").out.splitlines()
     )
-    if get_command_fields(command_of(command_line)):
-        check_error(exo("-o", "value=.bogus", *command_line.split()), 2)
+    if get_command_fields(get_command_name(command_line)):
+        assert_error(exo("-o", "value=.bogus", *command_line.split()), 2)
 
 
 @pytest.mark.long
-def test_sigint_interrupts_every_node_command(answers, start_program):
-    node = answers(script(ends=None))
-    for command_lines in batched(ASKING):
-        node.asked.clear()
+def test_sigint_interrupts_every_node_command(start_node, start_program):
+    node = start_node(reply_with_events(outcome=None))
+    for command_lines in batched(NODE_COMMANDS):
+        node.requests.clear()
         processes = [start_program(*command_line.split()) for command_line in command_lines]
-        node.wait_questions(len(command_lines))
+        node.wait_for_requests(len(command_lines))
         for command_line, process in zip(command_lines, processes, strict=True):
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=10)
@@ -186,9 +188,9 @@ def test_sigint_interrupts_every_node_command(answers, start_program):
 
 
 @pytest.mark.long
-def test_closed_stdout_ends_every_command_with_sigpipe(exo, answers, start_program):
-    answers(result(REPLY))
-    with_output = [command_line for command_line in (*ASKING, *ALONE) if exo(*command_line.split()).out]
+def test_closed_stdout_ends_every_command_with_sigpipe(exo, start_node, start_program):
+    start_node(reply_with(REPLY))
+    with_output = [command_line for command_line in (*NODE_COMMANDS, *LOCAL_COMMANDS) if exo(*command_line.split()).out]
     for command_lines in batched(with_output):
         read_fd, write_fd = os.pipe()
         os.close(read_fd)

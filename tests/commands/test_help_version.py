@@ -6,8 +6,8 @@ import pytest
 
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.ui.roff import roff_to_text
-from tests.support.fake_rpc_server import error
-from tests.support.output_schemas import judged
+from tests.support.fake_rpc_server import fail_with
+from tests.support.output_schemas import validate_output
 
 
 def test_help_lists_commands_and_topics(exo):
@@ -71,7 +71,7 @@ See
 
 def test_version_command_matches_flag_and_json(exo):
     assert exo("version").out == exo("--version").out
-    assert judged(exo("version", "-o", "json").out)["item"]["version"] in exo("version").out
+    assert validate_output(exo("version", "-o", "json").out)["item"]["version"] in exo("version").out
 
 
 def test_verbose_shows_error_causes(exo, node):
@@ -79,5 +79,5 @@ def test_verbose_shows_error_causes(exo, node):
     for args in (["-v", "runners"], ["runners", "--verbose"]):
         assert "caused by: FileNotFoundError: " in exo(*args).err
     assert "FileNotFoundError" in json.loads(exo("runners", "-v", "-o", "json").err)["error"]["causes"][0]
-    node(runners=error(FailedError("no")))
+    node(runners=fail_with(FailedError("no")))
     assert exo("runners", "-v").err == "error: no\n"

@@ -5,25 +5,25 @@ import json
 import pytest
 
 from exo_cli.engine.core.errors import ConflictError
-from tests.engine.store.test_locations import a_model
-from tests.support.cli_fixtures import Ended
-from tests.support.fake_rpc_server import error, result, script
+from tests.engine.store.test_locations import write_model
+from tests.support.cli_fixtures import CommandResult
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
-WHOLE = {
+COMPLETE = {
     "model": "org/tiny", "status": "whole", "here_bytes": 2048, "total_bytes": 2048, "keeper": "huggingface",
     "commit": "c" * 40, "missing": [], "instances": ["i-abc"], "path": "/cache/tiny",
 }  # fmt: skip
-PART = {
-    **WHOLE, "status": "partial", "layers": [[0, 3], [5, 6]], "here_bytes": 1024, "missing": ["model.safetensors"],
+PARTIAL = {
+    **COMPLETE, "status": "partial", "layers": [[0, 3], [5, 6]], "here_bytes": 1024, "missing": ["model.safetensors"],
     "path": "/models/org--tiny",
 }  # fmt: skip
 
 
-SOME_LAYERS = "only some layers are downloaded; get the rest with: exo models pull org/tiny\n"
+PARTIAL_NOTICE = "only some layers are downloaded; get the rest with: exo models pull org/tiny\n"
 
 
 def test_models_list_supports_table_name_and_json(exo, node):
-    node(models=result({"revision": 7, "items": [PART, WHOLE]}))
+    node(models=reply_with({"revision": 7, "items": [PARTIAL, COMPLETE]}))
     header, partial_row, _ = exo("models").out.splitlines()
     assert header.split() == ["MODEL", "STATUS", "LAYERS", "HERE", "TOTAL", "KEEPER", "PATH"]
     assert partial_row.split() == [
@@ -42,21 +42,21 @@ def test_models_list_supports_table_name_and_json(exo, node):
 
 
 def test_show_and_path_use_the_preferred_copy(exo, node):
-    node(models=result({"revision": 7, "items": [WHOLE, PART]}))
-    assert json.loads(exo("models", "show", "model/org/tiny", "-o", "json").out)["item"] == WHOLE
+    node(models=reply_with({"revision": 7, "items": [COMPLETE, PARTIAL]}))
+    assert json.loads(exo("models", "show", "model/org/tiny", "-o", "json").out)["item"] == COMPLETE
     assert exo("models", "path", "org/tiny").out == "/cache/tiny\n"
 
 
 @pytest.mark.parametrize(
     ("items", "expected"),
     [
-        ([PART], "error: /models/org--tiny is missing model.safetensors\nhint: exo models pull org/tiny\n"),
+        ([PARTIAL], "error: /models/org--tiny is missing model.safetensors\nhint: exo models pull org/tiny\n"),
         ([], "error: 'org/tiny' is not downloaded\nhint: exo models pull org/tiny\nhint: exo models\n"),
     ],
 )
 def test_path_requires_a_complete_model(exo, node, items, expected):
-    node(models=result({"revision": 7, "items": items}))
-    assert exo("models", "path", "org/tiny") == Ended(3, "", expected)
+    node(models=reply_with({"revision": 7, "items": items}))
+    assert exo("models", "path", "org/tiny") == CommandResult(3, "", expected)
 
 
 @pytest.mark.parametrize(
@@ -65,34 +65,36 @@ def test_path_requires_a_complete_model(exo, node, items, expected):
         ({}, 0, ""),
         ({"damaged": ["b"]}, 12, "error: b in /models/org--tiny is corrupt\nhint: exo models rm org/tiny\n"),
         ({"missing": ["c"]}, 12, "error: /models/org--tiny is missing c\nhint: exo models pull org/tiny\n"),
-        ({"missing": ["c"], "layers": [[0, 3]]}, 0, SOME_LAYERS),
+        ({"missing": ["c"], "layers": [[0, 3]]}, 0, PARTIAL_NOTICE),
     ],
 )
 def test_verify_exits_12_for_corrupt_or_missing_files(exo, node, overrides, code, expected):
     item = {"model": "org/tiny", "path": "/models/org--tiny", "right": ["a"], "damaged": [], "missing": []} | overrides
     progress = {"type": "progress", "item": {"model": "org/tiny", "status": "reading", "progress": "40 %"}}
-    node(verify_model=script(progress, ends={"item": item}))
+    node(verify_model=reply_with_events(progress, outcome={"item": item}))
     outcome = exo("models", "verify", "org/tiny")
     assert (outcome.code, outcome.err) == (code, f"org/tiny: reading, 40 %\n{expected}")
     assert ["right", "a"] in [line.split() for line in outcome.out.splitlines()]
 
 
 def test_rm_prints_removed_model_name(exo, node):
-    node(remove_model=result({"item": {"model": "org/tiny", "deleted": ["/models/org--tiny"]}}))
+    node(remove_model=reply_with({"item": {"model": "org/tiny", "deleted": ["/models/org--tiny"]}}))
     assert exo("models", "rm", "org/tiny", "-o", "name").out == "model/org/tiny\n"
 
 
 def test_rm_rejects_placed_model(exo, node):
-    node(remove_model=error(ConflictError("org/tiny is placed on this node", "exo delete i-abc")))
+    node(remove_model=fail_with(ConflictError("org/tiny is placed on this node", "exo delete i-abc")))
     assert exo("models", "rm", "org/tiny").code == 11
 
 
 def test_pull_prints_progress_and_model_path(exo, node):
     progress = {"type": "progress", "item": {"model": "org/tiny", "status": "fetching", "progress": "40.0 % of 2 KiB"}}
-    fake_node = node(pull_model=script(progress, ends={"revision": 7, "item": WHOLE}))
-    assert exo("models", "pull", "model/org/tiny") == Ended(0, "/cache/tiny\n", "org/tiny: fetching, 40.0 % of 2 KiB\n")
-    assert json.loads(exo("models", "pull", "org/tiny", "--revision", "v1", "-o", "json").out)["item"] == WHOLE
-    assert [request["params"]["model"] for request in fake_node.asked] == ["org/tiny", "org/tiny@v1"]
+    fake_node = node(pull_model=reply_with_events(progress, outcome={"revision": 7, "item": COMPLETE}))
+    assert exo("models", "pull", "model/org/tiny") == CommandResult(
+        0, "/cache/tiny\n", "org/tiny: fetching, 40.0 % of 2 KiB\n"
+    )
+    assert json.loads(exo("models", "pull", "org/tiny", "--revision", "v1", "-o", "json").out)["item"] == COMPLETE
+    assert [request["params"]["model"] for request in fake_node.requests] == ["org/tiny", "org/tiny@v1"]
     assert exo("models", "pull", "org/tiny@v1", "--revision", "v2").code == 2
 
 
@@ -100,7 +102,7 @@ def test_models_commands_use_local_store_without_a_node(exo, home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
     assert exo("models", "show", "org/tiny").code == 3
     assert not home.exists(), "a read-only command must not create EXO_HOME"
-    folder = a_model(home / "models/org--tiny")
+    folder = write_model(home / "models/org--tiny")
     assert f"{folder}\n" in exo("models").out
     assert exo("models", "path", "org/tiny").out == exo("models", "pull", "org/tiny").out == f"{folder}\n"
     document = json.loads(exo("models", "show", "org/tiny", "-o", "json").out)
@@ -129,7 +131,7 @@ def test_offline_search_uses_catalog_and_prints_notice(exo, monkeypatch):
 
 
 def test_search_without_matches_prints_empty_list(exo, node):
-    node(search_models=result({"revision": 7, "items": []}))
+    node(search_models=reply_with({"revision": 7, "items": []}))
     assert exo("models", "search", "no such model", "-o", "json").out.endswith('"items": []}\n')
 
 
@@ -138,11 +140,11 @@ def test_fit_prints_memory_and_speed_estimates(exo, node):
         "model": "org/a-4bit", "name": "a", "total_bytes": 1 << 30, "needed_bytes": 1 << 31, "usable_bytes": 1 << 32,
         "n_nodes": 1, "context_tokens": 8192, "tokens_per_second": 41.5, "why_not": None,
     }  # fmt: skip
-    fake_node = node(fit_models=result({"revision": 7, "items": [item]}))
+    fake_node = node(fit_models=reply_with({"revision": 7, "items": [item]}))
     assert exo("models", "fit", "a", "4bit").out.splitlines()[1].split() == [
         "a", "1.0", "GiB", "2.0", "GiB", "4.0", "GiB", "1", "8192", "41.5", "-",
     ]  # fmt: skip
-    assert fake_node.asked[0]["params"] == {"words": "a 4bit"}
+    assert fake_node.requests[0]["params"] == {"words": "a 4bit"}
 
 
 def test_fit_uses_local_machine_without_a_node(exo):
@@ -152,7 +154,7 @@ def test_fit_uses_local_machine_without_a_node(exo):
 
 def test_import_stores_directory_under_model_name(exo, home, tmp_path, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    a_model(tmp_path / "My Model")
+    write_model(tmp_path / "My Model")
     monkeypatch.chdir(tmp_path)
     assert exo("models", "import", "My Model").out == f"{home}/models/My-Model\n"
     assert exo("models", "import", "My Model", "me/mine").out == f"{home}/models/me--mine\n"
@@ -167,7 +169,7 @@ def test_import_stores_directory_under_model_name(exo, home, tmp_path, monkeypat
 
 def test_import_and_convert_reject_empty_names(exo, tmp_path, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    a_model(tmp_path / "some")
+    write_model(tmp_path / "some")
     for args in (
         ("import", str(tmp_path / "some"), ""),
         ("import", ""),
@@ -178,7 +180,7 @@ def test_import_and_convert_reject_empty_names(exo, tmp_path, monkeypatch):
 
 def test_cluster_list_shows_models_and_unresponsive_nodes(exo, node):
     item = {"node_id": "n-b", "node": "bob", "model": "org/tiny", "status": "downloading", "progress": "41 %"}
-    node(cluster_models=result({"revision": 7, "items": [item], "silent": ["eve"]}))
+    node(cluster_models=reply_with({"revision": 7, "items": [item], "silent": ["eve"]}))
     outcome = exo("models", "list", "--cluster")
     assert [line.split()[:5] for line in outcome.out.splitlines()] == [
         ["NODE", "MODEL", "STATUS", "PROGRESS", "HERE"], ["bob", "org/tiny", "downloading", "41", "%"],

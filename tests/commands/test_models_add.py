@@ -4,16 +4,16 @@ import json
 
 import pytest
 
-from tests.engine.store.test_locations import a_model
+from tests.engine.store.test_locations import write_model
 
 
 @pytest.fixture(autouse=True)
 def offline(home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    a_model(home / "models/org--tiny")
+    write_model(home / "models/org--tiny")
 
 
-def shown(exo, name):
+def get_preset_settings(exo, name):
     item = json.loads(exo("models", "show", name, "-o", "json").out)["item"]
     return {key: item[key] for key in ("from", "context_tokens", "sampling", "system")}
 
@@ -24,11 +24,13 @@ def test_preset_round_trips_through_json(exo, tmp_path):
     settings = {
         "from": "org/tiny", "context_tokens": 64, "sampling": {"temperature": 0.2, "top_p": 0.9}, "system": "Be brief.",
     }  # fmt: skip
-    assert shown(exo, "brief") == settings
+    assert get_preset_settings(exo, "brief") == settings
     document = exo("models", "show", "brief", "-o", "json").out
     assert exo("models", "add", "-f", "-", stdin=document).code == 11
     assert exo("models", "add", "other", "-f", "-", "--temperature", "0", "--min-p", "0.1", stdin=document).code == 0
-    assert shown(exo, "other") == settings | {"sampling": {"temperature": 0.0, "top_p": 0.9, "min_p": 0.1}}
+    assert get_preset_settings(exo, "other") == settings | {
+        "sampling": {"temperature": 0.0, "top_p": 0.9, "min_p": 0.1}
+    }
     (tmp_path / "card.json").write_text(document)
     assert exo("models", "add", "--file", str(tmp_path / "card.json"), "--replace").out == "brief\n"
     assert exo("models", "path", "brief").out == exo("models", "path", "org/tiny").out

@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.system.installation import backend_install_command
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.tiny_models import write_model
-from tests.support.fake_hub import Hub, running
+from tests.support.fake_hub import FakeHub, serve_hub
 
 pytestmark = pytest.mark.long
 
@@ -50,7 +50,7 @@ def test_interrupted_conversion_leaves_no_files(models, start_program):
 @pytest.mark.parametrize("source", ["hub", "folder"])
 def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tmp_path, source):
     folder = (models / "org--tiny").rename(tmp_path / "tiny")
-    with running(Hub(files={file.name: file.read_bytes() for file in folder.iterdir()})) as hub:
+    with serve_hub(FakeHub(files={file.name: file.read_bytes() for file in folder.iterdir()})) as hub:
         for variable in ("EXO_OFFLINE", "HF_HUB_OFFLINE"):
             monkeypatch.delenv(variable, raising=False)
         monkeypatch.setenv("HF_ENDPOINT", hub.url)

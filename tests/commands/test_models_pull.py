@@ -6,15 +6,15 @@ import signal
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.support.fake_hub import COMMIT, LARGE, NEEDED, Hub, running
+from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS_FILE, FakeHub, serve_hub
 
 pytestmark = pytest.mark.long
 
 
 def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
     folder = home / "models/org--tiny"
-    partial = folder / f".{LARGE}.partial"
-    with running(Hub(stalls=300_000)) as hub:
+    partial = folder / f".{WEIGHTS_FILE}.partial"
+    with serve_hub(FakeHub(stall_at=300_000)) as hub:
         monkeypatch.setenv("HF_ENDPOINT", hub.url)
         process = start_program("models", "pull", "org/tiny")
         wait_until(lambda: partial.exists() and partial.stat().st_size == 300_000, "300 kB", 20)
@@ -24,22 +24,22 @@ def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
         assert err.decode().splitlines()[-1].endswith("exo models pull org/tiny")
         outcome = program("models", "pull", "org/tiny")
         assert (outcome.code, outcome.out) == (0, f"{folder}\n")
-        assert hub.spans() == [None, "bytes=300000-"]
-    assert {name: (folder / name).read_bytes() for name in NEEDED} == NEEDED
+        assert hub.requested_ranges() == [None, "bytes=300000-"]
+    assert {name: (folder / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
     assert program("models", "verify", "org/tiny").code == 0
 
 
 def test_pinned_revision_gets_its_own_directory(home, program):
-    with running(Hub()) as hub:
+    with serve_hub(FakeHub()) as hub:
         outcome = program("models", "pull", "org/tiny", "--revision", COMMIT, HF_ENDPOINT=hub.url)
     assert (outcome.code, outcome.out) == (0, f"{home / 'models'}/org--tiny@{COMMIT}\n")
 
 
 @pytest.mark.parametrize(("status", "code"), [(401, 4), (403, 4), (404, 3)])
 def test_hub_client_error_prints_one_error_without_retrying(home, program, status, code):
-    with running(Hub(status=status)) as hub:
+    with serve_hub(FakeHub(status=status)) as hub:
         outcome = program("models", "pull", "org/tiny", HF_ENDPOINT=hub.url)
-        assert len(hub.asked) == 1
+        assert len(hub.requests) == 1
     first, *hints = outcome.err.splitlines()
     assert (outcome.code, outcome.out, first.startswith("error: ")) == (code, "", True)
     assert all(hint.startswith("hint: ") for hint in hints)
@@ -52,7 +52,7 @@ def test_search_merges_catalog_and_hub_results(program):
         {"id": "org/qwen3-8b-tuned", "downloads": 1},
         {"id": "../etc"},
     ]
-    with running(Hub(found=hub_results)) as hub:
+    with serve_hub(FakeHub(search_results=hub_results)) as hub:
         outcome = program("models", "search", "qwen3-8b", "-o", "json", HF_ENDPOINT=hub.url)
     items = [(item["name"], item["model"], item["downloads"]) for item in json.loads(outcome.out)["items"]]
     assert items == [

@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.ui import views
-from tests.support.fake_rpc_server import error, result, script
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 HOSTILE = "ev\x1b[31mil\u202e\n[red]$(touch /tmp/never)`x`"
 NODE = {
@@ -39,7 +39,7 @@ RUNNER = {
 
 
 def test_runner_table_has_expected_columns(exo, node):
-    node(runners=result({"revision": 7, "items": [RUNNER]}))
+    node(runners=reply_with({"revision": 7, "items": [RUNNER]}))
     header, row = exo("runners").out.splitlines()
     assert header.split() == ["RUNNER", "STATUS", "MODEL", "NODE", "RANK", "LAYERS", "ENGINE", "ERROR"]
     assert row.split() == ["i-abc-0", "RunnerReady", "smollm2", "n-aaaaaaaaaaaa", "0/1", "0-30", "mlx", "-"]
@@ -48,7 +48,7 @@ def test_runner_table_has_expected_columns(exo, node):
 
 
 def test_runners_supports_json_jsonl_and_name_output(exo, node):
-    node(runners=result({"revision": 7, "items": [RUNNER, RUNNER]}))
+    node(runners=reply_with({"revision": 7, "items": [RUNNER, RUNNER]}))
     document = json.loads(exo("runners", "-o", "json").out)
     assert document == {"kind": "RunnerList", "schema": 1, "revision": 7, "items": [RUNNER, RUNNER]}
     assert [json.loads(line) for line in exo("runners", "-o", "jsonl").out.splitlines()] == [RUNNER, RUNNER]
@@ -65,7 +65,7 @@ def test_runners_supports_json_jsonl_and_name_output(exo, node):
     ],
 )
 def test_empty_node_list_succeeds_in_every_format(exo, node, output_format, out):
-    node(nodes=result({"revision": 7, "items": []}))
+    node(nodes=reply_with({"revision": 7, "items": []}))
     outcome = exo("node", "list", "-o", output_format)
     assert (outcome.code, outcome.out, outcome.err) == (0, out, "")
 
@@ -74,7 +74,7 @@ def test_empty_node_list_succeeds_in_every_format(exo, node, output_format, out)
 @pytest.mark.parametrize("args", [["node", "list"], ["node", "show"]])
 def test_control_characters_are_escaped_in_every_format(exo, node, output_format, args):
     hostile = {**NODE, "node_id": "n-\x1b[2J", "a\x1bkey": HOSTILE}
-    node(nodes=result({"revision": 7, "items": [hostile]}), node=result({"revision": 7, "item": hostile}))
+    node(nodes=reply_with({"revision": 7, "items": [hostile]}), node=reply_with({"revision": 7, "item": hostile}))
     outcome = exo(*args, "-o", output_format)
     assert outcome.code == 0
     assert outcome.out.replace("\n", "").isprintable()
@@ -84,7 +84,7 @@ def test_control_characters_are_escaped_in_every_format(exo, node, output_format
 
 
 def test_node_show_prints_one_row_per_field(exo, node):
-    requests = node(node=result({"revision": 7, "item": NODE})).asked
+    requests = node(node=reply_with({"revision": 7, "item": NODE})).requests
     lines = exo("node", "show", "node/n-aa").out.splitlines()
     assert lines[0].split() == ["node_id", "n-aaaaaaaaaaaa"]
     assert "memory_bytes            8.0 GiB" in lines
@@ -96,12 +96,12 @@ def test_node_show_prints_one_row_per_field(exo, node):
 def test_watch_prints_changes_and_exits_5_when_stream_ends(exo, node):
     failed = {**RUNNER, "status": "RunnerFailed"}
     node(
-        watch=script(
+        watch=reply_with_events(
             {"type": "changed", "revision": 1, "items": [RUNNER]},
             {"type": "changed", "revision": 2, "items": [RUNNER]},
             {"type": "changed", "revision": 3, "items": [failed]},
             {"type": "changed", "revision": 4, "items": []},
-            ends={},
+            outcome={},
         )
     )
     outcome = exo("runners", "-w", "-o", "jsonl")
@@ -124,7 +124,9 @@ def test_watch_prints_changes_and_exits_5_when_stream_ends(exo, node):
 
 
 def test_runner_logs_prints_requested_lines(exo, node):
-    requests = node(runner_logs=script({"type": "line", "text": "one"}, {"type": "line", "text": "two"}, ends={})).asked
+    requests = node(
+        runner_logs=reply_with_events({"type": "line", "text": "one"}, {"type": "line", "text": "two"}, outcome={})
+    ).requests
     assert exo("runners", "logs", "runner/i-abc-0", "-n", "2").out == "one\ntwo\n"
     assert requests[0]["params"] == {"runner_id": "i-abc-0", "lines": 2, "follow": False}
 
@@ -135,21 +137,21 @@ def test_runner_logs_prints_requested_lines(exo, node):
 )
 def test_restart_accepts_runner_instance_or_model(exo, node, target, name):
     requests = node(
-        restart=result({"revision": 9, "item": {"instance_id": "i-abc", "status": "loading"}}),
-        wait=script(ends={"item": {"instance_id": "i-abc", "status": "ready"}}),
-    ).asked
+        restart=reply_with({"revision": 9, "item": {"instance_id": "i-abc", "status": "loading"}}),
+        wait=reply_with_events(outcome={"item": {"instance_id": "i-abc", "status": "ready"}}),
+    ).requests
     outcome = exo("runners", "restart", target, "-o", "json")
     assert json.loads(outcome.out)["item"]["status"] == "ready"
     assert requests[0]["params"]["runner_id"] == name
 
 
 def test_forget_prints_runner_name(exo, node):
-    node(forget=result({"revision": 9, "item": RUNNER}))
+    node(forget=reply_with({"revision": 9, "item": RUNNER}))
     assert exo("runners", "forget", "i-abc-0", "-o", "name").out == "runner/i-abc-0\n"
 
 
 def test_unknown_runner_exits_3(exo, node):
-    node(runner_logs=error(NotFoundError("no runner x", "exo runners")))
+    node(runner_logs=fail_with(NotFoundError("no runner x", "exo runners")))
     assert exo("runners", "logs", "x").code == 3
 
 
@@ -177,7 +179,7 @@ def test_node_logs_parses_lines_into_json(exo, home):
 
 
 def test_node_logs_fetches_remote_log_over_rpc(exo, node):
-    requests = node(node_logs=script({"type": "line", "text": "hello"}, ends={})).asked
+    requests = node(node_logs=reply_with_events({"type": "line", "text": "hello"}, outcome={})).requests
     assert exo("node", "logs", "node/desk", "-n", "3").out == "hello\n"
     assert requests[0]["params"] == {"node_id": "desk", "lines": 3, "follow": False}
 

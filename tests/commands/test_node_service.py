@@ -11,7 +11,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not run: requir
 
 
 @pytest.fixture
-def system(tmp_path, monkeypatch):
+def unit_dir(tmp_path, monkeypatch):
     """Put a systemctl stub that always succeeds on PATH and return the unit directory."""
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
@@ -22,36 +22,36 @@ def system(tmp_path, monkeypatch):
     return tmp_path / "config" / "systemd" / "user"
 
 
-def test_install_print_shows_unit_without_writing(exo, system):
+def test_install_print_shows_unit_without_writing(exo, unit_dir):
     completed = exo(
         "node", "service", "install", "--print", "--listen", "10.0.0.1:7101", "--no-vote", "--peer", "b:7101"
     )
     assert completed.code == 0, completed
     assert "exo_cli node start --no-vote --listen=10.0.0.1:7101 --peer=b:7101\n" in completed.out
-    assert not system.exists()
+    assert not unit_dir.exists()
 
 
 @pytest.mark.parametrize("args", [("--keep-alive", "soon"), ("--listen", "nowhere"), ("--strict", "--peer", "b:7101")])
-def test_install_rejects_invalid_node_options(exo, system, args):
+def test_install_rejects_invalid_node_options(exo, unit_dir, args):
     assert exo("node", "service", "install", *args).code == 2
-    assert not system.exists()
+    assert not unit_dir.exists()
 
 
-def test_install_and_uninstall_are_idempotent(exo, system):
+def test_install_and_uninstall_are_idempotent(exo, unit_dir):
     first, again = exo("node", "service", "install"), exo("node", "service", "install")
     assert (first.code, again.code) == (0, 0), (first, again)
     assert "loginctl enable-linger" in first.err
     assert "already running" in again.err
-    assert len(list(system.iterdir())) == 1
+    assert len(list(unit_dir.iterdir())) == 1
     assert exo("node", "service", "uninstall").code == 0
-    assert list(system.iterdir()) == []
+    assert list(unit_dir.iterdir()) == []
     assert "no service" in exo("node", "service", "uninstall").err
 
 
-def test_install_does_not_replace_manually_started_node(exo, system, monkeypatch):
+def test_install_does_not_replace_manually_started_node(exo, unit_dir, monkeypatch):
     monkeypatch.setenv("EXO_ENDPOINT", "127.0.0.1:9")  # ignored: the service is always local
     with FakeNode(find_paths().control_socket, {}):
         completed = exo("node", "service", "install")
     assert completed.code == 11
     assert "exo node stop" in completed.err
-    assert not system.exists()
+    assert not unit_dir.exists()

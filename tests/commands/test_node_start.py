@@ -10,11 +10,11 @@ from pydantic import ValidationError
 from exo_cli.commands.node import MAX_NAME_LENGTH
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
-PORTS = "port must be 1 to 65533 (a node uses three consecutive ports)"
-CHAOS = "exo node start --chaos drop=5%,lose=1%,delay=10ms-200ms,seed=7"
-REFUSED = [
+PORT_ERROR = "port must be 1 to 65533 (a node uses three consecutive ports)"
+CHAOS_HINT = "exo node start --chaos drop=5%,lose=1%,delay=10ms-200ms,seed=7"
+INVALID_OPTIONS = [
     (("--name", "x" * 129), "--name has 129 characters, at most 128 are allowed", "exo node start --name desk"),
     (("--name", ""), "--name is empty", "exo node start --name desk"),
     (("--name", " "), "--name is empty", "exo node start --name desk"),
@@ -27,21 +27,29 @@ REFUSED = [
         "--peer: invalid address (expected host:port): 'nonsense'",
         "exo node start --peer HOST:7101",
     ),
-    (("--peer", "a:0"), f"--peer: {PORTS}: 'a:0'", "exo node start --peer HOST:7101"),
-    (("--listen", "a:65534"), f"--listen: {PORTS}: 'a:65534'", "exo node start --listen 127.0.0.1:7101"),
-    (("--chaos", "drop=5"), "--chaos: drop='5' is not a percentage such as 5%", CHAOS),
-    (("--chaos", "drop=101%"), "--chaos: drop='101%' is not a percentage such as 5%", CHAOS),
-    (("--chaos", "delay=9ms-2ms"), "--chaos: delay='9ms-2ms' is not a duration such as 50ms or 2s, or a range", CHAOS),
-    (("--chaos", "seed=x"), "--chaos: seed='x' is not a non-negative integer", CHAOS),
-    (("--chaos", "fire=1%"), "--chaos: unknown setting 'fire=1%' (expected one of drop=, lose=, delay=, seed=", CHAOS),
-    (("--chaos", "lose=1%,lose=2%"), "--chaos: lose is set more than once", CHAOS),
-    (("--chaos", ""), "--chaos: unknown setting '' (expected one of drop=", CHAOS),
-    (("--listen", "a:" + "9" * 5000), f"--listen: {PORTS}", "exo node start --listen 127.0.0.1:7101"),
+    (("--peer", "a:0"), f"--peer: {PORT_ERROR}: 'a:0'", "exo node start --peer HOST:7101"),
+    (("--listen", "a:65534"), f"--listen: {PORT_ERROR}: 'a:65534'", "exo node start --listen 127.0.0.1:7101"),
+    (("--chaos", "drop=5"), "--chaos: drop='5' is not a percentage such as 5%", CHAOS_HINT),
+    (("--chaos", "drop=101%"), "--chaos: drop='101%' is not a percentage such as 5%", CHAOS_HINT),
+    (
+        ("--chaos", "delay=9ms-2ms"),
+        "--chaos: delay='9ms-2ms' is not a duration such as 50ms or 2s, or a range",
+        CHAOS_HINT,
+    ),
+    (("--chaos", "seed=x"), "--chaos: seed='x' is not a non-negative integer", CHAOS_HINT),
+    (
+        ("--chaos", "fire=1%"),
+        "--chaos: unknown setting 'fire=1%' (expected one of drop=, lose=, delay=, seed=",
+        CHAOS_HINT,
+    ),
+    (("--chaos", "lose=1%,lose=2%"), "--chaos: lose is set more than once", CHAOS_HINT),
+    (("--chaos", ""), "--chaos: unknown setting '' (expected one of drop=", CHAOS_HINT),
+    (("--listen", "a:" + "9" * 5000), f"--listen: {PORT_ERROR}", "exo node start --listen 127.0.0.1:7101"),
 ]
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
-@pytest.mark.parametrize(("args", "expected", "hint"), REFUSED)
+@pytest.mark.parametrize(("args", "expected", "hint"), INVALID_OPTIONS)
 def test_start_rejects_invalid_options_before_creating_home(exo, home, detach, args, expected, hint):
     outcome = exo("node", "start", *detach, *args)
     assert (outcome.code, outcome.out) == (2, "")
@@ -57,16 +65,16 @@ def test_start_validates_engine_from_environment(exo, monkeypatch):
 
 
 def test_name_length_limit_matches_node_facts():
-    def facts(characters):
-        return NodeFacts(name="x" * characters, version="1", memory_bytes=1, memory_available_bytes=1, cores=1)
+    def make_facts(length):
+        return NodeFacts(name="x" * length, version="1", memory_bytes=1, memory_available_bytes=1, cores=1)
 
-    assert len(facts(MAX_NAME_LENGTH).name) == MAX_NAME_LENGTH
+    assert len(make_facts(MAX_NAME_LENGTH).name) == MAX_NAME_LENGTH
     with pytest.raises(ValidationError):
-        facts(MAX_NAME_LENGTH + 1)
+        make_facts(MAX_NAME_LENGTH + 1)
 
 
 def test_stop_timeout_suggests_sigkill(exo, node):
-    node(stop=result({"pid": os.getpid()}))
+    node(stop=reply_with({"pid": os.getpid()}))
     outcome = exo("node", "stop", "--timeout", "0")
     assert outcome.code == 6
     assert outcome.err.splitlines()[-1] == f"hint: kill -9 {os.getpid()}"

@@ -14,7 +14,7 @@ from exo_cli.engine.core.errors import (
     NotFoundError,
     WaitTimeoutError,
 )
-from tests.support.fake_rpc_server import error, result, script
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 ITEM = {
     "instance_id": "i-abc",
@@ -26,13 +26,13 @@ ITEM = {
     "progress": "3 of 30 layers",
     "error": None,
 }
-PLACED = result({"revision": 8, "item": {**ITEM, "changed": "created"}})
+PLACED = reply_with({"revision": 8, "item": {**ITEM, "changed": "created"}})
 READY = {"item": {**ITEM, "status": "ready"}}
-BECOMES_READY = script({"type": "progress", "item": ITEM}, ends=READY)
+BECOMES_READY = reply_with_events({"type": "progress", "item": ITEM}, outcome=READY)
 
 
 def test_place_prints_only_instance_id_to_stdout(exo, node):
-    requests = node(place=PLACED, wait=BECOMES_READY).asked
+    requests = node(place=PLACED, wait=BECOMES_READY).requests
     outcome = exo("place", "smollm2", "--min-nodes", "2", "--strategy", "pipeline", "--nodes", "node/n-a,n-b")
     assert (outcome.code, outcome.out) == (0, "i-abc\n")
     assert outcome.err == "smollm2: loading, 3 of 30 layers\nsmollm2: ready\n"
@@ -56,7 +56,7 @@ def test_place_prints_only_instance_id_to_stdout(exo, node):
 @pytest.mark.parametrize(("value", "expected"), [("90s", 90), ("600", 600), ("1h", 3600), ("forever", 0)])
 def test_place_sends_keep_alive_and_reports_evictions(exo, node, value, expected):
     item = {**ITEM, "changed": "created", "evicted": ["i-old"]}
-    requests = node(place=result({"revision": 8, "item": item})).asked
+    requests = node(place=reply_with({"revision": 8, "item": item})).requests
     outcome = exo("place", "smollm2", "--no-wait", "--keep-alive", value, "--evict")
     assert (outcome.code, outcome.err) == (0, "evicting idle instance i-old\n")
     params = requests[0]["params"]
@@ -80,13 +80,13 @@ def test_place_supports_json_and_name_output(exo, node):
 
 
 def test_place_does_not_wait_for_ready_instance(exo, node):
-    requests = node(place=result({"revision": 8, "item": {**READY["item"], "changed": "unchanged"}})).asked
+    requests = node(place=reply_with({"revision": 8, "item": {**READY["item"], "changed": "unchanged"}})).requests
     assert exo("place", "smollm2").out == "i-abc\n"
     assert len(requests) == 1
 
 
 def test_place_no_wait_returns_immediately(exo, node):
-    requests = node(place=PLACED).asked
+    requests = node(place=PLACED).requests
     assert exo("place", "smollm2", "--no-wait").out == "i-abc\n"
     assert len(requests) == 1
 
@@ -105,14 +105,14 @@ def test_place_no_wait_returns_immediately(exo, node):
 def test_model_path_is_resolved_on_the_client(exo, node, tmp_path, monkeypatch, value, expected):
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
-    requests = node(place=PLACED).asked
+    requests = node(place=PLACED).requests
     exo("place", value, "--no-wait")
     resolved = expected.format(cwd=tmp_path / "here", above=tmp_path, home=Path.home())
     assert requests[0]["params"]["model"] == resolved
 
 
 def test_dry_run_prints_plan_as_json(exo, node):
-    requests = node(place=PLACED).asked
+    requests = node(place=PLACED).requests
     assert json.loads(exo("place", "smollm2", "--dry-run", "-o", "json").out)["item"]["nodes"] == ["n-a"]
     assert len(requests) == 1
 
@@ -141,7 +141,7 @@ PLANNED = {
 
 
 def test_dry_run_prints_memory_table(exo, node):
-    node(place=result({"revision": 8, "item": PLANNED}))
+    node(place=reply_with({"revision": 8, "item": PLANNED}))
     outcome = exo("place", "smollm2", "--dry-run")
     header, row = outcome.out.splitlines()
     assert header.split() == ["NODE", "NAME", "LAYERS", "NEEDS", "USABLE", "FREE", "KEPT", "BACK", "PROMISED"]
@@ -154,7 +154,7 @@ def test_dry_run_prints_memory_table(exo, node):
 def test_dry_run_all_lists_every_placement_option(exo, node, why_not, code):
     pipeline = {"strategy": "pipeline", "n_nodes": 2, "nodes": ["n-a", "n-b"], "layers": [[0, 5], [5, 30]]}
     infeasible = {"strategy": "tensor", "n_nodes": None, "why_not": "it has 3 heads"}
-    requests = node(place=result({"revision": 8, "items": [{**pipeline, "why_not": why_not}, infeasible]})).asked
+    requests = node(place=reply_with({"revision": 8, "items": [{**pipeline, "why_not": why_not}, infeasible]})).requests
     outcome = exo("place", "smollm2", "--dry-run", "--all")
     assert outcome.code == code
     assert "0-5,5-30" in outcome.out
@@ -163,7 +163,7 @@ def test_dry_run_all_lists_every_placement_option(exo, node, why_not, code):
 
 
 def test_layers_option_sets_nodes_and_layer_counts(exo, node):
-    requests = node(place=PLACED).asked
+    requests = node(place=PLACED).requests
     assert exo("place", "smollm2", "--layers", "a=2, node/b=28", "--no-wait").code == 0
     assert (requests[0]["params"]["nodes"], requests[0]["params"]["layers"]) == (["a", "b"], [2, 28])
 
@@ -202,7 +202,7 @@ def test_place_requires_a_model(exo):
 
 
 def test_place_applies_saved_plan(exo, node, tmp_path):
-    requests = node(place=result({"revision": 8, "item": PLANNED}), wait=BECOMES_READY).asked
+    requests = node(place=reply_with({"revision": 8, "item": PLANNED}), wait=BECOMES_READY).requests
     (tmp_path / "plan.json").write_text(exo("place", "smollm2", "--dry-run", "-o", "json").out)
     assert exo("place", "--plan", str(tmp_path / "plan.json")).out == "i-abc\n"
     assert exo("place", "--plan", "-", "--dry-run", stdin=(tmp_path / "plan.json").read_text()).code == 0
@@ -232,7 +232,7 @@ def test_place_rejects_invalid_plan_file(exo, tmp_path, text, code, expected):
 
 def test_force_warns_about_memory_overcommit(exo, node):
     item = {**READY["item"], "changed": "created", "context_tokens": 512, "missing_bytes": 3 << 30}
-    node(place=result({"revision": 8, "item": item}))
+    node(place=reply_with({"revision": 8, "item": item}))
     outcome = exo("place", "smollm2", "--force")
     assert (outcome.code, outcome.out) == (0, "i-abc\n")
     assert outcome.err == (
@@ -245,7 +245,7 @@ def test_force_warns_about_memory_overcommit(exo, node):
     ("reason", "code"), [(BadStateError("the runner died"), 7), (WaitTimeoutError("still loading"), 6)]
 )
 def test_place_fails_when_instance_never_becomes_ready(exo, node, reason, code):
-    node(place=PLACED, wait=script({"type": "progress", "item": ITEM}, ends=reason))
+    node(place=PLACED, wait=reply_with_events({"type": "progress", "item": ITEM}, outcome=reason))
     outcome = exo("place", "smollm2")
     assert (outcome.code, outcome.out) == (code, "i-abc\n")
     assert outcome.err.splitlines()[-3:] == [
@@ -258,7 +258,9 @@ def test_place_fails_when_instance_never_becomes_ready(exo, node, reason, code):
 
 def test_infeasible_error_includes_memory_details(exo, node):
     details = {"needed_bytes": 5, "usable_bytes": {"n-a": 3}, "missing_bytes": 2}
-    node(place=error(InfeasibleError("big needs 5 MiB; usable: n-a 3 MiB", "exo place big --force", details=details)))
+    node(
+        place=fail_with(InfeasibleError("big needs 5 MiB; usable: n-a 3 MiB", "exo place big --force", details=details))
+    )
     outcome = exo("place", "big")
     assert outcome.code == 9
     assert outcome.err == "error: big needs 5 MiB; usable: n-a 3 MiB\nhint: exo place big --force\n"
@@ -267,7 +269,7 @@ def test_infeasible_error_includes_memory_details(exo, node):
 
 
 def test_interrupted_place_reports_that_placement_continues(node, start_program):
-    node(place=PLACED, wait=script({"type": "progress", "item": ITEM}, ends=None))
+    node(place=PLACED, wait=reply_with_events({"type": "progress", "item": ITEM}, outcome=None))
     process = start_program("place", "smollm2")
     assert process.stdout.readline() == b"i-abc\n"
     process.stderr.readline()
@@ -277,21 +279,21 @@ def test_interrupted_place_reports_that_placement_continues(node, start_program)
     assert stderr == b"interrupted; i-abc is still being placed (exo delete i-abc cancels it)\n"
 
 
-def _deleting(refused=()):
+def _make_delete_handler(errors=()):
     def method(params):
         name = params["instance_id"]
-        if name in refused:
-            raise refused[name]
+        if name in errors:
+            raise errors[name]
         return {"revision": 9, "item": {"instance_id": f"{name}-full", "status": "deleting"}}
         yield {}
 
     return method
 
 
-def _waiting(refused=()):
+def _make_wait_handler(errors=()):
     def method(params):
-        if params["instance_id"] in refused:
-            raise refused[params["instance_id"]]
+        if params["instance_id"] in errors:
+            raise errors[params["instance_id"]]
         return {"item": {}}
         yield {}
 
@@ -299,7 +301,7 @@ def _waiting(refused=()):
 
 
 def test_delete_waits_and_confirms_each_instance(exo, node):
-    requests = node(delete=_deleting(), wait=_waiting()).asked
+    requests = node(delete=_make_delete_handler(), wait=_make_wait_handler()).requests
     outcome = exo("delete", "i-a", "instance/i-b", "i-a")
     assert (outcome.code, outcome.out) == (0, "deleted i-a-full\ndeleted i-b-full\n")
     assert outcome.err == "deleting i-a-full\ndeleting i-b-full\n"
@@ -313,7 +315,10 @@ def test_delete_tries_all_targets_and_exits_with_worst_code(exo, node):
         "i-x": NotFoundError("no instance i-x", "exo runners"),
         "i-y": ConflictError("i-y changed", "exo runners"),
     }
-    node(delete=_deleting(errors), wait=_waiting({"i-b-full": WaitTimeoutError("i-b still there", "exo runners")}))
+    node(
+        delete=_make_delete_handler(errors),
+        wait=_make_wait_handler({"i-b-full": WaitTimeoutError("i-b still there", "exo runners")}),
+    )
     outcome = exo("delete", "i-x", "i-a", "i-y", "i-b")
     assert outcome.code == 11
     assert outcome.out == "deleted i-a-full\n"
@@ -327,25 +332,25 @@ def test_delete_tries_all_targets_and_exits_with_worst_code(exo, node):
 
 
 def test_delete_unknown_id_exits_3_unless_ignore_not_found(exo, node):
-    node(delete=error(NotFoundError("no instance", "exo runners")))
+    node(delete=fail_with(NotFoundError("no instance", "exo runners")))
     assert exo("delete", "i-x").code == 3
     outcome = exo("delete", "i-x", "--ignore-not-found")
     assert (outcome.code, outcome.out, outcome.err) == (0, "", "i-x not found\n")
 
 
 def test_delete_succeeds_when_instance_disappears_during_wait(exo, node):
-    node(delete=_deleting(), wait=error(NotFoundError("no instance", "exo runners")))
+    node(delete=_make_delete_handler(), wait=fail_with(NotFoundError("no instance", "exo runners")))
     assert exo("delete", "i-a").code == 0
 
 
 def test_delete_no_wait_does_not_confirm_deletion(exo, node):
-    node(delete=_deleting())
+    node(delete=_make_delete_handler())
     outcome = exo("delete", "i-a", "--no-wait")
     assert (outcome.code, outcome.out, outcome.err) == (0, "", "deleting i-a-full\n")
 
 
 def test_delete_reads_ids_from_stdin(exo, node):
-    requests = node(delete=_deleting(), wait=_waiting()).asked
+    requests = node(delete=_make_delete_handler(), wait=_make_wait_handler()).requests
     outcome = exo("delete", "-", stdin="instance/i-a\n\ni-b\n")
     assert outcome.out == "deleted i-a-full\ndeleted i-b-full\n"
     requests.clear()
@@ -354,5 +359,5 @@ def test_delete_reads_ids_from_stdin(exo, node):
 
 
 def test_delete_exits_1_on_node_failure(exo, node):
-    node(delete=error(FailedError("the log is read-only: the disk is full", "df")))
+    node(delete=fail_with(FailedError("the log is read-only: the disk is full", "df")))
     assert exo("delete", "i-a").code == 1

@@ -11,14 +11,14 @@ import sys
 import pytest
 
 from exo_cli.engine.system.installation import install_command
-from tests.support.fake_rpc_server import STARTED, chunks, result, script
+from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with, reply_with_events
 
 READY = {"items": [{"model": "m", "status": "ready"}]}
 CHAT = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True})
 
 
 @pytest.fixture
-def serving(start_program):
+def start_server(start_program):
     """Return a function that starts `exo serve` and returns its process and port."""
 
     def start(listen="127.0.0.1:0", *args):
@@ -31,53 +31,56 @@ def serving(start_program):
     return start
 
 
-def ended(process):
+def wait_for_exit(process):
     """Return the exit code and remaining stderr of the process."""
     _, stderr = process.communicate(timeout=10)
     return process.returncode, stderr.decode()
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGHUP])
-def test_serve_stops_cleanly_on_signal(node, serving, signum):
-    node(instances=result(READY))
-    process, port = serving()
+def test_serve_stops_cleanly_on_signal(node, start_server, signum):
+    node(instances=reply_with(READY))
+    process, port = start_server()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     connection.request("GET", "/health")
     assert json.load(connection.getresponse()) == {"status": "ready", "models": ["m"]}
     process.send_signal(signum)
-    assert ended(process) == (0, "stopping\n")
+    assert wait_for_exit(process) == (0, "stopping\n")
     connection.close()
 
 
-def test_serve_warns_and_keeps_running_without_a_node(serving):
-    process, _ = serving()
+def test_serve_warns_and_keeps_running_without_a_node(start_server):
+    process, _ = start_server()
     assert process.stderr.readline().startswith(b"warning: no node is running at unix:")
     process.terminate()
-    assert ended(process)[0] == 0
+    assert wait_for_exit(process)[0] == 0
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="not run: needs IPv6")
-def test_serve_listens_on_ipv6(node, serving):
-    node(instances=result(READY))
-    process, port = serving("[::1]:0")
+def test_serve_listens_on_ipv6(node, start_server):
+    node(instances=reply_with(READY))
+    process, port = start_server("[::1]:0")
     connection = http.client.HTTPConnection("::1", port, timeout=10)
     connection.request("GET", "/v1/models")
     assert connection.getresponse().status == 200
     connection.close()
     process.terminate()
-    assert ended(process)[0] == 0
+    assert wait_for_exit(process)[0] == 0
 
 
-def test_second_signal_forces_exit_despite_stalled_client(node, serving):
-    node(instances=result(READY), chat=script(STARTED, *chunks(*["x" * 100_000] * 200), ends=None))
-    process, port = serving()
+def test_second_signal_forces_exit_despite_stalled_client(node, start_server):
+    node(
+        instances=reply_with(READY),
+        chat=reply_with_events(STARTED, *make_chunk_events(*["x" * 100_000] * 200), outcome=None),
+    )
+    process, port = start_server()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     connection.request("POST", "/v1/chat/completions", CHAT)
     assert connection.getresponse().status == 200
     process.terminate()
     assert process.stderr.readline() == b"stopping\n"
     process.terminate()
-    assert ended(process) == (128 + signal.SIGTERM, "")
+    assert wait_for_exit(process) == (128 + signal.SIGTERM, "")
     connection.close()
 
 

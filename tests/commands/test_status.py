@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
-WELL = {
+HEALTHY = {
     "health": "ok",
     "faults": [],
     "cluster_id": "c-1",
@@ -31,7 +31,7 @@ def test_status_prints_cluster_summary(exo, node):
         "downloads": [download],
         "faults": [LOADING],
     }
-    node(status=result({"revision": 7, "item": WELL | overrides}))
+    node(status=reply_with({"revision": 7, "item": HEALTHY | overrides}))
     outcome = exo("status")
     assert (outcome.code, outcome.err) == (0, "")
     assert [line.split(maxsplit=1) for line in outcome.out.splitlines()] == [
@@ -48,8 +48,13 @@ def test_status_prints_cluster_summary(exo, node):
 
 
 def test_status_supports_json_name_and_wide_output(exo, node):
-    node(status=result({"revision": 7, "item": WELL}))
-    assert json.loads(exo("status", "-o", "json").out) == {"kind": "Status", "schema": 1, "revision": 7, "item": WELL}
+    node(status=reply_with({"revision": 7, "item": HEALTHY}))
+    assert json.loads(exo("status", "-o", "json").out) == {
+        "kind": "Status",
+        "schema": 1,
+        "revision": 7,
+        "item": HEALTHY,
+    }
     assert exo("status", "-o", "name").out == "cluster/c-1\n"
     assert "node_states" in exo("status", "-o", "wide").out
 
@@ -59,7 +64,7 @@ def test_status_supports_json_name_and_wide_output(exo, node):
 )
 @pytest.mark.parametrize("output_format", ["plain", "json"])
 def test_check_exit_code_reflects_worst_fault(exo, node, health, faults, code, output_format):
-    node(status=result({"revision": 7, "item": WELL | {"health": health, "faults": faults}}))
+    node(status=reply_with({"revision": 7, "item": HEALTHY | {"health": health, "faults": faults}}))
     assert exo("status", "-o", output_format).code == 0
     outcome = exo("status", "--check", "-o", output_format)
     assert outcome.code == code

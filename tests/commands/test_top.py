@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.ui.top import TopSnapshot, render_detail_page, render_top
 from tests.e2e.cluster import wait_until
-from tests.support.fake_rpc_server import error, result, script
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 from tests.support.terminal import Terminal
 
 NODES = [
@@ -33,15 +33,15 @@ REASONS = [{"runner_id": "i-y-0", "node_id": "n-a", "status": "RunnerReady", "st
 @pytest.fixture
 def cluster(node):
     return node(
-        status=result({"item": {"cluster_id": "c-1", "health": "ok"}}),
-        nodes=result({"items": NODES}),
-        runners=result({"revision": 9, "items": RUNNERS}),
-        tasks=result({"items": TASKS, "silent": []}),
-        why=result({"items": REASONS}),
-        runner_logs=script({"type": "line", "text": "loading \x1b[2J"}, ends={}),
-        delete=result({"item": {}}),
-        cancel_task=error(NotFoundError("no task 't-1'", "exo tasks")),
-        node=result({"item": {"log_dir": os.path.abspath("tests/data/none")}}),  # noqa: PTH100
+        status=reply_with({"item": {"cluster_id": "c-1", "health": "ok"}}),
+        nodes=reply_with({"items": NODES}),
+        runners=reply_with({"revision": 9, "items": RUNNERS}),
+        tasks=reply_with({"items": TASKS, "silent": []}),
+        why=reply_with({"items": REASONS}),
+        runner_logs=reply_with_events({"type": "line", "text": "loading \x1b[2J"}, outcome={}),
+        delete=reply_with({"item": {}}),
+        cancel_task=fail_with(NotFoundError("no task 't-1'", "exo tasks")),
+        node=reply_with({"item": {"log_dir": os.path.abspath("tests/data/none")}}),  # noqa: PTH100
     )
 
 
@@ -60,34 +60,34 @@ def test_top_exits_5_without_a_node(exo):
     assert exo("top").code == 5
 
 
-def asked(cluster, method):
-    return [frame["params"] for frame in cluster.asked if frame.get("method") == method]
+def list_request_params(cluster, method):
+    return [frame["params"] for frame in cluster.requests if frame.get("method") == method]
 
 
 def test_top_keys_select_inspect_and_delete(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:
-        terminal.wait_shows("\x1b[7mn-a")
+        terminal.wait_for_output("\x1b[7mn-a")
         terminal.press("d", "cannot delete a node")
         terminal.press("jj", "\x1b[7mi-y-0")
         terminal.press("l", "loading \\x1b[2J")
-        assert asked(cluster, "runner_logs")[0]["runner_id"] == "i-y-0"
+        assert list_request_params(cluster, "runner_logs")[0]["runner_id"] == "i-y-0"
         terminal.press("\x1b", "\x1b[7mi-y-0")
         terminal.press("w", "it is ready")
         terminal.press("h", "\x1b[7mi-y-0")
         terminal.press("d", "delete i-y (my) and cancel its requests? [y/N]")
         terminal.press("q", "up/down: select")
-        assert asked(cluster, "delete") == []
+        assert list_request_params(cluster, "delete") == []
         terminal.press("d", "[y/N]")
         terminal.press("y", "stopping i-y-0")
-        assert [params["instance_id"] for params in asked(cluster, "delete")] == ["i-y"]
+        assert [params["instance_id"] for params in list_request_params(cluster, "delete")] == ["i-y"]
         terminal.press("j", "\x1b[7mt-1")
         terminal.press("l", "tasks have no logs")
         terminal.press("d", "cancel t-1? [y/N]")
         terminal.press("y", "no task 't-1'")
         terminal.press("r", "exo replay exited with 3")
-        os.write(terminal.terminal, b"q")
-        assert terminal.wait_ends() == 0
+        os.write(terminal.master_fd, b"q")
+        assert terminal.wait_for_exit() == 0
     finally:
         terminal.close()
 
@@ -95,12 +95,12 @@ def test_top_keys_select_inspect_and_delete(cluster, program_path):
 def test_delete_confirmation_keeps_target_when_selection_changes(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:
-        terminal.wait_shows("\x1b[7mn-a")
+        terminal.wait_for_output("\x1b[7mn-a")
         terminal.press("jd", "delete i-x (mx) and cancel its requests?")
-        cluster.methods["runners"] = result({"revision": 10, "items": RUNNERS[1:]})
+        cluster.methods["runners"] = reply_with({"revision": 10, "items": RUNNERS[1:]})
         terminal.press("", "1 runner,")
         terminal.press("y", "stopping i-x-0")
-        assert [params["instance_id"] for params in asked(cluster, "delete")] == ["i-x"]
+        assert [params["instance_id"] for params in list_request_params(cluster, "delete")] == ["i-x"]
     finally:
         terminal.close()
 
@@ -108,13 +108,13 @@ def test_delete_confirmation_keeps_target_when_selection_changes(cluster, progra
 def test_top_reports_lost_node_and_stays_responsive(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:
-        terminal.wait_shows("\x1b[7mn-a")
-        wait_until(lambda: len(asked(cluster, "status")) > 1, "a second poll on a new connection")
+        terminal.wait_for_output("\x1b[7mn-a")
+        wait_until(lambda: len(list_request_params(cluster, "status")) > 1, "a second poll on a new connection")
         cluster.close()
         terminal.press("", "no node is running")
         terminal.press("j", "\x1b[7mi-x-0")
-        os.write(terminal.terminal, b"q")
-        assert terminal.wait_ends() == 0
+        os.write(terminal.master_fd, b"q")
+        assert terminal.wait_for_exit() == 0
     finally:
         terminal.close()
 

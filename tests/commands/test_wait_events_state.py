@@ -11,8 +11,8 @@ from exo_cli.engine.core.events import NodeJoined
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.system.paths import find_paths
-from tests.support.builders import a_node, a_record
-from tests.support.fake_rpc_server import error, result, script
+from tests.support.builders import make_node_facts, make_record
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 READY = {"target": "instance/i-abc", "instance_id": "i-abc", "status": "ready", "progress": "1/1 runners ready"}
 
@@ -20,7 +20,7 @@ READY = {"target": "instance/i-abc", "instance_id": "i-abc", "status": "ready", 
 def test_wait_prints_progress_and_final_status(exo, node):
     progress = {"type": "progress", "item": {**READY, "status": "loading", "progress": "loading layer 1/4"}}
     start_frame = {"type": "begun", "after": 7, "term": 1}
-    requests = node(wait=script(start_frame, progress, ends={"item": READY, "items": [READY]})).asked
+    requests = node(wait=reply_with_events(start_frame, progress, outcome={"item": READY, "items": [READY]})).requests
     outcome = exo("wait", "i-a", "node/desk", "i-a", "--for", "running", "--any", "--timeout", "2m")
     assert (outcome.code, outcome.err) == (0, "i-abc: loading, loading layer 1/4\n")
     assert [line.split() for line in outcome.out.splitlines()] == [
@@ -40,7 +40,7 @@ def test_wait_prints_progress_and_final_status(exo, node):
 
 @pytest.mark.parametrize(("value", "seconds"), [("0", 0), ("1.5", 1.5), ("90s", 90), ("1h", 3600)])
 def test_wait_parses_timeout_durations(exo, node, value, seconds):
-    requests = node(wait=script(ends={"items": []})).asked
+    requests = node(wait=reply_with_events(outcome={"items": []})).requests
     assert exo("wait", "i-a", "--timeout", value).code == 0
     assert requests[0]["params"]["timeout_seconds"] == seconds
 
@@ -49,15 +49,15 @@ def test_all_timeout_options_use_time_metavar():
     from exo_cli.app import load_builtin_command
     from exo_cli.commands import COMMANDS
 
-    def options(command):
+    def iter_options(command):
         yield from command.params
         for child in getattr(command, "commands", {}).values():
-            yield from options(child)
+            yield from iter_options(child)
 
     timeout_options = [
         option
         for row in COMMANDS
-        for option in options(load_builtin_command(row.name))
+        for option in iter_options(load_builtin_command(row.name))
         if option.name.endswith("timeout")
     ]
     assert {option.metavar for option in timeout_options} == {"TIME"}
@@ -89,7 +89,7 @@ def test_wait_rejects_unknown_field(exo, target, condition, expected):
 
 @pytest.mark.parametrize(("reason", "code"), [(BadStateError("i failed: x"), 7), (WaitTimeoutError("not ready"), 6)])
 def test_wait_fails_with_the_reason(exo, node, reason, code):
-    node(wait=error(reason))
+    node(wait=fail_with(reason))
     outcome = exo("wait", "i-a")
     assert (outcome.code, outcome.out, outcome.err) == (code, "", f"error: {reason.message}\n")
 
@@ -108,7 +108,7 @@ def test_every_list_command_supports_watch(exo, node, args, resource, item):
     events = [
         {"type": "changed", "revision": revision, "items": item} for revision, item in enumerate(([item], [later], []))
     ]
-    requests = node(watch=script(*events, ends={})).asked
+    requests = node(watch=reply_with_events(*events, outcome={})).requests
     outcome = exo(*args, "--watch", "-o", "jsonl")
     changes = [json.loads(line) for line in outcome.out.splitlines()]
     assert [(item["type"], item["revision"]) for item in changes] == [("ADDED", 0), ("SYNCED", 0), ("DELETED", 2)]
@@ -123,11 +123,11 @@ RECORDS = [
     {"index": 0, "event": {"type": "NodeJoined", "node_id": HOSTILE}},
     {"index": 1, "event": {"type": "InstanceDeleted", "instance_id": "i"}},
 ]
-TOLD = [{"type": "begun", "after": -1}, *({"type": "record", "record": record} for record in RECORDS)]
+EVENT_FRAMES = [{"type": "begun", "after": -1}, *({"type": "record", "record": record} for record in RECORDS)]
 
 
 def test_events_prints_filtered_json_lines(exo, node):
-    requests = node(events=script(*TOLD, ends={})).asked
+    requests = node(events=reply_with_events(*EVENT_FRAMES, outcome={})).requests
     assert [json.loads(line) for line in exo("events").out.splitlines()] == RECORDS
     assert [json.loads(line) for line in exo("events", "--type", "NodeJoined").out.splitlines()] == RECORDS[:1]
     exo("events", "--follow")
@@ -148,7 +148,7 @@ def test_events_prints_filtered_json_lines(exo, node):
 
 def test_events_exec_pipes_each_event_to_command(exo, node, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    node(events=script(*TOLD, ends={}))
+    node(events=reply_with_events(*EVENT_FRAMES, outcome={}))
     source = "import sys; open('kept', 'a').write(sys.stdin.read())"
     outcome = exo("events", "--exec", f"{shlex.quote(sys.executable)} -c {shlex.quote(source)}")
     assert (outcome.code, outcome.out, outcome.err) == (0, "", "")
@@ -167,7 +167,7 @@ def test_events_exec_rejects_invalid_command_before_connecting(exo, command, cod
 
 
 def test_events_exec_reports_script_without_shebang(exo, node, tmp_path):
-    node(events=script(*TOLD, ends={}))
+    node(events=reply_with_events(*EVENT_FRAMES, outcome={}))
     (tmp_path / "hook").write_text("echo hi\n")
     (tmp_path / "hook").chmod(0o700)
     outcome = exo("events", "--exec", f"{tmp_path}/hook")
@@ -179,7 +179,7 @@ def test_events_exec_reports_script_without_shebang(exo, node, tmp_path):
 
 
 def test_state_prints_value_at_path(exo, node):
-    node(state=result({"revision": 7, "item": {"master": "n-a", "nodes": {"n-a": {"facts": {"name": "desk"}}}}}))
+    node(state=reply_with({"revision": 7, "item": {"master": "n-a", "nodes": {"n-a": {"facts": {"name": "desk"}}}}}))
     assert json.loads(exo("state").out)["master"] == "n-a"
     assert exo("state", "-o", "json").out == exo("-o", "json", "state").out == exo("state").out
     assert exo("state", ".nodes.n-a.facts").out == '{"name": "desk"}\n'
@@ -194,7 +194,7 @@ def test_state_at_replays_local_log(exo):
     log = DiskLog.open_or_create(find_paths().log, lambda: header)
     log.append(
         [
-            a_record(NodeJoined(node_id=node_id, facts=a_node(node_id), incarnation=1), index)
+            make_record(NodeJoined(node_id=node_id, facts=make_node_facts(node_id), incarnation=1), index)
             for index, node_id in enumerate("ab")
         ]
     )
@@ -211,21 +211,21 @@ def test_state_at_replays_local_log(exo):
 def test_delete_all_requires_confirmation(exo, node):
     items = [{"instance_id": "i-a", "model": "m"}, {"instance_id": "i-b", "model": "n"}]
     fake_node = node(
-        instances=result({"items": items}),
-        delete=_gone,
-        wait=script(ends={"item": {}}),
+        instances=reply_with({"items": items}),
+        delete=_handle_delete,
+        wait=reply_with_events(outcome={"item": {}}),
     )
     outcome = exo("delete", "--all")
     assert (outcome.code, outcome.out) == (2, "")
     assert outcome.err.endswith("hint: exo delete --all --yes\n")
     assert exo("delete", "--all", "--yes").out == "deleted i-a\ndeleted i-b\n"
-    fake_node.methods["instances"] = result({"items": []})
+    fake_node.methods["instances"] = reply_with({"items": []})
     outcome = exo("delete", "--all")
     assert (outcome.code, outcome.out, outcome.err) == (0, "", "no instances\n")
     assert exo("delete", "--all", "i-a").code == 2
     assert exo("delete").code == 2
 
 
-def _gone(params):
+def _handle_delete(params):
     return {"item": {"instance_id": params["instance_id"], "status": "deleting"}}
     yield {}

@@ -94,7 +94,7 @@ def test_doctor_checks(home):
 
 
 def test_http_routes_request_fields_and_metrics(home):
-    server = home.begin("serve", "--listen", "127.0.0.1:0")
+    server = home.spawn("serve", "--listen", "127.0.0.1:0")
     address = wait_until(lambda: re.search(r"127\.0\.0\.1:\d+", server.err), "the server's address", 60)[0]
 
     def http_get(path):

@@ -10,7 +10,7 @@ import pytest
 
 from exo_cli.engine.probe import install_fingerprint, probe_backends
 from tests.compat.fixtures import RELEASE, assert_superset, json_entries, read_fixture
-from tests.support.fake_hub import Hub, running
+from tests.support.fake_hub import FakeHub, serve_hub
 
 MODEL_DIR = RELEASE / "home" / "models" / "org--tiny"
 
@@ -64,8 +64,10 @@ def test_hub_frames_and_manifest(tmp_path):
     }
     entries = set()
     for name, args in requests.items():
-        hub = Hub(files=files, found=[{"id": "org/tiny", "downloads": 1}], status=404 if name == "missing" else None)
-        with running(hub), spawn_module("hub", *args, HF_ENDPOINT=hub.url) as process:
+        hub = FakeHub(
+            files=files, search_results=[{"id": "org/tiny", "downloads": 1}], status=404 if name == "missing" else None
+        )
+        with serve_hub(hub), spawn_module("hub", *args, HF_ENDPOINT=hub.url) as process:
             output = process.stdout.read().decode().replace(str(tmp_path), "FOLDER").replace(hub.url, "URL")
         # Only the last frame of each kind: intermediate progress depends on timing.
         frames = {kind: body for line in output.splitlines() for kind, body in json.loads(line).items()}

@@ -8,33 +8,33 @@ import pytest
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
-from tests.engine.inference.llamacpp_env import with_llamacpp
-from tests.engine.inference.tiny_models import TOLD, write_gguf_model
-from tests.engine.runner.child_harness import Child, a_chat, tokens_of
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.engine.inference.tiny_models import TOOL_RESPONSE_TOKENS, write_gguf_model
+from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
 
 LAYERS, CONTEXT = 2, 512
 SCRIPT = 'seats 8\nrate 2000\nrepeat forever token "w{n} "'
-MODELS = ("llamacpp", "mlx")
+REAL_ENGINES = ("llamacpp", "mlx")
 
 
 @pytest.fixture(scope="module")
-def start(tmp_path_factory):
+def start_runner(tmp_path_factory):
     """Return a function that starts a runner with the given engine and waits until it is ready."""
     directory = tmp_path_factory.mktemp("engines")
     (directory / "script").write_text(SCRIPT)
     model = write_gguf_model(directory / "m.gguf", layers=LAYERS, context=CONTEXT)
 
-    def started(engine):
-        child = Child(cache=directory / "cache", env=with_llamacpp() if engine == "llamacpp" else {})
+    def spawn(engine):
+        child = RunnerProcess(cache=directory / "cache", env=require_llamacpp_env() if engine == "llamacpp" else {})
         name = f"scripted:{directory / 'script'}" if engine == "scripted" else engine
         child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT)
         return child
 
-    return started
+    return spawn
 
 
 @pytest.fixture(scope="module")
-def held():
+def shared_runners():
     """Runner processes reused across this module, keyed by engine."""
     children = {}
     yield children
@@ -42,61 +42,61 @@ def held():
         child.close()
 
 
-def for_each(*engines):
+def parametrize_engines(*engines):
     return pytest.mark.parametrize("child", engines, indirect=True)
 
 
 @pytest.fixture
-def child(request, start, held):
+def child(request, start_runner, shared_runners):
     """The shared runner for one engine. It must survive each test."""
-    if request.param not in held:
-        held[request.param] = start(request.param)
-    held[request.param].reports.clear()
-    yield held[request.param]
-    assert held[request.param].alive()
+    if request.param not in shared_runners:
+        shared_runners[request.param] = start_runner(request.param)
+    shared_runners[request.param].reports.clear()
+    yield shared_runners[request.param]
+    assert shared_runners[request.param].alive()
 
 
-every_engine = for_each("scripted", *MODELS)
-every_model = for_each(*MODELS)
+every_engine = parametrize_engines("scripted", *REAL_ENGINES)
+every_real_engine = parametrize_engines(*REAL_ENGINES)
 
 
 @every_engine
 def test_generation_streams_tokens_and_reports_usage(child):
     """The output is long enough that every engine needs several step reports."""
-    params = a_chat("one two three", temperature=0, max_tokens=300)
+    params = make_chat_params("one two three", temperature=0, max_tokens=300)
     child.send(Generate(task_id="t", params=params.model_copy(update={"logit_bias": ((5, 100.0),)})))
-    done = child.until_done("t")
+    done = child.wait_for_done("t")
     steps = [report for report in child.reports if isinstance(report, Step)]
     assert done.reason == "length"
-    assert done.usage.tokens == sum(map(tokens_of, steps)) == 300
+    assert done.usage.tokens == sum(map(count_tokens, steps)) == 300
     assert done.usage.prompt_tokens >= 3
     assert 0 < done.usage.first_token_seconds <= done.usage.seconds
     assert len(steps) > 1, "output must be streamed"
-    assert len(child.text_of("t")) >= 300
+    assert len(child.generated_text("t")) >= 300
 
 
 @every_engine
 def test_same_seed_reproduces_output(child):
     for name, seed in (("a", 7), ("b", 7), ("c", None)):
-        child.ask(name, temperature=1.5, seed=seed, max_tokens=30)
-        random_seed = child.until_done(name).seed
-    assert child.text_of("a") == child.text_of("b") != ""
+        child.submit(name, temperature=1.5, seed=seed, max_tokens=30)
+        random_seed = child.wait_for_done(name).seed
+    assert child.generated_text("a") == child.generated_text("b") != ""
     if random_seed is not None:
-        child.ask("again", temperature=1.5, seed=random_seed, max_tokens=30)
-        child.until_done("again")
-        assert child.text_of("again") == child.text_of("c") != child.text_of("a")
+        child.submit("again", temperature=1.5, seed=random_seed, max_tokens=30)
+        child.wait_for_done("again")
+        assert child.generated_text("again") == child.generated_text("c") != child.generated_text("a")
 
 
 @every_engine
 def test_output_is_truncated_before_stop_string(child):
-    child.ask("whole", temperature=1.5, seed=11, max_tokens=30)
-    child.until_done("whole")
-    text = child.text_of("whole")
-    params = a_chat(temperature=1.5, seed=11, max_tokens=30, stop=(text[8:11], "never"))
+    child.submit("whole", temperature=1.5, seed=11, max_tokens=30)
+    child.wait_for_done("whole")
+    text = child.generated_text("whole")
+    params = make_chat_params(temperature=1.5, seed=11, max_tokens=30, stop=(text[8:11], "never"))
     child.send(Generate(task_id="cut", params=params))
-    done = child.until_done("cut")
+    done = child.wait_for_done("cut")
     assert (done.reason, done.stopped_by) == ("stop", text[8:11])
-    assert child.text_of("cut") == text[: text.index(text[8:11])]
+    assert child.generated_text("cut") == text[: text.index(text[8:11])]
     assert 0 < done.usage.tokens < 30
 
 
@@ -106,7 +106,7 @@ def test_requests_run_concurrently(child):
     lengths = {"first": 60, "second": 2, "third": 2}
     child.send(
         *(
-            Generate(task_id=name, params=a_chat(temperature=0, max_tokens=max_tokens))
+            Generate(task_id=name, params=make_chat_params(temperature=0, max_tokens=max_tokens))
             for name, max_tokens in lengths.items()
         )
     )
@@ -117,108 +117,110 @@ def test_requests_run_concurrently(child):
 
 @every_engine
 def test_engine_serves_next_request_after_cancellation(child):
-    endless = Generate(task_id="off", params=a_chat(temperature=0))
+    endless = Generate(task_id="off", params=make_chat_params(temperature=0))
     child.send(endless, Cancel(task_id="off"))
-    assert child.until_done("off").reason == "cancelled"
-    child.ask("next", temperature=0, max_tokens=3)
-    assert child.until_done("next").usage.tokens == 3
+    assert child.wait_for_done("off").reason == "cancelled"
+    child.submit("next", temperature=0, max_tokens=3)
+    assert child.wait_for_done("next").usage.tokens == 3
 
 
 @every_engine
 def test_runner_opens_no_network_sockets(child):
-    child.ask("t", max_tokens=3)
-    child.until_done("t")
+    child.submit("t", max_tokens=3)
+    child.wait_for_done("t")
     assert psutil.Process(child.pid).net_connections("inet") == []
 
 
-@every_model
+@every_real_engine
 def test_context_overflow_reports_lengths_and_fails_only_that_request(child):
-    child.ask("beside", temperature=0, max_tokens=30)
-    child.ask("over", "x" * 2 * CONTEXT, max_tokens=3)
-    done = child.until_done("over")
+    child.submit("beside", temperature=0, max_tokens=30)
+    child.submit("over", "x" * 2 * CONTEXT, max_tokens=3)
+    done = child.wait_for_done("over")
     assert (done.reason, done.code) == ("error", "context_overflow")
     tokens = len("[user]") + 2 * CONTEXT + len("[assistant]")
     assert done.error == f"the prompt has {tokens} tokens; the context length is {CONTEXT}, including the output"
     if not any(isinstance(report, Done) and report.task_id == "beside" for report in child.reports):
-        child.until_done("beside")
-    assert len(child.text_of("beside")) >= 30
+        child.wait_for_done("beside")
+    assert len(child.generated_text("beside")) >= 30
 
 
-@every_model
+@every_real_engine
 def test_generation_stops_at_context_length(child):
     prompt = "x" * (CONTEXT - len("[user]") - len("[assistant]") - 1)
-    child.ask("full", prompt, temperature=0)
-    done = child.until_done("full")
+    child.submit("full", prompt, temperature=0)
+    done = child.wait_for_done("full")
     assert (done.usage.prompt_tokens, done.usage.tokens) == (CONTEXT - 1, 1)
     assert done.reason == "length"
 
 
-@every_model
+@every_real_engine
 def test_repeated_prompt_hits_prefix_cache(child):
-    child.ask("a", "a long story of many words", temperature=0, max_tokens=3)
-    child.until_done("a")
-    child.ask("b", "a long story of many words", temperature=0, max_tokens=3)
-    usage = child.until_done("b").usage
+    child.submit("a", "a long story of many words", temperature=0, max_tokens=3)
+    child.wait_for_done("a")
+    child.submit("b", "a long story of many words", temperature=0, max_tokens=3)
+    usage = child.wait_for_done("b").usage
     assert 0 < usage.cached_tokens < usage.prompt_tokens
-    assert child.text_of("a") == child.text_of("b")
+    assert child.generated_text("a") == child.generated_text("b")
 
 
-@every_model
+@every_real_engine
 def test_chat_template_error_is_bad_request(child):
     params = ChatParams(messages=(ChatMessage(role="assistant", content="me first"),))
     child.send(Generate(task_id="t", params=params))
-    done = child.until_done("t")
+    done = child.wait_for_done("t")
     assert (done.reason, done.code) == ("error", "bad_request")
     assert "a user speaks first" in done.error
 
 
 HELLO = (ChatMessage(role="user", content="hello"),)
-LOOK = Tool(name="look", parameters={"type": "object", "properties": {"days": {"type": "integer"}}})
+LOOK_TOOL = Tool(name="look", parameters={"type": "object", "properties": {"days": {"type": "integer"}}})
 
 
-def ask(child, messages=HELLO, **params):
+def generate(child, messages=HELLO, **params):
     """Run one request and return its Done report and streamed texts."""
     task_id = f"t-{len(child.reports)}"
     params["sampling"] = Sampling(**{"temperature": 0, "max_tokens": 40, **params.get("sampling", {})})
     child.send(Generate(task_id=task_id, params=ChatParams(messages=messages, **params)))
-    done = child.until_done(task_id)
+    done = child.wait_for_done(task_id)
     steps = [report for report in child.reports if isinstance(report, Step)]
     return done, [text for step in steps for text in step.texts if text.task_id == task_id]
 
 
-@every_model
+@every_real_engine
 def test_output_is_split_into_reasoning_text_and_tool_calls(child):
-    done, texts = ask(child, tools=(LOOK,))
+    done, texts = generate(child, tools=(LOOK_TOOL,))
     assert done.reason == "stop"
-    assert done.usage.tokens == sum(text.tokens for text in texts) == len(TOLD)
+    assert done.usage.tokens == sum(text.tokens for text in texts) == len(TOOL_RESPONSE_TOKENS)
     assert [(text.kind, text.text) for text in texts if text.text] == [("reasoning", "hm"), ("text", "Yes.")]
     [call] = [text.call for text in texts if text.call]
     assert (call.name, call.arguments) == ("look", '{"days": 3}')
-    _, texts = ask(child, tools=(LOOK,), tool_choice="look")
+    _, texts = generate(child, tools=(LOOK_TOOL,), tool_choice="look")
     outputs = [text.call.name if text.call else text.text for text in texts if text.call or text.text]
     assert outputs == ["look"], "a forced tool call must not be preceded by text"
-    done, _ = ask(child, tools=(LOOK,), json_schema="{}")
+    done, _ = generate(child, tools=(LOOK_TOOL,), json_schema="{}")
     assert (done.code, "tools cannot be combined with a JSON schema" in done.error) == ("bad_request", True)
 
 
-@every_model
+@every_real_engine
 def test_json_schema_constrains_output(child):
-    done, texts = ask(child, json_schema='{"enum": ["no", "yes"]}')
+    done, texts = generate(child, json_schema='{"enum": ["no", "yes"]}')
     assert (done.reason, "".join(text.text for text in texts) in ('"no"', '"yes"')) == ("stop", True)
     schema = {"type": "object", "properties": {"a": {"type": "null"}}, "required": ["a"], "additionalProperties": False}
     whitespace_bias = ((0, 90.0), (1, 90.0))
-    done, texts = ask(child, json_schema=json.dumps(schema), logit_bias=whitespace_bias, sampling={"max_tokens": 200})
+    done, texts = generate(
+        child, json_schema=json.dumps(schema), logit_bias=whitespace_bias, sampling={"max_tokens": 200}
+    )
     assert done.reason == "stop", "the grammar must limit whitespace"
     assert json.loads("".join(text.text for text in texts)) == {"a": None}
-    done, _ = ask(child, json_schema='{"not": {}}')
+    done, _ = generate(child, json_schema='{"not": {}}')
     assert (done.reason, done.code) == ("error", "bad_request")
     assert "invalid or unsupported JSON schema: " in done.error
     assert "Unimplemented" in done.error
 
 
-@every_model
+@every_real_engine
 def test_logprobs_are_computed_before_logit_bias(child):
-    _, texts = ask(child, top_logprobs=2, logit_bias=((5, 100.0),), sampling={"max_tokens": 3})
+    _, texts = generate(child, top_logprobs=2, logit_bias=((5, 100.0),), sampling={"max_tokens": 3})
     logprobs = [entry for text in texts for entry in text.logprobs]
     assert [entry.token for entry in logprobs] == [5] * 3
     assert {entry.text for entry in logprobs} == {"$"}
@@ -227,53 +229,55 @@ def test_logprobs_are_computed_before_logit_bias(child):
         assert first.logprob >= second.logprob >= entry.logprob
 
 
-@every_model
+@every_real_engine
 def test_only_repetition_penalty_counts_prompt_tokens(child):
     a, b = 0x61 - 0x21 + 2, 0x62 - 0x21 + 2
     bias = ((a, 80.0), (b, 70.0))
     messages = (ChatMessage(role="user", content="a" * 100),)
 
-    def letters(**sampling):
-        _, texts = ask(child, messages, logit_bias=bias, sampling=sampling)
+    def generate_text(**sampling):
+        _, texts = generate(child, messages, logit_bias=bias, sampling=sampling)
         return "".join(text.text for text in texts)
 
-    assert set(letters()) == {"a"}
-    assert set(letters(frequency_penalty=2)) == {"a", "b"}
-    assert letters(frequency_penalty=2, presence_penalty=2, max_tokens=1) == "a"
-    assert letters(repetition_penalty=2, max_tokens=1) == "b"
+    assert set(generate_text()) == {"a"}
+    assert set(generate_text(frequency_penalty=2)) == {"a", "b"}
+    assert generate_text(frequency_penalty=2, presence_penalty=2, max_tokens=1) == "a"
+    assert generate_text(repetition_penalty=2, max_tokens=1) == "b"
 
 
-def test_engines_produce_same_output_for_same_gguf(start, held):
+def test_engines_produce_same_output_for_same_gguf(start_runner, shared_runners):
     settings = [{}, {"repetition_penalty": 1.3}, {"frequency_penalty": 1.5, "repetition_penalty": 1.1}]
     outputs = set()
-    for engine in MODELS:
-        if engine not in held:
-            held[engine] = start(engine)
-        child = held[engine]
+    for engine in REAL_ENGINES:
+        if engine not in shared_runners:
+            shared_runners[engine] = start_runner(engine)
+        child = shared_runners[engine]
         child.reports.clear()
-        outputs.add(tuple("".join(text.text for text in ask(child, sampling=sampling)[1]) for sampling in settings))
+        outputs.add(
+            tuple("".join(text.text for text in generate(child, sampling=sampling)[1]) for sampling in settings)
+        )
     assert len(outputs) == 1
     assert len(set(*outputs)) == len(settings)
 
 
-@every_model
+@every_real_engine
 def test_out_of_range_token_id_is_rejected(child):
-    done, _ = ask(child, logit_bias=((100_000, 1.0),))
+    done, _ = generate(child, logit_bias=((100_000, 1.0),))
     assert (done.reason, done.code) == ("error", "bad_request")
     assert "token ID 100000 is out of range" in done.error
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("engine", ["scripted", *MODELS])
-def test_runner_stops_cleanly_without_logging_prompts(start, engine):
-    with start(engine) as child:
-        child.ask("t", "secret", temperature=0, max_tokens=400)
-        child.ask("over", "secret" * CONTEXT)
+@pytest.mark.parametrize("engine", ["scripted", *REAL_ENGINES])
+def test_runner_stops_cleanly_without_logging_prompts(start_runner, engine):
+    with start_runner(engine) as child:
+        child.submit("t", "secret", temperature=0, max_tokens=400)
+        child.submit("over", "secret" * CONTEXT)
         rejected = ChatParams(messages=(ChatMessage(role="assistant", content="secret"),))
         child.send(Generate(task_id="refused", params=rejected))
-        child.until_tokens(3)
+        child.wait_for_tokens(3)
         child.send(Stop())
-        child.rest()
+        child.read_to_eof()
         assert child.wait() == 0
         child.close()
         assert child.statuses()[-2:] == ["RunnerShuttingDown", "RunnerShutdown"]
@@ -281,10 +285,10 @@ def test_runner_stops_cleanly_without_logging_prompts(start, engine):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("engine", ["scripted", *MODELS])
-def test_runner_exits_when_node_disconnects(start, engine):
-    with start(engine) as child:
-        child.ask("t", temperature=0, max_tokens=400)
-        child.until_tokens(3)
-        child.end_of_file()
+@pytest.mark.parametrize("engine", ["scripted", *REAL_ENGINES])
+def test_runner_exits_when_node_disconnects(start_runner, engine):
+    with start_runner(engine) as child:
+        child.submit("t", temperature=0, max_tokens=400)
+        child.wait_for_tokens(3)
+        child.close_stdin()
         assert child.wait(10) == 0

@@ -25,19 +25,19 @@ from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.ports import Transport
 
 # Avoid the default node ports and the ephemeral range. The PID offset separates concurrent test runs.
-_FIRST = 10001 + os.getpid() % 2000 * 3
-_starts = itertools.cycle(range(_FIRST, _FIRST + 3000, 3))
+_FIRST_PORT = 10001 + os.getpid() % 2000 * 3
+_base_ports = itertools.cycle(range(_FIRST_PORT, _FIRST_PORT + 3000, 3))
 
 
-async def echo(question: bytes) -> bytes:
-    return question
+async def echo(request: bytes) -> bytes:
+    return request
 
 
-async def shout(question: bytes) -> bytes:
-    return question.upper()
+async def echo_uppercase(request: bytes) -> bytes:
+    return request.upper()
 
 
-async def never(question: bytes) -> bytes:
+async def hang(request: bytes) -> bytes:
     await trio.sleep_forever()
     raise AssertionError
 
@@ -46,22 +46,24 @@ class Rig:
     """Creates transports and tracks them for teardown."""
 
     def __init__(self) -> None:
-        self.open: list[Transport] = []
+        self.transports: list[Transport] = []
 
     def address(self) -> str:
         raise NotImplementedError
 
     async def listen(self, address: str | None = None) -> Transport:
         transport = await self.make(address or self.address())
-        self.open.append(transport)
+        self.transports.append(transport)
         return transport
 
     async def make(self, address: str) -> Transport:
         raise NotImplementedError
 
     @asynccontextmanager
-    async def serving(
-        self, handler: Callable[[bytes], Awaitable[bytes]] = echo, data: Callable[[bytes], Awaitable[bytes]] = shout
+    async def start_server(
+        self,
+        handler: Callable[[bytes], Awaitable[bytes]] = echo,
+        data: Callable[[bytes], Awaitable[bytes]] = echo_uppercase,
     ) -> AsyncIterator[Transport]:
         transport = await self.listen()
         async with trio.open_nursery() as nursery:
@@ -74,10 +76,10 @@ class MemoryRig(Rig):
     def __init__(self) -> None:
         super().__init__()
         self.network = MemoryNetwork()
-        self.numbers = itertools.count(7101, 3)
+        self.ports = itertools.count(7101, 3)
 
     def address(self) -> str:
-        return f"memory:{next(self.numbers)}"
+        return f"memory:{next(self.ports)}"
 
     async def make(self, address: str) -> Transport:
         return MemoryTransport(self.network, address)
@@ -87,7 +89,7 @@ class NngRig(Rig):
     secret: Secret | None = None
 
     def address(self) -> str:
-        return f"127.0.0.1:{find_free_base_port(candidates=tuple(itertools.islice(_starts, 40)))}"
+        return f"127.0.0.1:{find_free_base_port(candidates=tuple(itertools.islice(_base_ports, 40)))}"
 
     async def make(self, address: str) -> Transport:
         host, _, port = address.rpartition(":")
@@ -105,13 +107,15 @@ class FaultyRig(NngRig):
         return FaultyTransport(await super().make(address), NetworkFaults())
 
 
-def jump(function: Callable[..., Awaitable[None]], *args: object, clock: object = None, **kwargs: object) -> None:
+def run_with_autojump_clock(
+    function: Callable[..., Awaitable[None]], *args: object, clock: object = None, **kwargs: object
+) -> None:
     trio.run(function, *args, clock=MockClock(autojump_threshold=0), **kwargs)
 
 
 @pytest.fixture(
     params=[
-        pytest.param(MemoryRig, id="memory", marks=pytest.mark.trio(run=jump)),
+        pytest.param(MemoryRig, id="memory", marks=pytest.mark.trio(run=run_with_autojump_clock)),
         pytest.param(NngRig, id="nng"),
         pytest.param(SecretRig, id="secret"),
         pytest.param(FaultyRig, id="chaos"),
@@ -120,7 +124,7 @@ def jump(function: Callable[..., Awaitable[None]], *args: object, clock: object 
 async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
     instance: Rig = request.param()
     yield instance
-    for transport in instance.open:
+    for transport in instance.transports:
         await transport.aclose()
 
 
@@ -129,33 +133,33 @@ class Listener:
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
-        self.heard: dict[str, list[bytes]] = collections.defaultdict(list)
+        self.received: dict[str, list[bytes]] = collections.defaultdict(list)
 
     async def run(self) -> None:
         while True:
             for topic, payload in await self.transport.receive():
-                self.heard[topic].append(payload)
+                self.received[topic].append(payload)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
         with trio.fail_after(5):
             while not condition():  # noqa: ASYNC110 - nng's threads set no trio event
                 await trio.sleep(0.002)
 
-    async def follow(self, publisher: Transport, topic: str = "events") -> None:
+    async def subscribe_and_wait(self, publisher: Transport, topic: str = "events") -> None:
         """Subscribe, then publish probes until one arrives, because nng does not acknowledge subscriptions."""
         hello = f"hello {random.random()}".encode()
         self.transport.subscribe(publisher.address, topic)
         with trio.fail_after(5):
-            while hello not in self.heard[topic]:
+            while hello not in self.received[topic]:
                 publisher.publish(topic, hello)
                 await trio.sleep(0.01)
 
     def numbers(self, topic: str = "events") -> list[int]:
-        return [int(payload) for payload in self.heard[topic] if payload.isdigit()]
+        return [int(payload) for payload in self.received[topic] if payload.isdigit()]
 
 
 @asynccontextmanager
-async def listening(transport: Transport) -> AsyncIterator[Listener]:
+async def start_listener(transport: Transport) -> AsyncIterator[Listener]:
     listener = Listener(transport)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(listener.run)
@@ -165,7 +169,7 @@ async def listening(transport: Transport) -> AsyncIterator[Listener]:
 
 async def test_control_and_data_requests_reach_separate_handlers(rig: Rig) -> None:
     client = await rig.listen()
-    async with rig.serving() as node:
+    async with rig.start_server() as node:
         assert await client.request(node.address, b"a", timeout_seconds=5) == b"a"
         assert await client.request(node.address, b"a", timeout_seconds=5, data=True) == b"A"
         assert await node.request(node.address, b"own", timeout_seconds=5) == b"own"
@@ -176,33 +180,33 @@ async def test_sixteen_requests_are_handled_concurrently(rig: Rig, data: bool) -
     in_flight = 0
     all_arrived = trio.Event()
 
-    async def handler(question: bytes) -> bytes:
+    async def handler(request: bytes) -> bytes:
         nonlocal in_flight
         in_flight += 1
         if in_flight == 16:
             all_arrived.set()
         await all_arrived.wait()
-        return question
+        return request
 
     responses: set[bytes] = set()
 
-    async def ask(asker: Transport, node: Transport, number: int) -> None:
+    async def send_request(client: Transport, node: Transport, number: int) -> None:
         payload = str(number).encode()
-        response = await asker.request(node.address, payload, timeout_seconds=5, data=data)
+        response = await client.request(node.address, payload, timeout_seconds=5, data=data)
         assert response == payload
         responses.add(response)
 
     clients = [await rig.listen() for _ in range(2)]
-    async with rig.serving(handler, handler) as node, trio.open_nursery() as nursery:
+    async with rig.start_server(handler, handler) as node, trio.open_nursery() as nursery:
         for number in range(16):
-            nursery.start_soon(ask, clients[number % 2], node, number)
+            nursery.start_soon(send_request, clients[number % 2], node, number)
     assert len(responses) == 16
 
 
 async def test_one_megabyte_payload_round_trips(rig: Rig) -> None:
     client = await rig.listen()
     payload = random.Random(1).randbytes(1 << 20)
-    async with rig.serving() as node:
+    async with rig.start_server() as node:
         assert await client.request(node.address, payload, timeout_seconds=10) == payload
 
 
@@ -218,24 +222,24 @@ async def test_request_to_unreachable_peer_fails_fast(rig: Rig, timeout_seconds:
 async def test_request_reaches_peer_that_starts_late(rig: Rig) -> None:
     client, address = await rig.listen(), rig.address()
 
-    async def come_late() -> None:
+    async def start_late() -> None:
         await trio.sleep(0.3)
         await (await rig.listen(address)).serve(echo, echo, task_status=trio.TASK_STATUS_IGNORED)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(come_late)
+        nursery.start_soon(start_late)
         assert await client.request(address, b"x", timeout_seconds=5) == b"x"
         nursery.cancel_scope.cancel()
 
 
 async def test_response_after_timeout_does_not_affect_later_requests(rig: Rig) -> None:
-    async def slow_first(question: bytes) -> bytes:
-        if question == b"slow":
+    async def slow_first(request: bytes) -> bytes:
+        if request == b"slow":
             await trio.sleep(0.4)
-        return question
+        return request
 
     client = await rig.listen()
-    async with rig.serving(slow_first) as node:
+    async with rig.start_server(slow_first) as node:
         # Connect first; otherwise the short timeout could report an unreachable peer.
         assert await client.request(node.address, b"first", timeout_seconds=5) == b"first"
         start = trio.current_time()
@@ -249,13 +253,13 @@ async def test_response_after_timeout_does_not_affect_later_requests(rig: Rig) -
 
 
 async def test_handler_exception_fails_only_that_request(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    async def picky(question: bytes) -> bytes:
-        if question == b"bad":
+    async def fail_on_bad(request: bytes) -> bytes:
+        if request == b"bad":
             raise ValueError("bad")
-        return question
+        return request
 
     client = await rig.listen()
-    async with rig.serving(picky) as node:
+    async with rig.start_server(fail_on_bad) as node:
         for _ in range(40):  # more often than there are workers
             with pytest.raises(trio.BrokenResourceError):
                 await client.request(node.address, b"bad", timeout_seconds=5)
@@ -265,30 +269,30 @@ async def test_handler_exception_fails_only_that_request(rig: Rig, caplog: pytes
 
 async def test_canceled_requests_do_not_exhaust_capacity(rig: Rig) -> None:
     client = await rig.listen()
-    async with rig.serving(echo, never) as node:
+    async with rig.start_server(echo, hang) as node:
         for _ in range(100):
             with trio.move_on_after(0.002):
                 await client.request(node.address, b"x", timeout_seconds=5)
         assert await client.request(node.address, b"x", timeout_seconds=5) == b"x"
 
 
-async def expect(error: type[Exception], function: Callable[..., Awaitable[object]]) -> None:
+async def assert_raises(error: type[Exception], function: Callable[..., Awaitable[object]]) -> None:
     with pytest.raises(error):
         await function()
 
 
 async def test_close_fails_all_pending_calls(rig: Rig) -> None:
     client = await rig.listen()
-    async with rig.serving(never) as node:
+    async with rig.start_server(hang) as node:
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
                 unused_address = rig.address()
                 for address in (node.address, unused_address):
                     request = functools.partial(client.request, address, b"x", timeout_seconds=60)
-                    nursery.start_soon(expect, trio.ClosedResourceError, request)
-                nursery.start_soon(expect, trio.ClosedResourceError, client.receive)
+                    nursery.start_soon(assert_raises, trio.ClosedResourceError, request)
+                nursery.start_soon(assert_raises, trio.ClosedResourceError, client.receive)
                 serve = functools.partial(client.serve, echo, echo, task_status=trio.TASK_STATUS_IGNORED)
-                nursery.start_soon(expect, trio.ClosedResourceError, serve)
+                nursery.start_soon(assert_raises, trio.ClosedResourceError, serve)
                 await trio.sleep(0.2)
                 await client.aclose()
 
@@ -297,10 +301,10 @@ async def test_close_cancels_running_handlers(rig: Rig) -> None:
     node, client = await rig.listen(), await rig.listen()
     with trio.fail_after(5):
         async with trio.open_nursery() as nursery:
-            serve = functools.partial(node.serve, never, never, task_status=trio.TASK_STATUS_IGNORED)
-            nursery.start_soon(expect, trio.ClosedResourceError, serve)
+            serve = functools.partial(node.serve, hang, hang, task_status=trio.TASK_STATUS_IGNORED)
+            nursery.start_soon(assert_raises, trio.ClosedResourceError, serve)
             request = functools.partial(client.request, node.address, b"x", timeout_seconds=60)
-            nursery.start_soon(expect, trio.BrokenResourceError, request)
+            nursery.start_soon(assert_raises, trio.BrokenResourceError, request)
             await trio.sleep(0.2)
             await node.aclose()
 
@@ -324,39 +328,43 @@ async def test_calls_after_close_raise_closed_resource_error(rig: Rig) -> None:
 
 async def test_rekey_excludes_peers_without_new_secret(rig: Rig) -> None:
     member, outsider = await rig.listen(), await rig.listen()
-    async with rig.serving() as node, listening(member) as member_listener, listening(outsider) as outsider_listener:
+    async with (
+        rig.start_server() as node,
+        start_listener(member) as member_listener,
+        start_listener(outsider) as outsider_listener,
+    ):
         for listener in (member_listener, outsider_listener):
-            await listener.follow(node)
+            await listener.subscribe_and_wait(node)
             assert await listener.transport.request(node.address, b"x", timeout_seconds=5) == b"x"
         for secret in (Secret(b"1" * 32), Secret(b"2" * 32)):
             node.rekey(secret)
             member.rekey(secret)
-            outsider_listener.heard.clear()
-            await member_listener.follow(node)
+            outsider_listener.received.clear()
+            await member_listener.subscribe_and_wait(node)
             assert await member.request(node.address, b"x", timeout_seconds=5) == b"x"
             assert await node.request(node.address, b"x", timeout_seconds=5, data=True) == b"X"
             with pytest.raises(trio.BrokenResourceError):
                 await outsider.request(node.address, b"x", timeout_seconds=0.3)
-            assert not outsider_listener.heard
+            assert not outsider_listener.received
 
 
 async def test_serve_can_restart_after_cancellation(rig: Rig) -> None:
     node, client = await rig.listen(), await rig.listen()
-    for handler, response in ((echo, b"a"), (shout, b"A")):
+    for handler, response in ((echo, b"a"), (echo_uppercase, b"A")):
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
-                await nursery.start(node.serve, handler, never)
+                await nursery.start(node.serve, handler, hang)
                 assert await client.request(node.address, b"a", timeout_seconds=5) == response
                 nursery.cancel_scope.cancel()
 
 
 async def test_subscriber_receives_in_order_until_unsubscribed(rig: Rig) -> None:
     publisher, subscriber = await rig.listen(), await rig.listen()
-    async with listening(subscriber) as listener:
-        await listener.follow(publisher)
+    async with start_listener(subscriber) as listener:
+        await listener.subscribe_and_wait(publisher)
         for number in range(500):
             publisher.publish("events", str(number).encode())
-        await listener.until(lambda: len(listener.numbers()) == 500)
+        await listener.wait_until(lambda: len(listener.numbers()) == 500)
         assert listener.numbers() == list(range(500))
 
         subscriber.unsubscribe(publisher.address, "events")
@@ -365,53 +373,53 @@ async def test_subscriber_receives_in_order_until_unsubscribed(rig: Rig) -> None
         publisher.publish("events", b"1000")
         await trio.sleep(0.1)
         assert 1000 not in listener.numbers()
-        await listener.follow(publisher)
+        await listener.subscribe_and_wait(publisher)
 
 
 async def test_late_subscriber_receives_only_new_messages(rig: Rig) -> None:
     publisher, subscriber = await rig.listen(), await rig.listen()
     publisher.publish("events", b"1")
-    async with listening(subscriber) as listener:
-        await listener.follow(publisher)
+    async with start_listener(subscriber) as listener:
+        await listener.subscribe_and_wait(publisher)
         publisher.publish("events", b"2")
-        await listener.until(lambda: bool(listener.numbers()))
+        await listener.wait_until(lambda: bool(listener.numbers()))
         assert listener.numbers() == [2]
 
 
 async def test_topics_are_isolated(rig: Rig) -> None:
     publisher, subscriber = await rig.listen(), await rig.listen()
-    async with listening(subscriber) as listener:
-        await listener.follow(publisher, "gossip")
+    async with start_listener(subscriber) as listener:
+        await listener.subscribe_and_wait(publisher, "gossip")
         publisher.publish("events", b"1")
         publisher.publish("gossip", b"2")
-        await listener.until(lambda: bool(listener.numbers("gossip")))
+        await listener.wait_until(lambda: bool(listener.numbers("gossip")))
         assert listener.numbers("events") == []
-        await listener.follow(publisher, "events")
+        await listener.subscribe_and_wait(publisher, "events")
         publisher.publish("events", b"3")
         publisher.publish("gossip", b"4|events|5")
-        await listener.until(lambda: bool(listener.numbers("events")))
-        await listener.until(lambda: b"4|events|5" in listener.heard["gossip"])
+        await listener.wait_until(lambda: bool(listener.numbers("events")))
+        await listener.wait_until(lambda: b"4|events|5" in listener.received["gossip"])
         assert listener.numbers("events") == [3]
 
 
 async def test_messages_from_multiple_publishers_arrive_exactly_once(rig: Rig) -> None:
     publishers = [await rig.listen() for _ in range(3)]
     subscriber = publishers[0]  # also subscribes to itself
-    async with listening(subscriber) as listener:
+    async with start_listener(subscriber) as listener:
         for publisher in publishers:
-            await listener.follow(publisher, "gossip")
+            await listener.subscribe_and_wait(publisher, "gossip")
             subscriber.subscribe(publisher.address, "gossip")  # subscribing is idempotent
         for number, publisher in enumerate(publishers * 10):
             publisher.publish("gossip", str(number).encode())
-        await listener.until(lambda: len(listener.numbers("gossip")) >= 30)
+        await listener.wait_until(lambda: len(listener.numbers("gossip")) >= 30)
         assert sorted(listener.numbers("gossip")) == list(range(30))
 
 
 async def test_canceling_receive_loses_no_messages(rig: Rig) -> None:
     publisher, subscriber = await rig.listen(), await rig.listen()
-    async with listening(subscriber) as listener:
-        await listener.follow(publisher)
-        await listener.follow(publisher, "gossip")
+    async with start_listener(subscriber) as listener:
+        await listener.subscribe_and_wait(publisher)
+        await listener.subscribe_and_wait(publisher, "gossip")
     received: list[int] = []
     cancelled = 0
     rng = random.Random(7)
@@ -435,8 +443,8 @@ async def test_canceling_receive_loses_no_messages(rig: Rig) -> None:
 
 async def test_receive_in_canceled_scope_leaves_message_queued(rig: Rig) -> None:
     publisher, subscriber = await rig.listen(), await rig.listen()
-    async with listening(subscriber) as listener:
-        await listener.follow(publisher)
+    async with start_listener(subscriber) as listener:
+        await listener.subscribe_and_wait(publisher)
     publisher.publish("events", b"1")
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -449,17 +457,17 @@ async def test_receive_in_canceled_scope_leaves_message_queued(rig: Rig) -> None
 
 async def test_transport_reconnects_after_peer_restart(rig: Rig) -> None:
     client, address = await rig.listen(), rig.address()
-    async with listening(client) as listener:
+    async with start_listener(client) as listener:
         for incarnation in range(3):
             node = await rig.listen(address)
             async with trio.open_nursery() as nursery:
-                await nursery.start(node.serve, echo, shout)
+                await nursery.start(node.serve, echo, echo_uppercase)
                 for data in (False, True):
                     with trio.fail_after(5):
                         assert await client.request(address, b"a", timeout_seconds=4, data=data) == (b"a", b"A")[data]
-                await listener.follow(node)
+                await listener.subscribe_and_wait(node)
                 node.publish("events", str(incarnation).encode())
-                await listener.until(lambda incarnation=incarnation: incarnation in listener.numbers())
+                await listener.wait_until(lambda incarnation=incarnation: incarnation in listener.numbers())
                 nursery.cancel_scope.cancel()
             await node.aclose()
 
@@ -485,8 +493,8 @@ async def test_malformed_traffic_is_counted_without_disrupting_peers(
 ) -> None:
     rig = rig_class()
     client = await rig.listen()
-    async with rig.serving() as node, listening(client) as listener:
-        await listener.follow(node)
+    async with rig.start_server() as node, start_listener(client) as listener:
+        await listener.subscribe_and_wait(node)
         port = int(node.address.rpartition(":")[2])
         connections = []
         for data, offset in itertools.product(garbage, range(3)):
@@ -496,12 +504,12 @@ async def test_malformed_traffic_is_counted_without_disrupting_peers(
         assert await client.request(node.address, b"a", timeout_seconds=5) == b"a"
         assert await client.request(node.address, b"a", timeout_seconds=5, data=True) == b"A"
         node.publish("events", b"1")
-        await listener.until(lambda: listener.numbers() == [1])
+        await listener.wait_until(lambda: listener.numbers() == [1])
         assert set(node.rejection_counts) & {"no_node", "wrong_secret"}
         assert client.rejection_counts == {}
         for connection in connections:
             connection.close()
-    for transport in rig.open:
+    for transport in rig.transports:
         await transport.aclose()
 
 

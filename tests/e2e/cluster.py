@@ -27,17 +27,17 @@ from exo_cli.engine.system.paths import find_paths
 from tests.engine.inference import smollm
 
 PROGRAM = Path(sys.executable).with_name("exo")
-FOR_EVER = ("--max-tokens", 1_000_000)
+UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
 """Options that keep a chat generating until the test interrupts it."""
 Item = dict[str, Any]
 
 # Stay below the ephemeral port range, and offset by PID so that parallel test runs rarely overlap.
-_BLOCKS = count(20000 + 4 * (os.getpid() * 1237 % 2500), 4)
+_PORT_BLOCKS = count(20000 + 4 * (os.getpid() * 1237 % 2500), 4)
 
 
 def free_port() -> int:
     """Return the first of four consecutive free ports. Each call returns a different block."""
-    for port in _BLOCKS:
+    for port in _PORT_BLOCKS:
         assert port < 32000, "no free ports"
         with suppress(OSError):
             for number in range(port, port + 4):
@@ -48,20 +48,22 @@ def free_port() -> int:
     raise AssertionError
 
 
-def wait_until(probe: Callable[[], Any], what: str, seconds: float = 10.0) -> Any:
+def wait_until(probe: Callable[[], Any], description: str, seconds: float = 10.0) -> Any:
     """Poll `probe` and return its first truthy result, or fail after `seconds`."""
     deadline = time.monotonic() + seconds
     while not (result := probe()):
-        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what} (last result: {result!r})"
+        assert time.monotonic() < deadline, (
+            f"timed out after {seconds} s waiting for {description} (last result: {result!r})"
+        )
         time.sleep(0.02)
     return result
 
 
 @dataclass(frozen=True)
-class Ended:
+class CommandResult:
     """Exit code, output and duration of a command. `code` is negative if a signal killed it."""
 
-    words: tuple[str, ...]
+    argv: tuple[str, ...]
     code: int
     out: str
     err: str
@@ -77,12 +79,12 @@ class Ended:
         """The `items` field of the JSON output."""
         return json.loads(self.out)["items"]
 
-    def ok(self) -> "Ended":
+    def ok(self) -> "CommandResult":
         """Assert that the command succeeded and return self."""
         assert self.code == 0, self
         return self
 
-    def failed(self, code: int, *messages: str) -> "Ended":
+    def failed(self, code: int, *messages: str) -> "CommandResult":
         """Assert the exit code and that stderr contains every message and no traceback. Return self."""
         assert self.code == code, self
         assert all(text in self.err for text in messages), self
@@ -90,15 +92,15 @@ class Ended:
         return self
 
 
-class Running:
+class RunningCommand:
     """A subprocess whose output can be read while it runs."""
 
-    def __init__(self, words: tuple[str, ...], environment: dict[str, str], folder: Path, stdin: str | None) -> None:
-        self.words, self._began = words, time.monotonic()
-        self._out, self._err = folder / "out", folder / "err"
+    def __init__(self, argv: tuple[str, ...], environment: dict[str, str], output_dir: Path, stdin: str | None) -> None:
+        self.argv, self._started_at = argv, time.monotonic()
+        self._out, self._err = output_dir / "out", output_dir / "err"
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self.process = subprocess.Popen(
-                words, env=environment, stdout=out, stderr=err,
+                argv, env=environment, stdout=out, stderr=err,
                 stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
             )  # fmt: skip
         if stdin is not None:
@@ -116,22 +118,20 @@ class Running:
         """Stderr written so far."""
         return self._err.read_text(errors="replace")
 
-    def wait_says(self, text: str, seconds: float = 15.0) -> None:
+    def wait_for_output(self, text: str, seconds: float = 15.0) -> None:
         """Wait until `text` appears on stdout."""
-        wait_until(lambda: text in self.out or self.process.poll() is not None, f"{text!r} from {self.words}", seconds)
+        wait_until(lambda: text in self.out or self.process.poll() is not None, f"{text!r} from {self.argv}", seconds)
         assert text in self.out, self.wait(0)
 
-    def wait(self, seconds: float = 30.0) -> Ended:
+    def wait(self, seconds: float = 30.0) -> CommandResult:
         """Wait for the command to exit. On timeout, kill it and fail."""
         try:
             code = self.process.wait(seconds)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
-            raise AssertionError(
-                f"{self.words} timed out after {seconds} s\nout: {self.out}\nerr: {self.err}"
-            ) from None
-        return Ended(self.words, code, self.out, self.err, time.monotonic() - self._began)
+            raise AssertionError(f"{self.argv} timed out after {seconds} s\nout: {self.out}\nerr: {self.err}") from None
+        return CommandResult(self.argv, code, self.out, self.err, time.monotonic() - self._started_at)
 
 
 class Home:
@@ -141,15 +141,15 @@ class Home:
         """Create the home. Homes given the same `cache` directory share compiled artifacts."""
         self.path, self._scratch = path, scratch
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
-        models = smollm.shelf(scratch / "local-models")
+        models = smollm.link_model(scratch / "local-models")
         overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
         self.environment = inherited | overrides | {"TERM": "dumb"}
         self.paths = find_paths(self.environment)
         self.port = free_port()
-        self.node: Running | None = None
-        self._started: list[Running] = []
-        self._seen: dict[int, psutil.Process] = {}
-        self._count = count()
+        self.node: RunningCommand | None = None
+        self._commands: list[RunningCommand] = []
+        self._descendants: dict[int, psutil.Process] = {}
+        self._command_ids = count()
         scratch.mkdir(parents=True, exist_ok=True)
         path.mkdir(parents=True, exist_ok=True)
         if cache is not None:
@@ -163,28 +163,28 @@ class Home:
         """The node's listen address."""
         return f"127.0.0.1:{self.port}"
 
-    def begin(self, *argv: object, stdin: str | None = None, **environment: str) -> Running:
+    def spawn(self, *argv: object, stdin: str | None = None, **environment: str) -> RunningCommand:
         """Start an `exo` command without waiting for it."""
-        return self._begin((str(PROGRAM), *map(str, argv)), stdin, environment)
+        return self._spawn((str(PROGRAM), *map(str, argv)), stdin, environment)
 
-    def begin_shell(self, script: str) -> Running:
+    def spawn_shell(self, script: str) -> RunningCommand:
         """Start a bash script with `exo` on PATH."""
         path = f"{PROGRAM.parent}:{self.environment['PATH']}"
-        return self._begin(("bash", "-c", script), None, {"PATH": path})
+        return self._spawn(("bash", "-c", script), None, {"PATH": path})
 
-    def shell(self, script: str, seconds: float = 30.0) -> Ended:
+    def shell(self, script: str, seconds: float = 30.0) -> CommandResult:
         """Run a bash script to completion with `exo` on PATH."""
-        return self.begin_shell(script).wait(seconds)
+        return self.spawn_shell(script).wait(seconds)
 
-    def exo(self, *argv: object, stdin: str | None = None, seconds: float = 30.0, **environment: str) -> Ended:
+    def exo(self, *argv: object, stdin: str | None = None, seconds: float = 30.0, **environment: str) -> CommandResult:
         """Run an `exo` command to completion."""
-        return self.begin(*argv, stdin=stdin, **environment).wait(seconds)
+        return self.spawn(*argv, stdin=stdin, **environment).wait(seconds)
 
-    def _begin(self, words: tuple[str, ...], stdin: str | None, environment: dict[str, str]) -> Running:
-        output_dir = self._scratch / f"command-{next(self._count)}"
+    def _spawn(self, argv: tuple[str, ...], stdin: str | None, environment: dict[str, str]) -> RunningCommand:
+        output_dir = self._scratch / f"command-{next(self._command_ids)}"
         output_dir.mkdir()
-        running = Running(words, self.environment | environment, output_dir, stdin)
-        self._started.append(running)
+        running = RunningCommand(argv, self.environment | environment, output_dir, stdin)
+        self._commands.append(running)
         return running
 
     # Node lifecycle
@@ -206,21 +206,21 @@ class Home:
         options += [] if engine is None else ["--engine", f"scripted:{engine}"]
         options += [] if peer is None else ["--peer", peer.address]
         options += ["--name", name] if name else []
-        self.node = self.begin("node", "start", *options, *argv)
+        self.node = self.spawn("node", "start", *options, *argv)
         if core is not None and sys.platform == "linux":
             cores = sorted(os.sched_getaffinity(0))
             os.sched_setaffinity(self.pid, {cores[core % len(cores)]})
-        wait_until(lambda: self._answers() or self._gone(), f"a node in {self.path}", 30.0)
-        assert not self._gone(), self.node.wait(0)
+        wait_until(lambda: self._is_responding() or self._has_exited(), f"a node in {self.path}", 30.0)
+        assert not self._has_exited(), self.node.wait(0)
         return wait_until(lambda: (item := self.show()) and item.get("master_address") and item, "a master", 15.0)
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         assert self.node is not None
         with suppress(ExoError), self.client() as client:
             return client.hello["pid"] == self.pid
         return False
 
-    def _gone(self) -> bool:
+    def _has_exited(self) -> bool:
         return self.node is None or self.node.process.poll() is not None
 
     @property
@@ -237,7 +237,7 @@ class Home:
         self.node.process.wait()
         return children
 
-    def stop(self) -> Ended:
+    def stop(self) -> CommandResult:
         """Run `exo node stop` and return the result of the node process."""
         self.exo("node", "stop").ok()
         assert self.node is not None
@@ -247,27 +247,27 @@ class Home:
         """Return the node's live descendants, including previously seen orphans."""
         with suppress(psutil.NoSuchProcess):
             for process in psutil.Process(self.pid).children(recursive=True):
-                self._seen[process.pid] = process
-        return [process for process in self._seen.values() if is_alive(process)]
+                self._descendants[process.pid] = process
+        return [process for process in self._descendants.values() if is_alive(process)]
 
     def runner_processes(self) -> list[psutil.Process]:
         """Return the node's live runner processes, oldest first."""
-        return called(self.children(), "exo_cli.engine.runner.child")
+        return filter_by_argument(self.children(), "exo_cli.engine.runner.child")
 
     def close(self) -> None:
         """Terminate all processes started in this home."""
         with suppress(psutil.NoSuchProcess):
             self.children() if self.node is not None else None
-        for running in reversed(self._started):
+        for running in reversed(self._commands):
             if running.process.poll() is None:
                 running.process.send_signal(signal.SIGTERM)
-        for running in reversed(self._started):
+        for running in reversed(self._commands):
             with suppress(subprocess.TimeoutExpired):
                 running.process.wait(5)
             if running.process.poll() is None:
                 running.process.kill()
                 running.process.wait()
-        for child in self._seen.values():
+        for child in self._descendants.values():
             if is_alive(child):
                 with suppress(psutil.NoSuchProcess):
                     child.kill()
@@ -340,7 +340,7 @@ class Home:
         """Count log records by event type."""
         return Counter(record["event"]["type"] for record in self.records())
 
-    def files_with(self, needle: bytes) -> list[Path]:
+    def find_files_containing(self, needle: bytes) -> list[Path]:
         """Return the files in this home that contain `needle`."""
         files = [file for file in self.path.rglob("*") if file.is_file() and not file.is_symlink()]
         return [file for file in files if needle in file.read_bytes()]
@@ -353,21 +353,21 @@ def is_alive(process: psutil.Process) -> bool:
     return False
 
 
-def alive(processes: list[psutil.Process]) -> list[psutil.Process]:
+def filter_alive(processes: list[psutil.Process]) -> list[psutil.Process]:
     return [process for process in processes if is_alive(process)]
 
 
-def called(processes: list[psutil.Process], word: str) -> list[psutil.Process]:
+def filter_by_argument(processes: list[psutil.Process], argument: str) -> list[psutil.Process]:
     """Return the processes whose argv contains `argument`, oldest first."""
     matches = []
     for process in processes:
         with suppress(psutil.NoSuchProcess):
-            if word in process.cmdline():
+            if argument in process.cmdline():
                 matches.append(process)
     return sorted(matches, key=lambda process: (process.create_time(), process.pid))
 
 
-def processes_of(home: Home) -> list[psutil.Process]:
+def find_home_processes(home: Home) -> list[psutil.Process]:
     """Return all live processes whose EXO_HOME is this home, including detached ones."""
     matches = []
     for process in psutil.process_iter():

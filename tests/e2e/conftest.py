@@ -7,24 +7,24 @@ import pytest
 
 from tests.e2e.cluster import Home
 
-_COUNT = count()
+_IDS = count()
 
 
 @pytest.fixture(scope="session")
-def cache(homes):
+def cache(homes_root):
     """Cache directory shared by all nodes, so the MLX probe and BLAS setup run only once."""
-    return homes / "cache"
+    return homes_root / "cache"
 
 
 @pytest.fixture(scope="module")
-def new_home(homes, cache):
+def new_home(homes_root, cache):
     """Factory for homes. Their processes are terminated when the test module finishes."""
     created_homes = []
 
     def make(name="", **options):
-        number = next(_COUNT)
-        path = homes / (name or f"e{number}")
-        home = Home(path, homes / f"s{number}", options.get("cache", cache))
+        number = next(_IDS)
+        path = homes_root / (name or f"e{number}")
+        home = Home(path, homes_root / f"s{number}", options.get("cache", cache))
         created_homes.append(home)
         return home
 
@@ -34,11 +34,11 @@ def new_home(homes, cache):
 
 
 @pytest.fixture(scope="session")
-def script(homes):
+def script(homes_root):
     """Factory that writes a script file for the scripted engine."""
 
     def write(*lines) -> Path:
-        file = homes / f"script-{next(_COUNT)}.txt"
+        file = homes_root / f"script-{next(_IDS)}.txt"
         file.write_text("\n".join(lines) + "\n")
         return file
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-TWO = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\ncontext = 512\n'
+MANIFEST = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\ncontext = 512\n'
 
 
 @pytest.fixture(scope="module")
@@ -12,36 +12,36 @@ def home(new_home, script):
     return home
 
 
-def told(ended):
-    return [tuple(line.split()[::2]) for line in ended.out.splitlines()]
+def parse_actions(result):
+    return [tuple(line.split()[::2]) for line in result.out.splitlines()]
 
 
 @pytest.mark.long
 def test_apply_converges_to_manifest_and_is_idempotent(home):
     unmanaged_id = home.exo("place", "other").ok().out.strip()
-    changes = home.exo("diff", "-f", "-", "-o", "json", stdin=TWO).failed(10).items
+    changes = home.exo("diff", "-f", "-", "-o", "json", stdin=MANIFEST).failed(10).items
     assert [(item["action"], item["model"]) for item in changes] == [
         ("created", "one"), ("created", "org/two"), ("created", "org/two")
     ]  # fmt: skip
-    assert told(home.exo("apply", "-f", "-", stdin=TWO).ok()) == [
+    assert parse_actions(home.exo("apply", "-f", "-", stdin=MANIFEST).ok()) == [
         ("created", "one"), ("created", "org/two"), ("created", "org/two")
     ]  # fmt: skip
-    reapplied = home.exo("apply", "-f", "-", stdin=TWO).ok()
-    assert {action for action, _ in told(reapplied)} == {"unchanged"}
-    assert home.exo("diff", "-f", "-", stdin=TWO).ok().out.split() == ["ACTION", "INSTANCE", "MODEL", "WHY"]
+    reapplied = home.exo("apply", "-f", "-", stdin=MANIFEST).ok()
+    assert {action for action, _ in parse_actions(reapplied)} == {"unchanged"}
+    assert home.exo("diff", "-f", "-", stdin=MANIFEST).ok().out.split() == ["ACTION", "INSTANCE", "MODEL", "WHY"]
 
-    scaled_down = TWO.replace("10m", "forever").replace("= 2", "= 1")
-    assert told(home.exo("apply", "-f", "-", stdin=scaled_down).ok()) == [
+    scaled_down = MANIFEST.replace("10m", "forever").replace("= 2", "= 1")
+    assert parse_actions(home.exo("apply", "-f", "-", stdin=scaled_down).ok()) == [
         ("changed", "one"), ("unchanged", "org/two"), ("deleted", "org/two")
     ]  # fmt: skip
     new_context = "[models.one]\n[models.'org/two']\ncontext = 1024\n"
-    assert told(home.exo("apply", "-f", "-", stdin=new_context).ok()) == [
+    assert parse_actions(home.exo("apply", "-f", "-", stdin=new_context).ok()) == [
         ("unchanged", "one"), ("created", "org/two"), ("deleted", "org/two")
     ]  # fmt: skip
     assert (
         home.exo("diff", "--prune", "-f", "-", "-o", "name", stdin=new_context).failed(10).out
         == f"instance/{unmanaged_id}\n"
     )
-    pruned = told(home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok())
+    pruned = parse_actions(home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok())
     assert sorted(pruned) == [("deleted", "one"), ("deleted", "org/two"), ("deleted", "other")]
     assert home.exo("runners", "-o", "json").ok().items == []

@@ -36,7 +36,7 @@ def pair(new_home, script, secret):
 
 
 @pytest.fixture
-def dropped(pair):
+def count_dropped(pair):
     """Return a function that reads the first node's drop counter for a reason."""
     return lambda reason: pair[0].call("status")["item"]["dropped"].get(reason, 0)
 
@@ -71,16 +71,16 @@ def test_rank_is_reached_at_advertised_address(new_home, pair, secret):
 
 
 @pytest.mark.parametrize("peer_secret", [None, Secret(bytes(32))])
-def test_peer_with_wrong_or_missing_secret_is_rejected(new_home, pair, dropped, peer_secret):
+def test_peer_with_wrong_or_missing_secret_is_rejected(new_home, pair, count_dropped, peer_secret):
     first, outsider = pair[0], new_home()
     if peer_secret is not None:
         write_secret(outsider.paths.secret, peer_secret)
-    before = dropped("wrong_secret")
+    before = count_dropped("wrong_secret")
     status = outsider.exo("status", "--endpoint", first.address).failed(
         4, "the secret does not match", first.address, "--endpoint"
     )
     assert status.err.count("error:") == 1
-    assert dropped("wrong_secret") > before
+    assert count_dropped("wrong_secret") > before
     assert "wrong_secret" in first.exo("status").ok().out
 
     result = outsider.exo("node", "start", "--detach", "--listen", outsider.address, "--peer", first.address)
@@ -92,25 +92,25 @@ def test_peer_with_wrong_or_missing_secret_is_rejected(new_home, pair, dropped, 
         outsider.exo("node", "stop").ok()
 
 
-def test_oversized_and_deeply_nested_messages_are_rejected_and_counted(pair, dropped, secret):
+def test_oversized_and_deeply_nested_messages_are_rejected_and_counted(pair, count_dropped, secret):
     requester = BlockingRequester(pair[0].address, secret, TransportLimits())
     nested = b'{"v":1,"body":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}"
-    before = dropped("malformed")
+    before = count_dropped("malformed")
     assert b"malformed" in requester.request(nested, 10)
-    assert dropped("malformed") == before + 1
+    assert count_dropped("malformed") == before + 1
     with pytest.raises(ConnectionError):
         requester.request(bytes((64 << 20) + 1), 20)
-    assert dropped("too_large") == 1
+    assert count_dropped("too_large") == 1
     requester.close()
     assert pair[0].exo("status", "--endpoint", pair[0].address).ok().out
 
 
-def test_plaintext_client_is_rejected(pair, dropped):
-    before = dropped("wrong_secret")
+def test_plaintext_client_is_rejected(pair, count_dropped):
+    before = count_dropped("wrong_secret")
     with socket.create_connection(split_address(pair[0].address), timeout=5) as connection:
         connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
         assert b"SP" not in connection.recv(100)  # nng handshake header
-    wait_until(lambda: dropped("wrong_secret") > before, "the drop counter to increase", 5)
+    wait_until(lambda: count_dropped("wrong_secret") > before, "the drop counter to increase", 5)
 
 
 def test_idle_connections_do_not_exhaust_file_descriptors(new_home, secret):
@@ -130,5 +130,5 @@ def test_secret_appears_only_in_secret_file(pair, secret):
     """Runs last, so that it also checks the files written by the other tests."""
     for home in pair:
         for needle in (secret.key, secret.key.hex().encode(), secret.text.partition("1-")[2].encode()):
-            assert {file.name for file in home.files_with(needle)} <= {home.paths.secret.name}
-        assert secret.text not in " ".join(map(str, home.node.words)) + home.node.out + home.node.err
+            assert {file.name for file in home.find_files_containing(needle)} <= {home.paths.secret.name}
+        assert secret.text not in " ".join(map(str, home.node.argv)) + home.node.out + home.node.err

@@ -14,7 +14,7 @@ from exo_cli.engine.system.known_peers import peers_file
 from tests.e2e.cluster import free_port, wait_until
 
 
-def with_secret(home, secret):
+def install_secret(home, secret):
     write_secret(home.paths.secret, secret)
     return home
 
@@ -26,7 +26,7 @@ def is_one_cluster(*homes):
     )
 
 
-def call(*datagrams):
+def send_beacons(*datagrams):
     """Multicast datagrams on the loopback interfaces."""
 
     async def main():
@@ -41,8 +41,8 @@ def call(*datagrams):
 @pytest.mark.long
 def test_nodes_sharing_secret_discover_each_other_and_ignore_forged_beacons(new_home):
     secret, homes = generate_secret(), [new_home(), new_home()]
-    first, second = (with_secret(home, secret) for home in homes)
-    outsider = with_secret(new_home(), generate_secret())
+    first, second = (install_secret(home, secret) for home in homes)
+    outsider = install_secret(new_home(), generate_secret())
     for home in (first, outsider, second):
         home.start()
     wait_until(lambda: is_one_cluster(first, second), "one cluster", 20)
@@ -52,7 +52,7 @@ def test_nodes_sharing_secret_discover_each_other_and_ignore_forged_beacons(new_
     key, address = derive_beacon_key(secret), f"127.0.0.1:{free_port()}"
     expired = encode_beacon(key, f"b-old {address}", now - 2 * MAX_CLOCK_SKEW_SECONDS)
     forged = encode_beacon(derive_beacon_key(generate_secret()), f"b-x {address}", now)
-    call(expired, forged, b"garbage", encode_beacon(key, "no address", now))
+    send_beacons(expired, forged, b"garbage", encode_beacon(key, "no address", now))
     dropped = wait_until(
         lambda: (counts := first.call("status")["item"]["dropped"]).get("beacon_malformed", 0) >= 2 and counts, "drops"
     )
@@ -64,7 +64,7 @@ def test_nodes_sharing_secret_discover_each_other_and_ignore_forged_beacons(new_
 @pytest.mark.long
 def test_discovery_is_disabled_without_secret_or_with_no_beacon(new_home):
     secret = generate_secret()
-    homes = [new_home(), with_secret(new_home(), secret), with_secret(new_home(), secret)]
+    homes = [new_home(), install_secret(new_home(), secret), install_secret(new_home(), secret)]
     homes[0].start()
     homes[1].start("--no-beacon")
     homes[2].start()

@@ -7,79 +7,79 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.errors import UsageError
-from tests.e2e.cluster import called, wait_until
+from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.engine.inference.tiny_models import write_model
-from tests.support.fake_hub import LARGE, NEEDED, Hub, running
+from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE, FakeHub, serve_hub
 
 
-def told(records):
+def extract_download_progress(records):
     events = [record["event"] for record in records]
     return [event["download_progress"] for event in events if event["type"] == "NodeDownloadProgress"]
 
 
 @pytest.mark.long
 def test_download_resumes_after_cancellation_and_node_crash(new_home):
-    with running(Hub(slowness_seconds=0.25)) as hub:
+    with serve_hub(FakeHub(chunk_delay_seconds=0.25)) as hub:
         home = new_home()
         home.environment |= {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
         home.start()
         model_dir = home.paths.models / "org--tiny"
-        partial = model_dir / f".{LARGE}.partial"
+        partial = model_dir / f".{WEIGHTS_FILE}.partial"
 
         def place():
             return home.call("place", model="org/tiny", engine="mlx")["item"]["instance_id"]
 
-        def reaches(least):
-            description = f"{least} bytes"
+        def wait_for_bytes(min_bytes):
+            description = f"{min_bytes} bytes"
             return wait_until(
-                lambda: partial.exists() and (size := partial.stat().st_size) >= least and size, description, 20
+                lambda: partial.exists() and (size := partial.stat().st_size) >= min_bytes and size, description, 20
             )
 
-        def fetchers():
-            return called(home.children(), "exo_cli.engine.store.hub")
+        def find_downloaders():
+            return filter_by_argument(home.children(), "exo_cli.engine.store.hub")
 
         instance_id = place()
-        reaches(100_000)
+        wait_for_bytes(100_000)
         home.delete(instance_id)
-        wait_until(lambda: not fetchers(), "the downloader to exit", 5)
+        wait_until(lambda: not find_downloaders(), "the downloader to exit", 5)
         resume_offset = partial.stat().st_size
 
         place()
-        reaches(resume_offset + 100_000)
-        assert hub.spans()[-1] == f"bytes={resume_offset}-"
-        [downloader] = fetchers()
+        wait_for_bytes(resume_offset + 100_000)
+        assert hub.requested_ranges()[-1] == f"bytes={resume_offset}-"
+        [downloader] = find_downloaders()
         assert "hf_secret" not in " ".join(downloader.cmdline())
         home.kill()
-        wait_until(lambda: not fetchers(), "the downloader to exit with its node", 5)
+        wait_until(lambda: not find_downloaders(), "the downloader to exit with its node", 5)
 
         resume_offset, record_count = partial.stat().st_size, len(home.records())
         home.start()
-        wait_until(lambda: (model_dir / LARGE).exists(), "the model", 30)
-        assert hub.spans()[-1] == f"bytes={resume_offset}-"
-        assert {name: (model_dir / name).read_bytes() for name in NEEDED} == NEEDED
-        downloads = told(home.records())
-        assert told(home.records()[record_count:])[0]["downloaded_bytes"] >= resume_offset, (
+        wait_until(lambda: (model_dir / WEIGHTS_FILE).exists(), "the model", 30)
+        assert hub.requested_ranges()[-1] == f"bytes={resume_offset}-"
+        assert {name: (model_dir / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
+        downloads = extract_download_progress(home.records())
+        assert extract_download_progress(home.records()[record_count:])[0]["downloaded_bytes"] >= resume_offset, (
             "progress includes existing bytes"
         )
         assert {progress["kind"] for progress in downloads} >= {"DownloadOngoing", "DownloadPending"}
         assert len(downloads) < 30
-        assert home.files_with(b"hf_secret") == []
+        assert home.find_files_containing(b"hf_secret") == []
         home.clear()
 
 
 @pytest.mark.long
 def test_active_download_is_listed_with_progress(new_home):
-    with running(Hub(slowness_seconds=0.25)) as hub:
+    with serve_hub(FakeHub(chunk_delay_seconds=0.25)) as hub:
         home = new_home()
         home.environment |= {"HF_ENDPOINT": hub.url}
         home.start()
         home.call("place", model="org/tiny", engine="mlx")
 
-        def coming():
+        def list_active_downloads():
             items = home.call("cluster_models")["items"]
             return [entry for entry in items if entry["status"] == "downloading" and entry["here_bytes"]]
 
-        [item] = wait_until(coming, "a download in the list", 20)
+        [item] = wait_until(list_active_downloads, "a download in the list", 20)
         assert item["model"] == "org/tiny"
         assert item["progress"] == f"{100 * item['here_bytes'] // item['total_bytes']} %"
         home.clear()
@@ -87,13 +87,13 @@ def test_active_download_is_listed_with_progress(new_home):
 
 @pytest.mark.long
 def test_invalid_or_unavailable_model_is_rejected_without_side_effects(new_home):
-    with running(Hub()) as hub:
+    with serve_hub(FakeHub()) as hub:
         home = new_home()
         home.environment |= {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
         home.start()
 
-        def refused(name, *codes, words=("place",)):
-            result = home.exo(*words, "--", name)
+        def assert_rejected(name, *codes, argv=("place",)):
+            result = home.exo(*argv, "--", name)
             error_line, *hints = result.err.splitlines()
             assert result.code in codes, result
             assert error_line.startswith("error: ")
@@ -102,34 +102,34 @@ def test_invalid_or_unavailable_model_is_rejected_without_side_effects(new_home)
 
         for name in ("..", "../../etc", "/etc/passwd", "a/../../b", "", "a\tb", "a\nb", "/a\nb", "%2e%2e", "x" * 300):
             is_missing_path = name.startswith("../") and not Path(name).exists()
-            refused(name, *((3,) if is_missing_path else (2, 12)))
-            refused(name, 2, 12, words=("models", "rm"))
+            assert_rejected(name, *((3,) if is_missing_path else (2, 12)))
+            assert_rejected(name, 2, 12, argv=("models", "rm"))
         for method in ("place", "remove_model"):
             with pytest.raises(UsageError, match=r"a\\x00b"):
                 home.call(method, model="a\0b")
-        assert hub.asked == []
+        assert hub.requests == []
         for status, code in ((401, 4), (403, 4), (404, 3)):
             hub.status = status
-            refused("org/tiny", code)
-        assert len(hub.asked) == 3, "permanent errors are not retried"
+            assert_rejected("org/tiny", code)
+        assert len(hub.requests) == 3, "permanent errors are not retried"
         assert not home.paths.models.exists() or not any(home.paths.models.iterdir())
         assert home.call("instances")["items"] == []
         home.stop()
 
-        hub.asked.clear()
+        hub.requests.clear()
         home.environment["HF_HUB_OFFLINE"] = "1"
         home.start()
         assert home.exo("runners").code == 0
-        refused("org/tiny", 5)
+        assert_rejected("org/tiny", 5)
         assert f"offline, and org/tiny is not in {home.paths.models}" in home.exo("place", "org/tiny").err
-        assert hub.asked == []
+        assert hub.requests == []
         home.clear()
 
 
 @pytest.mark.long
 def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tmp_path):
     files = {path.name: path.read_bytes() for path in write_model(tmp_path / "m", "llama").iterdir()}
-    with running(Hub(files=files, slowness_seconds=0.6)) as hub:
+    with serve_hub(FakeHub(files=files, chunk_delay_seconds=0.6)) as hub:
         first, second = new_home(), new_home()
         for home, options in ((first, {}), (second, {"peer": first})):
             home.environment["HF_ENDPOINT"] = hub.url
@@ -149,11 +149,11 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
             assert home.exo("models", "verify", "org/tiny", "-o", "json").ok().item["damaged"] == []
 
         # Files deleted after placement are downloaded again on the next load.
-        (first.paths.models / "org--tiny" / LARGE).unlink()
+        (first.paths.models / "org--tiny" / WEIGHTS_FILE).unlink()
         first.exo("runners", "restart", placement.item["instance_id"], seconds=90).ok()
-        assert (first.paths.models / "org--tiny" / LARGE).read_bytes() == files[LARGE]
+        assert (first.paths.models / "org--tiny" / WEIGHTS_FILE).read_bytes() == files[WEIGHTS_FILE]
         assert [item["failures"] for item in first.runners()] == [0, 0]
-        assert hub.served_bytes == len(files[LARGE]), "other copies came from the peer"
+        assert hub.served_bytes == len(files[WEIGHTS_FILE]), "other copies came from the peer"
 
         first.clear()
         assert first.exo("models", "rm", "org/tiny").code == 0
@@ -162,19 +162,21 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
 
 @pytest.mark.long
 def test_interrupted_pull_stops_download_and_next_pull_resumes(new_home):
-    with running(Hub(slowness_seconds=0.1)) as hub:
+    with serve_hub(FakeHub(chunk_delay_seconds=0.1)) as hub:
         home = new_home()
         home.environment["HF_ENDPOINT"] = hub.url
         home.start()
-        partial = home.paths.models / "org--tiny" / f".{LARGE}.partial"
-        pull = home.begin("models", "pull", "org/tiny")
+        partial = home.paths.models / "org--tiny" / f".{WEIGHTS_FILE}.partial"
+        pull = home.spawn("models", "pull", "org/tiny")
         wait_until(lambda: partial.exists() and partial.stat().st_size > 100_000, "some bytes", 20)
         pull.process.send_signal(signal.SIGINT)
         assert pull.wait(5).code == -signal.SIGINT
-        wait_until(lambda: not called(home.children(), "exo_cli.engine.store.hub"), "the downloader to exit", 5)
+        wait_until(
+            lambda: not filter_by_argument(home.children(), "exo_cli.engine.store.hub"), "the downloader to exit", 5
+        )
         resume_offset = partial.stat().st_size
         assert home.exo("models", "pull", "org/tiny").ok().out == f"{partial.parent}\n"
-        assert hub.spans()[-1] == f"bytes={resume_offset}-"
-        assert {name: (partial.parent / name).read_bytes() for name in NEEDED} == NEEDED
+        assert hub.requested_ranges()[-1] == f"bytes={resume_offset}-"
+        assert {name: (partial.parent / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
         assert home.exo("models", "fit", "smollm2", "-o", "json").ok().out
         home.clear()

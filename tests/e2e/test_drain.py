@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.e2e.cluster import FOR_EVER, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -21,7 +21,7 @@ def nodes(new_home, script):
 
 
 @pytest.fixture(autouse=True)
-def _in_use(nodes):
+def _reset_cluster(nodes):
     """Uncordon all nodes and delete all instances after each test."""
     yield
     for home in nodes:
@@ -29,15 +29,15 @@ def _in_use(nodes):
     nodes[0].clear()
 
 
-def cordon_of(home, name):
+def get_cordon_state(home, name):
     return next(item["cordon"] for item in home.nodes() if item["name"] == name)
 
 
 def test_drain_migrates_instance_without_interrupting_chat(nodes):
     desk, laptop = nodes
     instance_id = desk.exo("place", "m", "--nodes", "laptop").ok().out.strip()
-    chat = laptop.begin("chat", "hello", "--max-tokens", 200)
-    chat.wait_says("w3 ")
+    chat = laptop.spawn("chat", "hello", "--max-tokens", 200)
+    chat.wait_for_output("w3 ")
     result = desk.exo("node", "drain", "laptop")
     assert result.ok().out.startswith("drained n-"), result
     assert chat.wait().ok().out.split() == [f"w{number}" for number in range(200)]
@@ -45,13 +45,13 @@ def test_drain_migrates_instance_without_interrupting_chat(nodes):
     assert instance["instance_id"] != instance_id
     assert instance["nodes"] == [desk.show()["node_id"]]
     assert laptop.runner_processes() == []
-    assert cordon_of(desk, "laptop") == "drained"
+    assert get_cordon_state(desk, "laptop") == "drained"
     assert "alive,drained" in desk.exo("node", "list").ok().out
     desk.exo("node", "drain", "laptop").ok()
     desk.exo("place", "m", "--new", "--nodes", "laptop").failed(9, "is cordoned", "exo node uncordon")
     laptop.stop()
     laptop.start(name="laptop", peer=desk)
-    assert cordon_of(laptop, "laptop") == "drained", "the cordon survives a restart"
+    assert get_cordon_state(laptop, "laptop") == "drained", "the cordon survives a restart"
     assert desk.exo("node", "uncordon", "laptop").ok().out.startswith("uncordoned n-")
     desk.exo("place", "m", "--new", "--nodes", "laptop").ok()
 
@@ -59,16 +59,16 @@ def test_drain_migrates_instance_without_interrupting_chat(nodes):
 def test_interrupted_drain_leaves_node_cordoned(nodes):
     desk, laptop = nodes
     desk.exo("place", "m", "--nodes", "laptop").ok()
-    chat = laptop.begin("chat", "hello", *FOR_EVER)
-    chat.wait_says("w3 ")
-    drain = desk.begin("node", "drain", "laptop")
-    wait_until(lambda: cordon_of(desk, "laptop"), "a cordon")
+    chat = laptop.spawn("chat", "hello", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w3 ")
+    drain = desk.spawn("node", "drain", "laptop")
+    wait_until(lambda: get_cordon_state(desk, "laptop"), "a cordon")
     wait_until(lambda: "is cordoned" in drain.err, "the cordon message")
     drain.process.send_signal(signal.SIGINT)
     result = drain.wait()
     assert result.code == -signal.SIGINT, result
     assert "stays cordoned" in result.err
-    assert cordon_of(desk, "laptop") == "draining"
+    assert get_cordon_state(desk, "laptop") == "draining"
     desk.exo("node", "drain", "laptop", "--timeout", 0.5).failed(6, "is cordoned but not drained", "m", "--force")
     desk.exo("node", "drain", "laptop", "--timeout", 0, "--force").ok()
     assert chat.wait().code != 0

@@ -2,35 +2,35 @@
 
 import pytest
 
-from tests.engine.inference.llamacpp_env import with_llamacpp
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import QUESTION
 
 pytestmark = [pytest.mark.model, pytest.mark.long, pytest.mark.timeout(400)]
 
 
 @pytest.fixture(scope="module")
-def home(new_home, homes):
+def home(new_home, homes_root):
     """A node with the llamacpp extra and a separate backend probe cache."""
-    home = new_home(cache=homes / "cache-with-llamacpp")
-    home.environment |= with_llamacpp()
+    home = new_home(cache=homes_root / "cache-with-llamacpp")
+    home.environment |= require_llamacpp_env()
     home.start()
     return home
 
 
-def engines(home):
+def list_runner_engines(home):
     return sorted(item["engine"] for item in home.exo("runners", "-o", "json").ok().items)
 
 
 def test_gguf_defaults_to_llamacpp_unless_engine_is_specified(home):
     home.exo("place", "smollm2", seconds=100).ok()
-    assert engines(home) == ["llamacpp"]
+    assert list_runner_engines(home) == ["llamacpp"]
     assert "llamacpp" in home.exo("runners").ok().out
     result = home.exo("chat", "--temperature", 0, "--", QUESTION, seconds=100).ok()
     assert "Paris" in result.out
     home.exo("place", "smollm2", seconds=100).ok()
-    assert engines(home) == ["llamacpp"], "the existing instance is reused"
+    assert list_runner_engines(home) == ["llamacpp"], "the existing instance is reused"
     home.exo("place", "smollm2", "--engine", "mlx", seconds=100).ok()
-    assert engines(home) == ["llamacpp", "mlx"]
+    assert list_runner_engines(home) == ["llamacpp", "mlx"]
 
 
 def test_llamacpp_reservation_matches_rss(home):

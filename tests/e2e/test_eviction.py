@@ -6,12 +6,12 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.placement.memory import node_memory
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
-from tests.e2e.cluster import FOR_EVER, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
 from tests.engine.inference.tiny_models import write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-CHATS = 30
-HOLDING = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "RunnerReady", "RunnerRunning"}
+NUM_CHATS = 30
+RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "RunnerReady", "RunnerRunning"}
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def models(home, tmp_path):
     return [write_model(tmp_path / name, "llama", **shape) for name in ("red", "green", "blue")]
 
 
-def folded(home):
+def replay_states(home):
     """Yield each log record with the state after applying it."""
     state = State()
     for raw_record in home.records():
@@ -41,24 +41,24 @@ def folded(home):
 
 
 def test_models_that_do_not_fit_together_evict_each_other(home, models):
-    for number in range(CHATS):
+    for number in range(NUM_CHATS):
         result = home.exo(
             "chat", "-m", models[number % 3], "--max-tokens", 2, f"number {number}", "-o", "json", seconds=100
         )
         assert result.ok().item["model"] == models[number % 3].name
     loads = 0
-    for record, state in folded(home):
+    for record, state in replay_states(home):
         loads += record.event.type == "InstanceCreated"
         assert all(item.reserved_bytes <= item.free_bytes - item.margin_bytes for item in node_memory(state).values())
-        assert sum(item.status.type in HOLDING for item in state.runners.values()) <= 1, record
-    assert loads == CHATS
+        assert sum(item.status.type in RESIDENT_STATUSES for item in state.runners.values()) <= 1, record
+    assert loads == NUM_CHATS
     counts = home.record_counts()
-    assert (counts["InstanceCreated"], counts["InstanceDeleted"]) == (CHATS, CHATS - 1)
+    assert (counts["InstanceCreated"], counts["InstanceDeleted"]) == (NUM_CHATS, NUM_CHATS - 1)
 
 
 def test_busy_instance_is_not_evicted(home, models):
     red, green, _ = models
-    chat, runner = standing_still(home, red)
+    chat, runner = start_suspended_chat(home, red)
     rejected = home.exo("place", green, "--evict").failed(9, "blocked by instances in use: i-", "(red)")
     assert "hint: exo delete i-" in rejected.err
     assert chat.process.poll() is None
@@ -71,10 +71,10 @@ def test_busy_instance_is_not_evicted(home, models):
     assert [item["model"] for item in home.runners()] == ["green"]
 
 
-def standing_still(home, model):
+def start_suspended_chat(home, model):
     """Start a chat and suspend its runner mid-response, before the context fills. Return the chat and the runner."""
     while True:
-        chat = home.begin("chat", "-m", model, "count", *FOR_EVER)
+        chat = home.spawn("chat", "-m", model, "count", *UNLIMITED_TOKENS)
         wait_until(lambda chat=chat: chat.out, "the first token", 60)
         [runner] = home.runner_processes()
         runner.suspend()
@@ -85,11 +85,11 @@ def standing_still(home, model):
 
 def test_chat_queues_until_busy_instance_can_be_evicted(home, models):
     red, green, _ = models
-    blocking_chat, runner = standing_still(home, red)
+    blocking_chat, runner = start_suspended_chat(home, red)
     home.exo("chat", "-m", green, "hello", "--timeout", 2).failed(
         6, "could not place ", "within 2 s: memory is in use by i-"
     )
-    chat = home.begin("chat", "-m", green, "hello", "--max-tokens", 2)
+    chat = home.spawn("chat", "-m", green, "hello", "--max-tokens", 2)
     wait_until(lambda: "waiting to place " in chat.err and "in use by i-" in chat.err, "the queue message", 20)
     runner.resume()
     blocking_chat.process.terminate()
@@ -114,8 +114,8 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     wait_until(lambda: len(first.nodes()) == 2, "two nodes")
     second.exo("place", "m", "--nodes", "second", "--keep-alive", "1h", "--no-wait").ok()
     wait_until(lambda: first.call("instances")["items"], "the instance")
-    no_place_chat = first.begin("chat", "-m", "m", "hello", "--no-place")
-    chat = first.begin("chat", "-m", "m", "hello", "--timeout", 60)
+    no_place_chat = first.spawn("chat", "-m", "m", "hello", "--no-place")
+    chat = first.spawn("chat", "-m", "m", "hello", "--timeout", 60)
     wait_until(lambda: "waiting for i-" in chat.err and "waiting for i-" in no_place_chat.err, "both chats to queue")
     second.kill()
     assert chat.wait(60).ok().out == "here\n"

@@ -5,8 +5,8 @@ import time
 import pytest
 
 from exo_cli.engine.core.errors import BadStateError
-from tests.e2e.cluster import FOR_EVER, alive, wait_until
-from tests.support.fake_hub import Hub, running
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
+from tests.support.fake_hub import FakeHub, serve_hub
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def scripts(script):
 @pytest.fixture(scope="module")
 def home(new_home, script):
     """A node whose hub returns 404 for downloads."""
-    with running(Hub(fails=[404] * 1000)) as hub:
+    with serve_hub(FakeHub(error_statuses=[404] * 1000)) as hub:
         home = new_home()
         home.environment |= {"HF_ENDPOINT": hub.url}
         # The default engine script fails during load.
@@ -33,23 +33,23 @@ def home(new_home, script):
 
 
 @pytest.fixture(autouse=True)
-def _nothing_left(home):
+def _delete_instances(home):
     yield
     if home.show() is not None:
         home.clear()
 
 
-def chatting(home, *argv):
+def start_chat(home, *argv):
     """Start an endless chat and wait for its first tokens."""
-    chat = home.begin("chat", "count", *argv, *FOR_EVER)
-    chat.wait_says("w5 ")
+    chat = home.spawn("chat", "count", *argv, *UNLIMITED_TOKENS)
+    chat.wait_for_output("w5 ")
     return chat
 
 
 def test_killed_runner_fails_chat_and_restarts(home, scripts):
     instance = home.place("m", scripts["endless"])
     [process] = home.runner_processes()
-    chat = chatting(home)
+    chat = start_chat(home)
     process.kill()
     result = chat.wait(3).failed(7, "signal 9", "SIGKILL", f"{instance}-0")
     assert result.out.startswith("w0 w1 ")
@@ -72,18 +72,18 @@ def test_suspended_runner_times_out_and_restarts(new_home, scripts):
     home.start()
     home.place("m", scripts["endless"])
     [process] = home.runner_processes()
-    chat = chatting(home)
+    chat = start_chat(home)
     process.suspend()
     chat.wait(15).failed(7, "no progress for 5 s while decoding")
-    assert not alive([process])
+    assert not filter_alive([process])
     wait_until(lambda: "no progress" in (home.runners()[0]["last_error"] or ""), "the reason in exo runners", 2)
-    chatting(home)
+    start_chat(home)
 
 
 def test_delete_cancels_only_chats_on_deleted_instance(home, scripts):
     doomed, other = home.place("doomed", scripts["endless"]), home.place("other", scripts["steady"])
-    other_chat = chatting(home, "-m", "other")
-    chat = chatting(home, "-m", "doomed")
+    other_chat = start_chat(home, "-m", "other")
+    chat = start_chat(home, "-m", "doomed")
     started_at = time.monotonic()
     home.call("delete", instance_id=doomed)
     result = chat.wait(2).failed(7, f"instance {doomed} was deleted")
@@ -112,10 +112,10 @@ def test_failed_request_does_not_affect_runner(home, scripts):
 @pytest.mark.long
 def test_runner_ignoring_stop_command_is_killed(home, scripts):
     instance = home.place("m", scripts["hung"])
-    chat = home.begin("chat", "hello")
-    chat.wait_says("one")
+    chat = home.spawn("chat", "hello")
+    chat.wait_for_output("one")
     started_at = time.monotonic()
-    deletion = home.begin("delete", instance)
+    deletion = home.spawn("delete", instance)
     chat.wait(5).failed(7, "was deleted")
     # A new placement does not wait for the hung runner.
     replacement = home.place("m", scripts["endless"])
@@ -141,7 +141,7 @@ def test_runners_why_explains_blocked_runner(home, scripts):
 
 def test_waiting_chat_fails_when_instance_is_deleted(home, scripts):
     item = home.call("place", model="slow", engine=f"scripted:{scripts['slow']}")["item"]
-    chat = home.begin("chat", "hello", "-m", "slow")
+    chat = home.spawn("chat", "hello", "-m", "slow")
     wait_until(lambda: "waiting for" in chat.err, "the chat to queue")
     home.call("delete", instance_id=item["instance_id"])
     chat.wait(3).failed(7, f"instance {item['instance_id']} was deleted")
@@ -192,11 +192,11 @@ def test_download_failure_reports_reason_with_bounded_log_growth(home):
 def test_killed_node_leaves_no_orphans_and_recovers_from_log(home, scripts):
     instance = home.place("m", scripts["endless"])
     last_index = home.records()[-1]["index"]
-    chat = chatting(home)
+    chat = start_chat(home)
     node_id = home.show()["node_id"]
     children = home.kill()
     assert len(children) == 1
-    wait_until(lambda: not alive(children), "child processes to exit", 3)
+    wait_until(lambda: not filter_alive(children), "child processes to exit", 3)
     chat.wait(3).failed(5)
     home.exo("runners").failed(5, "no node is running")
 

@@ -7,13 +7,13 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 
-PICTURE, SKETCH = "UElDVFVSRQ==", "U0tFVENI"
+FINAL_IMAGE, PARTIAL_IMAGE = "UElDVFVSRQ==", "U0tFVENI"
 CHAT = {"messages": [{"role": "user", "content": "SECRET words"}]}
 IMAGE = {"prompt": "SECRET words", "n": 2}
 EDIT = IMAGE | {"image": "R0lWRU4="}
 
 
-class Line:
+class RawConnection:
     """A multiplexed control connection that records every frame it receives."""
 
     def __init__(self, home):
@@ -23,24 +23,24 @@ class Line:
         self._lines = self._socket.makefile("rb")
         self.frames = []
 
-    def ask(self, number, method, **params):
-        self._socket.sendall(json.dumps({"id": number, "method": method, "params": params}).encode() + b"\n")
+    def send_request(self, request_id, method, **params):
+        self._socket.sendall(json.dumps({"id": request_id, "method": method, "params": params}).encode() + b"\n")
 
-    def until(self, wanted):
+    def wait_for_frame(self, predicate):
         """Read until a frame matches `predicate`, and return that frame."""
-        while not (matches := [frame for frame in self.frames if wanted(frame)]):
+        while not (matches := [frame for frame in self.frames if predicate(frame)]):
             self.frames.append(json.loads(self._lines.readline()))
         return matches[0]
 
-    def until_told(self, number, kind):
-        self.until(lambda frame: frame.get("id") == number and frame.get("event", {}).get("type") == kind)
+    def wait_for_event(self, request_id, kind):
+        self.wait_for_frame(lambda frame: frame.get("id") == request_id and frame.get("event", {}).get("type") == kind)
 
-    def ends(self, number):
+    def get_final_frames(self, request_id):
         """Return a request's result and error frames. A finished request has exactly one."""
-        return [frame for frame in self.frames if frame.get("id") == number and frame.keys() & {"result", "error"}]
+        return [frame for frame in self.frames if frame.get("id") == request_id and frame.keys() & {"result", "error"}]
 
-    def until_end(self, number):
-        return self.until(lambda frame: frame in self.ends(number))
+    def wait_for_final_frame(self, request_id):
+        return self.wait_for_frame(lambda frame: frame in self.get_final_frames(request_id))
 
     def close(self):
         self._lines.close()
@@ -55,15 +55,15 @@ def home(new_home):
 
 
 @pytest.fixture
-def line(home):
-    connection = Line(home)
+def connection(home):
+    connection = RawConnection(home)
     yield connection
     connection.close()
     home.clear()
 
 
-def test_images_stream_in_order_and_are_not_persisted(home, line, script):
-    home.place("m", script(f"partial {SKETCH}", f"image {PICTURE}", "echo", "token never"))
+def test_images_stream_in_order_and_are_not_persisted(home, connection, script):
+    home.place("m", script(f"partial {PARTIAL_IMAGE}", f"image {FINAL_IMAGE}", "echo", "token never"))
     with home.client() as client:
         stream, received = client.stream("image", model="m", seed=7, size="512x512", **EDIT), []
         try:
@@ -73,80 +73,80 @@ def test_images_stream_in_order_and_are_not_persisted(home, line, script):
             item = end.value["item"]
     assert [event["type"] for event in received] == ["started", "image", "image", "image"]
     assert [(event["sequence"], event["number"], event["data"], event["partial"]) for event in received[1:]] == [
-        (0, 0, SKETCH, True),
-        (1, 0, PICTURE, False),
+        (0, 0, PARTIAL_IMAGE, True),
+        (1, 0, FINAL_IMAGE, False),
         (2, 1, EDIT["image"], False),
     ]
     assert (item["finish_reason"], item["seed"], item["model"]) == ("stop", 7, "m")
-    wait_until(lambda: last_ends(home, 1) == ["Complete"], "the task to be logged")
-    assert [event["task"]["type"] for event in events(home, "TaskCreated")] == ["ImageEdits"]
-    for secret in (b"SECRET", PICTURE.encode(), EDIT["image"].encode()):
-        assert home.files_with(secret) == []
+    wait_until(lambda: read_final_statuses(home, 1) == ["Complete"], "the task to be logged")
+    assert [event["task"]["type"] for event in read_events(home, "TaskCreated")] == ["ImageEdits"]
+    for secret in (b"SECRET", FINAL_IMAGE.encode(), EDIT["image"].encode()):
+        assert home.find_files_containing(secret) == []
 
 
-def test_delete_terminates_only_streams_of_deleted_instance_exactly_once(home, line, script):
+def test_delete_terminates_only_streams_of_deleted_instance_exactly_once(home, connection, script):
     """Covers upstream exo's three stream types: text, image generation and image edits."""
-    blocking_script = script("token one", f"image {PICTURE}", "block")
+    blocking_script = script("token one", f"image {FINAL_IMAGE}", "block")
     doomed, other = home.place("doomed", blocking_script), home.place("other", blocking_script)
     requests = {1: ("image", IMAGE), 2: ("image", EDIT), 3: ("chat", CHAT)}
     for request_id, (method, params) in requests.items():
-        line.ask(request_id, method, model="doomed", **params)
-        line.ask(10 + request_id, method, model="other", **params)
+        connection.send_request(request_id, method, model="doomed", **params)
+        connection.send_request(10 + request_id, method, model="other", **params)
         # The first request has produced an image; the others are queued behind it.
-        line.until_told(request_id, "image" if request_id == 1 else "started")
-        line.until_told(10 + request_id, "started")
+        connection.wait_for_event(request_id, "image" if request_id == 1 else "started")
+        connection.wait_for_event(10 + request_id, "started")
     home.call("delete", instance_id=doomed)
     for request_id in requests:
-        error = line.until_end(request_id)["error"]
+        error = connection.wait_for_final_frame(request_id)["error"]
         assert (error["code"], error["message"]) == ("instance_deleted", f"instance {doomed} was deleted")
     assert home.call("status")["item"]["open_streams"] == 3
-    assert not any(line.ends(10 + request_id) for request_id in requests)
+    assert not any(connection.get_final_frames(10 + request_id) for request_id in requests)
     home.call("delete", instance_id=other)
     for request_id in requests:
-        assert line.until_end(10 + request_id)["error"]["message"] == f"instance {other} was deleted"
-    line.ask(99, "status")
-    line.until_end(99)
-    assert [len(line.ends(request_id)) for request_id in (1, 2, 3, 11, 12, 13)] == [1] * 6
-    wait_until(lambda: last_ends(home, 6) == ["Cancelled"] * 6, "six cancelled tasks in the log")
+        assert connection.wait_for_final_frame(10 + request_id)["error"]["message"] == f"instance {other} was deleted"
+    connection.send_request(99, "status")
+    connection.wait_for_final_frame(99)
+    assert [len(connection.get_final_frames(request_id)) for request_id in (1, 2, 3, 11, 12, 13)] == [1] * 6
+    wait_until(lambda: read_final_statuses(home, 6) == ["Cancelled"] * 6, "six cancelled tasks in the log")
 
 
 @pytest.mark.long
-def test_killed_runner_fails_image_request_and_restarts(home, line, script):
-    home.place("m", script(f"image {PICTURE}", "block"))
+def test_killed_runner_fails_image_request_and_restarts(home, connection, script):
+    home.place("m", script(f"image {FINAL_IMAGE}", "block"))
     [process] = home.runner_processes()
-    line.ask(1, "image", **IMAGE)
-    line.until_told(1, "image")
+    connection.send_request(1, "image", **IMAGE)
+    connection.wait_for_event(1, "image")
     process.kill()
-    error = line.until_end(1)["error"]
+    error = connection.wait_for_final_frame(1)["error"]
     assert error["code"] == "runner_failed"
     assert "signal 9 (SIGKILL)" in error["message"]
     wait_until(lambda: "signal 9" in (home.runners()[0]["last_error"] or ""), "the reason in the state", 5)
     # The next request waits for the restarted runner.
-    line.ask(2, "image", **IMAGE | {"n": 1})
-    assert line.until_end(2)["result"]["item"]["finish_reason"] == "stop"
-    assert len(line.ends(1)) == 1
+    connection.send_request(2, "image", **IMAGE | {"n": 1})
+    assert connection.wait_for_final_frame(2)["result"]["item"]["finish_reason"] == "stop"
+    assert len(connection.get_final_frames(1)) == 1
 
 
-def test_disconnect_cancels_image_request(home, line, script):
-    home.place("m", script(f"image {PICTURE}", "block"))
-    other_connection = Line(home)
-    other_connection.ask(1, "image", **IMAGE)
-    other_connection.until_told(1, "image")
+def test_disconnect_cancels_image_request(home, connection, script):
+    home.place("m", script(f"image {FINAL_IMAGE}", "block"))
+    other_connection = RawConnection(home)
+    other_connection.send_request(1, "image", **IMAGE)
+    other_connection.wait_for_event(1, "image")
     other_connection.close()
     home.wait_idle()
     # The runner is free again.
-    line.ask(1, "image", **IMAGE | {"n": 1})
-    line.until_end(1)
-    wait_until(lambda: last_ends(home, 2) == ["Cancelled", "Complete"], "both tasks in the log")
+    connection.send_request(1, "image", **IMAGE | {"n": 1})
+    connection.wait_for_final_frame(1)
+    wait_until(lambda: read_final_statuses(home, 2) == ["Cancelled", "Complete"], "both tasks in the log")
 
 
-def last_ends(home, count):
+def read_final_statuses(home, count):
     """Return the final statuses of the last `count` logged tasks."""
-    statuses = [event["task_status"] for event in events(home, "TaskStatusUpdated")]
+    statuses = [event["task_status"] for event in read_events(home, "TaskStatusUpdated")]
     return [status for status in statuses if status != "Running"][-count:]
 
 
-def events(home, kind):
+def read_events(home, kind):
     return [record["event"] for record in home.records() if record["event"]["type"] == kind]
 
 
@@ -159,8 +159,8 @@ def events(home, kind):
         ({}, "usage", "prompt: field required"),
     ],
 )
-def test_invalid_image_request_is_rejected_immediately(line, params, code, message):
-    line.ask(1, "image", **params)
-    error = line.until_end(1)["error"]
+def test_invalid_image_request_is_rejected_immediately(connection, params, code, message):
+    connection.send_request(1, "image", **params)
+    error = connection.wait_for_final_frame(1)["error"]
     assert (error["code"], error["message"]) == (code, message)
-    assert len(line.frames) == 2, "only the hello and error frames"
+    assert len(connection.frames) == 2, "only the hello and error frames"

@@ -7,11 +7,11 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 
-LINE = re.compile(r"exo cluster join ([a-z0-9]{4}-[a-z0-9]{4})@(127\.0\.0\.1(?::[0-9]+)?)\n")
+JOIN_COMMAND = re.compile(r"exo cluster join ([a-z0-9]{4}-[a-z0-9]{4})@(127\.0\.0\.1(?::[0-9]+)?)\n")
 
 
 @pytest.fixture
-def two(new_home):
+def pair(new_home):
     """Two fresh homes whose detached nodes are stopped on teardown."""
     homes = new_home(), new_home()
     yield homes
@@ -20,17 +20,17 @@ def two(new_home):
             home.exo("node", "stop").ok()
 
 
-def begun(home, engine):
+def init_cluster(home, engine):
     """Run `exo cluster init` and return the join code and pairing address."""
     result = home.exo("cluster", "init", "--listen", home.address, EXO_ENGINE=f"scripted:{engine}").ok()
-    return LINE.fullmatch(result.out).groups()
+    return JOIN_COMMAND.fullmatch(result.out).groups()
 
 
 @pytest.mark.long
-def test_node_joins_with_code_serves_chats_and_leaves(two, script):
-    first, second = two
+def test_node_joins_with_code_serves_chats_and_leaves(pair, script):
+    first, second = pair
     engine = script('repeat 3 token "w{n} "')
-    code, address = begun(first, engine)
+    code, address = init_cluster(first, engine)
     assert first.paths.secret.stat().st_mode & 0o777 == 0o600
     options = ("--listen", second.address, "-o", "json")
     cluster = second.exo("cluster", "join", f"{code}@{address}", *options, EXO_ENGINE=f"scripted:{engine}").ok().item
@@ -40,17 +40,17 @@ def test_node_joins_with_code_serves_chats_and_leaves(two, script):
 
     instance = second.exo("place", "wide", "--min-nodes", 2, "--strategy", "pipeline", "-o", "json").ok().item
     assert instance["status"] == "ready"
-    for home in two:
+    for home in pair:
         assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
-    items = [home.exo("cluster", "show", "-o", "json").ok().item for home in two]
+    items = [home.exo("cluster", "show", "-o", "json").ok().item for home in pair]
     assert items[0]["fingerprint"] == items[1]["fingerprint"] == cluster["fingerprint"]
     assert [len(item["nodes"]) for item in items] == [2, 2]
 
     # The second node can also invite. Leaving takes effect immediately and preserves its log.
-    assert LINE.fullmatch(second.exo("cluster", "invite").ok().out)
-    for home in two:
+    assert JOIN_COMMAND.fullmatch(second.exo("cluster", "invite").ok().out)
+    for home in pair:
         for credential in (secret.strip(), code):
-            assert [file for file in home.files_with(credential.encode()) if file != home.paths.secret] == []
+            assert [file for file in home.find_files_containing(credential.encode()) if file != home.paths.secret] == []
     second.exo("cluster", "leave").failed(2, "hint: exo cluster leave --yes")
     archived_log = second.exo("cluster", "leave", "--yes").ok().out.strip()
     assert not second.paths.secret.exists()
@@ -62,10 +62,10 @@ def test_node_joins_with_code_serves_chats_and_leaves(two, script):
 
 
 @pytest.mark.long
-def test_strict_cluster_keeps_quorum_after_master_leaves(two, script):
-    first, second = two
+def test_strict_cluster_keeps_quorum_after_master_leaves(pair, script):
+    first, second = pair
     init = ("cluster", "init", "--strict", "--listen", first.address)
-    code, address = LINE.fullmatch(first.exo(*init, EXO_ENGINE=f"scripted:{script('echo')}").ok().out).groups()
+    code, address = JOIN_COMMAND.fullmatch(first.exo(*init, EXO_ENGINE=f"scripted:{script('echo')}").ok().out).groups()
     engine = f"scripted:{script('echo')}"
     second.exo("cluster", "join", f"{code}@{address}", "--listen", second.address, EXO_ENGINE=engine).ok()
     assert "could not notify any peer" not in first.exo("cluster", "leave", "--yes").ok().err
@@ -74,15 +74,15 @@ def test_strict_cluster_keeps_quorum_after_master_leaves(two, script):
 
 
 @pytest.mark.long
-def test_rejected_init_and_join_attempts_do_not_consume_code(two, script):
-    first, second = two
-    code, address = begun(first, script("echo"))
+def test_rejected_init_and_join_attempts_do_not_consume_code(pair, script):
+    first, second = pair
+    code, address = init_cluster(first, script("echo"))
     second_init = first.exo("cluster", "init").ok()
     assert "already" in second_init.err
-    new_code, address = LINE.fullmatch(second_init.out).groups()
+    new_code, address = JOIN_COMMAND.fullmatch(second_init.out).groups()
     first.exo("cluster", "init", "--strict").failed(11, "created without --strict")
     first.exo("cluster", "init", "--listen", second.address).failed(11, f"already listening on {first.address}")
-    new_code, address = LINE.fullmatch(first.exo("cluster", "invite").ok().out).groups()
+    new_code, address = JOIN_COMMAND.fullmatch(first.exo("cluster", "invite").ok().out).groups()
 
     first.exo("cluster", "join", f"{new_code}@{address}").failed(11, "already", "hint: exo cluster leave")
     second.exo("node", "start", "--detach", "--listen", second.address).ok()
@@ -107,35 +107,35 @@ def test_rejected_init_and_join_attempts_do_not_consume_code(two, script):
 
 
 @pytest.mark.long
-def test_node_joins_with_secret_file(two, script):
-    first, second = two
-    begun(first, script("echo"))
+def test_node_joins_with_secret_file(pair, script):
+    first, second = pair
+    init_cluster(first, script("echo"))
     argv = ("cluster", "join", "--secret-file", first.paths.secret, "--peer", first.address)
     item = second.exo(*argv, "--listen", second.address, "-o", "json").ok().item
     assert len(item["nodes"]) == 2
 
 
 @pytest.mark.long
-def test_remote_client_cannot_create_join_code(two, script):
-    first, _ = two
-    begun(first, script("echo"))
+def test_remote_client_cannot_create_join_code(pair, script):
+    first, _ = pair
+    init_cluster(first, script("echo"))
     first.exo("cluster", "invite", EXO_ENDPOINT=first.address).failed(4, "on the node's own machine")
     assert first.call("cluster")["item"]["invitation"]["tries_left"] == 3
 
 
 @pytest.mark.long
 @pytest.mark.skipif(not socket.has_ipv6, reason="not run: needs IPv6")
-def test_ipv6_join_command_is_shell_quoted(two, script):
-    first, _ = two
+def test_ipv6_join_command_is_shell_quoted(pair, script):
+    first, _ = pair
     listen = first.address.replace("127.0.0.1", "[::1]")
     out = first.exo("cluster", "init", "--listen", listen, EXO_ENGINE=f"scripted:{script('echo')}").ok().out
     assert re.fullmatch(r"exo cluster join '[a-z0-9-]{9}@\[::1\](:[0-9]+)?'\n", out)
 
 
 @pytest.mark.long
-def test_master_transfers_leadership_before_leaving(two, script):
-    first, second = two
-    code, address = begun(first, script("echo"))
+def test_master_transfers_leadership_before_leaving(pair, script):
+    first, second = pair
+    code, address = init_cluster(first, script("echo"))
     second.exo("cluster", "join", f"{code}@{address}", "--listen", second.address).ok()
     first.exo("cluster", "leave", "--yes").ok()
     assert second.record_counts()["SuccessorNamed"] == 1
@@ -143,9 +143,9 @@ def test_master_transfers_leadership_before_leaving(two, script):
 
 
 @pytest.mark.long
-def test_code_issued_before_rotation_delivers_new_secret(two, script):
-    first, second = two
-    code, address = begun(first, script("echo"))
+def test_code_issued_before_rotation_delivers_new_secret(pair, script):
+    first, second = pair
+    code, address = init_cluster(first, script("echo"))
     fingerprint = first.exo("cluster", "rotate").ok().out.strip()
     argv = ("cluster", "join", f"{code}@{address}", "--listen", second.address, "-o", "json")
     item = second.exo(*argv).ok().item

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.e2e.cluster import FOR_EVER, alive, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 pytestmark = pytest.mark.long
 
 
-def masters(homes):
+def get_master_ids(homes):
     return {home.call("status")["item"]["master"] for home in homes}
 
 
@@ -18,16 +18,16 @@ def test_promote_does_not_interrupt_chat(new_home, script):
     wait_until(lambda: all(len(home.nodes()) == 2 for home in (desk, laptop)), "two nodes")
     desk.exo("place", "m", "--nodes", "desk").ok()
     runners = desk.runner_processes()
-    chat = laptop.begin("chat", "hello", *FOR_EVER)
-    chat.wait_says("w3 ")
+    chat = laptop.spawn("chat", "hello", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w3 ")
     result = desk.exo("cluster", "promote", "laptop").ok()
     assert result.out == f"{laptop.show()['node_id']} is the master\n"
     assert result.seconds < 8
-    wait_until(lambda: masters([desk, laptop]) == {laptop.show()["node_id"]}, "one master")
+    wait_until(lambda: get_master_ids([desk, laptop]) == {laptop.show()["node_id"]}, "one master")
     laptop.exo("cluster", "promote", "laptop").ok()
     token_count = len(chat.out.split())
     wait_until(lambda: len(chat.out.split()) > token_count + 5, "more tokens")
-    assert alive(runners) == runners
+    assert filter_alive(runners) == runners
     assert desk.exo("place", "other", "--new").ok().out.startswith("i-")
     assert desk.record_counts()["TermStarted"] == 2
     desk.exo("cluster", "promote", "unknown").failed(3, "node 'unknown' not found")
@@ -37,6 +37,6 @@ def test_non_voter_transfers_leadership_and_cannot_be_promoted(new_home):
     laptop, desk = new_home(), new_home()
     laptop.start("--no-vote", name="laptop")
     desk.start(name="desk", peer=laptop)
-    wait_until(lambda: masters([desk, laptop]) == {desk.show()["node_id"]}, "the voter to become master", 20)
+    wait_until(lambda: get_master_ids([desk, laptop]) == {desk.show()["node_id"]}, "the voter to become master", 20)
     wait_until(lambda: [item["name"] for item in laptop.nodes() if item["voter"]] == ["desk"], "one voter", 20)
     desk.exo("cluster", "promote", "laptop").failed(11, "--no-vote")

@@ -26,8 +26,8 @@ LARGE = {
 MODELS = {
     "llama": {**LARGE, "dtype": "float32", "tie_word_embeddings": False},
     "gemma3_text": {**LARGE, "num_hidden_layers": 12},
-    "qwen3": {**LARGE, "packed": True, "group_size": 64, "num_hidden_layers": 12},
-    "qwen3_moe": {**LARGE, "packed": True, "group_size": 64, "num_experts": 8, "moe_intermediate_size": 1024},
+    "qwen3": {**LARGE, "quantized": True, "group_size": 64, "num_hidden_layers": 12},
+    "qwen3_moe": {**LARGE, "quantized": True, "group_size": 64, "num_experts": 8, "moe_intermediate_size": 1024},
     "qwen2": {"hidden_size": 256, "num_attention_heads": 32, "max_position_embeddings": 4 * CONTEXT},
 }
 

@@ -6,22 +6,22 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from tests.e2e.cluster import called, wait_until
-from tests.support.fake_hub import LARGE, NEEDED, Hub, running, safetensors
+from tests.e2e.cluster import filter_by_argument, wait_until
+from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
 
 pytestmark = pytest.mark.long
-LONG = safetensors(12 << 20)
-FILES = {**NEEDED, LARGE: LONG}
+WEIGHTS = make_safetensors(12 << 20)
+FILES = {**REQUIRED_FILES, WEIGHTS_FILE: WEIGHTS}
 
 
 @pytest.fixture
 def hub():
-    with running(Hub(files=FILES, slowness_seconds=0.01)) as hub:
+    with serve_hub(FakeHub(files=FILES, chunk_delay_seconds=0.01)) as hub:
         yield hub
 
 
 @pytest.fixture
-def cluster(new_home, hub):
+def start_nodes(new_home, hub):
     """Factory that adds `count` nodes to the cluster and returns all nodes sorted by ID."""
     started = []
 
@@ -39,44 +39,46 @@ def cluster(new_home, hub):
         home.close()
 
 
-def model(home, file=LARGE):
+def get_model_file(home, file=WEIGHTS_FILE):
     return home.paths.models / "org--tiny" / file
 
 
-def partial(home):
-    return home.paths.models / "org--tiny" / f".{LARGE}.partial"
+def get_partial_file(home):
+    return home.paths.models / "org--tiny" / f".{WEIGHTS_FILE}.partial"
 
 
-def place_on_each(homes, by=None):
+def place_on_each(homes, via=None):
     """Place an instance on every node concurrently. Each request goes to `via`, or to the target node by default."""
 
     def place(home):
-        (by or home).call("place", model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]])
+        (via or home).call("place", model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]])
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(place, homes))
 
 
-def all_have_it(homes, seconds=60):
-    wait_until(lambda: all(model(home).exists() for home in homes), "the model on every node", seconds)
+def wait_for_downloads(homes, seconds=60):
+    wait_until(lambda: all(get_model_file(home).exists() for home in homes), "the model on every node", seconds)
     for home in homes:
-        assert {name: model(home, name).read_bytes() for name in FILES} == FILES
-        assert not partial(home).exists()
+        assert {name: get_model_file(home, name).read_bytes() for name in FILES} == FILES
+        assert not get_partial_file(home).exists()
 
 
-def fetching(homes):
+def find_hub_downloader(homes):
     """Wait for a node to start downloading from the hub, and assert that it is the only one."""
-    downloaders = wait_until(lambda: [home for home in homes if called(home.children(), "files")], "a fetch")
+    downloaders = wait_until(
+        lambda: [home for home in homes if filter_by_argument(home.children(), "files")], "a fetch"
+    )
     assert len(downloaders) == 1
     return downloaders[0]
 
 
-def test_three_nodes_download_from_hub_once(cluster, hub):
-    homes = cluster(3)
+def test_three_nodes_download_from_hub_once(start_nodes, hub):
+    homes = start_nodes(3)
     place_on_each(homes)
-    all_have_it(homes)
-    assert hub.served_bytes == len(LONG)
-    assert [hub.spans(name) for name in FILES if name != "config.json"] == [[None]] * 2
+    wait_for_downloads(homes)
+    assert hub.served_bytes == len(WEIGHTS)
+    assert [hub.requested_ranges(name) for name in FILES if name != "config.json"] == [[None]] * 2
     for home in homes:
         updates = [
             item["event"]["download_progress"] for item in home.records() if "download_progress" in item["event"]
@@ -86,52 +88,55 @@ def test_three_nodes_download_from_hub_once(cluster, hub):
 
 
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
-def test_peer_resumes_hub_download_when_downloader_fails(cluster, hub, signum):
-    hub.slowness_seconds = 0.03
-    homes = cluster(3)
+def test_peer_resumes_hub_download_when_downloader_fails(start_nodes, hub, signum):
+    hub.chunk_delay_seconds = 0.03
+    homes = start_nodes(3)
     place_on_each(homes)
-    first = fetching(homes)
+    first = find_hub_downloader(homes)
     others = [home for home in homes if home is not first]
     wait_until(
-        lambda: all(partial(home).exists() and partial(home).stat().st_size > 1 << 20 for home in others), "1 MB"
+        lambda: all(
+            get_partial_file(home).exists() and get_partial_file(home).stat().st_size > 1 << 20 for home in others
+        ),
+        "1 MB",
     )
     for process in (psutil.Process(first.pid), *first.children()):
         process.send_signal(signum)
-    all_have_it(others)
-    first_range, resumed_range = hub.spans()
+    wait_for_downloads(others)
+    first_range, resumed_range = hub.requested_ranges()
     assert first_range is None
     assert int(resumed_range.removeprefix("bytes=").rstrip("-")) > 1 << 20
     for process in (psutil.Process(first.pid), *first.children()) if signum == signal.SIGSTOP else ():
         process.send_signal(signal.SIGCONT)
 
 
-def test_corrupt_peer_data_is_discarded(cluster, hub):
-    homes = cluster(3)
+def test_corrupt_peer_data_is_discarded(start_nodes, hub):
+    homes = start_nodes(3)
     place_on_each(homes[:1])
-    all_have_it(homes[:1])
-    with model(homes[0]).open("r+b") as file:
+    wait_for_downloads(homes[:1])
+    with get_model_file(homes[0]).open("r+b") as file:
         file.seek(5 << 20)
         file.write(b"wrong")
     place_on_each(homes[1:])
-    all_have_it(homes[1:])
-    assert hub.served_bytes > len(LONG), "only the hub has a valid copy"
+    wait_for_downloads(homes[1:])
+    assert hub.served_bytes > len(WEIGHTS), "only the hub has a valid copy"
 
 
-def test_no_share_node_does_not_serve_peers(cluster, hub):
-    [home] = isolated = cluster(1, "--no-share")
+def test_no_share_node_does_not_serve_peers(start_nodes, hub):
+    [home] = isolated = start_nodes(1, "--no-share")
     place_on_each(isolated)
-    all_have_it(isolated)
-    homes = [peer for peer in cluster(2) if peer is not home]
+    wait_for_downloads(isolated)
+    homes = [peer for peer in start_nodes(2) if peer is not home]
     place_on_each(homes)
-    all_have_it(homes)
-    assert hub.served_bytes == 2 * len(LONG)
+    wait_for_downloads(homes)
+    assert hub.served_bytes == 2 * len(WEIGHTS)
 
 
-def test_offline_node_downloads_from_peers(cluster, hub):
-    [first] = cluster(1)
+def test_offline_node_downloads_from_peers(start_nodes, hub):
+    [first] = start_nodes(1)
     place_on_each([first])
-    all_have_it([first])
+    wait_for_downloads([first])
     hub.status = 500
-    [offline] = [home for home in cluster(1, HF_HUB_OFFLINE="1") if home is not first]
-    place_on_each([offline], by=first)
-    all_have_it([offline])
+    [offline] = [home for home in start_nodes(1, HF_HUB_OFFLINE="1") if home is not first]
+    place_on_each([offline], via=first)
+    wait_for_downloads([offline])

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.e2e.cluster import FOR_EVER, alive, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 CANARY = "xylophone-canary-4711"
-LOG_BYTES_A_CHAT = 1500
+MAX_LOG_BYTES_PER_CHAT = 1500
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +22,7 @@ def home(new_home, script):
 
 
 @pytest.fixture(autouse=True)
-def _nothing_left(home):
+def _delete_instances(home):
     yield
     if home.show() is not None:
         home.clear()
@@ -95,7 +95,7 @@ def test_place_chat_delete_and_replay(home):
     delete_result = home.exo("delete", instance["instance_id"]).ok()
     assert delete_result.out == f"deleted {instance['instance_id']}\n"
     assert home.exo("runners", "-o", "json").ok().items == []
-    assert alive(processes) == []
+    assert filter_alive(processes) == []
 
     live = home.show()
     replay = home.exo("replay", home.paths.log, "-o", "json").ok()
@@ -153,9 +153,9 @@ def test_chat_log_records_are_small_and_omit_prompt(home, scripts):
     result = home.exo("chat", "-m", "long", f"Tell me of the {CANARY}. " + "Filler text. " * 100, "-o", "json").ok()
     assert result.item["usage"]["tokens"] == 200
     wait_until(lambda: home.log_bytes() > before, "the task to be logged")
-    assert home.log_bytes() - before <= LOG_BYTES_A_CHAT
+    assert home.log_bytes() - before <= MAX_LOG_BYTES_PER_CHAT
     assert CANARY in home.exo("chat", "-m", "echo", f"Say {CANARY}", "--system", f"You are {CANARY}").ok().out
-    assert home.files_with(CANARY.encode()) == []
+    assert home.find_files_containing(CANARY.encode()) == []
     home.delete(instance, echo)
 
 
@@ -166,7 +166,7 @@ def test_long_chat_has_bounded_log_growth(home, scripts):
     home.exo("chat", "-m", "slow", "hello", "--max-tokens", 300).ok()
     wait_until(lambda: home.call("node")["item"]["index"] and home.record_counts()["TaskDeleted"], "TaskDeleted")
     wait_until(lambda: home.records()[-1]["event"].get("runner_status", {}).get("type") == "RunnerReady", "idle again")
-    assert home.log_bytes() - before <= LOG_BYTES_A_CHAT
+    assert home.log_bytes() - before <= MAX_LOG_BYTES_PER_CHAT
     home.delete(instance)
 
 
@@ -175,7 +175,7 @@ def test_eight_concurrent_chats_complete(home, scripts):
     instance = home.place("slow", scripts["slow"])
     home.wait_idle()
 
-    def ask(number):
+    def run_chat(number):
         with home.client() as client:
             stream = client.stream("chat", messages=[{"role": "user", "content": f"number {number}"}])
             text = ""
@@ -186,7 +186,7 @@ def test_eight_concurrent_chats_complete(home, scripts):
                     return text, end.value["item"]["finish_reason"]
 
     with ThreadPoolExecutor(8) as pool:
-        responses = list(pool.map(ask, range(8)))
+        responses = list(pool.map(run_chat, range(8)))
     assert responses == [("".join(f"w{n} " for n in range(15)), "stop")] * 8
     home.wait_idle()
     home.delete(instance)
@@ -195,8 +195,8 @@ def test_eight_concurrent_chats_complete(home, scripts):
 def test_sigint_and_broken_pipe_cancel_chat_and_free_runner(home, scripts):
     instance = home.place("endless", scripts["endless"])
     counts = home.record_counts()
-    chat = home.begin("chat", "count forever", *FOR_EVER)
-    chat.wait_says("w9 ")
+    chat = home.spawn("chat", "count forever", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w9 ")
     chat.process.send_signal(signal.SIGINT)
     result = chat.wait(2)
     assert result.code == -signal.SIGINT
@@ -223,8 +223,8 @@ def test_sigint_and_broken_pipe_cancel_chat_and_free_runner(home, scripts):
 
 def test_sigint_cancels_chat_over_tcp_endpoint(home, scripts):
     home.place("endless", scripts["endless"])
-    chat = home.begin("chat", "count forever", "--endpoint", home.address, *FOR_EVER)
-    chat.wait_says("w9 ")
+    chat = home.spawn("chat", "count forever", "--endpoint", home.address, *UNLIMITED_TOKENS)
+    chat.wait_for_output("w9 ")
     chat.process.send_signal(signal.SIGINT)
     result = chat.wait(3)
     assert result.code == -signal.SIGINT
@@ -234,13 +234,13 @@ def test_sigint_cancels_chat_over_tcp_endpoint(home, scripts):
 
 def test_node_stop_fails_active_chats_with_reason(home, scripts):
     home.place("endless", scripts["endless"])
-    chat = home.begin("chat", "count forever", *FOR_EVER)
-    chat.wait_says("w9 ")
+    chat = home.spawn("chat", "count forever", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w9 ")
     processes = home.children()
     assert len(processes) == 1
     assert home.stop().code == 0
     result = chat.wait(2).failed(7, "is stopping")
     assert result.out.startswith("w0 w1 ")
-    assert alive(processes) == []
+    assert filter_alive(processes) == []
     assert not home.paths.control_socket.exists()
     home.exo("runners").failed(5, "no node is running")

@@ -6,19 +6,19 @@ import socket
 
 import pytest
 
-from tests.e2e.cluster import alive, wait_until
+from tests.e2e.cluster import filter_alive, wait_until
 
 
 @pytest.mark.long
-def test_node_runs_with_150_character_home_path(new_home, script, homes):
-    home = new_home(name="x" * (149 - len(str(homes))))
+def test_node_runs_with_150_character_home_path(new_home, script, homes_root):
+    home = new_home(name="x" * (149 - len(str(homes_root))))
     assert len(str(home.path)) == 150
     home.start(engine=script("echo"))
     home.exo("place", "m").ok()
     assert home.exo("chat", "how are you").ok().out == "how are you\n"
     children = home.children()
     home.stop()
-    assert alive(children) == []
+    assert filter_alive(children) == []
 
 
 @pytest.mark.long

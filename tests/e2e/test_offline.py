@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
-WATCHED = ("strace", "-f", "-qq", "-e", "trace=connect,sendto", "-e", "signal=none")
-AT_HOME = re.compile(r'AF_UNIX|AF_NETLINK|AF_UNSPEC|inet_addr\("127\.|"::1"|"::ffff:127\.')
+STRACE = ("strace", "-f", "-qq", "-e", "trace=connect,sendto", "-e", "signal=none")
+LOCAL_ADDRESS = re.compile(r'AF_UNIX|AF_NETLINK|AF_UNSPEC|inet_addr\("127\.|"::1"|"::ffff:127\.')
 SESSION = """
 exo models list && exo node start --detach && exo models list && exo runners && exo status --check || exit 1
 exo place org/absent; echo "exited with $?"
@@ -30,17 +30,14 @@ def test_offline_node_with_empty_cache_fails_only_on_missing_model(new_home):
 @pytest.mark.system
 @pytest.mark.parametrize("env_var", ["EXO_OFFLINE", "HF_HUB_OFFLINE"])
 def test_offline_mode_makes_no_external_connections(new_home, env_var):
-    if (
-        shutil.which("strace") is None
-        or subprocess.run([*WATCHED, "true"], capture_output=True, check=False).returncode
-    ):
+    if shutil.which("strace") is None or subprocess.run([*STRACE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("not run: needs strace and ptrace permission")
     home = new_home()
     home.environment[env_var] = "1"
     (home.path / "session").write_text(SESSION)
     trace_file = home.path / "calls"
-    result = home.shell(f"{' '.join(WATCHED)} -o {trace_file} bash {home.path}/session", 280).ok()
+    result = home.shell(f"{' '.join(STRACE)} -o {trace_file} bash {home.path}/session", 280).ok()
     assert "exited with 5" in result.out
     lines = [line for line in trace_file.read_text().splitlines() if "sa_family=" in line]
     assert any("AF_UNIX" in line for line in lines), "strace captured no local connections"
-    assert [line for line in lines if not AT_HOME.search(line)] == []
+    assert [line for line in lines if not LOCAL_ADDRESS.search(line)] == []

@@ -6,12 +6,12 @@ import psutil
 import pytest
 
 from exo_cli import schemas
-from tests.e2e.cluster import FOR_EVER, wait_until
-from tests.support.output_schemas import judged
+from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
+from tests.support.output_schemas import validate_output
 
-EMPTY = ("runners", "runners list", "runners why", "tasks", "tasks list")
-READS = (
-    *EMPTY, "status", "node list", "node show", "cluster show", "models", "models list --cluster",
+INITIALLY_EMPTY_COMMANDS = ("runners", "runners list", "runners why", "tasks", "tasks list")
+READ_COMMANDS = (
+    *INITIALLY_EMPTY_COMMANDS, "status", "node list", "node show", "cluster show", "models", "models list --cluster",
     "models show smollm2", "models search smollm2", "models fit", "models fit smollm2", "models verify smollm2",
     "place smollm2 --dry-run", "place smollm2 --dry-run --all", "plugin list", "plugin doctor", "version",
     "config explain", "replay", "replay --check --stats",
@@ -28,38 +28,38 @@ def home(new_home, script):
 
 
 def test_empty_lists_match_schemas(home):
-    for command in EMPTY:
-        assert judged(home.exo(*command.split(), "-o", "json").ok().out)["items"] == []
+    for command in INITIALLY_EMPTY_COMMANDS:
+        assert validate_output(home.exo(*command.split(), "-o", "json").ok().out)["items"] == []
 
 
 def test_read_and_write_commands_match_schemas(home):
-    instance_id = judged(home.exo("place", "smollm2", "-o", "json").ok().out)["item"]["instance_id"]
-    judged(home.exo("chat", "hi", "--no-stdin", "-o", "json").ok().out)
-    for command in READS:
-        judged(home.exo(*command.split(), "-o", "json").ok().out)
+    instance_id = validate_output(home.exo("place", "smollm2", "-o", "json").ok().out)["item"]["instance_id"]
+    validate_output(home.exo("chat", "hi", "--no-stdin", "-o", "json").ok().out)
+    for command in READ_COMMANDS:
+        validate_output(home.exo(*command.split(), "-o", "json").ok().out)
     for command in (
         f"runners restart {instance_id}",
         f"wait {instance_id}",
         "node uncordon first",
         f"delete {instance_id}",
     ):
-        judged(home.exo(*command.split(), "-o", "json").ok().out)
-    judged(home.exo("delete", instance_id, "-o", "json").failed(3).err)
-    judged(home.exo("diff", "-f", "-", "-o", "json", stdin="[models.one]").failed(10).out)
-    judged(home.exo("apply", "-f", "-", "-o", "json", stdin="[models.one]").ok().out)
-    judged(home.exo("apply", "--prune", "-f", "-", "-o", "json", stdin="[models]").ok().out)
+        validate_output(home.exo(*command.split(), "-o", "json").ok().out)
+    validate_output(home.exo("delete", instance_id, "-o", "json").failed(3).err)
+    validate_output(home.exo("diff", "-f", "-", "-o", "json", stdin="[models.one]").failed(10).out)
+    validate_output(home.exo("apply", "-f", "-", "-o", "json", stdin="[models.one]").ok().out)
+    validate_output(home.exo("apply", "--prune", "-f", "-", "-o", "json", stdin="[models]").ok().out)
 
 
 def test_state_and_events_match_schemas(home):
     home.exo("place", "smollm2", "--new").ok()
-    assert judged(home.exo("state").ok().out, "State")["instances"]
-    records = [judged(line, "Record") for line in home.exo("events").ok().out.splitlines()]
+    assert validate_output(home.exo("state").ok().out, "State")["instances"]
+    records = [validate_output(line, "Record") for line in home.exo("events").ok().out.splitlines()]
     assert [record["index"] for record in records] == list(range(len(records)))
 
 
 def test_doctor_and_logs_match_schemas(home):
-    assert judged(home.exo("doctor", "-o", "json").out)["items"]
-    judged(home.exo("node", "logs", "-o", "json").ok().out)
+    assert validate_output(home.exo("doctor", "-o", "json").out)["items"]
+    validate_output(home.exo("node", "logs", "-o", "json").ok().out)
 
 
 def test_runner_fields_are_selectable(home):
@@ -75,15 +75,15 @@ def test_runner_fields_are_selectable(home):
 
 def test_task_commands_match_schemas(home, script):
     home.place("busy", script("rate 50", 'repeat forever token "w{n} "'))
-    home.begin("chat", "hi", "-m", "busy", "--no-stdin", *FOR_EVER)
+    home.spawn("chat", "hi", "-m", "busy", "--no-stdin", *UNLIMITED_TOKENS)
     task = wait_until(lambda: home.exo("tasks", "-o", "value=.task_id").ok().out.strip(), "a task")
     for command in ("tasks", f"tasks show {task}", f"tasks cancel {task}"):
-        judged(home.exo(*command.split(), "-o", "json").ok().out)
+        validate_output(home.exo(*command.split(), "-o", "json").ok().out)
 
 
 def test_preset_commands_match_schemas(home):
     for command in ("add brief --from smollm2 --temperature 0 --logit-bias 198=-5", "show brief", "rm brief"):
-        judged(home.exo("models", *command.split(), "-o", "json").ok().out)
+        validate_output(home.exo("models", *command.split(), "-o", "json").ok().out)
 
 
 def test_replay_modes_match_schemas(home, tmp_path):
@@ -100,18 +100,18 @@ def test_replay_modes_match_schemas(home, tmp_path):
     ):
         result = home.exo("replay", *argv, "-o", "json")
         assert result.out, result
-        judged(result.out)
+        validate_output(result.out)
 
 
 @pytest.mark.long
 def test_cluster_commands_and_node_start_match_schemas(new_home):
     home = new_home()
     for command in (f"init --listen {home.address}", "invite", "show", "rotate"):
-        judged(home.exo("cluster", *command.split(), "-o", "json").ok().out)
-    judged(home.exo("doctor", "network", "-o", "json").out)
+        validate_output(home.exo("cluster", *command.split(), "-o", "json").ok().out)
+    validate_output(home.exo("doctor", "network", "-o", "json").out)
     home.exo("node", "stop").ok()
     home.exo("config", "set", "node.start.name", "desk").ok()
     result = home.exo("node", "start", "--detach", "--listen", home.address, "-o", "json").ok()
-    assert judged(result.out)["item"]["name"] == "desk"
+    assert validate_output(result.out)["item"]["name"] == "desk"
     assert psutil.Process(result.item["pid"]).environ()["EXO_NO_CONFIG"] == "1", "config is passed through argv"
     home.exo("node", "stop").ok()

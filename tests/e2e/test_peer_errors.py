@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.e2e.cluster import alive, free_port, processes_of, wait_until
+from tests.e2e.cluster import filter_alive, find_home_processes, free_port, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -16,7 +16,7 @@ def master(new_home, script):
     return home
 
 
-def a_copy(master, new_home):
+def clone_home(master, new_home):
     """Create a home with a copy of another node's data directory, including its node ID."""
     clone = new_home()
     shutil.copytree(master.paths.data, clone.paths.data)
@@ -25,8 +25,8 @@ def a_copy(master, new_home):
 
 @pytest.mark.long
 def test_clone_joining_original_exits_and_both_report_conflict(master, new_home):
-    clone = a_copy(master, new_home)
-    node = clone.begin("node", "start", "--listen", clone.address, "--peer", master.address)
+    clone = clone_home(master, new_home)
+    node = clone.spawn("node", "start", "--listen", clone.address, "--peer", master.address)
     node.wait(20).failed(11, f"is in use at {master.address}", "hint: EXO_HOME=")
     wait_until(lambda: f"rejected the node at {clone.address}" in master.node.err, "the rejection warning")
     assert [item["state"] for item in master.nodes()] == ["alive"]
@@ -36,9 +36,9 @@ def test_clone_joining_original_exits_and_both_report_conflict(master, new_home)
 def test_clone_of_two_node_master_exits(master, new_home):
     second = new_home()
     second.start(peer=master)
-    clone = a_copy(master, new_home)
+    clone = clone_home(master, new_home)
     # Without --peer, the clone finds the second node in its log.
-    clone.begin("node", "start", "--listen", clone.address).wait(20).failed(11, f"is in use at {master.address}")
+    clone.spawn("node", "start", "--listen", clone.address).wait(20).failed(11, f"is in use at {master.address}")
     assert master.show()["phase"] == "master"
     second.stop()
 
@@ -52,12 +52,12 @@ def test_clone_replaces_suspended_original(master, new_home, script):
     os.kill(original.pid, signal.SIGSTOP)
     try:
         wait_until(lambda: len(master.nodes()) == 1, "the original to time out", 30)
-        clone = a_copy(original, new_home)
+        clone = clone_home(original, new_home)
         clone.start(peer=master)
     finally:
         os.kill(original.pid, signal.SIGCONT)
     original.node.wait(20).failed(11, f"is in use at {clone.address}", "hint: EXO_HOME=")
-    assert alive([runner]) == []
+    assert filter_alive([runner]) == []
     assert {item["state"] for item in master.nodes()} == {"alive"}
     clone.stop()
 
@@ -65,7 +65,7 @@ def test_clone_replaces_suspended_original(master, new_home, script):
 @pytest.mark.long
 def test_unreachable_peer_is_reported_and_retried(new_home):
     home, port = new_home(), free_port()
-    node = home.begin("node", "start", "--listen", home.address, "--peer", f"127.0.0.1:{port}")
+    node = home.spawn("node", "start", "--listen", home.address, "--peer", f"127.0.0.1:{port}")
     wait_until(lambda: f"peer 127.0.0.1:{port}: " in node.err, "a warning")
     item = wait_until(home.show, "the node to respond")
     assert (item["phase"], list(item["tried"])) == ("seeking", [f"127.0.0.1:{port}"])
@@ -85,13 +85,13 @@ def test_node_cannot_be_its_own_peer(new_home):
     home = new_home()
     result = home.exo("node", "start", "--listen", home.address, "--peer", home.address)
     result.failed(2, f"--peer {home.address} is this node's own address")
-    by_name = home.begin("node", "start", "--listen", home.address, "--peer", f"localhost:{home.port}")
+    by_name = home.spawn("node", "start", "--listen", home.address, "--peer", f"localhost:{home.port}")
     wait_until(lambda: "this is the node's own address" in by_name.err, "a warning")
 
 
 @pytest.mark.long
 def test_detached_start_reports_peer_errors(master, new_home):
-    clone = a_copy(master, new_home)
+    clone = clone_home(master, new_home)
     argv = ("node", "start", "--detach", "--listen", clone.address, "--peer", master.address)
     clone.exo(*argv).failed(11, f"is in use at {master.address}")
     # Without --peer, the clone contacts its previous address.
@@ -116,9 +116,9 @@ def test_joining_another_cluster_warns_about_stopped_instances(master, new_home,
 
 def test_interrupted_detached_start_leaves_no_process(new_home):
     home = new_home()
-    launcher = home.begin("node", "start", "--detach", "--listen", home.address)
+    launcher = home.spawn("node", "start", "--detach", "--listen", home.address)
     log = home.paths.state / "node.log"
     wait_until(log.exists, "the node to start", 5)
     launcher.process.send_signal(signal.SIGINT)
     assert launcher.wait(10).code == -signal.SIGINT
-    wait_until(lambda: not processes_of(home), "all processes to exit")
+    wait_until(lambda: not find_home_processes(home), "all processes to exit")

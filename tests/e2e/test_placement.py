@@ -23,16 +23,16 @@ def home(new_home):
 
 
 @pytest.fixture(scope="module")
-def model(home, tmp_path_factory):
+def make_model(home, tmp_path_factory):
     """Factory for sparse-file models sized as a fraction of free memory."""
     [node] = home.nodes()
 
-    def make(name, part):
+    def make(name, fraction):
         model_dir = tmp_path_factory.mktemp("models") / name
         model_dir.mkdir()
         (model_dir / "config.json").write_text(json.dumps(CONFIG))
         (model_dir / "tokenizer.json").write_text("{}")
-        size = int(part * node["memory_available_bytes"])
+        size = int(fraction * node["memory_available_bytes"])
         header = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
         with (model_dir / "model.safetensors").open("wb") as file:
             file.write(len(header).to_bytes(8, "little") + header)
@@ -43,16 +43,16 @@ def model(home, tmp_path_factory):
 
 
 @pytest.fixture
-def one(home, model):
-    yield model("base", 0.6)
+def base_model(home, make_model):
+    yield make_model("base", 0.6)
     home.clear()
 
 
-def test_concurrent_placements_cannot_overcommit_memory(home, model, one):
-    other = model("other", 0.6)
-    for path in (one, other):
+def test_concurrent_placements_cannot_overcommit_memory(home, make_model, base_model):
+    other = make_model("other", 0.6)
+    for path in (base_model, other):
         home.exo("place", path, "--dry-run").ok()
-    commands = [home.begin("place", path, "--no-wait", "-o", "json") for path in (one, other)]
+    commands = [home.spawn("place", path, "--no-wait", "-o", "json") for path in (base_model, other)]
     accepted, rejected = sorted((command.wait() for command in commands), key=lambda result: result.code)
     error = json.loads(rejected.failed(9).err)["error"]
     details = error["details"]
@@ -63,27 +63,27 @@ def test_concurrent_placements_cannot_overcommit_memory(home, model, one):
     assert details["missing_bytes"] == details["needed_bytes"] - usable > 0
     assert error["hints"] == [f"exo delete {accepted.ok().item['instance_id']}"]
     home.shell(error["hints"][0]).ok()
-    home.exo("place", rejected.words[2], "--dry-run").ok()
+    home.exo("place", rejected.argv[2], "--dry-run").ok()
 
 
 @pytest.mark.timeout(400)
-def test_permanently_failed_instance_releases_reservation(home, model, one):
+def test_permanently_failed_instance_releases_reservation(home, make_model, base_model):
     """The model has no valid weights, so every load fails."""
-    other = model("next", 0.6)
-    home.exo("place", one, "--no-wait").ok()
+    other = make_model("next", 0.6)
+    home.exo("place", base_model, "--no-wait").ok()
     home.exo("place", other, "--dry-run").failed(9, "reserved")
-    home.exo("place", one, seconds=300).failed(7)
+    home.exo("place", base_model, seconds=300).failed(7)
     home.exo("place", other, "--dry-run").ok()
 
 
-def test_saved_plan_is_valid_until_memory_is_taken(home, model, one, tmp_path):
+def test_saved_plan_is_valid_until_memory_is_taken(home, make_model, base_model, tmp_path):
     file = tmp_path / "plan.json"
-    file.write_text(home.exo("place", one, "--dry-run", "-o", "json").ok().out)
+    file.write_text(home.exo("place", base_model, "--dry-run", "-o", "json").ok().out)
     assert home.call("instances")["items"] == []
     instance_id = home.exo("place", "--plan", file, "--no-wait").ok().out
     assert home.exo("place", "--plan", file, "--no-wait").ok().out == instance_id, "placed as planned"
     home.clear()
-    forced = home.exo("place", model("greedy", 0.7), "--force", "--no-wait").ok()
+    forced = home.exo("place", make_model("greedy", 0.7), "--force", "--no-wait").ok()
     assert "warning" not in forced.err
     rejected = home.exo("place", "--plan", file, "--no-wait").failed(
         11, "is no longer valid", "GiB more than available"
@@ -91,8 +91,8 @@ def test_saved_plan_is_valid_until_memory_is_taken(home, model, one, tmp_path):
     assert "hint: exo place" in rejected.err
 
 
-def test_force_warns_about_exceeding_memory(home, model):
-    large = model("large", 1.5)
+def test_force_warns_about_exceeding_memory(home, make_model):
+    large = make_model("large", 1.5)
     home.exo("place", large, "--no-wait").failed(9, "GiB more than available", "headroom")
     home.exo("place", large, "--force", "--dry-run").ok()
     result = home.exo("place", large, "--force", "--no-wait").ok()
@@ -111,5 +111,5 @@ def test_force_warns_about_exceeding_memory(home, model):
         (["--strategy", "tensor"], 9, "tensor parallelism requires at least two nodes"),
     ],
 )
-def test_node_validates_placement_options(home, one, argv, code, message):
-    home.exo("place", one, "--dry-run", *argv).failed(code, message)
+def test_node_validates_placement_options(home, base_model, argv, code, message):
+    home.exo("place", base_model, "--dry-run", *argv).failed(code, message)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.engine.store.test_locations import a_model
+from tests.engine.store.test_locations import write_model
 
 pytestmark = pytest.mark.long
 SETTINGS = ("--context", 64, "--temperature", 0.25, "--top-k", 7, "--system", "Be brief.")
@@ -11,7 +11,7 @@ SETTINGS = ("--context", 64, "--temperature", 0.25, "--top-k", 7, "--system", "B
 
 def test_preset_applies_to_instance_on_remote_node(new_home, script):
     ann, bob = new_home(), new_home()
-    a_model(ann.path / "models/org--tiny")
+    write_model(ann.path / "models/org--tiny")
     engine = script('token "yes"')
     ann.start(engine=engine, name="ann")
     bob.start(engine=engine, name="bob", peer=ann)

@@ -14,7 +14,7 @@ CANARY = "xylophone-canary-4711"
 
 
 @pytest.fixture
-def recorded(new_home, script):
+def recording_node(new_home, script):
     """A node started with --record, and the path of its recording."""
     home = new_home()
     file = home.path / "recording"
@@ -23,8 +23,8 @@ def recorded(new_home, script):
 
 
 @pytest.mark.long
-def test_rerun_matches_recording_and_detects_planner_change(recorded, monkeypatch):
-    home, file = recorded
+def test_rerun_matches_recording_and_detects_planner_change(recording_node, monkeypatch):
+    home, file = recording_node
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     instance_id = home.exo("place", "tiny").ok().out.strip()
     assert CANARY in home.exo("chat", f"say {CANARY}", "--system", f"you are {CANARY}").ok().out
@@ -49,8 +49,8 @@ def test_rerun_matches_recording_and_detects_planner_change(recorded, monkeypatc
 
 
 @pytest.mark.long
-def test_recording_of_killed_node_reruns_cleanly(recorded):
-    home, file = recorded
+def test_recording_of_killed_node_reruns_cleanly(recording_node):
+    home, file = recording_node
     home.exo("place", "tiny").ok()
     home.kill()
     assert home.exo("replay", file, "--rerun").ok().out.endswith(" inputs, no difference\n")

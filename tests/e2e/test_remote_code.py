@@ -4,30 +4,30 @@ import pytest
 
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.tiny_models import give_own_code, write_model
+from tests.engine.inference.tiny_models import add_remote_code, write_model
 
 pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
-def folder(homes):
-    return give_own_code(write_model(homes / "remote-code", "llama"))
+def model_dir(homes_root):
+    return add_remote_code(write_model(homes_root / "remote-code", "llama"))
 
 
-def test_remote_code_runs_only_on_trusting_nodes(new_home, folder):
+def test_remote_code_runs_only_on_trusting_nodes(new_home, model_dir):
     untrusting, trusting = new_home(), new_home()
     untrusting.start(name="untrusting")
-    untrusting.exo("place", folder).failed(2, "requires remote code", f"exo node start {TRUST_REMOTE_CODE_FLAG}")
+    untrusting.exo("place", model_dir).failed(2, "requires remote code", f"exo node start {TRUST_REMOTE_CODE_FLAG}")
     trusting.start(TRUST_REMOTE_CODE_FLAG, name="trusting", peer=untrusting)
     wait_until(lambda: len(untrusting.nodes()) == len(trusting.nodes()) == 2, "two connected nodes")
 
     # A trusting node cannot place the model on a node that has not opted in.
-    trusting.exo("place", folder, "--nodes", "untrusting").failed(
+    trusting.exo("place", model_dir, "--nodes", "untrusting").failed(
         9, f"only on a node started with {TRUST_REMOTE_CODE_FLAG}"
     )
-    instance = trusting.exo("place", folder, "-o", "json", seconds=100).ok().item
+    instance = trusting.exo("place", model_dir, "-o", "json", seconds=100).ok().item
     assert [runner["node_id"] for runner in trusting.runners()] == [trusting.show()["node_id"]]
     result = untrusting.exo("chat", "hello", "--max-tokens", 5, "--temperature", 0).ok()
     assert result.out == "XXXXX\n"
     untrusting.exo("delete", instance["instance_id"]).ok()
-    assert [path.name for path in folder.iterdir() if path.is_dir()] == [], "the model directory is not modified"
+    assert [path.name for path in model_dir.iterdir() if path.is_dir()] == [], "the model directory is not modified"

@@ -23,7 +23,7 @@ def test_unreported_failure_is_found_only_by_comparing_logs(new_home, script):
     first.kill()
     [process] = third.runner_processes()
     process.kill()
-    wait_until(lambda: b'"kind":"failed"' in _journal(third), "the journal of the third node")
+    wait_until(lambda: b'"kind":"failed"' in _read_journal(third), "the journal of the third node")
     third.kill()
     second.stop()
     paths = [home.path for home in homes]
@@ -45,7 +45,7 @@ def test_unreported_failure_is_found_only_by_comparing_logs(new_home, script):
     assert result.code == 0
 
 
-def _journal(home):
+def _read_journal(home):
     return b"".join(file.read_bytes() for file in (home.path / "state" / "journal").glob("*.jsonl"))
 
 
@@ -53,9 +53,9 @@ def _journal(home):
 def test_replay_follow_streams_new_records(new_home, script):
     home = new_home()
     home.start(engine=script('token "a"'))
-    tail = home.begin("replay", "--follow", "-o", "jsonl", "--filter", "type=InstanceCreated")
+    tail = home.spawn("replay", "--follow", "-o", "jsonl", "--filter", "type=InstanceCreated")
     instance_id = home.place("tiny", script('token "b"'))
-    tail.wait_says("}\n")
+    tail.wait_for_output("}\n")
     rows = [json.loads(line) for line in tail.out.splitlines()]
     assert any(instance_id in row["what"] for row in rows)
     tail.process.send_signal(signal.SIGINT)

@@ -10,21 +10,21 @@ from pathlib import Path
 import pytest
 
 from exo_cli.ui import replay_timeline
-from tests.e2e.browser import CTRL, PROGRAM, QUIET, SHIFT, Browser
+from tests.e2e.browser import CTRL, HEADLESS_FLAGS, PROGRAM, SHIFT, Browser
 
 RECORDINGS = Path(__file__).parents[1] / "data" / "recordings"
-STALE = "runner-795e8229451abd81"
+STALE_RUNNER = "runner-795e8229451abd81"
 TICKS = "[...document.querySelectorAll('#axis text')].map((tick) => tick.textContent)"
 DETAIL = "document.querySelector('#detail').textContent"
 FOCUSED = "[document.activeElement.parentNode.dataset.lane, document.activeElement.dataset.begin]"
 
 
-class Drawn(HTMLParser):
+class RenderedTimeline(HTMLParser):
     """The lanes, spans and findings parsed from a rendered page, in document order."""
 
     def __init__(self, text):
         super().__init__()
-        self.lanes, self.findings, self.images, self.marks = {}, [], 0, 0
+        self.lanes, self.findings, self.images, self.rejection_marks = {}, [], 0, 0
         self.feed(text)
         self.close()
 
@@ -37,7 +37,7 @@ class Drawn(HTMLParser):
         elif "data-finding" in attributes:
             self.findings.append(attributes["data-finding"])
         self.images += tag == "img"
-        self.marks += "data-refused" in attributes
+        self.rejection_marks += "data-refused" in attributes
 
     def get_lane_ids(self, kind):
         return sorted(name for name, (lane_kind, _) in self.lanes.items() if lane_kind == kind)
@@ -52,7 +52,7 @@ class Drawn(HTMLParser):
 
 
 @pytest.fixture
-def browser_folder(tmp_path):
+def profile_dir(tmp_path):
     """Browser profile directory. Skips without Chromium, or fails if EXO_TEST_NEED_ALL is set."""
     if shutil.which(PROGRAM) is None:
         (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"needs {PROGRAM}")
@@ -60,21 +60,21 @@ def browser_folder(tmp_path):
 
 
 @pytest.fixture
-def browse(browser_folder):
+def render_page(profile_dir):
     """Return a function that renders a page in Chromium and parses the DOM."""
 
-    def draw(page):
-        flags = [f"--user-data-dir={browser_folder}", "--virtual-time-budget=3000", "--dump-dom"]
+    def render(page):
+        flags = [f"--user-data-dir={profile_dir}", "--virtual-time-budget=3000", "--dump-dom"]
         result = subprocess.run(
-            [PROGRAM, *QUIET, *flags, page.as_uri()], capture_output=True, text=True, timeout=90, check=True
+            [PROGRAM, *HEADLESS_FLAGS, *flags, page.as_uri()], capture_output=True, text=True, timeout=90, check=True
         )
-        return Drawn(result.stdout)
+        return RenderedTimeline(result.stdout)
 
-    return draw
+    return render
 
 
 @pytest.fixture
-def written(tmp_path):
+def export_html(tmp_path):
     """Return a function that runs `exo replay --html` on a log."""
 
     def write(log):
@@ -86,32 +86,32 @@ def written(tmp_path):
 
 
 @pytest.fixture
-def driven(browser_folder):
+def open_page(profile_dir):
     """Return a function that opens a page in an interactive browser session."""
     browsers = []
 
-    def drive(page):
-        browsers.append(Browser(browser_folder, page.as_uri()))
+    def launch(page):
+        browsers.append(Browser(profile_dir, page.as_uri()))
         return browsers[-1]
 
-    yield drive
+    yield launch
     for browser in browsers:
         browser.close()
 
 
 @pytest.mark.system
-def test_lost_node_is_rendered_with_stale_runner(browse, written):
-    timeline = browse(written(RECORDINGS / "node-lost.bin.zst"))
+def test_lost_node_is_rendered_with_stale_runner(render_page, export_html):
+    timeline = render_page(export_html(RECORDINGS / "node-lost.bin.zst"))
     assert len(timeline.get_lane_ids("node")) == 3
     assert timeline.get_lane_ids("instance") == ["instance-b394fb36bb2d420f", "instance-d70820fe119a72d1"]
     others = ["runner-a5aa3c814f426dcb", "runner-f1d69ed617f5e837"]
-    assert timeline.get_lane_ids("runner") == [STALE, *others]
+    assert timeline.get_lane_ids("runner") == [STALE_RUNNER, *others]
     order = list(timeline.lanes)
-    assert order[3:] == ["instance-d70820fe119a72d1", STALE, others[1], "instance-b394fb36bb2d420f", others[0]]
+    assert order[3:] == ["instance-d70820fe119a72d1", STALE_RUNNER, others[1], "instance-b394fb36bb2d420f", others[0]]
     # The node is lost at record 96, and the late status arrives at record 101.
     assert timeline.get_stale_spans() == {
-        (STALE, "stale_runner", "Running", 96, 101),
-        (STALE, "stale_runner", "Ready", 101, 113),
+        (STALE_RUNNER, "stale_runner", "Running", 96, 101),
+        (STALE_RUNNER, "stale_runner", "Ready", 101, 113),
     }
     assert timeline.findings == ["stale_runner", "orphan_task", "ghost_download"]
 
@@ -125,15 +125,15 @@ def test_lost_node_is_rendered_with_stale_runner(browse, written):
         ("stale-after-crash.bin", {("runner-2217beaddbc496cb", "stale_runner", "Failed", 74, 97)}),
     ],
 )
-def test_only_stale_spans_are_marked(browse, written, log, stale):
-    timeline = browse(written(RECORDINGS / log))
+def test_only_stale_spans_are_marked(render_page, export_html, log, stale):
+    timeline = render_page(export_html(RECORDINGS / log))
     assert timeline.lanes
     assert timeline.get_stale_spans() == stale
     assert len(timeline.findings) == len(stale)
 
 
 @pytest.mark.system
-def test_html_in_names_is_escaped(browse, tmp_path):
+def test_html_in_names_is_escaped(render_page, tmp_path):
     name = "</script><img src=x onerror=document.title=1>"
     row = {"index": 0, "type": name, "what": name, "by": name, "client": name, "cause": None}
     times = {"from_at": name, "to_at": None, "first_at": name, "last_at": name}
@@ -151,21 +151,21 @@ def test_html_in_names_is_escaped(browse, tmp_path):
     page = tmp_path / "page.html"
     lanes = {"first_index": 0, "last_index": 9, "left_out": 1, **times, "lanes": [lane]}
     page.write_text(replay_timeline.render_html_timeline(name, lanes, [finding]))
-    timeline = browse(page)
-    assert (timeline.images, timeline.marks) == (0, 1)
+    timeline = render_page(page)
+    assert (timeline.images, timeline.rejection_marks) == (0, 1)
     assert timeline.get_lane_ids("node") == timeline.findings == [name]
     assert timeline.get_stale_spans() == {(name, name, name, 0, 10)}
 
 
 @pytest.mark.system
-def test_mouse_and_keyboard_select_spans_and_zoom(driven, written):
-    page = driven(written(RECORDINGS / "node-lost.bin.zst"))
-    full_ticks = page.run(TICKS)
+def test_mouse_and_keyboard_select_spans_and_zoom(open_page, export_html):
+    page = open_page(export_html(RECORDINGS / "node-lost.bin.zst"))
+    full_ticks = page.evaluate(TICKS)
     assert full_ticks[0] == "0"
-    page.point(f"[data-lane='{STALE}'] [data-status='Loading']")
-    assert "start eventrecord 41, RunnerStatusUpdated" in page.run(DETAIL)
+    page.send_mouse_event(f"[data-lane='{STALE_RUNNER}'] [data-status='Loading']")
+    assert "start eventrecord 41, RunnerStatusUpdated" in page.evaluate(DETAIL)
     page.click("#findings a")
-    assert page.run(FOCUSED) == [STALE, "96"]
+    assert page.evaluate(FOCUSED) == [STALE_RUNNER, "96"]
     details = [
         "and no RunnerShutdown followed",
         "remedy",
@@ -173,35 +173,35 @@ def test_mouse_and_keyboard_select_spans_and_zoom(driven, written):
         "check",
         "curl",
     ]
-    assert "".join(details) in page.run(DETAIL)
+    assert "".join(details) in page.evaluate(DETAIL)
     page.press("ArrowRight")
-    assert page.run(FOCUSED) == [STALE, "101"]
+    assert page.evaluate(FOCUSED) == [STALE_RUNNER, "101"]
     page.press("ArrowUp")
-    assert page.run(FOCUSED) == ["instance-d70820fe119a72d1", "15"]
+    assert page.evaluate(FOCUSED) == ["instance-d70820fe119a72d1", "15"]
     page.press("+")
-    zoomed_ticks = page.run(TICKS)
+    zoomed_ticks = page.evaluate(TICKS)
     assert zoomed_ticks != full_ticks
     page.press("ArrowLeft", SHIFT)
-    assert page.run(TICKS) != zoomed_ticks
+    assert page.evaluate(TICKS) != zoomed_ticks
     page.press("0")
-    assert page.run(TICKS) == full_ticks
-    page.point("#lanes", "mouseWheel", deltaX=0, deltaY=-200, modifiers=CTRL)
-    assert page.run(TICKS) != full_ticks
+    assert page.evaluate(TICKS) == full_ticks
+    page.send_mouse_event("#lanes", "mouseWheel", deltaX=0, deltaY=-200, modifiers=CTRL)
+    assert page.evaluate(TICKS) != full_ticks
     page.click("#all")
-    assert page.run(TICKS) == full_ticks
+    assert page.evaluate(TICKS) == full_ticks
     assert page.problems == []
 
 
 @pytest.mark.system
-def test_content_security_policy_blocks_injected_content(driven, written):
-    file = written(RECORDINGS / "clean.bin")
+def test_content_security_policy_blocks_injected_content(open_page, export_html):
+    file = export_html(RECORDINGS / "clean.bin")
     text = file.read_text()
     file.write_text(
         text.replace("</body>", "<script>document.body.id = 'ran'</script><img src='http://[::1]/x'></body>")
     )
-    page = driven(file)
-    assert page.run("document.body.id") == ""
-    assert page.run("document.querySelectorAll('[data-sort=node]').length") == 2
+    page = open_page(file)
+    assert page.evaluate("document.body.id") == ""
+    assert page.evaluate("document.querySelectorAll('[data-sort=node]').length") == 2
     violations = [entry["entry"]["text"] for entry in page.problems if isinstance(entry, dict)]
     assert len(violations) == 2
     assert all("Content Security Policy" in entry for entry in violations)

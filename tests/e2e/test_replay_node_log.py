@@ -19,7 +19,7 @@ from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.log.reader import scan_log
 from exo_cli.engine.replay import replay
 from tests.e2e.cluster import wait_until
-from tests.support.builders import a_node, a_status, a_task, an_instance
+from tests.support.builders import make_instance, make_node_facts, make_status, make_task
 
 
 @pytest.fixture(scope="module")
@@ -51,22 +51,22 @@ def is_ready(home):
 
 
 @pytest.fixture(scope="module")
-def lines(home):
+def parsed_log(home):
     """The header and records of the node's log."""
     entries = [entry.line for entry in scan_log(home.paths.log)]
     return entries[0], [entry for entry in entries if isinstance(entry, Record)]
 
 
-def found(path):
+def check_log(path):
     report = replay(str(path), check=True)
     findings = [(finding["kind"], finding["id"], finding["since_index"]) for finding in report["item"]["findings"]]
     return findings, report["exit_code"]
 
 
 @pytest.mark.long
-def test_real_log_has_no_findings(home, lines):
-    assert found(home.path) == ([], 0)
-    _, records = lines
+def test_real_log_has_no_findings(home, parsed_log):
+    assert check_log(home.path) == ([], 0)
+    _, records = parsed_log
     assert {"InstanceCreated", "RunnerStatusUpdated", "TaskCreated", "InstanceDeleted"} <= {
         record.event.type for record in records
     }
@@ -82,7 +82,7 @@ def is_status(record):
 # Fault injectors: each returns the modified records and the expected findings.
 
 
-def behind(records, *events):
+def append_events(records, *events):
     """Return `records` with `events` appended. An integer advances the clock by that many seconds."""
     result, timestamp = list(records), records[-1].at
     for event in events:
@@ -95,51 +95,57 @@ def behind(records, *events):
     return result
 
 
-def a_late_status(records):
+def inject_late_status(records):
     first = next(record.event for record in records if is_status(record))
-    late = RunnerStatusUpdated(runner_id=first.runner_id, runner_status=a_status("Idle"), attempt=99)
-    return behind(records, late), [("stale_runner", first.runner_id, records[-1].index + 1)]
+    late = RunnerStatusUpdated(runner_id=first.runner_id, runner_status=make_status("Idle"), attempt=99)
+    return append_events(records, late), [("stale_runner", first.runner_id, records[-1].index + 1)]
 
 
-def a_lost_node_without_clean_up(records):
+def inject_lost_node_without_cleanup(records):
     events = [
-        NodeJoined(node_id="ghost", facts=a_node("ghost"), incarnation=1),
-        InstanceCreated(instance=an_instance("i-spliced", ("ghost",))),
-        RunnerStatusUpdated(runner_id="i-spliced-0", runner_status=a_status("Ready"), attempt=1),
+        NodeJoined(node_id="ghost", facts=make_node_facts("ghost"), incarnation=1),
+        InstanceCreated(instance=make_instance("i-spliced", ("ghost",))),
+        RunnerStatusUpdated(runner_id="i-spliced-0", runner_status=make_status("Ready"), attempt=1),
         NodeTimedOut(node_id="ghost"),
         InstanceDeleted(instance_id="i-spliced"),
     ]
-    return behind(records, *events, 61, facts(records)), [("stale_runner", "i-spliced-0", records[-1].index + 4)]
+    return append_events(records, *events, 61, make_node_info_event(records)), [
+        ("stale_runner", "i-spliced-0", records[-1].index + 4)
+    ]
 
 
-def an_orphan_task(records):
+def inject_orphan_task(records):
     instance = next(record.event.instance for record in records if isinstance(record.event, InstanceCreated))
-    task = a_task("t-spliced", instance.instance_id, TaskStatus.RUNNING)
+    task = make_task("t-spliced", instance.instance_id, TaskStatus.RUNNING)
     created = TaskCreated(task_id="t-spliced", task=task)
-    return behind(records, created, 61, facts(records)), [("orphan_task", "t-spliced", records[-1].index + 1)]
+    return append_events(records, created, 61, make_node_info_event(records)), [
+        ("orphan_task", "t-spliced", records[-1].index + 1)
+    ]
 
 
-def facts(records):
+def make_node_info_event(records):
     joined = next(record.event for record in records if isinstance(record.event, NodeJoined))
     return NodeGatheredInfo(node_id=joined.node_id, facts=joined.facts)
 
 
-def an_index_gap(records):
+def inject_index_gap(records):
     index = records[-1].index + 3
     return [*records[:-1], records[-1].model_copy(update={"index": index})], [("index_gap", "log", index)]
 
 
-def an_older_term(records):
+def inject_term_regression(records):
     last = records[-1]
     assert last.term > 0
-    older = last.model_copy(update={"index": last.index + 1, "term": last.term - 1, "event": facts(records)})
+    older = last.model_copy(
+        update={"index": last.index + 1, "term": last.term - 1, "event": make_node_info_event(records)}
+    )
     return [*records, older], [("term_regression", "log", last.index + 1)]
 
 
-def an_illegal_transition(records):
+def inject_illegal_transition(records):
     ready = next(record for record in records if is_status(record) and record.event.runner_status.type == "RunnerReady")
     position = records.index(ready) + 1
-    illegal_event = ready.event.model_copy(update={"runner_status": a_status("Loading")})
+    illegal_event = ready.event.model_copy(update={"runner_status": make_status("Loading")})
     shifted = [record.model_copy(update={"index": record.index + 1}) for record in records[position:]]
     spliced = ready.model_copy(update={"index": ready.index + 1, "event": illegal_event})
     return [*records[:position], spliced, *shifted], [("illegal_transition", ready.event.runner_id, spliced.index)]
@@ -148,12 +154,19 @@ def an_illegal_transition(records):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "inject",
-    [a_late_status, a_lost_node_without_clean_up, an_orphan_task, an_index_gap, an_older_term, an_illegal_transition],
+    [
+        inject_late_status,
+        inject_lost_node_without_cleanup,
+        inject_orphan_task,
+        inject_index_gap,
+        inject_term_regression,
+        inject_illegal_transition,
+    ],
 )
-def test_injected_fault_is_the_only_finding(tmp_path, home, lines, inject):
-    _, records = lines
+def test_injected_fault_is_the_only_finding(tmp_path, home, parsed_log, inject):
+    _, records = parsed_log
     header = next(iter(sorted(home.paths.log.glob("*.log")))).read_bytes().splitlines(keepends=True)[0]
     assert decode_line(header).base_index == -1
     spliced, expected = inject(records)
     (tmp_path / "spliced.log").write_bytes(header + b"".join(map(encode_record, spliced)))
-    assert found(tmp_path / "spliced.log") == (expected, 1)
+    assert check_log(tmp_path / "spliced.log") == (expected, 1)

@@ -21,20 +21,20 @@ from exo_cli.engine.core.tasks import ChatParams, Sampling
 from exo_cli.engine.net.blocking import BlockingRequester
 from tests.e2e.cluster import wait_until
 from tests.engine.inference import tiny_models
-from tests.engine.inference.llamacpp_env import with_llamacpp
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 SEED = int(os.environ.get("FUZZ_SEED", "0"))
 
 
-def nested(depth):
+def make_nested_schema(depth):
     schema = {"type": "null"}
     for _ in range(depth - 1):
         schema = {"type": "array", "items": schema}
     return schema
 
 
-def ref_chain(length, depth=1):
+def make_ref_chain(length, depth=1):
     definitions = {str(length): {"type": "null"}}
     for index in range(length):
         schema = {"$ref": f"#/d/{index + 1}"}
@@ -47,9 +47,18 @@ def ref_chain(length, depth=1):
 NUMBERS = [0, 1, -1, 10, 2**31 - 1, 2**31, 2**32, 2**63, 10**99, 10**400, "9" * 400]
 NUMBERS += [5e-324, 1e-44, 1e-38, 0.5, 1e18, 1e308, math.inf, -math.inf, math.nan]
 STRINGS = ["", " ", "\0", "\ud800", "\U0001f600", "{{ 1 }}", "<end>", "x" * 20_000, "[" * 5000, '{"a": "\\ud800"}']
-VALUES = [*NUMBERS, *STRINGS, None, True, [], {}, [None], {"\udc00": 1}, *map(nested, (120, 210, 300))]
-SCHEMAS = [ref_chain(1700), ref_chain(limits.MAX_SCHEMA_REF_DEPTH // 4 - 1), ref_chain(9, 100), "true", "[]", "{"]
-SCHEMAS += map(json.dumps, [nested(120), nested(300), {"$ref": "#"}, {"const": "\ud800"}, {"const": "\0"}])
+VALUES = [*NUMBERS, *STRINGS, None, True, [], {}, [None], {"\udc00": 1}, *map(make_nested_schema, (120, 210, 300))]
+SCHEMAS = [
+    make_ref_chain(1700),
+    make_ref_chain(limits.MAX_SCHEMA_REF_DEPTH // 4 - 1),
+    make_ref_chain(9, 100),
+    "true",
+    "[]",
+    "{",
+]
+SCHEMAS += map(
+    json.dumps, [make_nested_schema(120), make_nested_schema(300), {"$ref": "#"}, {"const": "\ud800"}, {"const": "\0"}]
+)
 SCHEMAS += map(json.dumps, [{"pattern": "(" * 9000}, {"enum": []}, {"multipleOf": 0}, {"minItems": 2**63}])
 SCHEMAS += [json.dumps({key: 2**31 - 1}) for key in ("maxItems", "maxLength", "maxProperties")]
 CHAT = {"messages": [{"role": "user", "content": "hi"}], "sampling": {"max_tokens": 3, "temperature": 0}}
@@ -82,7 +91,7 @@ def mutate(rng, params):
         parent = value
 
 
-def random_chat(rng):
+def make_random_chat(rng):
     return CHAT | mutate(rng, dict(rng.sample(list(FEATURES.items()), rng.randint(1, 3))))
 
 
@@ -140,7 +149,7 @@ def client(request, cluster):
 
 def test_limits_are_the_same_on_every_route(client):
     def with_tool(depth):
-        return CHAT | {"tools": [{"name": "f", "parameters": nested(depth - 3)}]}
+        return CHAT | {"tools": [{"name": "f", "parameters": make_nested_schema(depth - 3)}]}
 
     assert send(client, "chat", with_tool(limits.MAX_DEPTH)) is None
     for params, message in [
@@ -148,7 +157,7 @@ def test_limits_are_the_same_on_every_route(client):
         (with_tool(300), limits.TOO_DEEP),
         ({"messages": [{"role": "user", "content": "x" * limits.MAX_REQUEST_BYTES}]}, limits.TOO_LARGE),
         (CHAT | {"sampling": {"top_k": "9" * 400}}, limits.TOO_MANY_DIGITS),
-        (CHAT | {"json_schema": ref_chain(1700)}, "$ref"),
+        (CHAT | {"json_schema": make_ref_chain(1700)}, "$ref"),
     ]:
         error = send(client, "chat", params)
         assert isinstance(error, UsageError)
@@ -157,7 +166,7 @@ def test_limits_are_the_same_on_every_route(client):
 
 def test_node_enforces_limits_on_raw_peer_requests(cluster):
     owner, _ = cluster
-    deep = CHAT | {"tools": [{"name": "f", "parameters": nested(150)}]}
+    deep = CHAT | {"tools": [{"name": "f", "parameters": make_nested_schema(150)}]}
     forwarded = messages.StartGeneration(
         task_id="t-1", instance_id=owner.runners()[0]["instance_id"], params=ChatParams(**deep)
     )
@@ -175,7 +184,7 @@ def test_node_enforces_limits_on_raw_peer_requests(cluster):
 
 def test_node_survives_random_chats(client):
     rng = random.Random(SEED)
-    accepted = [send(client, "chat", random_chat(rng)) is None for _ in range(150)]
+    accepted = [send(client, "chat", make_random_chat(rng)) is None for _ in range(150)]
     assert 10 < sum(accepted) < 140
 
 
@@ -213,12 +222,12 @@ def test_node_survives_random_control_requests(client, cluster):
 
 
 @pytest.fixture(scope="module", params=["mlx", "llamacpp"])
-def engine_home(request, new_home, homes):
+def engine_home(request, new_home, homes_root):
     pytest.importorskip("mlx.core")
-    home = new_home(cache=homes / f"cache-fuzz-{request.param}")
+    home = new_home(cache=homes_root / f"cache-fuzz-{request.param}")
     if request.param == "llamacpp":
-        home.environment |= with_llamacpp()
-    model = tiny_models.write_gguf_model(homes / f"fuzz-{request.param}.gguf")
+        home.environment |= require_llamacpp_env()
+    model = tiny_models.write_gguf_model(homes_root / f"fuzz-{request.param}.gguf")
     home.start(core=0)
     home.exo("place", model, "--engine", request.param, seconds=200).ok()
     yield home
@@ -238,7 +247,7 @@ def test_real_engines_survive_random_chats(engine_home):
         for schema in SCHEMAS:
             send(client, "chat", CHAT | {"json_schema": schema})
         for _ in range(150):
-            send(client, "chat", random_chat(rng))
+            send(client, "chat", make_random_chat(rng))
         huge = {"messages": [{"role": "user", "content": "a b " * (3 << 20)}]}
         assert send(client, "chat", huge).code == "context_overflow"
         assert complete(client) == expected

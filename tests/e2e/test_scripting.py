@@ -8,13 +8,13 @@ import pytest
 
 from exo_cli._command_table import TABLE
 from tests.e2e.cluster import wait_until
-from tests.support.system_requirements import needs
+from tests.support.system_requirements import require_programs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "scripting.md").read_text()
-STRICT = "set -euo pipefail\ncd {}\n{}"
+SCRIPT_TEMPLATE = "set -euo pipefail\ncd {}\n{}"
 
 
-def examples(title):
+def extract_examples(title):
     """Return the shell code blocks under a heading."""
     section = PAGE.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
@@ -25,7 +25,7 @@ def examples(title):
 @pytest.fixture(scope="module")
 def desk(new_home, script):
     """The master of a two-node cluster whose models echo the prompt."""
-    needs("jq")
+    require_programs("jq")
     desk, laptop = new_home(), new_home()
     engine = script("echo")
     desk.start(engine=engine, name="desk")
@@ -35,54 +35,54 @@ def desk(new_home, script):
 
 
 @pytest.fixture
-def run(desk, tmp_path):
+def run_example(desk, tmp_path):
     """Return a function that runs an example in a temporary directory."""
-    return lambda text: desk.shell(STRICT.format(tmp_path, text), 60).ok()
+    return lambda text: desk.shell(SCRIPT_TEMPLATE.format(tmp_path, text), 60).ok()
 
 
-def models(home):
+def list_placed_models(home):
     return [item["model"] for item in home.call("instances")["items"]]
 
 
 @pytest.mark.system
-def test_deploy_replace_apply_and_drain_examples_succeed(desk, run):
-    first, guarded, later = examples("Deploy and wait")
-    lines = run(first).out.splitlines()
+def test_deploy_replace_apply_and_drain_examples_succeed(desk, run_example):
+    first, guarded, later = extract_examples("Deploy and wait")
+    lines = run_example(first).out.splitlines()
     assert lines[0] == "What is the capital of France?"
     assert lines[1].startswith("it answers as i-")
-    run(guarded)
-    assert run(later).out.strip().endswith("Why is the sky blue?")
-    assert models(desk) == ["smollm2"]
-    run(*examples("Replace a model without dropping requests"))
-    assert models(desk) == ["qwen3-0.6b"]
-    run(*examples("Declare placements in a file"))
-    assert models(desk) == ["qwen3-0.6b"] * 2
-    run(*examples("Drain a node for maintenance"))
+    run_example(guarded)
+    assert run_example(later).out.strip().endswith("Why is the sky blue?")
+    assert list_placed_models(desk) == ["smollm2"]
+    run_example(*extract_examples("Replace a model without dropping requests"))
+    assert list_placed_models(desk) == ["qwen3-0.6b"]
+    run_example(*extract_examples("Declare placements in a file"))
+    assert list_placed_models(desk) == ["qwen3-0.6b"] * 2
+    run_example(*extract_examples("Drain a node for maintenance"))
     assert {item["cordon"] for item in desk.nodes()} == {None}
 
 
 @pytest.mark.system
-def test_batch_example_answers_every_prompt(run, tmp_path):
-    run(*examples("Run a batch of prompts"))
+def test_batch_example_answers_every_prompt(run_example, tmp_path):
+    run_example(*extract_examples("Run a batch of prompts"))
     questions, answers = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.txt"))
     assert sorted(questions) == sorted(answers)
 
 
 @pytest.mark.system
-def test_log_check_passes_and_watch_examples_report_changes(desk, run, script):
-    run(*examples("Check the log in CI"))
-    watch, events = (desk.begin_shell(snippet) for snippet in examples("React to changes"))
+def test_log_check_passes_and_watch_examples_report_changes(desk, run_example, script):
+    run_example(*extract_examples("Check the log in CI"))
+    watch, events = (desk.spawn_shell(snippet) for snippet in extract_examples("React to changes"))
     engine = f"scripted:{script('on load raise no')}"
     deleted = []
 
-    def is_told():
+    def delete_and_check_event():
         """Place and delete a failing instance. Return whether the event stream has reported any deletion yet."""
         deleted.append(desk.exo("place", "broken", "--engine", engine, "--no-wait").ok().out.strip())
-        watch.wait_says(f"{deleted[-1]}-0 failed:")
+        watch.wait_for_output(f"{deleted[-1]}-0 failed:")
         desk.exo("delete", deleted[-1]).ok()
         return not set(deleted).isdisjoint(events.out.split())
 
-    wait_until(is_told, "a deletion event", 30)
+    wait_until(delete_and_check_event, "a deletion event", 30)
 
 
 def test_commands_in_tables_exist():

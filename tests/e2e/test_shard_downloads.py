@@ -5,26 +5,26 @@ from collections import Counter
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.tiny_models import cut_weights, write_model
-from tests.support.fake_hub import Hub, running
+from tests.engine.inference.tiny_models import split_weights, write_model
+from tests.support.fake_hub import FakeHub, serve_hub
 
 pytestmark = pytest.mark.long
-SAY = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
+CHAT_ARGS = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
 
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
     """Model files with two layers each: layers 0-5 in files 1-3, and the norm and LM head in file 4."""
-    model_dir = cut_weights(write_model(tmp_path_factory.mktemp("cut") / "m", "llama"), 2)
+    model_dir = split_weights(write_model(tmp_path_factory.mktemp("cut") / "m", "llama"), 2)
     return {path.name: path.read_bytes() for path in model_dir.iterdir()}
 
 
-def numbers(home):
+def list_weight_file_numbers(home):
     return sorted(int(path.name[6:11]) for path in (home.paths.models / "org--tiny").glob("model-*"))
 
 
 def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, files):
-    with running(Hub(files=files)) as hub:
+    with serve_hub(FakeHub(files=files)) as hub:
         first, second = new_home(), new_home()
         for name, home, options in (("first", first, {}), ("second", second, {"peer": first})):
             home.environment["HF_ENDPOINT"] = hub.url
@@ -32,8 +32,8 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
         wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
 
         instance = first.exo("place", "org/tiny", "--layers", "first=3,second=3", "-o", "json", seconds=90).ok().item
-        assert (numbers(first), numbers(second)) == ([1, 2, 4], [2, 3])
-        sharded_output = first.exo(*SAY, seconds=60).ok().out
+        assert (list_weight_file_numbers(first), list_weight_file_numbers(second)) == ([1, 2, 4], [2, 3])
+        sharded_output = first.exo(*CHAT_ARGS, seconds=60).ok().out
         [local_model] = [
             item for item in second.exo("models", "list", "-o", "json").ok().items if item["model"] == "org/tiny"
         ]
@@ -43,10 +43,10 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
 
         first.exo("delete", instance["instance_id"]).ok()
         second.exo("place", "org/tiny", "--nodes", "second", seconds=90).ok()
-        assert (numbers(first), numbers(second)) == ([1, 2, 4], [1, 2, 3, 4])
-        assert second.exo(*SAY, seconds=60).ok().out == sharded_output
+        assert (list_weight_file_numbers(first), list_weight_file_numbers(second)) == ([1, 2, 4], [1, 2, 3, 4])
+        assert second.exo(*CHAT_ARGS, seconds=60).ok().out == sharded_output
         assert second.exo("models", "verify", "org/tiny", "-o", "json").ok().item["missing"] == []
-        request_counts = Counter(item.file for item in hub.asked if item.file.endswith(".safetensors"))
+        request_counts = Counter(item.file for item in hub.requests if item.file.endswith(".safetensors"))
         assert set(request_counts.values()) == {1}, "other copies came from the peer"
 
         second.clear()

@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.cluster import PROGRAM
 from tests.support.shells import Shell
-from tests.support.system_requirements import needs
+from tests.support.system_requirements import require_programs
 
 
 @pytest.fixture(scope="module")
@@ -20,15 +20,15 @@ def home(new_home, script):
 @pytest.mark.system
 @pytest.mark.parametrize("shell_name", ["bash", "zsh", "fish"])
 def test_shell_completes_ids_even_when_node_is_suspended(home, tmp_path, monkeypatch, shell_name):
-    needs(shell_name)
+    require_programs(shell_name)
     monkeypatch.setenv("EXO_HOME", str(home.path))
     instance_id = home.exo("place", "m").ok().out.strip()
     shell = Shell(shell_name, PROGRAM, tmp_path)
     try:
-        assert shell.completed("exo delete ") == ["delete", instance_id]
-        assert shell.completed("exo node show ") == ["node", "show", home.show()["node_id"]]
+        assert shell.complete_line("exo delete ") == ["delete", instance_id]
+        assert shell.complete_line("exo node show ") == ["node", "show", home.show()["node_id"]]
         os.kill(home.pid, signal.SIGSTOP)
-        assert shell.completed("exo delete i") == ["delete", instance_id], "falls back to cached candidates"
+        assert shell.complete_line("exo delete i") == ["delete", instance_id], "falls back to cached candidates"
     finally:
         os.kill(home.pid, signal.SIGCONT)
         shell.close()

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.soak import soak
+from tests.soak import run_soak
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def test_cluster_survives_random_faults(homes):
-    work_dir = homes / "soak"
+def test_cluster_survives_random_faults(homes_root):
+    work_dir = homes_root / "soak"
     work_dir.mkdir()
-    soak(work_dir, seed=1, seconds=30)
+    run_soak(work_dir, seed=1, seconds=30)

@@ -6,9 +6,9 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from tests.e2e.cluster import called, processes_of, wait_until
+from tests.e2e.cluster import filter_by_argument, find_home_processes, wait_until
 
-GONE_SECONDS = 5.0
+EXIT_TIMEOUT_SECONDS = 5.0
 
 
 @pytest.fixture
@@ -18,13 +18,13 @@ def home(new_home, script):
     file = script("rate 100", 'repeat 60 token "w{n} "')
     home.environment["EXO_ENGINE"] = f"scripted:{file}"
     yield home
-    for process in processes_of(home):
+    for process in find_home_processes(home):
         with suppress(psutil.NoSuchProcess):  # already exited
             process.kill()
 
 
-def nothing_runs(home):
-    wait_until(lambda: not processes_of(home), f"processes in {home.path} to exit", GONE_SECONDS)
+def wait_for_cleanup(home):
+    wait_until(lambda: not find_home_processes(home), f"processes in {home.path} to exit", EXIT_TIMEOUT_SECONDS)
     assert not home.paths.control_socket.exists()
 
 
@@ -34,47 +34,47 @@ def test_chat_starts_and_stops_temporary_node(home):
     assert result.out == "w0 w1 w2 \n"
     assert "starting one for this chat" in result.err
     assert "exo node start --detach && exo place smollm2" in result.err.splitlines()[-1]
-    nothing_runs(home)
+    wait_for_cleanup(home)
     assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
 
 
 @pytest.mark.long
 def test_concurrent_chats_share_temporary_node(home):
-    first = home.begin("chat", "hello")
-    second = home.begin("chat", "hello")
-    first.wait_says("w1 ")
-    second.wait_says("w1 ")
-    assert len(called(processes_of(home), "--solo")) == 1
+    first = home.spawn("chat", "hello")
+    second = home.spawn("chat", "hello")
+    first.wait_for_output("w1 ")
+    second.wait_for_output("w1 ")
+    assert len(filter_by_argument(find_home_processes(home), "--solo")) == 1
     text = "".join(f"w{n} " for n in range(60)) + "\n"
     assert first.wait().ok().out == text
     assert second.wait().ok().out == text
-    nothing_runs(home)
+    wait_for_cleanup(home)
 
 
 @pytest.mark.long
 def test_killed_chat_leaves_no_processes(home):
-    chat = home.begin("chat", "hello")
-    chat.wait_says("w1 ")
-    assert len(processes_of(home)) == 3
+    chat = home.spawn("chat", "hello")
+    chat.wait_for_output("w1 ")
+    assert len(find_home_processes(home)) == 3
     chat.process.kill()
     chat.process.wait()
-    nothing_runs(home)
+    wait_for_cleanup(home)
 
 
 @pytest.mark.long
 def test_runner_exits_when_temporary_node_is_killed(home):
-    chat = home.begin("chat", "hello")
-    chat.wait_says("w1 ")
-    [node] = called(processes_of(home), "--solo")
+    chat = home.spawn("chat", "hello")
+    chat.wait_for_output("w1 ")
+    [node] = filter_by_argument(find_home_processes(home), "--solo")
     node.kill()
     chat.wait(5).failed(5)
-    wait_until(lambda: not processes_of(home), "all processes to exit", GONE_SECONDS)
+    wait_until(lambda: not find_home_processes(home), "all processes to exit", EXIT_TIMEOUT_SECONDS)
 
 
 @pytest.mark.long
 def test_cluster_join_is_rejected_during_standalone_chat(home, script):
-    chat = home.begin("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
-    chat.wait_says("here")
+    chat = home.spawn("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
+    chat.wait_for_output("here")
     home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(
         11, "an open chat is running its own node", "hint: exo node stop"
     )

@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.cluster import Home, wait_until
 
 MINUTE = 60.0
-_COUNT = count()
+_IDS = count()
 
 
 class Machine(Home):
@@ -23,50 +23,50 @@ class Machine(Home):
 
     namespace = ""
 
-    def _begin(self, words, stdin, environment):
-        return super()._begin(("ip", "netns", "exec", self.namespace, *words), stdin, environment)
+    def _spawn(self, argv, stdin, environment):
+        return super()._spawn(("ip", "netns", "exec", self.namespace, *argv), stdin, environment)
 
 
-def ip(*argv):
+def run_ip(*argv):
     """Run `ip` and return its stdout. Raises CalledProcessError on failure."""
     return subprocess.run(("ip", *argv), check=True, capture_output=True, text=True, timeout=10).stdout
 
 
 @pytest.fixture
-def spaces():
+def namespaces():
     """Two isolated network namespaces joined by a veth pair. Their processes are killed on teardown."""
     if shutil.which("ip") is None:
         pytest.skip("not run: needs ip (Debian package iproute2)")
     names = [f"exo-{os.getpid()}-{number}" for number in (1, 2)]
     try:
         for name in names:
-            ip("netns", "add", name)
-        ip("-n", names[0], "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", names[1])
+            run_ip("netns", "add", name)
+        run_ip("-n", names[0], "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", names[1])
         for number, name in enumerate(names, 1):
-            ip("-n", name, "link", "set", "lo", "up")
-            ip("-n", name, "address", "add", f"10.77.0.{number}/24", "dev", "eth0")
-            ip("-n", name, "link", "set", "eth0", "up")
+            run_ip("-n", name, "link", "set", "lo", "up")
+            run_ip("-n", name, "address", "add", f"10.77.0.{number}/24", "dev", "eth0")
+            run_ip("-n", name, "link", "set", "eth0", "up")
     except subprocess.CalledProcessError as error:
-        _remove(names)
+        _remove_namespaces(names)
         pytest.skip(f"not run: needs network namespaces ({error.stderr.strip()})")
     yield names
-    _remove(names)
+    _remove_namespaces(names)
 
 
-def _remove(names):
-    for name in set(names) & {line.split()[0] for line in ip("netns", "list").splitlines()}:
-        for pid in ip("netns", "pids", name).split():
+def _remove_namespaces(names):
+    for name in set(names) & {line.split()[0] for line in run_ip("netns", "list").splitlines()}:
+        for pid in run_ip("netns", "pids", name).split():
             os.kill(int(pid), signal.SIGKILL)
-        ip("netns", "delete", name)
+        run_ip("netns", "delete", name)
 
 
 @pytest.fixture
-def machines(spaces, homes):
+def machines(namespaces, homes_root):
     """One fresh home per namespace, with a cold cache."""
     created = []
-    for namespace in spaces:
-        number = next(_COUNT)
-        machine = Machine(homes / f"m{number}", homes / f"n{number}")
+    for namespace in namespaces:
+        number = next(_IDS)
+        machine = Machine(homes_root / f"m{number}", homes_root / f"n{number}")
         machine.namespace = namespace
         created.append(machine)
     yield created
@@ -97,8 +97,8 @@ def test_address_change_reports_restart_hint_and_node_rejoins(machines):
     first, second = machines
     join_argv = first.exo("cluster", "init").ok().out.split()
     second.exo(*join_argv[1:]).ok()
-    ip("-n", second.namespace, "address", "delete", "10.77.0.2/24", "dev", "eth0")
-    ip("-n", second.namespace, "address", "add", "10.77.0.22/24", "dev", "eth0")
+    run_ip("-n", second.namespace, "address", "delete", "10.77.0.2/24", "dev", "eth0")
+    run_ip("-n", second.namespace, "address", "add", "10.77.0.22/24", "dev", "eth0")
     warning = wait_until(lambda: second.show()["alone"], "the isolation warning", 40)
     assert warning.startswith(
         "this machine no longer has the address 10.77.0.2; "

@@ -5,9 +5,9 @@ import pytest
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.images import MAX_IMAGE_CHARS
-from tests.e2e.cluster import FOR_EVER, alive, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
-LOST_SECONDS = 15.0
+NODE_LOSS_TIMEOUT_SECONDS = 15.0
 
 
 @pytest.fixture(scope="module")
@@ -17,11 +17,11 @@ def pair(new_home, script):
     engine = script("rate 200", 'repeat forever token "w{n} "')
     first.start(engine=engine, name="first")
     second.start(engine=engine, name="second", peer=first)
-    wait_until(lambda: agree(first, second), "two connected nodes")
+    wait_until(lambda: is_converged(first, second), "two connected nodes")
     return first, second
 
 
-def agree(*homes):
+def is_converged(*homes):
     """Return whether all nodes see the full membership and the same master."""
     node_lists = [home.nodes() for home in homes]
     masters = {item["node_id"] for items in node_lists for item in items if item["master"]}
@@ -29,20 +29,20 @@ def agree(*homes):
 
 
 @pytest.fixture(autouse=True)
-def _nothing_left(pair):
+def _delete_instances(pair):
     yield
     if pair[0].show() is not None:
         pair[0].clear()
     wait_until(lambda: [home.runners() for home in pair if home.show()] in ([[]], [[], []]), "no runners anywhere")
 
 
-def node_ids(pair):
+def get_node_ids(pair):
     return [home.show()["node_id"] for home in pair]
 
 
 def test_nodes_agree_on_membership_and_master(pair):
     node_lists = [home.exo("node", "list", "-o", "json").ok().items for home in pair]
-    first_id, second_id = node_ids(pair)
+    first_id, second_id = get_node_ids(pair)
     for items in node_lists:
         assert {item["node_id"]: (item["name"], item["master"]) for item in items} == {
             first_id: ("first", True),
@@ -58,7 +58,7 @@ def test_sharded_model_serves_chats_from_either_node(pair):
     runners = [home.exo("runners", "-o", "json").ok().items for home in pair]
     assert runners[0][0]["since"] == runners[1][0]["since"]
     ranks = {item["rank"]: (item["node_id"], item["layers"], item["world_size"]) for item in runners[1]}
-    assert {node for node, _, _ in ranks.values()} == set(node_ids(pair))
+    assert {node for node, _, _ in ranks.values()} == set(get_node_ids(pair))
     assert [layers for _, layers, _ in (ranks[0], ranks[1])] == [[0, 2], [2, 4]]
     assert {size for _, _, size in ranks.values()} == {2}
     for home in pair:
@@ -69,7 +69,7 @@ def test_sharded_model_serves_chats_from_either_node(pair):
     processes = first.runner_processes() + second.runner_processes()
     assert len(processes) == 2
     first.exo("delete", instance["instance_id"]).ok()
-    assert alive(processes) == []
+    assert filter_alive(processes) == []
     for home in pair:
         wait_until(lambda home=home: home.runners() == [], "the runners to be removed", 2)
 
@@ -80,8 +80,8 @@ def test_instance_can_be_used_and_deleted_from_other_node(pair):
         instance = local.exo("place", "m", "--nodes", remote.show()["node_id"]).ok().out.strip()
         assert [len(home.runner_processes()) for home in (local, remote)] == [0, 1]
         assert local.exo("chat", "hello", "--max-tokens", 3).ok().out == "w0 w1 w2 \n"
-        chat = local.begin("chat", "hello", *FOR_EVER)
-        chat.wait_says("w5 ")
+        chat = local.spawn("chat", "hello", *UNLIMITED_TOKENS)
+        chat.wait_for_output("w5 ")
         local.call("delete", instance_id=instance)
         assert chat.wait(2).failed(7, "was deleted").out.startswith("w0 w1 ")
         wait_until(lambda remote=remote: not remote.runner_processes(), "the runner to exit", 5)
@@ -106,7 +106,7 @@ def test_sharded_instance_streams_images_through_either_node(pair, script):
 @pytest.mark.long
 def test_broken_pipe_cancels_chat_on_remote_runner(pair):
     first, second = pair
-    first.exo("place", "m", "--nodes", node_ids(pair)[1]).ok()
+    first.exo("place", "m", "--nodes", get_node_ids(pair)[1]).ok()
     assert first.shell("exo chat 'count forever' | head -c 20").code == 0
     second.wait_idle(2)
 
@@ -114,9 +114,9 @@ def test_broken_pipe_cancels_chat_on_remote_runner(pair):
 @pytest.mark.long
 def test_task_can_be_listed_and_cancelled_from_other_node(pair):
     first, second = pair
-    first.exo("place", "m", "--nodes", node_ids(pair)[1]).ok()
-    chat = first.begin("chat", "hello", *FOR_EVER)
-    chat.wait_says("w5 ")
+    first.exo("place", "m", "--nodes", get_node_ids(pair)[1]).ok()
+    chat = first.spawn("chat", "hello", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w5 ")
     for home in pair:
         (task,) = home.exo("tasks", "-o", "json").ok().items
         assert (task["phase"], task["model"], task["node"]) == ("writing", "m", "second")
@@ -133,18 +133,18 @@ def test_task_can_be_listed_and_cancelled_from_other_node(pair):
 @pytest.mark.long
 def test_killed_follower_times_out_and_rejoins(pair):
     first, second = pair
-    ids = node_ids(pair)
-    local_id = first.place("m", first_script(first), nodes=[ids[0]])
+    ids = get_node_ids(pair)
+    local_id = first.place("m", get_default_script(first), nodes=[ids[0]])
     sharded_id = first.exo("place", "wide", "--min-nodes", 2).ok().out.strip()
-    chat = first.begin("chat", "hello", "-m", "wide", *FOR_EVER)
-    chat.wait_says("w5 ")
-    second.begin("chat", "hello", "-m", "m", *FOR_EVER).wait_says("w5 ")
+    chat = first.spawn("chat", "hello", "-m", "wide", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w5 ")
+    second.spawn("chat", "hello", "-m", "m", *UNLIMITED_TOKENS).wait_for_output("w5 ")
     children = second.kill()
-    wait_until(lambda: not alive(children), "child processes to exit", 3)
-    result = chat.wait(LOST_SECONDS)
+    wait_until(lambda: not filter_alive(children), "child processes to exit", 3)
+    result = chat.wait(NODE_LOSS_TIMEOUT_SECONDS)
     assert result.code in {5, 7}, result
     assert result.out.startswith("w0 w1 ")
-    wait_until(lambda: len(first.nodes()) == 1, "the follower to time out", LOST_SECONDS)
+    wait_until(lambda: len(first.nodes()) == 1, "the follower to time out", NODE_LOSS_TIMEOUT_SECONDS)
     wait_until(lambda: {runner["instance_id"] for runner in first.runners()} == {local_id}, "instance deletion", 2)
     deletions = [
         record["event"] for record in first.records() if record["event"]["type"] == "InstanceDeleted"
@@ -154,40 +154,40 @@ def test_killed_follower_times_out_and_rejoins(pair):
     wait_until(lambda: len(first.runner_processes()) == 1, "the sharded runner to exit", 5)
     first.exo("chat", "-m", "wide", "--no-place", "hi").failed(3)
     # The request forwarded by the dead node is cancelled.
-    first.wait_idle(LOST_SECONDS)
+    first.wait_idle(NODE_LOSS_TIMEOUT_SECONDS)
     assert first.exo("chat", "hello", "--max-tokens", 1).ok().out == "w0 \n"
 
     second.start(name="second", peer=first)
-    wait_until(lambda: agree(first, second), "two nodes again")
-    assert node_ids(pair) == ids
+    wait_until(lambda: is_converged(first, second), "two nodes again")
+    assert get_node_ids(pair) == ids
     assert second.exo("chat", "hello", "--max-tokens", 1).ok().out == "w0 \n"
 
 
-def first_script(home):
+def get_default_script(home):
     """Return the path of the engine script that the node was started with."""
     assert home.node is not None
-    return home.node.words[home.node.words.index("--engine") + 1].removeprefix("scripted:")
+    return home.node.argv[home.node.argv.index("--engine") + 1].removeprefix("scripted:")
 
 
 @pytest.mark.long
 def test_master_restart_restores_instances_without_interrupting_chats(pair, script):
     first, second = pair
-    ids = node_ids(pair)
+    ids = get_node_ids(pair)
     steady = script("rate 40", 'repeat 160 token "w{n} "')
-    instance = first.place("m", first_script(first), nodes=[ids[0]])
+    instance = first.place("m", get_default_script(first), nodes=[ids[0]])
     other = first.place("steady", steady, nodes=[ids[1]])
     wait_until(lambda: len({home.show()["state_hash"] for home in pair}) == 1, "matching state hashes", 5)
-    engine = first_script(first)
-    active_chat = second.begin("chat", "hello", "-m", "steady")
-    active_chat.wait_says("w3 ")
+    engine = get_default_script(first)
+    active_chat = second.spawn("chat", "hello", "-m", "steady")
+    active_chat.wait_for_output("w3 ")
     first.kill()
     # Neither running chats nor new chats need a master.
     assert second.exo("chat", "hello", "-m", "steady", "--max-tokens", 2).ok().out == "w0 w1 \n"
     assert active_chat.wait(10).ok().out == "".join(f"w{n} " for n in range(160)) + "\n"
 
     first.start(engine=engine, name="first", peer=second)
-    wait_until(lambda: agree(first, second), "two nodes again", 20)
-    assert node_ids(pair) == ids
+    wait_until(lambda: is_converged(first, second), "two nodes again", 20)
+    assert get_node_ids(pair) == ids
     with second.client() as client:
         for _ in client.stream("wait", instance_id=instance, timeout_seconds=30, **{"for": "ready"}):
             pass
@@ -199,10 +199,10 @@ def test_master_restart_restores_instances_without_interrupting_chats(pair, scri
         record["event"]["task_id"] for record in first.records() if record["event"]["type"] == "TaskDeleted"
     ]  # fmt: skip
     assert len(task_ids) == len(set(task_ids))
-    wait_until(lambda: told_of(first, other) >= 2, "both tasks in the log", 10)
+    wait_until(lambda: count_logged_tasks(first, other) >= 2, "both tasks in the log", 10)
 
 
-def told_of(home, instance_id):
+def count_logged_tasks(home, instance_id):
     """Count an instance's TaskCreated records in a node's log."""
     return sum(
         record["event"]["type"] == "TaskCreated" and record["event"]["task"]["instance_id"] == instance_id

@@ -11,7 +11,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import load
 from exo_cli.engine.log.reader import scan_log
 from tests.e2e.cluster import wait_until
-from tests.support.output_schemas import judged
+from tests.support.output_schemas import validate_output
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def home(new_home, script):
 def test_wait_fails_fast_with_reason_when_instance_fails(home, script):
     broken = f"scripted:{script('on load raise tensor 7 is missing')}"
     instance_id = home.exo("place", "broken", "--engine", broken, "--no-wait").ok().out.strip()
-    waiter = home.begin("wait", f"instance/{instance_id}", "--for", "ready", "--timeout", "5m")
+    waiter = home.spawn("wait", f"instance/{instance_id}", "--for", "ready", "--timeout", "5m")
     home.exo("wait", instance_id, "--timeout", 0).failed(8, f"instance/{instance_id} is ")
     home.exo("wait", instance_id, "--timeout", 0.1).failed(6, "not ready after 0.1 s", f"instance/{instance_id} is ")
     waiter.wait(60).failed(7, f"instance {instance_id} failed: ", "tensor 7 is missing")
@@ -38,7 +38,7 @@ def test_wait_fails_fast_with_reason_when_instance_fails(home, script):
     ]
 
 
-def changes_in(path):
+def read_status_changes(path):
     """Map the index of each record that changes the sole runner to its new status, or "gone" once removed."""
     changes, state, last = {}, None, []
     for line in (entry.line for entry in scan_log(path)):
@@ -53,11 +53,11 @@ def changes_in(path):
 
 
 def test_watch_delivers_each_change_exactly_once_across_restarts(home):
-    watch = home.begin("runners", "--watch", "-o", "jsonl")
-    watch.wait_says("SYNCED")
+    watch = home.spawn("runners", "--watch", "-o", "jsonl")
+    watch.wait_for_output("SYNCED")
     start_revision = home.call("state")["revision"]
     instance_id = home.exo("place", "tiny").ok().out.strip()
-    waiter = home.begin("wait", "--for", "deleted", instance_id)
+    waiter = home.spawn("wait", "--for", "deleted", instance_id)
     wait_until(lambda: "tiny: ready" in waiter.err, "exo wait to connect")
     for restart in (home.kill, home.stop):
         restart()
@@ -66,9 +66,11 @@ def test_watch_delivers_each_change_exactly_once_across_restarts(home):
     home.exo("delete", instance_id).ok()
     waiter.wait().ok()
     lines = wait_until(lambda: "DELETED" in watch.out and watch.out, "the DELETED event").splitlines()
-    assert all(judged(line, "Delta") for line in lines)
+    assert all(validate_output(line, "Delta") for line in lines)
     deltas = [delta for delta in map(json.loads, lines) if delta["object"]]
-    expected = {index: status for index, status in changes_in(home.paths.log).items() if index > start_revision}
+    expected = {
+        index: status for index, status in read_status_changes(home.paths.log).items() if index > start_revision
+    }
     assert {delta["revision"]: delta["object"]["status"] for delta in deltas[:-1]} | {
         deltas[-1]["revision"]: "gone"
     } == expected

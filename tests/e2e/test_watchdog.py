@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.e2e.cluster import FOR_EVER, alive, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 # Twice the slowest step of a healthy startup on two busy cores.
 STALL_SECONDS = 6
 
 
 @pytest.fixture
-def impatient(new_home):
+def new_watchdog_home(new_home):
     """Factory for homes with a short stall timeout."""
 
     def make():
@@ -21,8 +21,8 @@ def impatient(new_home):
 
 
 @pytest.mark.long
-def test_runner_stalled_in_prefill_is_reported_and_restarted(impatient, script, tmp_path):
-    home = impatient()
+def test_runner_stalled_in_prefill_is_reported_and_restarted(new_watchdog_home, script, tmp_path):
+    home = new_watchdog_home()
     home.start()
     hang_once = script(f"once {tmp_path / 'was-here'} block hard", 'repeat 3 token "w{n} "')
     home.place("m", hang_once)
@@ -30,15 +30,15 @@ def test_runner_stalled_in_prefill_is_reported_and_restarted(impatient, script, 
     chat = home.exo("chat", "hello")
     chat.failed(7, f"no progress for {STALL_SECONDS} s while prefilling")
     assert STALL_SECONDS - 1 < chat.seconds < STALL_SECONDS + 5
-    assert not alive([process])
+    assert not filter_alive([process])
     wait_until(lambda: "no progress" in (home.runners()[0]["last_error"] or ""), "the reason in exo runners", 2)
     assert home.runners()[0]["failures"] == 1
     assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
 
 
 @pytest.mark.long
-def test_runner_suspended_while_idle_is_detected_on_next_request(impatient, script):
-    home = impatient()
+def test_runner_suspended_while_idle_is_detected_on_next_request(new_watchdog_home, script):
+    home = new_watchdog_home()
     home.start()
     home.place("m", script('repeat 3 token "w{n} "'))
     [process] = home.runner_processes()
@@ -48,12 +48,12 @@ def test_runner_suspended_while_idle_is_detected_on_next_request(impatient, scri
 
 
 @pytest.mark.long
-def test_queue_time_does_not_count_as_stall(impatient, script):
-    home = impatient()
+def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
+    home = new_watchdog_home()
     home.start()
     home.place("m", script("rate 10", 'repeat 90 token "w{n} "'))
     [process] = home.runner_processes()
-    chats = [home.begin("chat", "hello") for _ in range(2)]
+    chats = [home.spawn("chat", "hello") for _ in range(2)]
     results = [chat.wait(40).ok() for chat in chats]
     assert max(result.seconds for result in results) > 2 * STALL_SECONDS
     assert home.runner_processes() == [process]
@@ -66,8 +66,8 @@ def test_queue_time_does_not_count_as_stall(impatient, script):
     ("rank", "message"),
     [(0, f"-0 failed: no progress for {STALL_SECONDS} s"), (1, "rank 0 lost its connection to rank 1")],
 )
-def test_suspended_rank_fails_chat_and_restarts_all_ranks(impatient, rank, message):
-    homes = impatient(), impatient()
+def test_suspended_rank_fails_chat_and_restarts_all_ranks(new_watchdog_home, rank, message):
+    homes = new_watchdog_home(), new_watchdog_home()
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
     wait_until(lambda: all(len(home.nodes()) == 2 for home in homes), "two connected nodes")
@@ -76,8 +76,8 @@ def test_suspended_rank_fails_chat_and_restarts_all_ranks(impatient, rank, messa
     [process] = next(home for home in homes if home.show()["node_id"] == node_id).runner_processes()
     old_pids = [runner.pid for home in homes for runner in home.runner_processes()]
     # The greedy response is long. A sampled one could finish before the rank is suspended.
-    chat = homes[0].begin("chat", "Tell a long story about a dragon.", "--temperature", 0, *FOR_EVER)
-    chat.wait_says("dragon", 60)
+    chat = homes[0].spawn("chat", "Tell a long story about a dragon.", "--temperature", 0, *UNLIMITED_TOKENS)
+    chat.wait_for_output("dragon", 60)
     process.suspend()
     chat.wait(30).failed(7, message, "while decoding")
     assert homes[0].exo("chat", "hello", "--max-tokens", 2, seconds=100).ok().out

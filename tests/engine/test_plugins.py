@@ -8,9 +8,9 @@ import pytest
 
 from exo_cli.engine.plugins import ENGINE_ENTRY_POINT_GROUP, validate_engine
 from exo_cli.engine.runner.protocol import Assign
-from tests.engine.runner.child_harness import Child, an_instance
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
 
-NAMES = ("acme", "broken", "mlx", "Not A Name")
+ENGINE_NAMES = ("acme", "broken", "mlx", "Not A Name")
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def package(tmp_path):
     dist_info.mkdir()
     (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: acme\nVersion: 1.0\n")
     targets = {"broken": "acme_broken:Engine"}
-    rows = [f"{name} = {targets.get(name, 'acme:engine')}" for name in NAMES]
+    rows = [f"{name} = {targets.get(name, 'acme:engine')}" for name in ENGINE_NAMES]
     (dist_info / "entry_points.txt").write_text("\n".join([f"[{ENGINE_ENTRY_POINT_GROUP}]", *rows]) + "\n")
     (tmp_path / "acme.py").write_text("from exo_cli.engine.inference.scripted import ScriptedEngine as engine\n")
     (tmp_path / "acme_broken.py").write_text("raise OSError('no such card')\n")
@@ -31,13 +31,13 @@ def package(tmp_path):
 @pytest.mark.long
 def test_plugin_engine_generates_and_broken_plugin_fails_only_its_runner(package):
     env = {"PYTHONPATH": str(package)}
-    with Child(env=env) as child, Child(env=env) as broken_child:
-        broken_child.send(Assign(instance=an_instance("broken"), runner_id="i-1-0", threads=1))
+    with RunnerProcess(env=env) as child, RunnerProcess(env=env) as broken_child:
+        broken_child.send(Assign(instance=make_instance("broken"), runner_id="i-1-0", threads=1))
         child.make_ready(f"acme:{package / 'script'}")
-        child.ask("t")
-        assert child.until_done("t").reason == "stop"
-        assert child.text_of("t") == "acme"
-        assert broken_child.until_status("RunnerFailed").error_message == "OSError: no such card"
+        child.submit("t")
+        assert child.wait_for_done("t").reason == "stop"
+        assert child.generated_text("t") == "acme"
+        assert broken_child.wait_for_status("RunnerFailed").error_message == "OSError: no such card"
 
 
 @pytest.mark.long

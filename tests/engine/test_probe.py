@@ -21,17 +21,17 @@ from exo_cli.engine.probe import (
     threads_per_runner,
 )
 from exo_cli.engine.rpc.handlers.instances import check_architecture
-from tests.support.builders import a_card, a_wish
+from tests.support.builders import make_card, make_place_command
 
 
 @pytest.fixture(autouse=True)
-def fresh():
+def clear_probe_cache():
     probe._probe_backends_cached.cache_clear()
     yield
     probe._probe_backends_cached.cache_clear()
 
 
-def interfaces(monkeypatch, **addresses):
+def stub_interfaces(monkeypatch, **addresses):
     down = {"eth9"}
     stats = {name: SimpleNamespace(isup=name not in down, speed=2500 * (name != "lo")) for name in addresses}
     entries = {
@@ -43,7 +43,7 @@ def interfaces(monkeypatch, **addresses):
 
 
 def test_addresses_are_sorted_by_reachability(monkeypatch):
-    interfaces(
+    stub_interfaces(
         monkeypatch,
         lo=["127.0.0.1", "::1"],
         eth0=["fe80::1%eth0", "2001:db8::1", "169.254.3.4", "10.0.0.5"],
@@ -53,7 +53,7 @@ def test_addresses_are_sorted_by_reachability(monkeypatch):
 
 
 def test_addresses_fall_back_to_loopback(monkeypatch):
-    interfaces(monkeypatch, lo=["127.0.0.1", "::1"])
+    stub_interfaces(monkeypatch, lo=["127.0.0.1", "::1"])
     assert interface_addresses() == ("127.0.0.1", "::1")
 
 
@@ -65,14 +65,14 @@ def test_cores_are_divided_among_runners(n_cores, runners, threads):
     assert threads_per_runner(n_cores, runners) == threads
 
 
-ANSWER = {
+PROBE_OUTPUT = {
     "backends": ["mlx_metal", "mlx_cpu"],
     "engines": ["mlx"],
     "memory": {"working_set_bytes": 5, "bytes_per_second": 4_000_000_000},
 }
 
 
-def a_child(monkeypatch, tmp_path, code, deadline_seconds=20.0):
+def stub_probe_process(monkeypatch, tmp_path, code, deadline_seconds=20.0):
     """Replace the probe subprocess with `code` and return a function that counts its runs."""
     count = tmp_path / "calls"
     script = f"open({str(count)!r}, 'a').write('x')\n{code}"
@@ -82,7 +82,7 @@ def a_child(monkeypatch, tmp_path, code, deadline_seconds=20.0):
 
 
 def test_backend_probe_is_cached_per_version(monkeypatch, tmp_path):
-    count_calls = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
+    count_calls = stub_probe_process(monkeypatch, tmp_path, f"print({json.dumps(PROBE_OUTPUT)!r})")
     expected = Backends(("mlx_metal", "mlx_cpu"), ("mlx",), 5, 4e9)
     for _ in range(3):
         assert probe_backends(tmp_path / "cache") == expected
@@ -96,7 +96,7 @@ def test_backend_probe_is_cached_per_version(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("text", ["", "[]", '{"installed": 1}', '{"installed": "x", "found": {}}'])
 def test_corrupt_probe_cache_is_ignored(monkeypatch, tmp_path, text):
-    count_calls = a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
+    count_calls = stub_probe_process(monkeypatch, tmp_path, f"print({json.dumps(PROBE_OUTPUT)!r})")
     (tmp_path / "backends.json").write_text(text)
     assert probe_backends(tmp_path).names == ("mlx_metal", "mlx_cpu")
     assert count_calls() == 1
@@ -113,7 +113,7 @@ def test_corrupt_probe_cache_is_ignored(monkeypatch, tmp_path, text):
     ],
 )
 def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, code, message):
-    a_child(monkeypatch, tmp_path, code, deadline_seconds=1.0)
+    stub_probe_process(monkeypatch, tmp_path, code, deadline_seconds=1.0)
     backends = probe_backends(tmp_path / "cache")
     assert backends.names == ()
     assert backends.fault.startswith(message)
@@ -121,7 +121,7 @@ def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, co
 
 
 def test_probe_node_collects_facts(monkeypatch, tmp_path):
-    a_child(monkeypatch, tmp_path, f"print({json.dumps(ANSWER)!r})")
+    stub_probe_process(monkeypatch, tmp_path, f"print({json.dumps(PROBE_OUTPUT)!r})")
     facts = probe_node("laptop", ("10.0.0.5:7101",), log_dir="/x/log", cache=tmp_path)
     assert (facts.name, facts.addresses, facts.backends, facts.engines) == (
         "laptop", ("10.0.0.5:7101",), ("mlx_metal", "mlx_cpu"), ("mlx",),
@@ -134,7 +134,7 @@ def test_probe_node_collects_facts(monkeypatch, tmp_path):
 
 
 def test_runner_memory_counts_toward_model_memory(monkeypatch, tmp_path):
-    a_child(monkeypatch, tmp_path, "raise SystemExit(1)")
+    stub_probe_process(monkeypatch, tmp_path, "raise SystemExit(1)")
     exited = subprocess.run([sys.executable, "-c", "import os; print(os.getpid())"], capture_output=True, check=True)
     without_runner = probe_node("laptop", cache=tmp_path, runner_pids=[int(exited.stdout)])
     assert without_runner.model_memory_bytes == without_runner.memory_available_bytes
@@ -143,20 +143,20 @@ def test_runner_memory_counts_toward_model_memory(monkeypatch, tmp_path):
 
 
 def test_link_speed_is_looked_up_by_address(monkeypatch):
-    interfaces(monkeypatch, lo=["127.0.0.1"], eth0=["10.0.0.5", "2001:db8::1"])
+    stub_interfaces(monkeypatch, lo=["127.0.0.1"], eth0=["10.0.0.5", "2001:db8::1"])
     speeds = {"10.0.0.5:7101": 2500, "[2001:db8::1]:7101": 2500, "127.0.0.1:7101": None, "10.0.0.9:1": None}
     assert {address: probe._link_megabits(address) for address in speeds} == speeds
 
 
 def test_link_speed_is_unknown_when_permission_is_denied(monkeypatch):
-    def refuse():
+    def deny():
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(psutil, "net_if_addrs", refuse)
+    monkeypatch.setattr(psutil, "net_if_addrs", deny)
     assert probe._link_megabits("10.0.0.5:7101") is None
 
 
-SMI = """#!/bin/sh
+FAKE_NVIDIA_SMI = """#!/bin/sh
 case "$1 $2" in
 "--id=GPU-7 --query-gpu=memory.free") echo "{free}" ;;
 "--id=GPU-7 --query-compute-apps=pid,used_memory") printf '12, 300\\n13, 500\\n14, [N/A]\\n' ;;
@@ -168,7 +168,7 @@ esac
 @pytest.mark.parametrize(("free", "expected"), [("1000", 1300 << 20), ("[N/A]", None)])
 def test_cuda_memory_is_read_from_nvidia_smi(monkeypatch, tmp_path, free, expected):
     program = tmp_path / "smi"
-    program.write_text(SMI.format(free=free))
+    program.write_text(FAKE_NVIDIA_SMI.format(free=free))
     program.chmod(0o755)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-7,GPU-8")
     assert gpu_memory_bytes([12, 14], str(program)) == expected
@@ -186,12 +186,12 @@ def test_real_probe_detects_mlx_cpu(tmp_path):
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])
 def test_architecture_supported_by_mlx_lm_is_accepted(architecture):
-    check_architecture(a_wish(a_card(family=architecture), engine="mlx"))
+    check_architecture(make_place_command(make_card(family=architecture), engine="mlx"))
 
 
 def test_unsupported_architecture_is_rejected_before_download():
-    card = a_card(family="t5")
+    card = make_card(family="t5")
     with pytest.raises(InfeasibleError, match="has architecture 't5', which mlx-lm does not support"):
-        check_architecture(a_wish(card, engine="mlx"))
-    check_architecture(a_wish(card, engine="third-party"))
-    check_architecture(a_wish(card.model_copy(update={"own_code": True}), engine="mlx"))
+        check_architecture(make_place_command(card, engine="mlx"))
+    check_architecture(make_place_command(card, engine="third-party"))
+    check_architecture(make_place_command(card.model_copy(update={"own_code": True}), engine="mlx"))

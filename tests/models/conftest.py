@@ -9,7 +9,7 @@ from pathlib import Path
 import mlx.core as mx
 import pytest
 
-from tests.engine.inference.llamacpp_env import with_llamacpp
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.model_cache import REPOS, ModelCache
 from tests.models.nodes import Node
 
@@ -63,7 +63,7 @@ def get_cluster(program, model_cache, tmp_path_factory):
     @cache
     def get(size, engine):
         if engine == "llamacpp":
-            return [start_node(with_llamacpp())]
+            return [start_node(require_llamacpp_env())]
         # exo downloads the small model itself, which covers its own store. It reads the large one from the cache.
         env = {} if size == "135m" else {"HF_HUB_CACHE": str(model_cache.hub)}
         first = start_node(env)

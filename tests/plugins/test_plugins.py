@@ -51,7 +51,7 @@ def site(tmp_path, monkeypatch):
     return folder
 
 
-def _standing():
+def _get_plugin_statuses():
     return {plugin.name: plugin.standing for plugin in plugins.discover_plugins()}
 
 
@@ -59,7 +59,7 @@ def test_plugins_are_listed_without_being_imported(exo, site):
     help_text = exo("--help").out
     assert "about exo-hello" in help_text
     assert "about exo-noimport" in help_text
-    assert _standing()["node"] == "shadowed by the built-in command"
+    assert _get_plugin_statuses()["node"] == "shadowed by the built-in command"
     document = json.loads(exo("plugin", "list", "-o", "json").out)
     by_name = {item["name"]: item for item in document["items"]}
     assert by_name["hello"]["dist"] == "exo-hello"
@@ -122,7 +122,7 @@ def test_plugins_can_be_disabled(exo, site, monkeypatch, source):
 
 def test_exo_plugins_variable_is_an_allowlist(exo, site, monkeypatch):
     monkeypatch.setenv("EXO_PLUGINS", "plain,hello")
-    assert _standing() == {"plain": "runs", "hello": "runs"}
+    assert _get_plugin_statuses() == {"plain": "runs", "hello": "runs"}
     assert exo("notfound").code == 2
 
 
@@ -135,22 +135,22 @@ def test_plugin_exec_runs_shadowed_plugin(exo, site):
 
 
 def test_plugin_cache_refreshes_after_install(site, home):
-    assert "hello" in _standing()
+    assert "hello" in _get_plugin_statuses()
     assert list((home / "cache").glob("plugins-*.tsv"))
     info = site / "exo_late-1.0.dist-info"
     info.mkdir()
     (info / "entry_points.txt").write_text(f"[{plugins.ENTRY_POINT_GROUP}]\nlate = exo_late:main\n")
-    assert "late" in _standing()
+    assert "late" in _get_plugin_statuses()
 
 
 def test_corrupt_or_unwritable_plugin_cache_is_ignored(site, home):
-    _standing()
+    _get_plugin_statuses()
     cache = next((home / "cache").glob("plugins-*.tsv"))
     cache.write_bytes(b"\xff\xfe")
-    assert "hello" in _standing()
+    assert "hello" in _get_plugin_statuses()
     cache.unlink()
     cache.mkdir()
-    assert "hello" in _standing()
+    assert "hello" in _get_plugin_statuses()
 
 
 def test_plugin_doctor_imports_each_plugin_in_isolation(exo, site):
@@ -181,7 +181,7 @@ def test_completion_includes_plugins(program, site):
 
 
 @pytest.fixture
-def programs(tmp_path, monkeypatch):
+def bin_dir(tmp_path, monkeypatch):
     """Prepend an empty directory to PATH."""
     folder = tmp_path / "bin"
     folder.mkdir()
@@ -189,78 +189,78 @@ def programs(tmp_path, monkeypatch):
     return folder
 
 
-def _program(folder, name, text='#!/bin/sh\necho "$0 $*"\nexit 5\n'):
+def _write_executable(folder, name, text='#!/bin/sh\necho "$0 $*"\nexit 5\n'):
     path = folder / name
     path.write_text(text)
     path.chmod(path.stat().st_mode | stat.S_IXUSR)
     return path
 
 
-def test_executable_on_path_runs_as_subcommand(program, programs):
-    path = _program(programs, "exo-greet")
+def test_executable_on_path_runs_as_subcommand(program, bin_dir):
+    path = _write_executable(bin_dir, "exo-greet")
     outcome = program("greet", "--all", "you")
     assert (outcome.code, outcome.out) == (5, f"{path} --all you\n")
     assert program("__complete", "bash", "exo gree").out == "greet \n:done\n"
 
 
-def test_executable_plugin_has_default_sigpipe_handling(programs, program_path):
-    _program(programs, "exo-spam", "#!/bin/sh\nexec yes\n")
+def test_executable_plugin_has_default_sigpipe_handling(bin_dir, program_path):
+    _write_executable(bin_dir, "exo-spam", "#!/bin/sh\nexec yes\n")
     script = '"$1" spam | head -n 1; echo "${PIPESTATUS[0]}"'
     completed = subprocess.run(["bash", "-c", script, "bash", program_path], capture_output=True, text=True, check=True)
     assert (completed.stdout, completed.stderr) == ("y\n141\n", "")
 
 
-def test_longest_matching_executable_name_wins(program, programs):
-    _program(programs, "exo-greet")
-    longer = _program(programs, "exo-greet-all")
+def test_longest_matching_executable_name_wins(program, bin_dir):
+    _write_executable(bin_dir, "exo-greet")
+    longer = _write_executable(bin_dir, "exo-greet-all")
     assert program("greet", "all", "you").out == f"{longer} you\n"
 
 
-def test_executable_plugin_receives_settings_in_environment(program, programs):
-    _program(programs, "exo-env", "#!/bin/sh\necho $EXO_ENDPOINT $EXO_OUTPUT $EXO_COLOR $EXO_PLUGIN_API\n")
+def test_executable_plugin_receives_settings_in_environment(program, bin_dir):
+    _write_executable(bin_dir, "exo-env", "#!/bin/sh\necho $EXO_ENDPOINT $EXO_OUTPUT $EXO_COLOR $EXO_PLUGIN_API\n")
     stdout = program("--endpoint", "h:7101", "-o", "json", "--color", "never", "env").out
     assert stdout == "h:7101 json never 1\n"
 
 
 @pytest.mark.parametrize("name", ["exo-bench", "exo-tools", "exo-place", "exo-UP"])
-def test_executable_with_reserved_or_invalid_name_does_not_run(exo, programs, name):
-    _program(programs, name)
-    assert _standing()[name[4:]] != "runs"
+def test_executable_with_reserved_or_invalid_name_does_not_run(exo, bin_dir, name):
+    _write_executable(bin_dir, name)
+    assert _get_plugin_statuses()[name[4:]] != "runs"
 
 
-def test_exo_cli_executable_is_not_a_plugin(exo, programs):
-    _program(programs, "exo-cli")
-    assert "cli" not in _standing()
+def test_exo_cli_executable_is_not_a_plugin(exo, bin_dir):
+    _write_executable(bin_dir, "exo-cli")
+    assert "cli" not in _get_plugin_statuses()
 
 
-def test_missing_plugin_interpreter_exits_126_or_127(program, programs):
-    _program(programs, "exo-broken", "#!/no/such/interpreter\n")
+def test_missing_plugin_interpreter_exits_126_or_127(program, bin_dir):
+    _write_executable(bin_dir, "exo-broken", "#!/no/such/interpreter\n")
     assert program("broken").code in {126, 127}
 
 
-def test_world_writable_and_relative_path_entries_are_skipped(programs, monkeypatch):
-    _program(programs, "exo-greet")
-    programs.chmod(0o777)
-    assert "greet" not in _standing()
-    programs.chmod(0o755)
-    assert "greet" in _standing()
-    monkeypatch.chdir(programs)
+def test_world_writable_and_relative_path_entries_are_skipped(bin_dir, monkeypatch):
+    _write_executable(bin_dir, "exo-greet")
+    bin_dir.chmod(0o777)
+    assert "greet" not in _get_plugin_statuses()
+    bin_dir.chmod(0o755)
+    assert "greet" in _get_plugin_statuses()
+    monkeypatch.chdir(bin_dir)
     monkeypatch.setenv("PATH", ".:")
-    assert "greet" not in _standing()
+    assert "greet" not in _get_plugin_statuses()
 
 
-def test_entry_point_shadows_executable(site, programs):
-    _program(programs, "exo-hello")
+def test_entry_point_shadows_executable(site, bin_dir):
+    _write_executable(bin_dir, "exo-hello")
     candidates = [(plugin.source, plugin.standing) for plugin in plugins.discover_plugins() if plugin.name == "hello"]
     assert candidates == [("entry point", "runs"), ("program", "shadowed by exo-hello")]
-    assert os.environ["PATH"].startswith(str(programs))
+    assert os.environ["PATH"].startswith(str(bin_dir))
 
 
-def test_plugin_exec_runs_executable_shadowed_on_path(program, programs, monkeypatch):
-    _program(programs, "exo-greet")
-    (programs / "more").mkdir()
-    shadowed = _program(programs / "more", "exo-greet")
-    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{programs}/more")
+def test_plugin_exec_runs_executable_shadowed_on_path(program, bin_dir, monkeypatch):
+    _write_executable(bin_dir, "exo-greet")
+    (bin_dir / "more").mkdir()
+    shadowed = _write_executable(bin_dir / "more", "exo-greet")
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}/more")
     assert program("plugin", "exec", "greet").out == f"{shadowed} \n"
 
 
@@ -276,8 +276,8 @@ def test_plugin_doctor_distinguishes_plugins_with_same_name(exo, site):
     assert "no_such_module" in health_by_dist["another-where"]
 
 
-def test_plugin_exec_runs_executable_shadowed_by_builtin(program, site, programs):
-    path = _program(programs, "exo-node")
+def test_plugin_exec_runs_executable_shadowed_by_builtin(program, site, bin_dir):
+    path = _write_executable(bin_dir, "exo-node")
     assert program("plugin", "exec", "node", "list").out == "another node ['list']\n"
     assert program("plugin", "exec", "node", "list", EXO_PLUGINS="none").code == 3
     (site / "exo_node-1.2.dist-info").rename(site.parent / "gone")

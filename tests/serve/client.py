@@ -15,14 +15,14 @@ import trio
 from exo_serve.context import ServerContext
 from exo_serve.server import serve
 
-CHAT = "/v1/chat/completions"
-ANSWER_SECONDS = 30
-HI = [{"role": "user", "content": "hi"}]
+CHAT_PATH = "/v1/chat/completions"
+RESPONSE_TIMEOUT_SECONDS = 30
+MESSAGES = [{"role": "user", "content": "hi"}]
 MODELS = {"items": [{"model": "org/m", "presets": ["m"], "status": "ready", "context_tokens": 4096}]}
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     """A complete HTTP response."""
 
     status: int
@@ -44,10 +44,10 @@ class Answer:
     def events(self) -> list[Any]:
         """The body parsed as server-sent events."""
         assert self.status == 200, self
-        return events_in(self.data)
+        return parse_sse(self.data)
 
 
-def events_in(data: bytes) -> list[Any]:
+def parse_sse(data: bytes) -> list[Any]:
     """Parse a stream that ends with [DONE]. Return comments as text and events as parsed JSON."""
     *events, rest = data.decode().split("\n\n")
     assert rest == "", "truncated event"
@@ -56,7 +56,7 @@ def events_in(data: bytes) -> list[Any]:
     return [event if event.startswith(":") else json.loads(event.removeprefix("data: ")) for event in events]
 
 
-def text_in(events: list[Any], choice: int = 0) -> str:
+def join_deltas(events: list[Any], choice: int = 0) -> str:
     """Concatenate the content deltas of one choice."""
     choices = [item for event in events if isinstance(event, dict) for item in event.get("choices", ())]
     return "".join(item["delta"].get("content", "") for item in choices if item["index"] == choice)
@@ -90,7 +90,7 @@ class Connection:
         assert isinstance(event, h11.Event)
         return event
 
-    async def read_response(self) -> Answer:
+    async def read_response(self) -> Response:
         """Read the rest of the response and prepare the connection for reuse."""
         status, headers, data = 200, dict[str, str](), b""
         while not isinstance(event := await self.next(), h11.EndOfMessage):
@@ -101,7 +101,7 @@ class Connection:
                 data += event.data
         if self._http.our_state is h11.DONE and self._http.their_state is h11.DONE:
             self._http.start_next_cycle()
-        return Answer(status, headers, data)
+        return Response(status, headers, data)
 
     async def read_until(self, text: str) -> None:
         """Read the response body until it contains `text`."""
@@ -112,14 +112,14 @@ class Connection:
             received += event.data if isinstance(event, h11.Data) else b""
 
 
-class Served:
+class ServerHandle:
     """A handle for sending requests to a loopback server and stopping it."""
 
     def __init__(self, port: int, stop: Callable[[], None], wait_stopped: Callable[[], Awaitable[None]]) -> None:
         self.port, self.stop, self.wait_stopped = port, stop, wait_stopped
 
     @classmethod
-    async def start(cls, context: ServerContext, nursery: trio.Nursery) -> "Served":
+    async def start(cls, context: ServerContext, nursery: trio.Nursery) -> "ServerHandle":
         """Start an in-process server on a free port."""
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         stopping, stopped = trio.Event(), trio.Event()
@@ -141,26 +141,26 @@ class Served:
         async with await trio.open_tcp_stream("127.0.0.1", self.port) as stream:
             yield Connection(stream)
 
-    async def request(self, method: str, path: str, body: object = None, **headers: str) -> Answer:
+    async def request(self, method: str, path: str, body: object = None, **headers: str) -> Response:
         """Send one request on a new connection and return the response."""
-        with trio.fail_after(ANSWER_SECONDS):
+        with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):
             async with self.connect() as connection:
                 await connection.request(method, path, body, **headers)
                 return await connection.read_response()
 
-    async def chat(self, **fields: object) -> Answer:
+    async def chat(self, **fields: object) -> Response:
         """Send a chat completion request."""
-        return await self.request("POST", CHAT, {"model": "m", "messages": HI, **fields})
+        return await self.request("POST", CHAT_PATH, {"model": "m", "messages": MESSAGES, **fields})
 
 
 @contextmanager
-def in_thread(context: ServerContext) -> Iterator[str]:
+def serve_in_thread(context: ServerContext) -> Iterator[str]:
     """Run a server in a background thread for blocking clients, and yield its URL."""
     started: Queue[tuple[str, Callable[[], None]]] = Queue()
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            api = await Served.start(context, nursery)
+            api = await ServerHandle.start(context, nursery)
             token = trio.lowlevel.current_trio_token()
             started.put((api.url, partial(token.run_sync_soon, api.stop)))
 

@@ -9,7 +9,7 @@ import trio
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_serve.context import ServerContext
-from tests.serve.client import Served
+from tests.serve.client import ServerHandle
 from tests.support.fake_rpc_server import FakeNode, Method
 
 
@@ -40,6 +40,6 @@ def context(socket_path: Path) -> ServerContext:
 
 
 @pytest.fixture
-async def api(context: ServerContext, nursery: trio.Nursery) -> Served:
+async def api(context: ServerContext, nursery: trio.Nursery) -> ServerHandle:
     """A running API server."""
-    return await Served.start(context, nursery)
+    return await ServerHandle.start(context, nursery)

@@ -7,16 +7,16 @@ import pytest
 
 from exo_cli.api import UsageError
 from exo_serve.auth import AccessPolicy, is_loopback, read_keys
-from tests.serve.client import CHAT
-from tests.support.fake_rpc_server import result
+from tests.serve.client import CHAT_PATH
+from tests.support.fake_rpc_server import reply_with
 
-PAGE = "https://page.example"
+ORIGIN = "https://page.example"
 NO_KEY, DENIED = "an API key is required", "authentication_error"
 
 
 @pytest.fixture(autouse=True)
 def _node(node):
-    node(instances=result({"items": []}))
+    node(instances=reply_with({"items": []}))
 
 
 async def test_keyless_server_accepts_only_loopback_host_headers(api):
@@ -53,7 +53,7 @@ async def test_api_key_may_be_non_ascii(context, api):
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
-        (CHAT, {"error": {"message": NO_KEY, "type": DENIED, "param": None, "code": "no_key"}}),
+        (CHAT_PATH, {"error": {"message": NO_KEY, "type": DENIED, "param": None, "code": "no_key"}}),
         ("/v1/messages", {"type": "error", "error": {"type": DENIED, "message": NO_KEY}}),
         ("/api/chat", {"error": NO_KEY}),
     ],
@@ -67,31 +67,31 @@ async def test_missing_key_error_uses_api_format(context, api, path, expected):
 @pytest.mark.parametrize("keys", [(), ("k",)])
 async def test_cors_accepts_only_allowed_origins(context, api, keys):
     context.access_policy = AccessPolicy(keys=keys)
-    assert (await api.request("GET", "/v1/models", origin=PAGE, authorization="Bearer k")).error[
+    assert (await api.request("GET", "/v1/models", origin=ORIGIN, authorization="Bearer k")).error[
         "code"
     ] == "foreign_page"
-    assert (await api.request("OPTIONS", "/v1/models", origin=PAGE)).status == 403
+    assert (await api.request("OPTIONS", "/v1/models", origin=ORIGIN)).status == 403
     context.access_policy = AccessPolicy(keys=keys, origins=frozenset("*"))
     assert (await api.request("OPTIONS", "/v1/models", origin="http://b\xfccher.example")).status == 204
-    for origins in (PAGE, "*"):
+    for origins in (ORIGIN, "*"):
         context.access_policy = AccessPolicy(keys=keys, origins=frozenset({origins}))
         # Browsers send preflight requests without credentials.
         preflight = await api.request(
-            "OPTIONS", "/v1/models", origin=PAGE, access_control_request_headers="x-one,x-two"
+            "OPTIONS", "/v1/models", origin=ORIGIN, access_control_request_headers="x-one,x-two"
         )
         assert (preflight.status, preflight.data) == (204, b"")
         assert preflight.headers["access-control-allow-headers"] == "x-one,x-two"
-        response = await api.request("GET", "/v1/models", origin=PAGE, authorization="Bearer k")
-        assert (response.status, response.headers["access-control-allow-origin"]) == (200, PAGE)
-        rejected = await api.request("GET", "/nowhere", origin=PAGE)
+        response = await api.request("GET", "/v1/models", origin=ORIGIN, authorization="Bearer k")
+        assert (response.status, response.headers["access-control-allow-origin"]) == (200, ORIGIN)
+        rejected = await api.request("GET", "/nowhere", origin=ORIGIN)
         assert rejected.status in {401, 404}
-        assert rejected.headers["access-control-allow-origin"] == PAGE, "errors need CORS headers too"
+        assert rejected.headers["access-control-allow-origin"] == ORIGIN, "errors need CORS headers too"
 
 
 @pytest.mark.parametrize(
     ("path", "body"),
     [
-        (CHAT, {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "URL"}}]}]}),
+        (CHAT_PATH, {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "URL"}}]}]}),
         ("/v1/responses", {"input": [{"role": "user", "content": [{"type": "input_image", "image_url": "URL"}]}]}),
         (
             "/v1/messages",

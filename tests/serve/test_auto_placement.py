@@ -10,48 +10,48 @@ from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_serve import streaming
 from tests.e2e.cluster import Home, wait_until
-from tests.serve.client import CHAT, HI, text_in
-from tests.support.fake_rpc_server import answers, error
+from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas
+from tests.support.fake_rpc_server import fail_with, reply_with_chat
 
-ASKED = {
-    CHAT: {"messages": HI},
-    "/v1/messages": {"messages": HI, "max_tokens": 9},
-    "/api/chat": {"messages": HI, "stream": False},
+REQUEST_BODIES = {
+    CHAT_PATH: {"messages": MESSAGES},
+    "/v1/messages": {"messages": MESSAGES, "max_tokens": 9},
+    "/api/chat": {"messages": MESSAGES, "stream": False},
 }
 
 
-@pytest.mark.parametrize("path", ASKED)
+@pytest.mark.parametrize("path", REQUEST_BODIES)
 async def test_auto_placement_is_opt_in(node, context, api, path):
-    fake = node(chat=error(NotFoundError("no instance of 'm'", "exo place m", code="no_instance")))
-    response = await api.request("POST", path, {"model": "m", **ASKED[path]})
+    fake = node(chat=fail_with(NotFoundError("no instance of 'm'", "exo place m", code="no_instance")))
+    response = await api.request("POST", path, {"model": "m", **REQUEST_BODIES[path]})
     assert response.status == 404
     assert "no instance of 'm'\\ntry: exo place m" in response.data.decode()
     context.auto_place = True
-    await api.request("POST", path, {"model": "m", **ASKED[path]})
-    assert [request["params"].get("place") for request in fake.asked] == [None, True]
+    await api.request("POST", path, {"model": "m", **REQUEST_BODIES[path]})
+    assert [request["params"].get("place") for request in fake.requests] == [None, True]
 
 
 async def test_local_path_is_auto_placed_only_through_alias(node, context, api):
-    fake = node(chat=answers("x"))
+    fake = node(chat=reply_with_chat("x"))
     context.auto_place, context.aliases = True, {"mine": "/models/mine"}
     for model in ("/models/other", "./other", "../other", "mine"):
         await api.chat(model=model)
-    assert [request["params"].get("place") for request in fake.asked] == [None, None, None, True]
+    assert [request["params"].get("place") for request in fake.requests] == [None, None, None, True]
 
 
 async def test_infeasible_placement_returns_400(node, context, api):
     context.auto_place = True
-    node(chat=error(InfeasibleError("m needs 900 GB, 8 GB available", "exo models fit")))
+    node(chat=fail_with(InfeasibleError("m needs 900 GB, 8 GB available", "exo models fit")))
     response = await api.chat(stream=True)
     assert response.status == 400, "clients must not retry automatically"
     assert response.error["message"] == "m needs 900 GB, 8 GB available\ntry: exo models fit"
 
 
 @pytest.fixture(scope="module")
-def home(homes):
+def home(homes_root):
     """A node whose models take a moment to load."""
-    home = Home(homes / "placing", homes / "placing-scratch", homes / "cache")
-    script = homes / "placing.txt"
+    home = Home(homes_root / "placing", homes_root / "placing-scratch", homes_root / "cache")
+    script = homes_root / "placing.txt"
     script.write_text("seats 4\non load sleep 1\necho\n")
     home.start(engine=script)
     yield home
@@ -65,15 +65,15 @@ async def test_concurrent_requests_share_one_auto_placement(home, context, api, 
     context.node, context.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
     texts = []
 
-    async def ask(stream):
+    async def chat(stream):
         response = await api.chat(model="late", stream=stream)
-        texts.append(text_in(response.events) if stream else response.body["choices"][0]["message"]["content"])
+        texts.append(join_deltas(response.events) if stream else response.body["choices"][0]["message"]["content"])
 
     async with api.connect() as leaving, trio.open_nursery() as nursery:
-        await leaving.request("POST", CHAT, {"model": "late", "messages": HI, "stream": True})
+        await leaving.request("POST", CHAT_PATH, {"model": "late", "messages": MESSAGES, "stream": True})
         await leaving.read_until(": keep-alive")
         for stream in (False, True, True):
-            nursery.start_soon(ask, stream)
+            nursery.start_soon(chat, stream)
         await leaving.stream.aclose()
     assert texts == ["hi"] * 3
     [instance] = home.call("instances")["items"]

@@ -12,8 +12,16 @@ from hypothesis.strategies import one_of
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
 from exo_serve.auth import AccessPolicy
 from exo_serve.routes import ROUTES
-from tests.serve.client import CHAT, HI, in_thread, text_in
-from tests.support.fake_rpc_server import ANSWER, STARTED, answers, chunks, error, result, script
+from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas, serve_in_thread
+from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
+    STARTED,
+    fail_with,
+    make_chunk_events,
+    reply_with,
+    reply_with_chat,
+    reply_with_events,
+)
 
 MODELS = {"items": [{"model": "org/m", "status": "ready", "context_tokens": 4096}]}
 
@@ -30,29 +38,32 @@ def openai():
 def client(context, openai):
     """An OpenAI client with retries disabled."""
     context.access_policy = AccessPolicy(keys=("secret",))
-    with in_thread(context) as url, openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=10) as client:
+    with (
+        serve_in_thread(context) as url,
+        openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=10) as client,
+    ):
         yield client
 
 
 def test_openai_sdk_chats_with_and_without_streaming(node, client):
-    node(chat=answers("Hel", "lo"))
-    response = client.chat.completions.create(model="m", messages=HI, max_tokens=9, temperature=0.5, n=2, seed=3)
+    node(chat=reply_with_chat("Hel", "lo"))
+    response = client.chat.completions.create(model="m", messages=MESSAGES, max_tokens=9, temperature=0.5, n=2, seed=3)
     assert [choice.message.content for choice in response.choices] == ["Hello"] * 2
     assert response.usage.completion_tokens == 6
     assert response._request_id == response.id
     stream = client.chat.completions.create(
-        model="m", messages=HI, stream=True, stream_options={"include_usage": True}
+        model="m", messages=MESSAGES, stream=True, stream_options={"include_usage": True}
     )  # fmt: skip
     *events, last = list(stream)
     assert "".join(event.choices[0].delta.content or "" for event in events) == "Hello"
     assert events[-1].choices[0].finish_reason == "stop"
     assert last.usage.total_tokens == 12
-    with client.chat.completions.stream(model="m", messages=HI) as stream:
+    with client.chat.completions.stream(model="m", messages=MESSAGES) as stream:
         assert stream.get_final_completion().choices[0].message.content == "Hello"
 
 
 def test_openai_sdk_lists_and_retrieves_models(node, client, openai):
-    node(instances=result(MODELS))
+    node(instances=reply_with(MODELS))
     assert [model.id for model in client.models.list()] == ["org/m"]
     assert client.models.retrieve("org/m").owned_by == "exo"
     with pytest.raises(openai.NotFoundError) as caught:
@@ -71,14 +82,18 @@ def test_openai_sdk_lists_and_retrieves_models(node, client, openai):
     ],
 )
 def test_node_errors_map_to_openai_exceptions(node, client, openai, node_error, error_type, stream):
-    node(chat=error(node_error))
+    node(chat=fail_with(node_error))
     with pytest.raises(getattr(openai, error_type), match=node_error.message):
-        client.chat.completions.create(model="m", messages=HI, stream=stream)
+        client.chat.completions.create(model="m", messages=MESSAGES, stream=stream)
 
 
 def test_an_error_in_a_stream_is_raised(node, client, openai):
-    node(chat=script(STARTED, *chunks("a"), ends=BadStateError("instance deleted", code="instance_deleted")))
-    stream = client.chat.completions.create(model="m", messages=HI, stream=True)
+    node(
+        chat=reply_with_events(
+            STARTED, *make_chunk_events("a"), outcome=BadStateError("instance deleted", code="instance_deleted")
+        )
+    )
+    stream = client.chat.completions.create(model="m", messages=MESSAGES, stream=True)
     events = [next(stream), next(stream)]
     assert events[1].choices[0].delta.content == "a"
     with pytest.raises(openai.APIError, match="instance deleted"):
@@ -96,28 +111,28 @@ def test_disallowed_origin_raises_permission_denied(client, openai):
 
 
 def test_client_timeout_cancels_request(node, client, openai):
-    fake = node(chat=script(STARTED, ends=None))
+    fake = node(chat=reply_with_events(STARTED, outcome=None))
     with pytest.raises(openai.APITimeoutError):
-        client.with_options(timeout=1).chat.completions.create(model="m", messages=HI)
+        client.with_options(timeout=1).chat.completions.create(model="m", messages=MESSAGES)
     assert fake.connections == 1
-    fake.wait_left()
+    fake.wait_for_disconnect()
 
 
 def test_openai_sdk_completes_raw_prompts(node, client):
-    fake = node(chat=answers(" upon", " a time"))
+    fake = node(chat=reply_with_chat(" upon", " a time"))
     assert client.completions.create(model="m", prompt="once").choices[0].text == " upon a time"
     stream = client.completions.create(model="m", prompt="once", stream=True, logprobs=2)
     assert "".join(part.choices[0].text for part in stream) == " upon a time"
-    assert [request["params"]["raw"] for request in fake.asked] == [True, True]
+    assert [request["params"]["raw"] for request in fake.requests] == [True, True]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("args", [[], ["--no-stream"]])
 def test_llm_cli_chats_with_server(node, context, tmp_path, args):
     """Configure `llm` as its documentation describes, with plugins disabled."""
-    fake = node(chat=answers("Hel", "lo"))
+    fake = node(chat=reply_with_chat("Hel", "lo"))
     program = Path(sys.executable).with_name("llm")
-    with in_thread(context) as url:
+    with serve_in_thread(context) as url:
         model = f"- {{model_id: mine, model_name: m, api_base: '{url}'}}\n"
         (tmp_path / "extra-openai-models.yaml").write_text(model)
         environment = {"LLM_USER_PATH": str(tmp_path), "LLM_LOAD_PLUGINS": "", "OPENAI_API_KEY": "any"}
@@ -126,32 +141,32 @@ def test_llm_cli_chats_with_server(node, context, tmp_path, args):
             env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=60,
         )  # fmt: skip
     assert (process.returncode, process.stdout) == (0, "Hello\n"), process.stderr
-    assert fake.asked[0]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *HI]
+    assert fake.requests[0]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *MESSAGES]
 
 
 async def test_stream_parses_identically_at_any_chunk_boundary(node, api, openai):
     """The content includes multibyte characters and SSE delimiters."""
-    node(chat=answers("Grüße 😀", "\n\ndata: [DONE]\n\n", "\r"))
+    node(chat=reply_with_chat("Grüße 😀", "\n\ndata: [DONE]\n\n", "\r"))
     async with api.connect() as client:
         client.chunk_bytes = 1
-        await client.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+        await client.request("POST", CHAT_PATH, {"model": "m", "messages": MESSAGES, "stream": True})
         response = await client.read_response()
-    assert text_in(response.events) == "Grüße 😀\n\ndata: [DONE]\n\n\r"
+    assert join_deltas(response.events) == "Grüße 😀\n\ndata: [DONE]\n\n\r"
 
-    def parsed(*parts):
+    def parse(*parts):
         return [event.data for event in openai._streaming.SSEDecoder().iter_bytes(iter(parts))]
 
     expected = [json.dumps(event, separators=(",", ":")) for event in response.events]
     for offset in range(len(response.data)):
-        assert parsed(response.data[:offset], response.data[offset:]) == [*expected, "[DONE]"]
+        assert parse(response.data[:offset], response.data[offset:]) == [*expected, "[DONE]"]
 
 
 # Fuzzing against the OpenAPI schema
 
 # JSON Schema calls 5.0 an integer, we do not.
-NOT_CHECKED = "positive_data_acceptance"
+EXCLUDED_CHECK = "positive_data_acceptance"
 # Form fields are text, so an invalid value may become valid once serialized.
-FORMS = """
+SCHEMATHESIS_CONFIG = """
 [[operations]]
 include-path = "/v1/images/edits"
 checks.negative_data_rejection.enabled = false
@@ -159,23 +174,23 @@ checks.negative_data_rejection.enabled = false
 
 
 @pytest.fixture
-def description(node, context):
+def openapi_url(node, context):
     """Start a server backed by a fake node and yield the URL of its OpenAPI schema."""
     image = {"type": "image", "sequence": 0, "number": 0, "data": "YQ==", "partial": False}
-    images = script(STARTED, image, ends={"item": ANSWER})
+    images = reply_with_events(STARTED, image, outcome={"item": CHAT_RESULT})
     record = {"type": "record", "record": {"index": 7}}
-    events = script({"type": "begun", "after": 6}, record, ends={"item": {}})
-    queries = {"instances": result(MODELS), "status": result({"item": {}}), "state": result({"item": {}})}
-    node(chat=answers("a"), image=images, events=events, **queries)
-    with in_thread(context) as url:
+    events = reply_with_events({"type": "begun", "after": 6}, record, outcome={"item": {}})
+    queries = {"instances": reply_with(MODELS), "status": reply_with({"item": {}}), "state": reply_with({"item": {}})}
+    node(chat=reply_with_chat("a"), image=images, events=events, **queries)
+    with serve_in_thread(context) as url:
         yield url.replace("/v1", "/openapi.json")
 
 
 @pytest.mark.long
-def test_sampled_requests_conform_to_openapi_schema(description):
+def test_sampled_requests_conform_to_openapi_schema(openapi_url):
     import schemathesis
 
-    operations = [operation.ok() for operation in schemathesis.openapi.from_url(description).get_all_operations()]
+    operations = [operation.ok() for operation in schemathesis.openapi.from_url(openapi_url).get_all_operations()]
     assert len(operations) == len(ROUTES) - 1, "all but /openapi.json"
     cases = [operation.as_strategy() for operation in operations]
     json_operations = [
@@ -190,19 +205,19 @@ def test_sampled_requests_conform_to_openapi_schema(description):
         max_examples=30, deadline=None, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck)
     )
     @given(one_of(cases))
-    def ask(case):
-        case.call_and_validate(excluded_checks=[getattr(schemathesis.checks, NOT_CHECKED)])
+    def check_case(case):
+        case.call_and_validate(excluded_checks=[getattr(schemathesis.checks, EXCLUDED_CHECK)])
 
-    ask()
+    check_case()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_full_schemathesis_run_passes(description, tmp_path):
+def test_full_schemathesis_run_passes(openapi_url, tmp_path):
     program = Path(sys.executable).with_name("schemathesis")
-    (tmp_path / "schemathesis.toml").write_text(FORMS)
-    args = ["--max-examples", "60", "--exclude-checks", NOT_CHECKED, "--generation-database", "none", "--no-color"]
+    (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS_CONFIG)
+    args = ["--max-examples", "60", "--exclude-checks", EXCLUDED_CHECK, "--generation-database", "none", "--no-color"]
     process = subprocess.run(
-        [program, "run", description, *args], cwd=tmp_path, capture_output=True, text=True, check=False
+        [program, "run", openapi_url, *args], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert process.returncode == 0, process.stdout + process.stderr

@@ -8,28 +8,28 @@ import pytest
 import trio
 
 from tests.e2e.cluster import Home, wait_until
-from tests.serve.client import CHAT, Served, text_in
+from tests.serve.client import CHAT_PATH, ServerHandle, join_deltas
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-ROUNDS, WORDS = 10, 20
+ROUNDS, N_WORDS = 10, 20
 MODELS = ["a", "b", "c", "d"] * 40 + ["doomed"] * 40  # an instance takes 65 at a time
-LEAVING, ANSWERED = 50, 20
+N_DISCONNECTS, N_BEFORE_DELETE = 50, 20
 # The instance to be deleted completes a fixed number of requests, then blocks.
 ECHO = "rate 500\necho\n"
-DOOMED = ECHO + "block\n" + "".join(f"request {number}:\n{ECHO}" for number in range(1, ANSWERED + 1))
+DOOMED = ECHO + "block\n" + "".join(f"request {number}:\n{ECHO}" for number in range(1, N_BEFORE_DELETE + 1))
 SEED = 7
 # Allow for one-time allocations by Python and its libraries.
-GROWTH_BYTES = 2 << 20
+MAX_GROWTH_BYTES = 2 << 20
 
 
 @pytest.fixture(scope="module")
-def home(homes):
+def home(homes_root):
     """A node with an instance of each model that is never deleted."""
-    home = Home(homes / "load", homes / "load-scratch", homes / "cache")
+    home = Home(homes_root / "load", homes_root / "load-scratch", homes_root / "cache")
     home.start()
-    home.script = homes / "doomed.txt"
+    home.script = homes_root / "doomed.txt"
     home.script.write_text(DOOMED)
-    script = homes / "load.txt"
+    script = homes_root / "load.txt"
     script.write_text(ECHO)
     for model in sorted({*MODELS} - {"doomed"}):
         home.place(model, script)
@@ -40,68 +40,68 @@ def home(homes):
 @pytest.fixture
 def server(home):
     """An `exo serve` subprocess and a handle to it."""
-    command = home.begin("serve", "--listen", "127.0.0.1:0")
+    command = home.spawn("serve", "--listen", "127.0.0.1:0")
     url = wait_until(lambda: command.err.partition("http://")[2].partition("\n")[0], "the server URL", 30)
-    return command, Served(int(url.partition(":")[2].partition("/")[0]), None, None)
+    return command, ServerHandle(int(url.partition(":")[2].partition("/")[0]), None, None)
 
 
-class Crowd:
+class LoadRound:
     """One round of concurrent requests."""
 
     def __init__(self, api):
         self.api = api
         self.responses = {}
-        self.half = trio.Event()
+        self.half_done = trio.Event()
 
-    async def listen(self, number):
+    async def send_chat(self, number):
         """Send a streaming request and store the response."""
         async with self.api.connect() as client:
-            messages = [{"role": "user", "content": words(number)}]
-            await client.request("POST", CHAT, {"model": MODELS[number], "messages": messages, "stream": True})
+            messages = [{"role": "user", "content": make_prompt(number)}]
+            await client.request("POST", CHAT_PATH, {"model": MODELS[number], "messages": messages, "stream": True})
             response = await client.read_response()
         self.responses[number] = response
-        if sum(MODELS[index] == "doomed" for index in self.responses) == ANSWERED:
-            self.half.set()
+        if sum(MODELS[index] == "doomed" for index in self.responses) == N_BEFORE_DELETE:
+            self.half_done.set()
 
-    async def leave(self, number, seconds):
+    async def send_and_disconnect(self, number, seconds):
         """Send a request and disconnect after `seconds`."""
         with trio.move_on_after(seconds):
-            await self.listen(number)
+            await self.send_chat(number)
 
-    async def run(self, chance, delete):
+    async def run(self, rng, delete):
         """Run all clients concurrently. Call `delete` once the doomed instance has served half of its requests."""
         n_stable = MODELS.index("doomed")
-        disconnecting = set(chance.sample(range(n_stable), LEAVING))
+        disconnecting = set(rng.sample(range(n_stable), N_DISCONNECTS))
         with trio.fail_after(90):
             async with trio.open_nursery() as nursery:
                 for number in range(len(MODELS)):
                     if number in disconnecting:
-                        nursery.start_soon(self.leave, number, chance.uniform(0, 3))
+                        nursery.start_soon(self.send_and_disconnect, number, rng.uniform(0, 3))
                     else:
-                        nursery.start_soon(self.listen, number)
-                await self.half.wait()
+                        nursery.start_soon(self.send_chat, number)
+                await self.half_done.wait()
                 await trio.to_thread.run_sync(delete)
         assert self.responses.keys() >= set(range(len(MODELS))) - disconnecting
 
 
-def words(number):
+def make_prompt(number):
     """Return a prompt unique to this client, which the model echoes."""
-    return " ".join(f"{number}-{word}" for word in range(WORDS))
+    return " ".join(f"{number}-{word}" for word in range(N_WORDS))
 
 
-def end_of(answer, number):
+def check_outcome(response, number):
     """Check the response text and return its finish reason or error code."""
-    if answer.status != 200:
-        return answer.error["code"]
-    *events, last = answer.events
+    if response.status != 200:
+        return response.error["code"]
+    *events, last = response.events
     if "error" in last:
-        assert words(number).startswith(text_in(events))
+        assert make_prompt(number).startswith(join_deltas(events))
         return last["error"]["code"]
-    assert text_in(events) == words(number)
+    assert join_deltas(events) == make_prompt(number)
     return last["choices"][0]["finish_reason"]
 
 
-def tasks_left(home):
+def count_tasks(home):
     """Return the number of tasks in the cluster state."""
     counts = home.record_counts()
     return counts["TaskCreated"] - counts["TaskDeleted"]
@@ -112,12 +112,15 @@ async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(hom
     rng, process, rss_samples = random.Random(SEED), psutil.Process(command.process.pid), []
     for _ in range(ROUNDS):
         doomed = await trio.to_thread.run_sync(home.place, "doomed", home.script)
-        load_round = Crowd(api)
+        load_round = LoadRound(api)
         await load_round.run(rng, lambda doomed=doomed: home.call("delete", instance_id=doomed))
-        outcomes = {number: end_of(response, number) for number, response in load_round.responses.items()}
+        outcomes = {number: check_outcome(response, number) for number, response in load_round.responses.items()}
         assert {outcome for number, outcome in outcomes.items() if MODELS[number] != "doomed"} == {"stop"}
         doomed_outcomes = Counter(outcome for number, outcome in outcomes.items() if MODELS[number] == "doomed")
-        assert doomed_outcomes == {"stop": ANSWERED, "instance_deleted": MODELS.count("doomed") - ANSWERED}
-        await trio.to_thread.run_sync(wait_until, lambda: not tasks_left(home), "no task in the state", 5)
+        assert doomed_outcomes == {
+            "stop": N_BEFORE_DELETE,
+            "instance_deleted": MODELS.count("doomed") - N_BEFORE_DELETE,
+        }
+        await trio.to_thread.run_sync(wait_until, lambda: not count_tasks(home), "no task in the state", 5)
         rss_samples.append(process.memory_info().rss)
-    assert max(rss_samples[3:]) - rss_samples[2] < GROWTH_BYTES, rss_samples
+    assert max(rss_samples[3:]) - rss_samples[2] < MAX_GROWTH_BYTES, rss_samples

@@ -4,22 +4,25 @@ import pytest
 import trio
 
 from tests.e2e.cluster import Home, wait_until
-from tests.serve.client import CHAT, HI, text_in
+from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas
 
 pytestmark = pytest.mark.long
-WORDS = 160
+N_TOKENS = 160
 
 
 @pytest.fixture(scope="module")
-def pair(homes):
+def pair(homes_root):
     """A master and a follower, each running one model."""
-    pair = [Home(homes / f"master-{name}", homes / f"master-{name}-scratch", homes / "cache") for name in "ab"]
+    pair = [
+        Home(homes_root / f"master-{name}", homes_root / f"master-{name}-scratch", homes_root / "cache")
+        for name in "ab"
+    ]
     master, follower = pair
     master.start()
     follower.start(peer=master)
     wait_until(lambda: len(master.nodes()) == len(follower.nodes()) == 2, "two nodes that see each other")
-    script = homes / "master.txt"
-    script.write_text(f'rate 40\nrepeat {WORDS} token "w{{n}} "\n')
+    script = homes_root / "master.txt"
+    script.write_text(f'rate 40\nrepeat {N_TOKENS} token "w{{n}} "\n')
     for model, home in (("on-master", master), ("on-follower", follower)):
         master.place(model, script, nodes=[home.show()["node_id"]])
     yield pair
@@ -36,7 +39,7 @@ def socket_path(pair):
 async def test_master_failure_interrupts_only_streams_running_on_master(pair, api):
     async with api.connect() as master_client, api.connect() as follower_client:
         for model, client in (("on-master", master_client), ("on-follower", follower_client)):
-            await client.request("POST", CHAT, {"model": model, "messages": HI, "stream": True})
+            await client.request("POST", CHAT_PATH, {"model": model, "messages": MESSAGES, "stream": True})
             await client.read_until('"w0 ')
         pair[0].kill()
         assert (await api.chat(model="on-follower", max_tokens=1)).status == 200
@@ -46,7 +49,7 @@ async def test_master_failure_interrupts_only_streams_running_on_master(pair, ap
             rejected = await api.chat(model="on-master")
     assert interrupted[-1]["error"]["code"] == "node_lost"
     assert (rejected.status, rejected.error["code"]) == (503, "unavailable")
-    text = text_in(complete)
+    text = join_deltas(complete)
     assert text
-    assert "".join(f"w{number} " for number in range(WORDS)).endswith(text)
+    assert "".join(f"w{number} " for number in range(N_TOKENS)).endswith(text)
     assert complete[-1]["choices"][0]["finish_reason"] == "stop"

@@ -7,31 +7,31 @@ import trio
 
 from exo_cli.api import BadStateError
 from exo_serve.generation import MAX_BUFFERED_EVENTS, ChoiceDelta, ChoiceResult, Generation, NodeRequest
-from tests.support.fake_rpc_server import ANSWER, chunks, script
+from tests.support.fake_rpc_server import CHAT_RESULT, make_chunk_events, reply_with_events
 
 
 @pytest.fixture
-def generation(context, nursery):
+def start_generation(context, nursery):
     """Return a function that starts a Generation with a given number of choices."""
 
-    def begin(choices=1):
+    def start(choices=1):
         generation = Generation("g", context.node, NodeRequest("chat", [{}] * choices))
         generation.start(nursery)
         return generation
 
-    return begin
+    return start
 
 
-async def test_buffered_events_are_received_in_one_batch(node, generation):
+async def test_buffered_events_are_received_in_one_batch(node, start_generation):
     sent = threading.Event()
 
     def chat(_params):
-        yield from chunks(*"abcdefgh")
+        yield from make_chunk_events(*"abcdefgh")
         sent.set()
         threading.Event().wait()
 
     node(chat=chat)
-    active = generation()
+    active = start_generation()
     await trio.to_thread.run_sync(sent.wait, 5)
     await trio.testing.wait_all_tasks_blocked()
     events = await active.receive_events()
@@ -39,10 +39,10 @@ async def test_buffered_events_are_received_in_one_batch(node, generation):
     assert await active.receive_events(0.01) == []
 
 
-async def test_choice_result_follows_all_deltas(node, generation):
+async def test_choice_result_follows_all_deltas(node, start_generation):
     texts = [str(number) for number in range(3 * MAX_BUFFERED_EVENTS)]
-    node(chat=script(*chunks(*texts), ends={"item": ANSWER}))
-    active, received = generation(choices=2), []
+    node(chat=reply_with_events(*make_chunk_events(*texts), outcome={"item": CHAT_RESULT}))
+    active, received = start_generation(choices=2), []
     while (events := await active.receive_events()) is not None:
         received += events
     for choice in range(2):
@@ -51,9 +51,9 @@ async def test_choice_result_follows_all_deltas(node, generation):
         assert isinstance(end, ChoiceResult)
 
 
-async def test_first_error_aborts_all_choices(node, generation):
-    fake = node(chat=script(*chunks("a"), ends=None))
-    active = generation(choices=3)
+async def test_first_error_aborts_all_choices(node, start_generation):
+    fake = node(chat=reply_with_events(*make_chunk_events("a"), outcome=None))
+    active = start_generation(choices=3)
     n_events = 0
     while n_events < 3:
         n_events += len(await active.receive_events())
@@ -62,4 +62,4 @@ async def test_first_error_aborts_all_choices(node, generation):
     with pytest.raises(BadStateError) as caught:
         await active.receive_events()
     assert caught.value.code == "first"
-    await trio.to_thread.run_sync(fake.wait_left)
+    await trio.to_thread.run_sync(fake.wait_for_disconnect)

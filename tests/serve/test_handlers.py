@@ -6,20 +6,20 @@ import pytest
 
 from exo_cli.api import NotFoundError
 from exo_serve.auth import AccessPolicy
-from tests.support.fake_rpc_server import error, result, script
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
-BEGUN = {"type": "begun", "after": 6}
+STREAM_START = {"type": "begun", "after": 6}
 RECORDS = [{"type": "record", "record": {"index": index, "event": {"type": "TaskDeleted"}}} for index in (7, 8)]
 
 
 async def test_state_endpoint_returns_cluster_state(node, api):
-    node(state=result({"revision": 3, "item": {"index": 3, "nodes": {}}}))
+    node(state=reply_with({"revision": 3, "item": {"index": 3, "nodes": {}}}))
     assert (await api.request("GET", "/state")).body == {"index": 3, "nodes": {}}
 
 
 async def test_event_stream_follows_log_until_server_stops(node, context, api):
     """An event stream does not count as a running inference request."""
-    fake = node(events=script(BEGUN, *RECORDS, ends=None), status=result({"item": {}}))
+    fake = node(events=reply_with_events(STREAM_START, *RECORDS, outcome=None), status=reply_with({"item": {}}))
     async with api.connect() as client:
         await client.request("GET", "/events?after=6")
         await client.read_until('id: 8\ndata: {"index":8,"event":{"type":"TaskDeleted"}}\n\n')
@@ -27,7 +27,7 @@ async def test_event_stream_follows_log_until_server_stops(node, context, api):
         context.stop()
         last = (await client.read_response()).data.decode()
     assert '"code":"stopping"' in last
-    assert fake.asked[0]["params"] == {"client": "exo serve", "follow": True, "after": 6}
+    assert fake.requests[0]["params"] == {"client": "exo serve", "follow": True, "after": 6}
 
 
 @pytest.mark.parametrize(
@@ -39,11 +39,11 @@ async def test_event_stream_follows_log_until_server_stops(node, context, api):
     ],
 )
 async def test_event_stream_resumes_from_query_or_last_event_id(node, api, path, headers, after):
-    fake = node(events=script(BEGUN, *RECORDS, ends={"item": {}}))
+    fake = node(events=reply_with_events(STREAM_START, *RECORDS, outcome={"item": {}}))
     response = await api.request("GET", path, **headers)
     assert response.headers["content-type"] == "text/event-stream"
     assert response.data.startswith(b": after 6\n\nid: 7\ndata: ")
-    assert fake.asked[0]["params"].get("after") == after
+    assert fake.requests[0]["params"].get("after") == after
 
 
 @pytest.mark.parametrize("query", ["after=x", "after=", "after=-2", "after=1.5", "before=3"])
@@ -58,7 +58,7 @@ async def test_head_events_returns_without_streaming(api):
 
 
 async def test_unavailable_record_returns_404(node, api):
-    node(events=error(NotFoundError("record 4 was compacted")))
+    node(events=fail_with(NotFoundError("record 4 was compacted")))
     assert (await api.request("GET", "/events?after=3")).status == 404
 
 
@@ -67,4 +67,4 @@ async def test_state_and_events_require_api_key(node, context, api, path):
     fake = node()
     context.access_policy = AccessPolicy(keys=("one",))
     assert (await api.request("GET", path)).status == 401
-    assert json.dumps(fake.asked) == "[]"
+    assert json.dumps(fake.requests) == "[]"

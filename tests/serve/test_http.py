@@ -36,7 +36,7 @@ async def echo(exchange: Exchange) -> None:
         await exchange.reply(200, f"{request.method} {request.path} {len(data)}")
 
 
-class Echo(Server):
+class EchoServer(Server):
     """An echo server that sets an event when it stops."""
 
     def __init__(self, port):
@@ -54,7 +54,7 @@ class Echo(Server):
 @pytest.fixture
 async def server(nursery):
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    server = Echo(listeners[0].socket.getsockname()[1])
+    server = EchoServer(listeners[0].socket.getsockname()[1])
     nursery.start_soon(server.run, listeners)
     return server
 
@@ -65,7 +65,7 @@ async def stream(server):
         yield stream
 
 
-async def rest(stream) -> bytes:
+async def read_to_eof(stream) -> bytes:
     data = b""
     with trio.fail_after(10):
         while chunk := await stream.receive_some():
@@ -73,10 +73,10 @@ async def rest(stream) -> bytes:
     return data
 
 
-async def said(stream, data: bytes) -> tuple[int, str]:
+async def send_raw(stream, data: bytes) -> tuple[int, str]:
     """Send bytes and read to EOF. Return the status and last line of the single response."""
     await stream.send_all(data)
-    response = await rest(stream)
+    response = await read_to_eof(stream)
     assert response.count(b"HTTP/1.1 ") == 1, response
     return int(response.split()[1]), response.decode().rpartition("\r\n")[2].partition(": bytearray")[0].strip()
 
@@ -111,39 +111,39 @@ async def said(stream, data: bytes) -> tuple[int, str]:
     ],
 )
 async def test_raw_request_gets_expected_status_and_body(stream, data, status, text):
-    assert await said(stream, data) == (status, text)
+    assert await send_raw(stream, data) == (status, text)
 
 
 async def test_request_sent_byte_by_byte_is_reassembled(stream):
     for byte in POST + b"Connection: close\r\nContent-Length: 20\r\n\r\n" + b"x" * 20:
         await stream.send_all(bytes([byte]))
         await trio.lowlevel.checkpoint()
-    assert (await rest(stream)).endswith(b'"POST / 20"')
+    assert (await read_to_eof(stream)).endswith(b'"POST / 20"')
 
 
 async def test_chunked_body_is_decoded(stream):
     chunked = (
         b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n3\r\nabc\r\n2;x=y\r\nde\r\n0\r\nTrailer: t\r\n\r\n"
     )
-    assert await said(stream, POST + chunked) == (200, '"POST / 5"')
+    assert await send_raw(stream, POST + chunked) == (200, '"POST / 5"')
 
 
 async def test_expect_header_gets_100_continue(stream):
     await stream.send_all(POST + b"Connection: close\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n")
     assert await stream.receive_some() == b"HTTP/1.1 100 \r\n\r\n"
-    assert await said(stream, b"abc") == (200, '"POST / 3"')
+    assert await send_raw(stream, b"abc") == (200, '"POST / 3"')
 
 
 async def test_oversized_request_is_rejected_before_body_is_sent(stream):
     head = b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % (MAX_BODY_BYTES + 1)
     await stream.send_all(POST + head)
-    assert b'"too_large"' in await rest(stream)
+    assert b'"too_large"' in await read_to_eof(stream)
 
 
 async def test_pipelined_requests_are_served_in_order(stream):
     await stream.send_all(GET * 3 + POST + b"Content-Length: 2\r\n\r\nab" + GET.replace(b"a%20b", b"last"))
     await stream.send_eof()
-    responses = (await rest(stream)).split(b"HTTP/1.1 ")
+    responses = (await read_to_eof(stream)).split(b"HTTP/1.1 ")
     assert [response.rpartition(b"\r\n")[2] for response in responses[1:]] == [
         *[b'"GET /a b 0"'] * 3, b'"POST / 2"', b'"GET /last 0"'
     ]  # fmt: skip
@@ -159,7 +159,7 @@ async def test_connection_is_reusable_after_unread_body(stream):
 
 async def test_handler_exception_closes_only_its_connection(server, stream, caplog):
     await stream.send_all(GET.replace(b"a%20b", b"bug"))
-    assert await rest(stream) == b""
+    assert await read_to_eof(stream) == b""
     await trio.testing.wait_all_tasks_blocked()
     assert "handler bug" in caplog.text
     async with await server.connect() as other:
@@ -202,7 +202,7 @@ async def test_shutdown_closes_idle_connections_and_drains_active_requests(serve
         with pytest.raises(OSError, match="failed"):
             await server.connect()
         assert not server.stopped.is_set()
-        assert await said(busy, b"bc") == (200, '"POST / 3"')
+        assert await send_raw(busy, b"bc") == (200, '"POST / 3"')
         await server.stopped.wait()
 
 

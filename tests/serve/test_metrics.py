@@ -3,13 +3,20 @@
 from prometheus_client.parser import text_string_to_metric_families
 
 from exo_cli.api import NotFoundError
-from tests.serve.client import CHAT, HI
-from tests.support.fake_rpc_server import STARTED, answers, chunks, error, result, script
+from tests.serve.client import CHAT_PATH, MESSAGES
+from tests.support.fake_rpc_server import (
+    STARTED,
+    fail_with,
+    make_chunk_events,
+    reply_with,
+    reply_with_chat,
+    reply_with_events,
+)
 
 STATUS = {"item": {"index": 41, "log_bytes": 9000, "term": 3, "nodes": 2, "instances": 1, "open_streams": 1}}
 
 
-async def measured(api):
+async def scrape_metrics(api):
     """Return sample values keyed by metric name and labels."""
     response = await api.request("GET", "/metrics")
     assert response.headers["content-type"].startswith("text/plain")
@@ -18,14 +25,14 @@ async def measured(api):
 
 
 async def test_metrics_count_requests_and_tokens(node, api):
-    node(chat=answers("a"), status=result(STATUS))
+    node(chat=reply_with_chat("a"), status=reply_with(STATUS))
     await api.chat(n=2)
     await api.chat(stream=True)
     await api.chat(bogus=1)
     await api.request("GET", "/a/secret/of/mine")
-    values = await measured(api)
-    assert values["exo_requests_total", CHAT, "200"] == 2
-    assert values["exo_requests_total", CHAT, "400"] == 1
+    values = await scrape_metrics(api)
+    assert values["exo_requests_total", CHAT_PATH, "200"] == 2
+    assert values["exo_requests_total", CHAT_PATH, "400"] == 1
     assert values["exo_requests_total", "other", "404"] == 1
     assert values["exo_tokens_total", "generated"] == 9
     assert values["exo_first_token_seconds_sum",] == 1.5
@@ -35,16 +42,19 @@ async def test_metrics_count_requests_and_tokens(node, api):
 
 
 async def test_gauges_count_running_and_waiting_requests(node, api):
-    events = {"busy": [], "m": chunks("a")}
-    node(chat=lambda params: script(STARTED, *events[params["model"]], ends=None)(params), status=result(STATUS))
+    events = {"busy": [], "m": make_chunk_events("a")}
+    node(
+        chat=lambda params: reply_with_events(STARTED, *events[params["model"]], outcome=None)(params),
+        status=reply_with(STATUS),
+    )
     async with api.connect() as waiting, api.connect() as decoding:
-        await waiting.request("POST", CHAT, {"model": "busy", "messages": HI, "stream": True})
-        await decoding.request("POST", CHAT, {"model": "m", "messages": HI, "stream": True})
+        await waiting.request("POST", CHAT_PATH, {"model": "busy", "messages": MESSAGES, "stream": True})
+        await decoding.request("POST", CHAT_PATH, {"model": "m", "messages": MESSAGES, "stream": True})
         await decoding.read_until('"a"')
-        values = await measured(api)
+        values = await scrape_metrics(api)
     assert (values["exo_running_requests",], values["exo_waiting_requests",]) == (2, 1)
 
 
 async def test_node_up_is_zero_when_status_call_fails(node, api):
-    node(status=error(NotFoundError("gone")))
-    assert (await measured(api))["exo_node_up",] == 0
+    node(status=fail_with(NotFoundError("gone")))
+    assert (await scrape_metrics(api))["exo_node_up",] == 0

@@ -18,7 +18,7 @@ from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
 from exo_serve import streaming
 from tests.e2e.cluster import Home, wait_until
-from tests.serve.client import CHAT, HI, text_in
+from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas
 
 pytestmark = pytest.mark.long
 SCRIPTS = {"steady": 'rate 500\nrepeat forever token "w{n} "', "silent": "block", "one-token": "token a\nblock"}
@@ -34,12 +34,12 @@ PHASES = {
 
 
 @pytest.fixture(scope="module")
-def home(homes):
+def home(homes_root):
     """A node with an instance of each script."""
-    home = Home(homes / "serve", homes / "serve-scratch", homes / "cache")
+    home = Home(homes_root / "serve", homes_root / "serve-scratch", homes_root / "cache")
     home.start()
     for name in SCRIPTS:
-        place(home, homes, name)
+        place(home, homes_root, name)
     yield home
     home.close()
 
@@ -59,12 +59,12 @@ def context(context, home, monkeypatch):
     return context
 
 
-async def ask_node(home, method, **params):
+async def call_node(home, method, **params):
     """Call an RPC method from a worker thread."""
     return await trio.to_thread.run_sync(partial(home.call, method, **params))
 
 
-def open_streams(home):
+def count_open_streams(home):
     return home.call("status")["item"]["open_streams"]
 
 
@@ -74,17 +74,17 @@ def is_idle(home):
 
 
 @pytest.fixture(autouse=True)
-def at_rest(home):
+def idle_node(home):
     """Wait for the previous test's requests to finish, so that stream counts are exact."""
-    wait_until(lambda: open_streams(home) == 0 and is_idle(home), "an idle node", 30)
+    wait_until(lambda: count_open_streams(home) == 0 and is_idle(home), "an idle node", 30)
 
 
-async def wait_open(home, count):
+async def wait_for_open_streams(home, count):
     description = f"{count} open streams"  # A runner may need to restart first.
-    await trio.to_thread.run_sync(wait_until, lambda: open_streams(home) == count, description, 30)
+    await trio.to_thread.run_sync(wait_until, lambda: count_open_streams(home) == count, description, 30)
 
 
-async def wait_whole(client):
+async def wait_until_buffered(client):
     """Wait until the complete stream is in the client's socket buffer, without consuming it."""
     with trio.fail_after(30):
         while b"[DONE]" not in await client.stream.socket.recv(1 << 16, MSG_PEEK):  # noqa: ASYNC110 - no event
@@ -92,10 +92,10 @@ async def wait_whole(client):
 
 
 @asynccontextmanager
-async def steady(api):
+async def unaffected_stream(api):
     """Open a stream on another instance and assert that it continues after the block."""
     async with api.connect() as client:
-        await client.request("POST", CHAT, {"model": "steady", "messages": HI, "stream": True})
+        await client.request("POST", CHAT_PATH, {"model": "steady", "messages": MESSAGES, "stream": True})
         await client.read_until("w5 ")
         yield
         received = b""
@@ -105,29 +105,29 @@ async def steady(api):
 
 
 @asynccontextmanager
-async def clients_in(home, api, phases=PHASES):
+async def open_clients(home, api, phases=PHASES):
     """Yield one connection per request phase, keyed by phase name."""
-    before = await trio.to_thread.run_sync(open_streams, home)
+    before = await trio.to_thread.run_sync(count_open_streams, home)
     async with AsyncExitStack() as stack:
         clients = {}
         for phase in phases:
             clients[phase] = client = await stack.enter_async_context(api.connect())
-            await client.request("POST", CHAT, {"messages": HI, **PHASES[phase]})
+            await client.request("POST", CHAT_PATH, {"messages": MESSAGES, **PHASES[phase]})
             if phase == "after the last token, unread":
-                await wait_whole(client)
-            await wait_open(home, before + len(clients) - ("after the last token, unread" in clients))
+                await wait_until_buffered(client)
+            await wait_for_open_streams(home, before + len(clients) - ("after the last token, unread" in clients))
         await clients["between two tokens"].read_until('"a"')
         for phase in ("before the first token", "queued"):
             await clients[phase].read_until(": keep-alive")
         yield clients
 
 
-async def all_end(clients, code, status):
+async def assert_interrupted(clients, code, status):
     """Assert that each unfinished request gets exactly one error and the finished response is intact."""
     with trio.fail_after(10):
         responses = {phase: await client.read_response() for phase, client in clients.items()}
     complete = responses.pop("after the last token, unread").events
-    assert text_in(complete) == "a"
+    assert join_deltas(complete) == "a"
     assert complete[-1]["choices"][0]["finish_reason"] == "length"
     if queued := responses.pop("queued, non-streaming", None):
         assert (queued.status, queued.error["code"]) == (status, code)
@@ -137,94 +137,94 @@ async def all_end(clients, code, status):
 
 
 async def test_cancel_by_id_interrupts_every_phase(home, context, api):
-    async with steady(api), clients_in(home, api) as clients:
+    async with unaffected_stream(api), open_clients(home, api) as clients:
         _steady, *others = context.running
         for generation_id in others:
             assert (await api.request("POST", f"/v1/cancel/{generation_id}")).body["status"] == "cancelled"
-        await all_end(clients, "cancelled", 499)
-        await wait_open(home, 1)
+        await assert_interrupted(clients, "cancelled", 499)
+        await wait_for_open_streams(home, 1)
 
 
 async def test_client_disconnect_closes_node_streams(home, api):
-    async with steady(api):
-        async with clients_in(home, api):
+    async with unaffected_stream(api):
+        async with open_clients(home, api):
             pass
-        await wait_open(home, 1)
+        await wait_for_open_streams(home, 1)
 
 
 async def test_disconnect_without_reading_closes_all_choices(home, api):
-    async with steady(api):
+    async with unaffected_stream(api):
         async with api.connect() as client:
-            await client.request("POST", CHAT, {"model": "steady", "messages": HI, "stream": True, "n": 2})
-            await wait_open(home, 3)
-        await wait_open(home, 1)
+            await client.request("POST", CHAT_PATH, {"model": "steady", "messages": MESSAGES, "stream": True, "n": 2})
+            await wait_for_open_streams(home, 3)
+        await wait_for_open_streams(home, 1)
 
 
 async def test_client_half_close_cancels_request(home, api):
-    async with clients_in(home, api) as clients:
+    async with open_clients(home, api) as clients:
         for client in clients.values():
             await client.stream.send_eof()
-        await all_end(clients, "cancelled", 499)
-        await wait_open(home, 0)
+        await assert_interrupted(clients, "cancelled", 499)
+        await wait_for_open_streams(home, 0)
 
 
 async def test_queue_overflow_returns_429(home, api):
     responses = []
 
-    async def ask():
+    async def chat():
         responses.append(await api.chat(model="silent"))
 
-    async with steady(api), trio.open_nursery() as nursery:
+    async with unaffected_stream(api), trio.open_nursery() as nursery:
         for _ in range(1 + MAX_WAITING_TASKS + 3):
-            nursery.start_soon(ask)
+            nursery.start_soon(chat)
         await trio.to_thread.run_sync(wait_until, lambda: len(responses) == 3, "three rejected requests")
-        await wait_open(home, 1 + 1 + MAX_WAITING_TASKS)
+        await wait_for_open_streams(home, 1 + 1 + MAX_WAITING_TASKS)
         nursery.cancel_scope.cancel()
     assert [(response.status, response.headers["retry-after"]) for response in responses] == [(429, "1")] * 3
     await trio.to_thread.run_sync(wait_until, partial(is_idle, home), "idle runners")
 
 
 async def test_server_shutdown_interrupts_every_phase(home, api):
-    async with clients_in(home, api) as clients:
+    async with open_clients(home, api) as clients:
         api.stop()
-        await all_end(clients, "stopping", 503)
+        await assert_interrupted(clients, "stopping", 503)
         await api.wait_stopped()
 
 
 async def test_runner_crash_interrupts_every_phase(home, api):
-    async with steady(api), clients_in(home, api) as clients:
+    async with unaffected_stream(api), open_clients(home, api) as clients:
         spared, *others = home.runner_processes()
         for process in others:
             process.kill()
-        await all_end(clients, "runner_failed", 503)
+        await assert_interrupted(clients, "runner_failed", 503)
         assert spared.is_running()
 
 
 async def test_instance_deletion_interrupts_every_phase(home, api):
-    async with steady(api), clients_in(home, api) as clients:
-        for instance in (await ask_node(home, "instances"))["items"]:
+    async with unaffected_stream(api), open_clients(home, api) as clients:
+        for instance in (await call_node(home, "instances"))["items"]:
             if instance["model"] != "steady":
-                await ask_node(home, "delete", instance_id=instance["instance_id"])
-        await all_end(clients, "instance_deleted", 503)
+                await call_node(home, "delete", instance_id=instance["instance_id"])
+        await assert_interrupted(clients, "instance_deleted", 503)
     response = await api.chat(model="silent")
     assert (response.status, response.error["code"]) == (404, "model_not_found")
 
 
 @pytest.mark.parametrize("path", ["/v1/images/generations", "/v1/images/edits"])
-async def test_instance_deletion_interrupts_image_stream(home, homes, api, path):
+async def test_instance_deletion_interrupts_image_stream(home, homes_root, api, path):
     """The instance is deleted between the partial and the final image."""
-    script = homes / "serve-painter.txt"
+    script = homes_root / "serve-painter.txt"
     script.write_text("partial U0tFVENI\nblock\n")
     instance_id = await trio.to_thread.run_sync(home.place, "painter", script)
     fields = {"model": "painter", "prompt": "a cat", "stream": "true", "image": "UElDVFVSRQ=="}
-    async with steady(api), api.connect() as client:
+    async with unaffected_stream(api), api.connect() as client:
         if path.endswith("edits"):
             await send_form(client, path, fields)
         else:
             del fields["image"]
             await client.request("POST", path, {**fields, "stream": True})
         await client.read_until("partial_image")
-        await ask_node(home, "delete", instance_id=instance_id)
+        await call_node(home, "delete", instance_id=instance_id)
         with trio.fail_after(10):
             [last] = (await client.read_response()).events
     assert last["error"]["code"] == "instance_deleted"
@@ -238,12 +238,12 @@ async def send_form(client, path, fields):
     )
 
 
-async def test_node_shutdown_interrupts_every_phase(home, homes, api):
+async def test_node_shutdown_interrupts_every_phase(home, homes_root, api):
     for name in ("silent", "one-token"):
-        await trio.to_thread.run_sync(place, home, homes, name)
-    async with clients_in(home, api) as clients:
+        await trio.to_thread.run_sync(place, home, homes_root, name)
+    async with open_clients(home, api) as clients:
         os.kill(home.pid, signal.SIGTERM)
-        await all_end(clients, "node_stopping", 503)
+        await assert_interrupted(clients, "node_stopping", 503)
     assert home.node.wait(10).code == 0
     response = await api.chat(model="silent")
     assert (response.status, response.error["code"]) == (503, "unavailable")

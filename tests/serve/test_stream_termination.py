@@ -5,22 +5,22 @@ import json
 import pytest
 
 from exo_cli.api import BadStateError
-from tests.serve.client import HI
-from tests.support.fake_rpc_server import ANSWER, STARTED, chunks, script
+from tests.serve.client import MESSAGES
+from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_events
 
-PICTURE = {"type": "image", "sequence": 0, "number": 0, "data": "YQ==", "partial": False}
+IMAGE_EVENT = {"type": "image", "sequence": 0, "number": 0, "data": "YQ==", "partial": False}
 DELETED = BadStateError("instance deleted", code="instance_deleted")
-ASKED = {
-    "/v1/chat/completions": {"messages": HI},
+REQUEST_BODIES = {
+    "/v1/chat/completions": {"messages": MESSAGES},
     "/v1/completions": {"prompt": "hi"},
     "/v1/responses": {"input": "hi"},
-    "/v1/messages": {"messages": HI, "max_tokens": 9},
-    "/api/chat": {"messages": HI},
+    "/v1/messages": {"messages": MESSAGES, "max_tokens": 9},
+    "/api/chat": {"messages": MESSAGES},
     "/api/generate": {"prompt": "hi"},
     "/v1/images/generations": {"prompt": "a cat"},
 }
 # Text expected in the last line of a stream: (on success, on error).
-ENDINGS = {
+TERMINATORS = {
     "/v1/chat/completions": ("data: [DONE]", "data: [DONE]"),
     "/v1/completions": ("data: [DONE]", "data: [DONE]"),
     "/v1/responses": ('"type":"response.completed"', '"type":"error"'),
@@ -31,21 +31,24 @@ ENDINGS = {
 }
 
 
-@pytest.mark.parametrize("path", ASKED)
+@pytest.mark.parametrize("path", REQUEST_BODIES)
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_stream_ends_with_api_specific_terminator(node, api, path, is_deleted):
-    outcome = DELETED if is_deleted else {"item": ANSWER}
-    node(chat=script(STARTED, *chunks("a"), ends=outcome), image=script(STARTED, PICTURE, ends=outcome))
-    response = await api.request("POST", path, {"model": "m", "stream": True, **ASKED[path]})
+    outcome = DELETED if is_deleted else {"item": CHAT_RESULT}
+    node(
+        chat=reply_with_events(STARTED, *make_chunk_events("a"), outcome=outcome),
+        image=reply_with_events(STARTED, IMAGE_EVENT, outcome=outcome),
+    )
+    response = await api.request("POST", path, {"model": "m", "stream": True, **REQUEST_BODIES[path]})
     assert response.status == 200
     text = response.data.decode()
-    assert ENDINGS[path][is_deleted] in text.strip().splitlines()[-1]
+    assert TERMINATORS[path][is_deleted] in text.strip().splitlines()[-1]
     assert text.count("instance deleted") == is_deleted
 
 
-@pytest.mark.parametrize("path", ASKED)
+@pytest.mark.parametrize("path", REQUEST_BODIES)
 async def test_validation_error_uses_api_format(api, path):
-    response = await api.request("POST", path, {"model": "m", **ASKED[path], "bogus": 1})
+    response = await api.request("POST", path, {"model": "m", **REQUEST_BODIES[path], "bogus": 1})
     assert response.status == 400
     error = json.loads(response.data)["error"]
     assert (error if path.startswith("/api") else error["message"]) == "bogus: unknown field"

@@ -8,13 +8,13 @@ import sys
 import time
 
 from tests.sim.scenario import run
-from tests.sim.world import BrokenPromiseError, World
+from tests.sim.world import InvariantViolationError, World
 
 TRACE_LINES = 60
 
 
-def tell(world: World, lines: int) -> None:
-    for line in world.told(lines):
+def print_trace(world: World, lines: int) -> None:
+    for line in world.format_trace(lines):
         print(line[:240])
 
 
@@ -33,16 +33,16 @@ def main() -> int:
     for seed in seeds:
         try:
             world = run(seed, admin_operations=not args.plain)
-        except BrokenPromiseError as error:
+        except InvariantViolationError as error:
             failed_seeds.append(seed)
-            tell(error.world, args.trace)  # type: ignore[attr-defined]
+            print_trace(error.world, args.trace)  # type: ignore[attr-defined]
             print(f"FAILED {error}\nreproduce: python -m tests.sim {seed}{' --plain' * args.plain}", flush=True)
             if error.__cause__ is not None and args.seed is not None:
                 raise
             continue
         if args.seed is not None:
-            tell(world, args.trace)
-            print(f"seed {seed}: {len(world.nodes)} nodes, {len(world.lines)} records, {world.steps} steps, passed")
+            print_trace(world, args.trace)
+            print(f"seed {seed}: {len(world.nodes)} nodes, {len(world.log_lines)} records, {world.steps} steps, passed")
     if args.seeds is not None:
         print(f"{len(seeds)} seeds in {time.perf_counter() - started_at:.1f} s, failed: {failed_seeds or 'none'}")
     return 1 if failed_seeds else 0

@@ -11,15 +11,15 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 
 if TYPE_CHECKING:
-    from tests.sim.node import Shell
+    from tests.sim.node import SimNode
 
-TAIL_BYTES = 1 << 20
+MAX_TAIL_BYTES = 1 << 20
 
 
 class Disk:
     """A node's log and vote, which survive process restarts."""
 
-    def __init__(self, node: "Shell") -> None:
+    def __init__(self, node: "SimNode") -> None:
         self.node, self.world = node, node.world
         self.header: bytes | None = None
         self.vote = Vote()
@@ -27,46 +27,48 @@ class Disk:
         self.lines: list[bytes] = []
         self.terms: list[int] = []
         self.is_failing = False
-        self.slow = 0.0
-        self._busy: tuple[SegmentHeader | None, list[Record]] | None = None
+        self.slow_probability = 0.0
+        self._pending_write: tuple[SegmentHeader | None, list[Record]] | None = None
 
     @property
     def last_index(self) -> int:
         return self.base_index + len(self.lines)
 
-    def write(self, header: SegmentHeader | None, records: list[Record], then: Callable[[Input | None], None]) -> None:
+    def write(
+        self, header: SegmentHeader | None, records: list[Record], on_done: Callable[[Input | None], None]
+    ) -> None:
         """Reset the log to `header` if given, append `records`, and call `on_done` after a random delay."""
         world, incarnation = self.world, self.node.incarnation
-        self._busy = (header, records)
-        delay = world.rng.uniform(0.2, 1.0) if world.chance(self.slow) else world.rng.uniform(0.0002, 0.01)
-        world.later(delay, lambda: self._done(incarnation, then))
+        self._pending_write = (header, records)
+        delay = world.rng.uniform(0.2, 1.0) if world.chance(self.slow_probability) else world.rng.uniform(0.0002, 0.01)
+        world.call_later(delay, lambda: self._complete_write(incarnation, on_done))
 
-    def _done(self, incarnation: int, then: Callable[[Input | None], None]) -> None:
-        if incarnation != self.node.incarnation or not self.node.is_alive or self._busy is None:
+    def _complete_write(self, incarnation: int, on_done: Callable[[Input | None], None]) -> None:
+        if incarnation != self.node.incarnation or not self.node.is_alive or self._pending_write is None:
             return
-        (header, records), self._busy = self._busy, None
+        (header, records), self._pending_write = self._pending_write, None
         if header is not None:
-            self._begin(header)
+            self._reset(header)
         if records and self.is_failing:
-            then(AppendFailed("no space left on device"))
+            on_done(AppendFailed("no space left on device"))
             return
         for record in records:
-            self._write(record)
-        then(Appended(self.last_index) if records else None)
+            self._append_record(record)
+        on_done(Appended(self.last_index) if records else None)
 
-    def _begin(self, header: SegmentHeader) -> None:
+    def _reset(self, header: SegmentHeader) -> None:
         self.header = encode_header(header)
         self.base_index, self.base_term = header.base_index, header.base_term
         self.lines, self.terms = [], []
 
-    def _write(self, record: Record) -> None:
+    def _append_record(self, record: Record) -> None:
         if record.index != self.last_index + 1:
             self.world.fail(f"{self.node.name} writes index {record.index} after {self.last_index}")
         line, position = encode_record(record), (record.index, record.term)
-        if (existing := self.world.lines.setdefault(position, line)) != line:
+        if (existing := self.world.log_lines.setdefault(position, line)) != line:
             self.world.fail(f"index {record.index} is {line!r} on {self.node.name} but {existing!r} elsewhere")
         previous_term = self.terms[-1] if self.terms else self.base_term
-        if self.world.before.setdefault(position, previous_term) != previous_term:
+        if self.world.previous_terms.setdefault(position, previous_term) != previous_term:
             self.world.fail(
                 f"record {position} follows term {previous_term} on {self.node.name}, but a different term elsewhere"
             )
@@ -78,23 +80,23 @@ class Disk:
 
     def crash(self) -> None:
         """Simulate a torn write by persisting a random prefix of the pending records."""
-        pending, self._busy = self._busy, None
+        pending, self._pending_write = self._pending_write, None
         if pending is None or self.is_failing:
             return
         header, records = pending
         if header is not None:
             if self.world.chance(0.5):
                 return
-            self._begin(header)
+            self._reset(header)
         for record in records[: self.world.rng.randint(0, len(records))]:
-            self._write(record)
+            self._append_record(record)
 
     def wipe(self) -> None:
         """Erase the log and the vote."""
         self.header, self.vote = None, Vote()
         self.base_index, self.base_term, self.lines, self.terms = -1, 0, [], []
 
-    def fold(self) -> State:
+    def replay_log(self) -> State:
         state = State()
         if self.header is not None:
             header = decode_line(self.header)
@@ -106,19 +108,19 @@ class Disk:
             apply(state, record)
         return state
 
-    def tail(self, asked: GetLogTail, tail: LogTail) -> LogTail:
+    def read_tail(self, request: GetLogTail, tail: LogTail) -> LogTail:
         """Fill `tail` with the requested records, or set `snapshot_needed` if the logs do not match."""
-        previous_index = asked.first_index - 1
+        previous_index = request.first_index - 1
         if previous_index < self.base_index or previous_index > self.last_index:
             return tail.model_copy(update={"snapshot_needed": True})
         term = self.base_term if previous_index == self.base_index else self.terms[previous_index - self.base_index - 1]
-        if term != asked.previous_term:
+        if term != request.previous_term:
             return tail.model_copy(update={"snapshot_needed": True})
         lines: list[str] = []
         size = 0
-        for line in self.lines[asked.first_index - self.base_index - 1 : tail.head - self.base_index]:
+        for line in self.lines[request.first_index - self.base_index - 1 : tail.head - self.base_index]:
             lines.append(line.decode().rstrip("\n"))
             size += len(line)
-            if size > TAIL_BYTES:
+            if size > MAX_TAIL_BYTES:
                 break
         return tail.model_copy(update={"lines": tuple(lines)})

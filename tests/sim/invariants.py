@@ -18,28 +18,28 @@ from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
-from tests.sim.node import Shell
+from tests.sim.node import SimNode
 from tests.sim.workload import Clients
 from tests.sim.world import World
 
 
 def check_all(world: World, clients: Clients) -> None:
     """Check every invariant. A strict cluster that permanently lost quorum must only have no master."""
-    if waits_for_ever(world):
+    if is_quorum_permanently_lost(world):
         if any(member.replica.is_master for member in world.nodes.values()):
             world.fail("a strict cluster has a master although half of its voters lost their disks")
         return
-    events = one_history(world)
-    if world.epochs and _state(world).is_strict:
+    events = check_logs_converged(world)
+    if world.epochs and _get_master_state(world).is_strict:
         world.fail("a strict cluster started a new epoch without quorum")
-    every_answer_is_true(world, clients, events)
-    tasks_end_once(world, events)
-    nothing_is_stale(world)
-    everything_is_served(world, clients)
-    nobody_waits(world)
+    check_acknowledged_commands(world, clients, events)
+    check_tasks_end_once(world, events)
+    check_no_stale_state(world)
+    check_instances_settled(world, clients)
+    check_no_pending_work(world)
 
 
-def waits_for_ever(world: World) -> bool:
+def is_quorum_permanently_lost(world: World) -> bool:
     """Return whether the cluster is strict and at least half of its voters have lost their logs."""
     state = max(
         (member.replica.state for member in world.nodes.values()),
@@ -49,12 +49,12 @@ def waits_for_ever(world: World) -> bool:
     return state.is_strict and 2 * len(lost) >= len(state.voters)
 
 
-def one_history(world: World) -> list[Event]:
+def check_logs_converged(world: World) -> list[Event]:
     """Check that there is one master and that replaying its log yields every node's state. Return the events."""
     masters = [member for member in world.nodes.values() if member.replica.is_master]
     if len(masters) != 1:
         world.fail(f"expected one master, got {[member.name for member in masters]}")
-    records = [decode_line(line) for line in history(world, masters[0])]
+    records = [decode_line(line) for line in reconstruct_log(world, masters[0])]
     state, events, term = State(), list[Event](), 0
     for index, record in enumerate(records):
         assert isinstance(record, Record)
@@ -72,22 +72,22 @@ def one_history(world: World) -> list[Event]:
         node_state = node.replica.state
         if node_state.index != state.index:
             world.fail(f"{node.name} has {node_state.index} of {state.index} records ({node.replica.follower.link})")
-        if node_state.hash() != expected_hash or node.disk.fold().hash() != expected_hash:
+        if node_state.hash() != expected_hash or node.disk.replay_log().hash() != expected_hash:
             world.fail(f"{node.name} has a divergent state at {node_state.index}")
     return events
 
 
-def history(world: World, master: Shell) -> list[bytes]:
+def reconstruct_log(world: World, master: SimNode) -> list[bytes]:
     """Return the master's log from index 0, including records it received only as a snapshot."""
     state = master.replica.state
     index, term, lines = state.index, state.term, list[bytes]()
     while index >= 0:
-        lines.append(world.lines[index, term])
-        index, term = index - 1, world.before[index, term]
+        lines.append(world.log_lines[index, term])
+        index, term = index - 1, world.previous_terms[index, term]
     return lines[::-1]
 
 
-def every_answer_is_true(world: World, clients: Clients, events: list[Event]) -> None:
+def check_acknowledged_commands(world: World, clients: Clients, events: list[Event]) -> None:
     """Check that every command has a result and that acknowledged changes are in the log exactly once.
 
     An acknowledged change may be lost only if it was unreplicated or a node took over without quorum. The loss must
@@ -99,7 +99,7 @@ def every_answer_is_true(world: World, clients: Clients, events: list[Event]) ->
         if count != 1:
             world.fail(f"instance {name} is created or deleted {count} times")
     for command_id, command in clients.commands.items():
-        result = clients.answers.get(command_id)
+        result = clients.results.get(command_id)
         if result is None:
             world.fail(f"{command_id} has no result")
         elif result.status == "committed":
@@ -110,12 +110,14 @@ def every_answer_is_true(world: World, clients: Clients, events: list[Event]) ->
             delete_lost = delete_lost and knew_instance
             if place_lost or delete_lost:
                 may_be_lost = not result.replicated or world.epochs
-                is_unreported = result.subject not in (world.undone | world.ended if place_lost else world.undone)
+                is_unreported = result.subject not in (
+                    world.rolled_back_instances | world.deleted_instances if place_lost else world.rolled_back_instances
+                )
                 if not may_be_lost or is_unreported:
                     world.fail(f"{command_id} returned {result}, which is not in the log")
 
 
-def tasks_end_once(world: World, events: list[Event]) -> None:
+def check_tasks_end_once(world: World, events: list[Event]) -> None:
     """Check that each logged task is created once and has exactly one terminal status."""
     start_counts = Counter(event.task_id for event in events if isinstance(event, TaskCreated))
     end_counts = Counter(
@@ -132,9 +134,9 @@ def tasks_end_once(world: World, events: list[Event]) -> None:
         world.fail(f"tasks without exactly one start and one end: {sorted(invalid)}")
 
 
-def nothing_is_stale(world: World) -> None:
+def check_no_stale_state(world: World) -> None:
     """Check that the state matches the actual nodes and runner processes and has no leftover tasks."""
-    state = _state(world)
+    state = _get_master_state(world)
     if set(state.nodes) != set(world.nodes):
         world.fail(f"unexpected cluster members: {sorted(state.nodes)}")
     if state.tasks:
@@ -158,13 +160,13 @@ def nothing_is_stale(world: World) -> None:
             world.fail(f"runner {runner_id} is {runner.status.type} without a process")
 
 
-def everything_is_served(world: World, clients: Clients) -> None:
+def check_instances_settled(world: World, clients: Clients) -> None:
     """Check that every instance is serving, unless its model is broken or its restart was rejected."""
-    state = _state(world)
+    state = _get_master_state(world)
     rejected_restarts = {
         command.instance_id
         for command_id, command in clients.commands.items()
-        if isinstance(command, RestartInstance) and clients.answers[command_id].status == "refused"
+        if isinstance(command, RestartInstance) and clients.results[command_id].status == "refused"
     }
     for instance in state.instances.values():
         statuses = [
@@ -188,21 +190,21 @@ def _is_settled(state: State, instance: Instance, statuses: list[str | None]) ->
     return all(status in SERVING for status in statuses)
 
 
-def nobody_waits(world: World) -> None:
+def check_no_pending_work(world: World) -> None:
     """Check that no node has leftover requests, reports, proposals or tasks."""
     for node in world.nodes.values():
         replica = node.replica
         if replica.follower.outbox or replica.context.log.unstable or replica.reconciler.admitted_tasks:
             world.fail(f"{node.name} still has {replica.follower.outbox} {replica.reconciler.admitted_tasks}")
-        if leftover := waiting(node):
+        if leftover := get_pending_proposals(node):
             world.fail(f"{node.name} has pending proposals: {leftover}")
         if len(replica.follower._inflight) > 1:
             world.fail(f"{node.name} leaked in-flight requests: {replica.follower._inflight}")
 
 
-def waiting(node: Shell) -> list[object]:
+def get_pending_proposals(node: SimNode) -> list[object]:
     return list(node.replica.proposals._pending)
 
 
-def _state(world: World) -> State:
+def _get_master_state(world: World) -> State:
     return next(member.replica.state for member in world.nodes.values() if member.replica.is_master)

@@ -31,8 +31,8 @@ from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import CommandResult, GetLogTail, LogTail, Message, decode_envelope
 from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
 from tests.sim.disk import Disk
-from tests.sim.executor import Hands
-from tests.support.builders import MIB, a_node, at
+from tests.sim.executor import SimExecutor
+from tests.support.builders import MIB, make_node_facts, wall_time
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -42,36 +42,36 @@ HASH_EVERY = 5
 
 
 @dataclass(frozen=True, eq=False)
-class Question:
+class PeerReplyTarget:
     """A peer's request and the callback that sends its response."""
 
-    answer: Callable[[Message], None]
+    respond: Callable[[Message], None]
     body: Message
 
 
 @dataclass(frozen=True, eq=False)
-class Client:
+class ClientReplyTarget:
     """The callback that receives a client's command result."""
 
-    told: Callable[[CommandResult], None]
+    on_result: Callable[[CommandResult], None]
 
 
-class Shell:
+class SimNode:
     """A simulated machine. Its disk and model files survive process restarts."""
 
     def __init__(self, world: "World", name: str, seeds: tuple[str, ...]) -> None:
         self.world, self.name, self.seeds = world, name, seeds
         self.address = f"{name}:7101"
-        self.facts = a_node(name, memory_bytes=world.rng.choice([2048, 2048, 4096]) * MIB)
+        self.facts = make_node_facts(name, memory_bytes=world.rng.choice([2048, 2048, 4096]) * MIB)
         self.files: set[str] = set()
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
         self.disk = Disk(self)
-        self.links: dict[str, list[tuple[int, Input]]] = {}
-        self._skew = self.thawed = self.clock_seconds = 0.0
+        self.data_queues: dict[str, list[tuple[int, Input]]] = {}
+        self._skew = self.resumed_at = self.clock_offset_seconds = 0.0
         self._inbox: deque[Input] = deque()
-        self._todo: deque[Effects] = deque()
+        self._pending_effects: deque[Effects] = deque()
         self._is_busy = False
-        self._pending: set[int] = set()
+        self._inflight_requests: set[int] = set()
 
     # Lifecycle
 
@@ -79,67 +79,67 @@ class Shell:
         """Start a new incarnation from the state on disk."""
         self.incarnation, self.is_alive = self.incarnation + 1, True
         self._skew = self.world.rng.uniform(0, 1000)
-        self._pending, self.links = set(), {}
-        self._inbox, self._todo, self._is_busy, self.is_frozen = deque(), deque(), False, False
-        state = self.disk.fold()
-        self.executor = Hands(self)
+        self._inflight_requests, self.data_queues = set(), {}
+        self._inbox, self._pending_effects, self._is_busy, self.is_frozen = deque(), deque(), False, False
+        state = self.disk.replay_log()
+        self.executor = SimExecutor(self)
         self.replica = Replica(
             self.name, self.incarnation, self.address, self.facts, state, "1", self.seeds, self.disk.vote
         )
-        self.world.note(self.name, f"starts, incarnation {self.incarnation}, log up to {state.index}")
-        self.door = self.world.door(self)
-        self._todo.append(self.door.start(self.now()))
-        self._go_on()
+        self.world.log_trace(self.name, f"starts, incarnation {self.incarnation}, log up to {state.index}")
+        self.stepper = self.world.make_stepper(self)
+        self._pending_effects.append(self.stepper.start(self.now()))
+        self._process_queues()
         self._tick(self.incarnation)
 
     def kill(self) -> None:
         """Stop the node without cleanup, like SIGKILL."""
-        self.world.note(self.name, "is killed")
+        self.world.log_trace(self.name, "is killed")
         self.is_alive = False
         self.disk.crash()
-        for subscribers in self.world.follows.values():
+        for subscribers in self.world.subscribers.values():
             subscribers.discard(self.name)
 
     def freeze(self, seconds: float) -> None:
         """Suspend the node for `seconds`, like SIGSTOP followed by SIGCONT."""
-        self.world.note(self.name, "is frozen for", seconds)
+        self.world.log_trace(self.name, "is frozen for", seconds)
         self.is_frozen = True
         incarnation = self.incarnation
 
         def thaw() -> None:
             if incarnation == self.incarnation and self.is_alive:
-                self.is_frozen, self.thawed = False, self.world.now
-                self._go_on()
+                self.is_frozen, self.resumed_at = False, self.world.now
+                self._process_queues()
 
-        self.world.later(seconds, thaw)
+        self.world.call_later(seconds, thaw)
 
     def now(self) -> Now:
-        return Now(self.world.now + self._skew, at(self.world.now + self.clock_seconds))
+        return Now(self.world.now + self._skew, wall_time(self.world.now + self.clock_offset_seconds))
 
     def _tick(self, incarnation: int) -> None:
         if self.is_alive and incarnation == self.incarnation:
             if not self.is_frozen:
                 self.deliver(Tick())
-            self.world.later(TICK_SECONDS, lambda: self._tick(incarnation))
+            self.world.call_later(TICK_SECONDS, lambda: self._tick(incarnation))
 
     # Event loop
 
-    def deliver(self, given: Input) -> None:
+    def deliver(self, replica_input: Input) -> None:
         """Queue an input for the replica, or drop it if the node is down."""
         if self.is_alive:
-            self._inbox.append(given)
-            self._go_on()
+            self._inbox.append(replica_input)
+            self._process_queues()
 
-    def _go_on(self) -> None:
+    def _process_queues(self) -> None:
         """Execute pending effects, then step queued inputs. A disk write blocks the loop until it completes."""
-        while not self._is_busy and not self.is_frozen and (self._todo or self._inbox):
-            effects = self._todo.popleft() if self._todo else self._step(self._inbox.popleft())
-            self._begin(effects)
+        while not self._is_busy and not self.is_frozen and (self._pending_effects or self._inbox):
+            effects = self._pending_effects.popleft() if self._pending_effects else self._step(self._inbox.popleft())
+            self._persist_effects(effects)
 
-    def _step(self, given: Input) -> Effects:
+    def _step(self, replica_input: Input) -> Effects:
         self.world.steps += 1
         previous_index = self.replica.state.index
-        effects = self.door.step(given, self.now())
+        effects = self.stepper.step(replica_input, self.now())
         index = self.replica.state.index
         if index != previous_index:
             if index > self.disk.last_index and effects.reset_log is None:
@@ -150,47 +150,47 @@ class Shell:
                     self.world.fail(f"state of {self.name} at {index} differs from an earlier hash at that position")
         return effects
 
-    def _begin(self, effects: Effects) -> None:
+    def _persist_effects(self, effects: Effects) -> None:
         """Write the journal, vote and log records, then dispatch the remaining effects."""
         for entry in effects.journal:
-            self.world.note(self.name, "journal", entry.kind, entry.fields)
+            self.world.log_trace(self.name, "journal", entry.kind, entry.fields)
             self.world.epochs += entry.kind == "took over"
             if entry.kind == "undone":
-                self.world.undone |= set(re.findall(r"i-\w+", str(entry.fields["why"])))
+                self.world.rolled_back_instances |= set(re.findall(r"i-\w+", str(entry.fields["why"])))
         if effects.vote is not None:
             self.disk.vote = effects.vote
         if effects.reset_log is not None:
-            self.world.note(self.name, f"resets its log at {effects.reset_log.base_index}")
+            self.world.log_trace(self.name, f"resets its log at {effects.reset_log.base_index}")
         for record in effects.records:
-            self.world.note(self.name, "append", record.index, record.event)
+            self.world.log_trace(self.name, "append", record.index, record.event)
             if isinstance(record.event, InstanceDeleted):
-                self.world.ended.add(record.event.instance_id)
+                self.world.deleted_instances.add(record.event.instance_id)
         self._is_busy = True
         if effects.reset_log is not None or effects.records:
-            self.disk.write(effects.reset_log, effects.records, lambda result: self._written(effects, result))
+            self.disk.write(effects.reset_log, effects.records, lambda result: self._on_write_complete(effects, result))
         else:
-            self._finish(effects)
+            self._dispatch_effects(effects)
 
-    def _written(self, effects: Effects, result: Input | None) -> None:
+    def _on_write_complete(self, effects: Effects, result: Input | None) -> None:
         if result is not None:
-            self._todo.append(self._step(result))
-        self._finish(effects)
-        self._go_on()
+            self._pending_effects.append(self._step(result))
+        self._dispatch_effects(effects)
+        self._process_queues()
 
-    def _finish(self, effects: Effects) -> None:
+    def _dispatch_effects(self, effects: Effects) -> None:
         """Send messages, execute actions and respond to clients, in that order."""
         for send in effects.messages:
             self._send(send)
         for action in effects.actions:
             if isinstance(action, EndTask):
-                self.world.note(self.name, f"end {action.task_id}: {action.error}")
+                self.world.log_trace(self.name, f"end {action.task_id}: {action.error}")
                 self.end_chat(action.task_id, TaskStatus.CANCELLED if action.code == "cancelled" else TaskStatus.FAILED)
             else:
-                self.world.note(self.name, "action", action)
-                self.executor.do(action)
+                self.world.log_trace(self.name, "action", action)
+                self.executor.execute(action)
         for response in effects.responses:
-            assert isinstance(response.reply_to, Client)
-            self.world.later(0.0, partial(response.reply_to.told, response.result))
+            assert isinstance(response.reply_to, ClientReplyTarget)
+            self.world.call_later(0.0, partial(response.reply_to.on_result, response.result))
         if effects.stop is not None:
             self.world.fail(f"{self.name} stopped unexpectedly: {effects.stop.reason}")
         self._is_busy = False
@@ -200,37 +200,37 @@ class Shell:
             case Publish():
                 self.world.publish(self, send)
             case SendRequest():
-                self._pending.add(send.request_id)
-                self.world.ask(self, send)
+                self._inflight_requests.add(send.request_id)
+                self.world.send_request(self, send)
             case Subscribe():
-                subscribers = self.world.follows.setdefault((send.address, send.topic), set())
+                subscribers = self.world.subscribers.setdefault((send.address, send.topic), set())
                 (subscribers.add if send.enabled else subscribers.discard)(self.name)
             case SendResponse():
                 reply_target, message = send.reply_to, send.message
-                assert isinstance(reply_target, Question)
+                assert isinstance(reply_target, PeerReplyTarget)
                 if isinstance(message, LogTail):
                     assert isinstance(reply_target.body, GetLogTail)
-                    message = self.disk.tail(reply_target.body, message)
-                reply_target.answer(message)
+                    message = self.disk.read_tail(reply_target.body, message)
+                reply_target.respond(message)
 
     # Inbound calls
 
-    def hear(self, payload: bytes) -> None:
+    def receive_message(self, payload: bytes) -> None:
         self.deliver(MessageReceived(decode_envelope(payload)))
 
-    def asked(self, payload: bytes, answer: Callable[[Message], None]) -> None:
+    def receive_request(self, payload: bytes, respond: Callable[[Message], None]) -> None:
         envelope = decode_envelope(payload)
-        self.deliver(RequestReceived(envelope, Question(answer, envelope.body)))
+        self.deliver(RequestReceived(envelope, PeerReplyTarget(respond, envelope.body)))
 
-    def replied(self, incarnation: int, request_id: int, payload: bytes | None, why: str) -> None:
-        if self.is_alive and incarnation == self.incarnation and request_id in self._pending:
-            self._pending.discard(request_id)
-            self.deliver(ResponseReceived(request_id, decode_envelope(payload) if payload else None, why))
+    def receive_response(self, incarnation: int, request_id: int, payload: bytes | None, error: str) -> None:
+        if self.is_alive and incarnation == self.incarnation and request_id in self._inflight_requests:
+            self._inflight_requests.discard(request_id)
+            self.deliver(ResponseReceived(request_id, decode_envelope(payload) if payload else None, error))
 
     def submit(
-        self, submission: Submission, told: Callable[[CommandResult], None], timeout_seconds: float = 10.0
+        self, submission: Submission, on_result: Callable[[CommandResult], None], timeout_seconds: float = 10.0
     ) -> None:
-        self.deliver(CommandSubmitted(submission, Client(told), timeout_seconds))
+        self.deliver(CommandSubmitted(submission, ClientReplyTarget(on_result), timeout_seconds))
 
     # Chats
 
@@ -241,21 +241,21 @@ class Shell:
             return
         # Forward first: the local task may end immediately, and its cancellation must not overtake its admission.
         for shard in instance.shards[1:]:
-            self.tell(shard.node_id, TaskAdmitted(task, is_owner=False))
+            self.send_data(shard.node_id, TaskAdmitted(task, is_owner=False))
         self.deliver(TaskAdmitted(task, is_owner=True))
 
     def cancel_chat(self) -> None:
         """Simulate a client disconnect by cancelling the first task this node owns."""
         for task_id, admission in self.replica.reconciler.admitted_tasks.items():
             if admission.is_owner:
-                self.world.note(self.name, "chat", task_id, "is cancelled")
+                self.world.log_trace(self.name, "chat", task_id, "is cancelled")
                 self.deliver(TaskCancelled(task_id))
                 return
 
     def end_chat(self, task_id: str, status: TaskStatus) -> None:
         """Finish a task locally. If it did not complete, the owner cancels it on the other nodes."""
         admission = self.replica.reconciler.admitted_tasks.get(task_id)
-        self.executor.drop(task_id)
+        self.executor.drop_task(task_id)
         if admission is None:
             return
         finished_task = admission.task.model_copy(update={"task_status": status, "tokens": 3})
@@ -263,25 +263,25 @@ class Shell:
         if admission.is_owner and status != TaskStatus.COMPLETE:
             for name in self.world.nodes:
                 if name != self.name:
-                    self.tell(name, TaskCancelled(task_id))
+                    self.send_data(name, TaskCancelled(task_id))
 
-    def tell(self, name: str, given: Input) -> None:
+    def send_data(self, name: str, replica_input: Input) -> None:
         """Send an input over the ordered data channel, retrying until it arrives or the target restarts."""
-        queue = self.links.setdefault(name, [])
-        queue.append((self.world.nodes[name].incarnation, given))
+        queue = self.data_queues.setdefault(name, [])
+        queue.append((self.world.nodes[name].incarnation, replica_input))
         if len(queue) == 1:
             incarnation = self.incarnation
-            self.world.later(0.01, lambda: self._pass_on(name, incarnation))
+            self.world.call_later(0.01, lambda: self._deliver_data(name, incarnation))
 
-    def _pass_on(self, name: str, incarnation: int) -> None:
+    def _deliver_data(self, name: str, incarnation: int) -> None:
         if incarnation != self.incarnation or not self.is_alive:
             return
-        target, queue = self.world.nodes[name], self.links[name]
-        if target.incarnation == queue[0][0] and (self.world.is_cut(self.name, name) or not target.is_alive):
-            self.world.later(0.5, lambda: self._pass_on(name, incarnation))
+        target, queue = self.world.nodes[name], self.data_queues[name]
+        if target.incarnation == queue[0][0] and (self.world.is_partitioned(self.name, name) or not target.is_alive):
+            self.world.call_later(0.5, lambda: self._deliver_data(name, incarnation))
             return
         target_incarnation, replica_input = queue.pop(0)
         if target.is_alive and target.incarnation == target_incarnation:
             target.deliver(replica_input)
         if queue:
-            self.world.later(0.01, lambda: self._pass_on(name, incarnation))
+            self.world.call_later(0.01, lambda: self._deliver_data(name, incarnation))

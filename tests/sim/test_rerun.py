@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
 SEEDS = (22, 24, 28, 38)
 # The action type that is unique to each planner rule.
-ANSWERS = {
+ACTION_BY_RULE = {
     "cancel tasks": "CancelTask",
     "kill runner": "Shutdown",
     "create runner": "CreateRunner",
@@ -39,15 +39,15 @@ def recordings(tmp_path_factory):
     return [file for directory in directories for file in sorted(directory.iterdir())]
 
 
-def inputs_of(file):
+def read_steps(file):
     return [json.loads(line) for line in file.read_bytes().splitlines()[1:]]
 
 
 def test_recordings_cover_input_and_effect_types(recordings):
-    input_types = {step["input"]["type"] for file in recordings for step in inputs_of(file)}
+    input_types = {step["input"]["type"] for file in recordings for step in read_steps(file)}
     assert input_types >= {"Start", "Tick", "Appended", "AppendFailed", "Submitted", "Heard", "Asked", "Replied"}
     assert input_types >= {"RunnerChanged", "DownloadChanged", "ChatAdmitted", "ChatCancelled", "ChatEnded"}
-    effect_kinds = {kind for file in recordings for step in inputs_of(file) for kind in step["effects"]}
+    effect_kinds = {kind for file in recordings for step in read_steps(file) for kind in step["effects"]}
     assert effect_kinds >= {"note", "vote", "restart", "append", "send", "act", "answer"}
 
 
@@ -55,7 +55,7 @@ def test_rerun_reproduces_recorded_effects(recordings):
     for file in recordings:
         result = rerun_recording(str(file))
         assert result["exit_code"] == ExitCode.OK, result["item"]["difference"]
-        assert result["item"]["inputs"] == len(inputs_of(file))
+        assert result["item"]["inputs"] == len(read_steps(file))
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
@@ -72,23 +72,25 @@ def test_rerun_is_independent_of_hash_seed(recordings, hash_seed):
 
 
 def test_action_table_covers_every_planner_rule():
-    assert ANSWERS.keys() == planner.RULES.keys()
+    assert ACTION_BY_RULE.keys() == planner.RULES.keys()
 
 
-@pytest.mark.parametrize("rule", ANSWERS)
+@pytest.mark.parametrize("rule", ACTION_BY_RULE)
 def test_rerun_reports_first_input_affected_by_disabled_rule(recordings, monkeypatch, rule):
     monkeypatch.setitem(planner.RULES, rule, lambda view: iter(()))
     n_divergences = 0
     for file in recordings:
-        actions_per_step = [[action["type"] for action in step["effects"].get("act", ())] for step in inputs_of(file)]
-        expected = next((number for number, step in enumerate(actions_per_step, 1) if ANSWERS[rule] in step), None)
+        actions_per_step = [[action["type"] for action in step["effects"].get("act", ())] for step in read_steps(file)]
+        expected = next(
+            (number for number, step in enumerate(actions_per_step, 1) if ACTION_BY_RULE[rule] in step), None
+        )
         result = rerun_recording(str(file))
         difference = result["item"]["difference"]
         assert (difference and difference["input"]) == expected, (file, difference)
         assert result["exit_code"] == (ExitCode.OK if expected is None else ExitCode.DIFFERS)
         if difference:
             n_divergences += 1
-            position = actions_per_step[expected - 1].index(ANSWERS[rule])
+            position = actions_per_step[expected - 1].index(ACTION_BY_RULE[rule])
             assert any(change["path"].startswith(("act", f"act[{position}]")) for change in difference["changes"])
-            assert difference["type"] == inputs_of(file)[expected - 1]["input"]["type"]
+            assert difference["type"] == read_steps(file)[expected - 1]["input"]["type"]
     assert n_divergences

@@ -7,10 +7,10 @@ import pytest
 
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.scheduler.planner import KeyedBackoff
-from tests.sim.scenario import a_world, run
+from tests.sim.scenario import make_world, run
 from tests.sim.workload import Clients
 from tests.sim.world import World
-from tests.support.builders import a_card, a_wish
+from tests.support.builders import make_card, make_place_command
 
 REGRESSIONS = {
     27: "a node that voted in a later term followed the master of an earlier term",
@@ -29,49 +29,49 @@ def test_invariants_hold_with_drains_and_leadership_transfers(seed):
 
 
 def test_same_seed_produces_same_trace():
-    assert run(7).told(20000) == run(7).told(20000)
+    assert run(7).format_trace(20000) == run(7).format_trace(20000)
 
 
-def alone(model_id: str) -> tuple[World, Clients]:
+def place_on_single_node(model_id: str) -> tuple[World, Clients]:
     """Start a fault-free single-node cluster and submit a placement of the model."""
-    world = a_world(1, n_nodes=1)
+    world = make_world(1, n_nodes=1)
     for node in world.nodes.values():
         node.start()
     world.run(1.0)
     clients = Clients(world)
-    clients.send(a_wish(a_card(model_id)))
+    clients.send(make_place_command(make_card(model_id)))
     return world, clients
 
 
 def test_log_is_bounded_when_model_never_loads():
     """The fifth failure is terminal, and no records are written after it."""
-    world, _ = alone("bad-load")
+    world, _ = place_on_single_node("bad-load")
     world.run(60.0)
     node = world.nodes["n0"]
     assert node.executor.load_attempts == 5
-    n_records = len(world.lines)
+    n_records = len(world.log_lines)
     assert n_records <= 4 + 2 + 5 * 4
     world.run(600.0)
-    assert len(world.lines) == n_records
+    assert len(world.log_lines) == n_records
 
 
 def test_log_is_bounded_across_twenty_failed_loads():
     """The log grows with each load attempt, not with each planner tick."""
-    world, clients = alone("bad-load")
+    world, clients = place_on_single_node("bad-load")
     instance_id = ""
     while world.nodes["n0"].executor.load_attempts < 20:
         world.run(world.now + 100.0)
         instance_id = next(iter(world.nodes["n0"].replica.state.instances))
         clients.send(DeleteInstance(instance_id=instance_id))
-        clients.send(a_wish(a_card("bad-load")))
-    assert len(world.lines) <= 6 + 20 * 4 + 5 * 3 + 4
+        clients.send(make_place_command(make_card("bad-load")))
+    assert len(world.log_lines) <= 6 + 20 * 4 + 5 * 3 + 4
 
 
 def test_log_is_bounded_when_download_always_fails():
     """The download is retried forever with backoff, but attempts without new progress write no records."""
-    world, _ = alone("bad-download")
+    world, _ = place_on_single_node("bad-download")
     world.run(300.0)
     node = world.nodes["n0"]
     assert node.executor.download_attempts >= 20
     assert node.executor.download_attempts <= 300.0 / KeyedBackoff().cap_seconds + 8
-    assert len(world.lines) <= 10
+    assert len(world.log_lines) <= 10

@@ -15,12 +15,12 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
-from tests.sim.node import Shell
+from tests.sim.node import SimNode
 from tests.sim.world import World
-from tests.support.builders import MIB, a_card, a_task, a_wish
+from tests.support.builders import MIB, make_card, make_place_command, make_task
 
-KINDS = ("kill", "cut", "disk", "runner", "freeze", "files", "blackout", "wipe", "clock", "nothing")
-RULED = 0.15
+FAULT_KINDS = ("kill", "cut", "disk", "runner", "freeze", "files", "blackout", "wipe", "clock", "nothing")
+ADMIN_PROBABILITY = 0.15
 MODELS = ("good", "good", "other", "big", "bad-load", "bad-download")
 
 
@@ -29,24 +29,24 @@ class Clients:
     """Simulated clients that issue random operations and record each command and its result."""
 
     world: World
-    answers: dict[str, CommandResult] = field(default_factory=dict)
+    results: dict[str, CommandResult] = field(default_factory=dict)
     commands: dict[str, Command] = field(default_factory=dict)
-    chats: int = 0
+    chat_count: int = 0
 
-    def act(self) -> None:
+    def run_random_operation(self) -> None:
         rng = self.world.rng
-        node = self._somebody()
+        node = self._pick_live_node()
         if node is None:
             return
         instances = list(node.replica.state.instances)
         kind = rng.choice(["place", "place", "delete", "chat", "chat", "chat", "cancel", "restart"])
-        kind = "admin" if self.world.admin_operations and rng.random() < RULED else kind
+        kind = "admin" if self.world.admin_operations and rng.random() < ADMIN_PROBABILITY else kind
         if kind == "place":
-            self.send(self._wish())
+            self.send(self._make_place_command())
         elif kind == "chat":
-            self._chat(node)
+            self._start_chat(node)
         elif kind == "admin":
-            self.send(self._rule(node))
+            self.send(self._make_admin_command(node))
         elif kind == "cancel":
             node.cancel_chat()
         elif instances:
@@ -57,11 +57,11 @@ class Clients:
                 else RestartInstance(instance_id=instance_id)
             )
 
-    def _somebody(self) -> Shell | None:
+    def _pick_live_node(self) -> SimNode | None:
         alive = [member for member in self.world.nodes.values() if member.is_alive]
         return self.world.rng.choice(alive) if alive else None
 
-    def _rule(self, node: Shell) -> Command:
+    def _make_admin_command(self, node: SimNode) -> Command:
         """Return a random promote, cordon or uncordon command."""
         rng, cordoned = self.world.rng, sorted(node.replica.state.cordons)
         name = rng.choice([*self.world.nodes])
@@ -71,10 +71,10 @@ class Clients:
             return UncordonNode(node_id=rng.choice(cordoned))
         return CordonNode(node_id=name, ends_after_seconds=rng.choice([None, None, 5.0]))
 
-    def _wish(self) -> PlaceInstance:
+    def _make_place_command(self) -> PlaceInstance:
         name = self.world.rng.choice(MODELS)
-        card = a_card(name, layer_bytes=(200 if name == "big" else 10) * MIB)
-        return a_wish(
+        card = make_card(name, layer_bytes=(200 if name == "big" else 10) * MIB)
+        return make_place_command(
             card, min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))), new=self.world.chance(0.3)
         )
 
@@ -82,54 +82,56 @@ class Clients:
         """Submit a command through random live nodes, retrying with the same ID until the result is final."""
         command_id = f"cmd-{len(self.commands)}"
         self.commands[command_id] = command
-        self._ask(command_id)
+        self._submit(command_id)
         if self.world.chance(0.1):
-            self._ask(command_id)
+            self._submit(command_id)
 
-    def _ask(self, command_id: str) -> None:
-        if command_id in self.answers:
+    def _submit(self, command_id: str) -> None:
+        if command_id in self.results:
             return
-        node = self._somebody()
+        node = self._pick_live_node()
         if node is None:
-            self.world.later(0.5, lambda: self._ask(command_id))
+            self.world.call_later(0.5, lambda: self._submit(command_id))
             return
         incarnation, responses = node.incarnation, []
 
-        def hear(answer: CommandResult) -> None:
+        def on_result(result: CommandResult) -> None:
             if responses:
                 self.world.fail(f"{command_id} got two responses")
-            responses.append(answer)
-            self.world.note("cli", f"{command_id} {answer.status} {answer.changed} {answer.subject} {answer.index}")
-            if answer.status == "unknown" or (answer.refusal is not None and answer.refusal.code == "read_only"):
-                self.world.later(0.1, lambda: self._ask(command_id))
+            responses.append(result)
+            self.world.log_trace(
+                "cli", f"{command_id} {result.status} {result.changed} {result.subject} {result.index}"
+            )
+            if result.status == "unknown" or (result.refusal is not None and result.refusal.code == "read_only"):
+                self.world.call_later(0.1, lambda: self._submit(command_id))
             else:
-                self._keep(command_id, answer)
+                self._record_result(command_id, result)
 
-        def watch() -> None:
+        def check_deadline() -> None:
             if node.incarnation != incarnation or not node.is_alive:
                 if not responses:
-                    self._ask(command_id)
-            elif not responses and not node.is_frozen and self.world.now > max(submitted_at, node.thawed) + 12.0:
+                    self._submit(command_id)
+            elif not responses and not node.is_frozen and self.world.now > max(submitted_at, node.resumed_at) + 12.0:
                 self.world.fail(f"{command_id} got no response from {node.name} within its deadline")
             elif not responses:
-                self.world.later(0.5, watch)
+                self.world.call_later(0.5, check_deadline)
 
         submitted_at = self.world.now
-        self.world.note("cli", f"{command_id} to {node.name}: {self.commands[command_id].type}")
+        self.world.log_trace("cli", f"{command_id} to {node.name}: {self.commands[command_id].type}")
         by = By(node=node.name, client="sim")
-        node.submit(Submission(command_id=command_id, by=by, command=self.commands[command_id]), hear)
-        self.world.later(0.5, watch)
+        node.submit(Submission(command_id=command_id, by=by, command=self.commands[command_id]), on_result)
+        self.world.call_later(0.5, check_deadline)
 
-    def _keep(self, command_id: str, answer: CommandResult) -> None:
-        earlier = self.answers.setdefault(command_id, answer)
+    def _record_result(self, command_id: str, result: CommandResult) -> None:
+        earlier = self.results.setdefault(command_id, result)
         changes = [
-            outcome for outcome in (earlier, answer) if outcome.status == "committed" and outcome.changed != "unchanged"
+            outcome for outcome in (earlier, result) if outcome.status == "committed" and outcome.changed != "unchanged"
         ]
         is_durable = earlier.replicated and not self.world.epochs
         if is_durable and len({(outcome.index, outcome.subject) for outcome in changes}) > 1:
-            self.world.fail(f"{command_id} has conflicting results {earlier} and {answer}")
+            self.world.fail(f"{command_id} has conflicting results {earlier} and {result}")
 
-    def _chat(self, node: Shell) -> None:
+    def _start_chat(self, node: SimNode) -> None:
         state = node.replica.state
         ready = [
             candidate
@@ -142,80 +144,80 @@ class Clients:
         if not ready:
             return
         instance = self.world.rng.choice(ready)
-        self.chats += 1
-        task = a_task(f"t-{self.chats}", instance.instance_id, client="sim")
+        self.chat_count += 1
+        task = make_task(f"t-{self.chat_count}", instance.instance_id, client="sim")
         target = self.world.nodes[instance.shards[0].node_id]
-        if not self.world.is_cut(node.name, target.name):
-            self.world.note("cli", f"{task.task_id} on {instance.instance_id} at {target.name}")
-            self.world.later(0.01, lambda: target.open_chat(task))
+        if not self.world.is_partitioned(node.name, target.name):
+            self.world.log_trace("cli", f"{task.task_id} on {instance.instance_id} at {target.name}")
+            self.world.call_later(0.01, lambda: target.open_chat(task))
 
 
-class Fate:
+class FaultInjector:
     """Injects a seed-dependent mix of network, disk, clock and process faults."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         rng = world.rng
-        world.drop = rng.choice([0.0, 0.0, 0.05, 0.3])
-        world.repeat = rng.choice([0.0, 0.1])
-        world.slow = rng.choice([0.0, 0.0, 0.02, 0.1])
+        world.drop_probability = rng.choice([0.0, 0.0, 0.05, 0.3])
+        world.duplicate_probability = rng.choice([0.0, 0.1])
+        world.slow_probability = rng.choice([0.0, 0.0, 0.02, 0.1])
         world.delay_seconds = rng.choice([0.005, 0.05, 0.3])
         for node in world.nodes.values():
-            node.disk.slow = rng.choice([0.0, 0.0, 0.1])
-        self.kinds = rng.sample([*KINDS], k=rng.randint(1, len(KINDS)))
+            node.disk.slow_probability = rng.choice([0.0, 0.0, 0.1])
+        self.kinds = rng.sample([*FAULT_KINDS], k=rng.randint(1, len(FAULT_KINDS)))
 
-    def strike(self) -> None:
+    def inject_random_fault(self) -> None:
         world, rng = self.world, self.world.rng
         node = rng.choice(list(world.nodes.values()))
         kind = rng.choice(self.kinds)
         if kind == "kill" and node.is_alive:
             node.kill()
-            world.later(rng.choice([0.05, 1.0, 4.0, 15.0, 15.0]), lambda: self._revive(node))
+            world.call_later(rng.choice([0.05, 1.0, 4.0, 15.0, 15.0]), lambda: self._restart(node))
         elif kind == "cut" and len(world.nodes) > 1:
-            self._cut(node)
+            self._partition(node)
         elif kind == "blackout":
-            self._black_out()
+            self._simulate_power_outage()
         elif kind == "wipe" and len(world.nodes) > 1:
             self._wipe(node)
         elif kind == "clock":
-            node.clock_seconds += rng.uniform(-5000, 5000)
+            node.clock_offset_seconds += rng.uniform(-5000, 5000)
         elif kind == "freeze" and node.is_alive and not node.is_frozen:
             node.freeze(rng.choice([0.3, 2.0, 6.0, 14.0]))
         elif kind == "files":
-            world.note(node.name, "model files deleted")
+            world.log_trace(node.name, "model files deleted")
             node.files.clear()
         elif kind == "disk":
-            world.note(node.name, "disk fails")
+            world.log_trace(node.name, "disk fails")
             node.disk.is_failing = True
-            world.later(rng.uniform(0.1, 4.0), lambda: self._mend(node))
+            world.call_later(rng.uniform(0.1, 4.0), lambda: self._repair_disk(node))
         elif kind == "runner" and node.is_alive and node.executor.processes:
             process = rng.choice(list(node.executor.processes.values()))
-            world.note(node.name, f"runner {process.runner_id} is killed")
+            world.log_trace(node.name, f"runner {process.runner_id} is killed")
             node.executor.crash(process)
 
-    def _cut(self, node: Shell) -> None:
+    def _partition(self, node: SimNode) -> None:
         world = self.world
         peers = [peer for peer in world.nodes if peer != node.name]
         targets = peers if world.chance(0.5) else [world.rng.choice(peers)]
         pairs = {(node.name, peer) for peer in targets} if world.chance(0.7) else set()
         pairs |= {(peer, node.name) for peer in targets} if world.chance(0.7) or not pairs else set()
-        world.note(node.name, f"is partitioned from {' '.join(targets)}")
-        world.cuts |= pairs
-        world.later(world.rng.choice([0.5, 3.0, 8.0, 20.0, 20.0]), lambda: self._heal(pairs))
+        world.log_trace(node.name, f"is partitioned from {' '.join(targets)}")
+        world.partitions |= pairs
+        world.call_later(world.rng.choice([0.5, 3.0, 8.0, 20.0, 20.0]), lambda: self._heal(pairs))
 
     def _heal(self, pairs: set[tuple[str, str]]) -> None:
-        self.world.note("", f"healed: {sorted(pairs)}")
-        self.world.cuts -= pairs
+        self.world.log_trace("", f"healed: {sorted(pairs)}")
+        self.world.partitions -= pairs
 
-    def _black_out(self) -> None:
+    def _simulate_power_outage(self) -> None:
         """Kill every node and restart each after a random delay."""
-        self.world.note("", "blackout")
+        self.world.log_trace("", "blackout")
         for node in self.world.nodes.values():
             if node.is_alive:
                 node.kill()
-            self.world.later(self.world.rng.uniform(0.5, 6.0), lambda node=node: self._revive(node))
+            self.world.call_later(self.world.rng.uniform(0.5, 6.0), lambda node=node: self._restart(node))
 
-    def _wipe(self, node: Shell) -> None:
+    def _wipe(self, node: SimNode) -> None:
         """Kill the node, erase its disk and restart it later. Voters and the seed node are exempt."""
         voters = {
             name for member in self.world.nodes.values() if member.incarnation for name in member.replica.state.voters
@@ -223,22 +225,22 @@ class Fate:
         if node.is_alive and node.seeds and node.name not in voters:
             node.kill()
             node.disk.wipe()
-            self.world.later(self.world.rng.choice([0.5, 15.0]), lambda: self._revive(node))
+            self.world.call_later(self.world.rng.choice([0.5, 15.0]), lambda: self._restart(node))
 
-    def _revive(self, node: Shell) -> None:
+    def _restart(self, node: SimNode) -> None:
         if not node.is_alive:
             node.start()
 
-    def _mend(self, node: Shell) -> None:
-        self.world.note(node.name, "disk recovered")
+    def _repair_disk(self, node: SimNode) -> None:
+        self.world.log_trace(node.name, "disk recovered")
         node.disk.is_failing = False
 
     def stop(self) -> None:
         """Clear network and disk faults and restart all stopped nodes."""
         world = self.world
-        world.note("", "faults stop")
-        world.drop = world.repeat = world.slow = 0.0
-        world.cuts.clear()
+        world.log_trace("", "faults stop")
+        world.drop_probability = world.duplicate_probability = world.slow_probability = 0.0
+        world.partitions.clear()
         for node in world.nodes.values():
-            node.disk.is_failing, node.disk.slow = False, 0.0
-            self._revive(node)
+            node.disk.is_failing, node.disk.slow_probability = False, 0.0
+            self._restart(node)

@@ -19,10 +19,10 @@ from exo_cli.engine.node.recorder import Recorder
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.consensus.replica import Replica
-    from tests.sim.node import Shell
+    from tests.sim.node import SimNode
 
 
-class BrokenPromiseError(AssertionError):
+class InvariantViolationError(AssertionError):
     """The simulated cluster violated an invariant."""
 
 
@@ -33,35 +33,37 @@ class World:
         self.rng = Random(seed)
         self.seed, self.now, self.steps = seed, 0.0, 0
         self.trace: deque[tuple[float, str, tuple[object, ...]]] = deque(maxlen=20000)
-        self.nodes: dict[str, Shell] = {}
-        self.follows: dict[tuple[str, str], set[str]] = {}
-        self.cuts: set[tuple[str, str]] = set()
-        self.drop = self.repeat = self.slow = 0.0
+        self.nodes: dict[str, SimNode] = {}
+        self.subscribers: dict[tuple[str, str], set[str]] = {}
+        self.partitions: set[tuple[str, str]] = set()
+        self.drop_probability = self.duplicate_probability = self.slow_probability = 0.0
         self.delay_seconds = 0.02
-        self.lines: dict[tuple[int, int], bytes] = {}
-        self.before: dict[tuple[int, int], int] = {}
+        self.log_lines: dict[tuple[int, int], bytes] = {}
+        self.previous_terms: dict[tuple[int, int], int] = {}
         self.hashes: dict[tuple[int, int], str] = {}
         self.masters: dict[int, str] = {}
-        self.undone: set[str] = set()
-        self.ended: set[str] = set()
+        self.rolled_back_instances: set[str] = set()
+        self.deleted_instances: set[str] = set()
         self.epochs = 0
         self.admin_operations = False
-        self.records: Path | None = None
+        self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
-        self._count = 0
+        self._sequence = 0
 
-    def door(self, node: "Shell") -> "Replica | Recorder":
+    def make_stepper(self, node: "SimNode") -> "Replica | Recorder":
         """Return the node's replica, wrapped in a Recorder if recording is enabled."""
-        if self.records is None:
+        if self.recording_dir is None:
             return node.replica
-        self.recorders.append(Recorder(self.records / f"{node.name}-{node.incarnation}", node.replica, node.seeds))
+        self.recorders.append(
+            Recorder(self.recording_dir / f"{node.name}-{node.incarnation}", node.replica, node.seeds)
+        )
         return self.recorders[-1]
 
-    def later(self, seconds: float, do: Callable[[], None]) -> None:
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         """Schedule a callback. Callbacks due at the same time run in FIFO order."""
-        self._count += 1
-        heapq.heappush(self._queue, (self.now + seconds, self._count, do))
+        self._sequence += 1
+        heapq.heappush(self._queue, (self.now + seconds, self._sequence, callback))
 
     def run(self, until: float) -> None:
         """Run scheduled callbacks until the virtual clock reaches `until`."""
@@ -70,18 +72,21 @@ class World:
             callback()
         self.now = until
 
-    def note(self, who: str, *parts: object) -> None:
+    def log_trace(self, source: str, *parts: object) -> None:
         """Append a trace entry, deferring formatting until the trace is read."""
-        self.trace.append((self.now, who, parts))
+        self.trace.append((self.now, source, parts))
 
-    def told(self, lines: int) -> list[str]:
+    def format_trace(self, lines: int) -> list[str]:
         """Format the last `lines` trace entries."""
         entries = list(self.trace)[max(0, len(self.trace) - lines) :]
-        return [f"{now:9.3f} {source:>3} {' '.join(_short(part) for part in parts)}" for now, source, parts in entries]
+        return [
+            f"{now:9.3f} {source:>3} {' '.join(_format_value(part) for part in parts)}"
+            for now, source, parts in entries
+        ]
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """Raise an invariant violation tagged with the seed and the virtual time."""
-        raise BrokenPromiseError(f"seed {self.seed}, {self.now:.3f} s: {why}")
+        raise InvariantViolationError(f"seed {self.seed}, {self.now:.3f} s: {reason}")
 
     def chance(self, probability: float) -> bool:
         """Return True with the given probability."""
@@ -89,58 +94,64 @@ class World:
 
     # Network
 
-    def is_cut(self, one: str, other: str) -> bool:
+    def is_partitioned(self, source: str, target: str) -> bool:
         """Return whether messages from `source` to `target` are blocked. Partitions can be one-way."""
-        return one != other and (one, other) in self.cuts
+        return source != target and (source, target) in self.partitions
 
-    def _delay(self) -> float:
-        if self.chance(self.slow):
+    def _sample_delay(self) -> float:
+        if self.chance(self.slow_probability):
             return self.rng.uniform(0.5, 7.0)
         return self.rng.uniform(0.0005, self.delay_seconds)
 
-    def at(self, address: str) -> "Shell | None":
+    def find_node(self, address: str) -> "SimNode | None":
         return self.nodes.get(address.partition(":")[0])
 
-    def publish(self, source: "Shell", publish: Publish) -> None:
+    def publish(self, source: "SimNode", publish: Publish) -> None:
         """Send a message to every subscriber, with independent loss, delay and duplication."""
         payload = encode_envelope(source.replica.build_envelope(publish.message))
-        for name in sorted(self.follows.get((source.address, publish.topic), ())):
+        for name in sorted(self.subscribers.get((source.address, publish.topic), ())):
             target = self.nodes[name]
-            copies = 2 if self.chance(self.repeat) else 1
+            copies = 2 if self.chance(self.duplicate_probability) else 1
             for _ in range(copies):
-                if not self.chance(self.drop):
-                    self.later(self._delay(), lambda target=target: self._hear(source, target, payload))
+                if not self.chance(self.drop_probability):
+                    self.call_later(
+                        self._sample_delay(), lambda target=target: self._deliver_published(source, target, payload)
+                    )
 
-    def _hear(self, source: "Shell", target: "Shell", payload: bytes) -> None:
-        if not self.is_cut(source.name, target.name):
-            target.hear(payload)
+    def _deliver_published(self, source: "SimNode", target: "SimNode", payload: bytes) -> None:
+        if not self.is_partitioned(source.name, target.name):
+            target.receive_message(payload)
 
-    def ask(self, source: "Shell", ask: SendRequest) -> None:
+    def send_request(self, source: "SimNode", request: SendRequest) -> None:
         """Send a request. The sender receives exactly one response or error."""
-        incarnation, payload = source.incarnation, encode_envelope(source.replica.build_envelope(ask.message))
-        target = self.at(ask.address)
-        self.later(ask.timeout_seconds, lambda: source.replied(incarnation, ask.request_id, None, "timeout"))
-        if target is None or not target.is_alive or self.chance(self.drop / 2):
-            self.later(0.01, lambda: source.replied(incarnation, ask.request_id, None, "connection refused"))
+        incarnation, payload = source.incarnation, encode_envelope(source.replica.build_envelope(request.message))
+        target = self.find_node(request.address)
+        self.call_later(
+            request.timeout_seconds, lambda: source.receive_response(incarnation, request.request_id, None, "timeout")
+        )
+        if target is None or not target.is_alive or self.chance(self.drop_probability / 2):
+            self.call_later(
+                0.01, lambda: source.receive_response(incarnation, request.request_id, None, "connection refused")
+            )
             return
 
-        def answer(message: Message) -> None:
+        def respond(message: Message) -> None:
             response = encode_envelope(target.replica.build_envelope(message))
-            if not self.chance(self.drop):
-                self.later(self._delay(), lambda: back(response))
+            if not self.chance(self.drop_probability):
+                self.call_later(self._sample_delay(), lambda: deliver_response(response))
 
-        def back(answered: bytes) -> None:
-            if not self.is_cut(target.name, source.name):
-                source.replied(incarnation, ask.request_id, answered, "")
+        def deliver_response(response: bytes) -> None:
+            if not self.is_partitioned(target.name, source.name):
+                source.receive_response(incarnation, request.request_id, response, "")
 
-        def arrive() -> None:
-            if not self.is_cut(source.name, target.name):
-                target.asked(payload, answer)
+        def deliver_request() -> None:
+            if not self.is_partitioned(source.name, target.name):
+                target.receive_request(payload, respond)
 
-        self.later(self._delay(), arrive)
+        self.call_later(self._sample_delay(), deliver_request)
 
 
-def _short(value: object) -> str:
+def _format_value(value: object) -> str:
     if not isinstance(value, BaseModel):
         return str(value)
     fields = value.model_dump(mode="json", exclude_none=True)

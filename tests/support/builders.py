@@ -15,15 +15,15 @@ from exo_cli.engine.core.tasks import TaskStatus, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts
 
 MIB = 1 << 20
-BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
+EPOCH = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def at(seconds: float) -> datetime:
+def wall_time(seconds: float) -> datetime:
     """Return the wall-clock time `seconds` after `EPOCH`."""
-    return BEGAN + timedelta(seconds=seconds)
+    return EPOCH + timedelta(seconds=seconds)
 
 
-def a_card(
+def make_card(
     model_id: str = "tiny", *, n_layers: int = 12, layer_bytes: int = 10 * MIB, **overrides: object
 ) -> ModelCard:
     """Build a model card with round sizes: no embedding, and 512 bytes of KV cache per token and layer."""
@@ -44,7 +44,7 @@ def a_card(
     return ModelCard.model_validate(fields)
 
 
-def a_node(name: str = "a", *, memory_bytes: int = 8192 * MIB, **overrides: object) -> NodeFacts:
+def make_node_facts(name: str = "a", *, memory_bytes: int = 8192 * MIB, **overrides: object) -> NodeFacts:
     """Build the facts of a node with all of its memory available."""
     facts: dict[str, object] = {
         "name": name,
@@ -60,11 +60,11 @@ def a_node(name: str = "a", *, memory_bytes: int = 8192 * MIB, **overrides: obje
     return NodeFacts.model_validate(facts)
 
 
-def an_instance(
+def make_instance(
     instance_id: str = "i", node_ids: Iterable[str] = ("a",), card: ModelCard | None = None, **overrides: object
 ) -> Instance:
     """Build an instance with one shard per node, in rank order. Runner IDs are `i-0`, `i-1`, ..."""
-    card, names = card or a_card(), tuple(node_ids)
+    card, names = card or make_card(), tuple(node_ids)
     boundaries = [card.n_layers * rank // len(names) for rank in range(len(names) + 1)]
     shards = tuple(
         Shard(
@@ -82,13 +82,13 @@ def an_instance(
     return Instance.model_validate(fields)
 
 
-def a_status(name: str, **fields: object) -> RunnerStatus:
+def make_status(name: str, **fields: object) -> RunnerStatus:
     """Build a runner status from its short name, e.g. "Ready"."""
     status: RunnerStatus = getattr(runners, f"Runner{name}")(**fields)
     return status
 
 
-NO_MODEL_NAMES = (
+INVALID_MODEL_NAMES = (
     "", ".", "..", "../../etc", "/etc/passwd", "a/../../b", "a/b/c", "org/", "org/..", "org/name@", "org/name@..",
     "-x", "org--tiny", "org/a--b", "org/a-", "org-/a", "org/tiny@a..b", "~/x", "%2e%2e", "a\x00b", "a\n",
     "org/tiny\n", "\x1b[2J", "a\u202eb", "x" * 300,
@@ -96,7 +96,9 @@ NO_MODEL_NAMES = (
 """Malformed model names, including path traversal attempts."""
 
 
-def a_download(node_id: str, model_id: str = "tiny", kind: str = "Completed", **overrides: object) -> DownloadProgress:
+def make_download(
+    node_id: str, model_id: str = "tiny", kind: str = "Completed", **overrides: object
+) -> DownloadProgress:
     """Build a download progress report. `kind` omits the "Download" prefix."""
     return DownloadProgress(
         node_id=node_id,
@@ -106,7 +108,7 @@ def a_download(node_id: str, model_id: str = "tiny", kind: str = "Completed", **
     )
 
 
-def a_task(
+def make_task(
     task_id: str = "t", instance_id: str = "i", status: TaskStatus = TaskStatus.PENDING, **overrides: object
 ) -> TextGeneration:
     return TextGeneration.model_validate(
@@ -114,17 +116,22 @@ def a_task(
     )
 
 
-def a_wish(card: ModelCard | None = None, **overrides: object) -> PlaceInstance:
-    return PlaceInstance.model_validate({"model_card": card or a_card(), **overrides})
+def make_place_command(card: ModelCard | None = None, **overrides: object) -> PlaceInstance:
+    return PlaceInstance.model_validate({"model_card": card or make_card(), **overrides})
 
 
-def a_record(event: Event, index: int = 0, *, term: int = 1, seconds: float = 0.0, **by: object) -> Record:
+def make_record(event: Event, index: int = 0, *, term: int = 1, seconds: float = 0.0, **by: object) -> Record:
     return Record(
-        index=index, term=term, at=at(seconds), by=By.model_validate({"node": "a", **by}), cause=None, event=event
+        index=index,
+        term=term,
+        at=wall_time(seconds),
+        by=By.model_validate({"node": "a", **by}),
+        cause=None,
+        event=event,
     )
 
 
-def a_state(
+def make_state(
     *,
     nodes: Mapping[str, NodeFacts] | Iterable[str] = ("a", "b", "c"),
     instances: Iterable[Instance] = (),
@@ -134,13 +141,16 @@ def a_state(
     tasks: Iterable[TextGeneration] = (),
 ) -> State:
     """Build a cluster state with master `a`. Runner statuses may be short names."""
-    facts = nodes if isinstance(nodes, Mapping) else {name: a_node(name) for name in nodes}
+    facts = nodes if isinstance(nodes, Mapping) else {name: make_node_facts(name) for name in nodes}
     state = State(index=100, term=1, cluster_id="c-test", master="a", voters=("a",))
     state.nodes = {name: Node(facts=node_facts, incarnation=1) for name, node_facts in facts.items()}
     state.instances = {instance.instance_id: instance for instance in instances}
     for runner_id, status in (runners or {}).items():
         state.runners[runner_id] = Runner(
-            status=a_status(status) if isinstance(status, str) else status, attempt=attempt, since_index=0, since=at(0)
+            status=make_status(status) if isinstance(status, str) else status,
+            attempt=attempt,
+            since_index=0,
+            since=wall_time(0),
         )
     for progress in downloads:
         state.downloads.setdefault(progress.node_id, {})[progress.model_id] = progress
@@ -148,12 +158,12 @@ def a_state(
     return state
 
 
-def a_local(node_id: str, state: State, runners: Mapping[str, str | RunnerStatus] | None = None) -> LocalState:
+def make_local_state(node_id: str, state: State, runners: Mapping[str, str | RunnerStatus] | None = None) -> LocalState:
     """Build a node's local runner state. A runner missing from `state` gets a single-node instance."""
     local = LocalState(node_id)
     for runner_id, status in (runners or {}).items():
-        instance = state.instance_of_runner(runner_id) or an_instance(runner_id.rpartition("-")[0], (node_id,))
-        resolved = a_status(status) if isinstance(status, str) and status else status
+        instance = state.instance_of_runner(runner_id) or make_instance(runner_id.rpartition("-")[0], (node_id,))
+        resolved = make_status(status) if isinstance(status, str) and status else status
         local.runners[runner_id] = runner = LocalRunner(
             runner_id, instance, attempt=1, status=None if isinstance(resolved, str) else resolved
         )

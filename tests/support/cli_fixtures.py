@@ -18,7 +18,7 @@ PROGRAM = Path(sys.executable).with_name("exo")
 
 
 @dataclass(frozen=True)
-class Ended:
+class CommandResult:
     """Exit code, stdout and stderr of a CLI invocation."""
 
     code: int
@@ -35,9 +35,9 @@ def default_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def home(own_home: Path) -> Path:
+def home(isolated_home: Path) -> Path:
     """The EXO_HOME of this test."""
-    return own_home / "exo"
+    return isolated_home / "exo"
 
 
 @pytest.fixture
@@ -47,10 +47,12 @@ def program_path() -> Path:
 
 
 @pytest.fixture
-def exo(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Ended]:
+def exo(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Callable[..., CommandResult]:
     """Run the CLI in process. `stdin` is supplied as a file and defaults to /dev/null."""
 
-    def run(*argv: str, stdin: str | bytes | None = None) -> Ended:
+    def run(*argv: str, stdin: str | bytes | None = None) -> CommandResult:
         stdin_path = Path(os.devnull)
         if stdin is not None:
             stdin_path = tmp_path / "stdin"
@@ -59,16 +61,16 @@ def exo(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
             patch.setattr(sys, "stdin", file)
             code = main(list(argv))
         captured = capsys.readouterr()
-        return Ended(code, captured.out, captured.err)
+        return CommandResult(code, captured.out, captured.err)
 
     return run
 
 
 @pytest.fixture
-def program() -> Callable[..., Ended]:
+def program() -> Callable[..., CommandResult]:
     """Run the CLI as a subprocess. `stdin` is piped and defaults to /dev/null."""
 
-    def run(*argv: str, stdin: str | bytes | None = None, timeout: float = 30, **environment: str) -> Ended:
+    def run(*argv: str, stdin: str | bytes | None = None, timeout: float = 30, **environment: str) -> CommandResult:
         data = stdin.encode() if isinstance(stdin, str) else stdin
         process = subprocess.run(
             [PROGRAM, *argv],
@@ -79,7 +81,7 @@ def program() -> Callable[..., Ended]:
             timeout=timeout,
             check=False,
         )
-        return Ended(process.returncode, process.stdout.decode(), process.stderr.decode())
+        return CommandResult(process.returncode, process.stdout.decode(), process.stderr.decode())
 
     return run
 

@@ -19,24 +19,24 @@ CONFIG = {
     "max_position_embeddings": 512,
 }  # fmt: skip
 COMMIT = "c" * 40
-LARGE = "model.safetensors"
+WEIGHTS_FILE = "model.safetensors"
 
 
-def safetensors(size: int, seed: int = 0) -> bytes:
+def make_safetensors(size: int, seed: int = 0) -> bytes:
     """Build a safetensors file with one tensor of `size` pseudorandom bytes."""
     header = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
     return len(header).to_bytes(8, "little") + header + Random(seed).randbytes(size)
 
 
-WEIGHTS = safetensors(1 << 20)
-NEEDED = {
+WEIGHTS = make_safetensors(1 << 20)
+REQUIRED_FILES = {
     "config.json": json.dumps(CONFIG).encode(),
-    LARGE: WEIGHTS,
+    WEIGHTS_FILE: WEIGHTS,
     "tokenizer.json": b"{}",
 }
 CARD = card_from_config("org/tiny", CONFIG, len(WEIGHTS), commit=COMMIT)
 FILES = {
-    **NEEDED,
+    **REQUIRED_FILES,
     "modeling_evil.py": b"raise SystemExit",
     "onnx/model.onnx": b"x" * 100,
     "consolidated.safetensors": b"y" * 100,
@@ -44,34 +44,40 @@ FILES = {
 }
 
 # Four layers in three files. A middle rank needs only the second file, which the first rank does not need.
-_HELD = {
+_TENSORS_BY_FILE = {
     "model-1.safetensors": ("model.embed_tokens.weight", "model.layers.0.w", "model.layers.1.w"),
     "model-2.safetensors": ("model.layers.1.v", "model.layers.2.w"),
     "model-3.safetensors": ("model.layers.3.w", "model.norm.weight"),
 }
-CUT_CONFIG = CONFIG | {"num_hidden_layers": 4}
-CUT = {
-    "config.json": json.dumps(CUT_CONFIG).encode(),
+SHARDED_CONFIG = CONFIG | {"num_hidden_layers": 4}
+SHARDED_FILES = {
+    "config.json": json.dumps(SHARDED_CONFIG).encode(),
     "tokenizer.json": b"{}",
     "model.safetensors.index.json": json.dumps(
-        {"weight_map": {name: file for file, names in _HELD.items() for name in names}}
+        {"weight_map": {name: file for file, names in _TENSORS_BY_FILE.items() for name in names}}
     ).encode(),
-    **{file: safetensors(100_000, seed) for seed, file in enumerate(_HELD)},
+    **{file: make_safetensors(100_000, seed) for seed, file in enumerate(_TENSORS_BY_FILE)},
 }
-CUT_CARD = card_from_config("org/tiny", CUT_CONFIG, sum(len(CUT[file]) for file in _HELD), commit=COMMIT)
+SHARDED_CARD = card_from_config(
+    "org/tiny", SHARDED_CONFIG, sum(len(SHARDED_FILES[file]) for file in _TENSORS_BY_FILE), commit=COMMIT
+)
 
 
-def cut_files(*numbers: int) -> dict[str, bytes]:
+def select_sharded_files(*numbers: int) -> dict[str, bytes]:
     """Return the sharded model's metadata files plus the weight files with the given numbers."""
-    return {name: content for name, content in CUT.items() if name not in _HELD or int(name[6]) in numbers}
+    return {
+        name: content
+        for name, content in SHARDED_FILES.items()
+        if name not in _TENSORS_BY_FILE or int(name[6]) in numbers
+    }
 
 
 @dataclass(frozen=True)
-class Asked:
+class RecordedRequest:
     """The path and the Range, Authorization and Host headers of a received request."""
 
     path: str
-    span: str | None
+    byte_range: str | None
     token: str | None
     host: str
 
@@ -81,7 +87,7 @@ class Asked:
 
 
 @dataclass
-class Hub:
+class FakeHub:
     """Hub contents and injected faults. Except for `status`, faults affect only the weights file.
 
     Attributes:
@@ -106,143 +112,152 @@ class Hub:
     files: dict[str, bytes] = field(default_factory=lambda: dict(FILES))
     commit: str = COMMIT
     status: int | None = None
-    fails: list[int] = field(default_factory=list)
+    error_statuses: list[int] = field(default_factory=list)
     headers: Mapping[str, str] = field(default_factory=dict)
-    closes: int | None = None
-    closes_by: Random | None = None
-    stalls: int | None = None
-    trickles: int | None = None
-    times: int = 1
+    close_at: int | None = None
+    close_rng: Random | None = None
+    stall_at: int | None = None
+    trickle_at: int | None = None
+    fault_count: int = 1
     ranges: str = "honored"
-    wrong: int = 0
-    longer: bytes = b""
+    corrupt_count: int = 0
+    extra_bytes: bytes = b""
     etag: str = '"{}"'
-    elsewhere: bool = False
+    redirect: bool = False
     lists_sizes: bool = True
-    at_once: int = 1000
-    found: object = None
-    slowness_seconds: float = 0.0
+    max_concurrent: int = 1000
+    search_results: object = None
+    chunk_delay_seconds: float = 0.0
 
     url: str = ""
-    asked: list[Asked] = field(default_factory=list)
+    requests: list[RecordedRequest] = field(default_factory=list)
     served_bytes: int = 0
-    _open: int = 0
+    _in_flight: int = 0
     _released: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def spans(self, file: str = LARGE) -> list[str | None]:
+    def requested_ranges(self, file: str = WEIGHTS_FILE) -> list[str | None]:
         """Return the Range header of each request for `file`."""
-        return [request.span for request in self.asked if request.file == file]
+        return [request.byte_range for request in self.requests if request.file == file]
 
     def release(self) -> None:
         """Unblock stalled connections."""
         self._released.set()
 
-    def answer(self, request: Any) -> None:
-        recorded = Asked(
+    def handle_request(self, request: Any) -> None:
+        recorded = RecordedRequest(
             request.path, request.headers.get("Range"), request.headers.get("Authorization"), request.headers["Host"]
         )
-        self.asked.append(recorded)
+        self.requests.append(recorded)
         if self.status:
             return self._send(request, self.status, b'{"error": "no"}', self.headers)
         if recorded.path.startswith("/api/models?"):
-            return self._send(request, 200, json.dumps(self.found).encode())
+            return self._send(request, 200, json.dumps(self.search_results).encode())
         if recorded.path.startswith("/api/models/org/tiny/revision/"):
-            return self._send(request, 200, self._listing())
+            return self._send(request, 200, self._build_listing())
         content = self.files.get(recorded.path.partition(f"/org/tiny/resolve/{self.commit}/")[2])
         if content is None:
             return self._send(request, 404, b"{}", {"X-Error-Code": "EntryNotFound"})
-        if recorded.file != LARGE:
-            return self._send(request, 200, content, {"ETag": f'"{git_blob(content)}"'})
+        if recorded.file != WEIGHTS_FILE:
+            return self._send(request, 200, content, {"ETag": f'"{git_blob_id(content)}"'})
         with self._lock:
-            self._open += 1
+            self._in_flight += 1
         try:
-            return self._send_large(request, recorded, content)
+            return self._send_weights(request, recorded, content)
         finally:
             with self._lock:
-                self._open -= 1
+                self._in_flight -= 1
 
-    def _listing(self) -> bytes:
+    def _build_listing(self) -> bytes:
         siblings: list[dict[str, object]] = []
         for name, content in self.files.items():
             entry: dict[str, object] = {"rfilename": name}
             if self.lists_sizes:
-                entry |= {"size": len(content), "blobId": git_blob(content)}
+                entry |= {"size": len(content), "blobId": git_blob_id(content)}
                 if name.endswith(".safetensors"):
                     entry["lfs"] = {"sha256": sha256(content), "size": len(content), "pointerSize": 1}
             siblings.append(entry)
         return json.dumps({"id": "org/tiny", "sha": self.commit, "siblings": siblings}).encode()
 
-    def _send_large(self, request: Any, asked: Asked, text: bytes) -> None:
-        if self.fails or self._open > self.at_once:
-            return self._send(request, self.fails.pop(0) if self.fails else 429, b"<html>not now</html>", self.headers)
-        headers = {"ETag": self.etag.format(sha256(text))}
-        if self.elsewhere and "localhost" not in asked.host:
-            location = self.url.replace("127.0.0.1", "localhost") + asked.path
+    def _send_weights(self, request: Any, recorded: RecordedRequest, content: bytes) -> None:
+        if self.error_statuses or self._in_flight > self.max_concurrent:
+            return self._send(
+                request,
+                self.error_statuses.pop(0) if self.error_statuses else 429,
+                b"<html>not now</html>",
+                self.headers,
+            )
+        headers = {"ETag": self.etag.format(sha256(content))}
+        if self.redirect and "localhost" not in recorded.host:
+            location = self.url.replace("127.0.0.1", "localhost") + recorded.path
             return self._send(request, 302, b"", {"Location": location, "X-Linked-Etag": headers["ETag"]})
-        if self.wrong:
-            self.wrong -= 1
-            text = bytes(len(text) - 1) + b"x"
-        text += self.longer
-        start = int(asked.span.removeprefix("bytes=").rstrip("-")) if asked.span and self.ranges != "ignored" else 0
-        if asked.span and (self.ranges == "refused" or start >= len(text)):
+        if self.corrupt_count:
+            self.corrupt_count -= 1
+            content = bytes(len(content) - 1) + b"x"
+        content += self.extra_bytes
+        start = (
+            int(recorded.byte_range.removeprefix("bytes=").rstrip("-"))
+            if recorded.byte_range and self.ranges != "ignored"
+            else 0
+        )
+        if recorded.byte_range and (self.ranges == "refused" or start >= len(content)):
             return self._send(request, 416, b"<html>no such range</html>")
         if start:
-            headers["Content-Range"] = f"bytes {start}-{len(text) - 1}/{len(text)}"
-        self._head(request, 206 if start else 200, len(text) - start, headers)
-        return self._send_body(request, text, start)
+            headers["Content-Range"] = f"bytes {start}-{len(content) - 1}/{len(content)}"
+        self._send_headers(request, 206 if start else 200, len(content) - start, headers)
+        return self._send_body(request, content, start)
 
-    def _send_body(self, request: Any, text: bytes, start: int) -> None:
-        end = len(text) if self.closes_by is None else self.closes_by.randint(start, len(text))
-        faults = [offset for offset in (self.closes, self.stalls, self.trickles) if offset is not None]
-        if faults and self.times:
-            self.times -= 1
+    def _send_body(self, request: Any, content: bytes, start: int) -> None:
+        end = len(content) if self.close_rng is None else self.close_rng.randint(start, len(content))
+        faults = [offset for offset in (self.close_at, self.stall_at, self.trickle_at) if offset is not None]
+        if faults and self.fault_count:
+            self.fault_count -= 1
             end = max(start, *faults)
         for offset in range(start, end, 1 << 16):
-            self._write(request, text[offset : min(end, offset + (1 << 16))])
-            if self.slowness_seconds:
-                time.sleep(self.slowness_seconds)
-        if end == self.stalls:
+            self._write(request, content[offset : min(end, offset + (1 << 16))])
+            if self.chunk_delay_seconds:
+                time.sleep(self.chunk_delay_seconds)
+        if end == self.stall_at:
             self._released.wait(30)
-        while end == self.trickles and end < len(text) and not self._released.wait(0.02):
+        while end == self.trickle_at and end < len(content) and not self._released.wait(0.02):
             self._write(request, b"t")
 
-    def _write(self, request: Any, piece: bytes) -> None:
-        request.wfile.write(piece)
+    def _write(self, request: Any, chunk: bytes) -> None:
+        request.wfile.write(chunk)
         with self._lock:
-            self.served_bytes += len(piece)
+            self.served_bytes += len(chunk)
 
-    def _head(self, request: Any, status: int, length: int, headers: Mapping[str, str]) -> None:
+    def _send_headers(self, request: Any, status: int, length: int, headers: Mapping[str, str]) -> None:
         request.send_response(status)
         for name, value in {"Content-Length": str(length), **headers}.items():
             request.send_header(name, value)
         request.end_headers()
 
-    def _send(self, request: Any, status: int, text: bytes, headers: Mapping[str, str] | None = None) -> None:
-        self._head(request, status, len(text), headers or {})
-        request.wfile.write(text)
+    def _send(self, request: Any, status: int, content: bytes, headers: Mapping[str, str] | None = None) -> None:
+        self._send_headers(request, status, len(content), headers or {})
+        request.wfile.write(content)
 
 
 @lru_cache(maxsize=64)
-def sha256(text: bytes) -> str:
+def sha256(content: bytes) -> str:
     """Return the hash that identifies an LFS file on the hub."""
-    return hashlib.sha256(text).hexdigest()
+    return hashlib.sha256(content).hexdigest()
 
 
 @lru_cache(maxsize=64)
-def git_blob(text: bytes) -> str:
+def git_blob_id(content: bytes) -> str:
     """Return the hash that identifies a non-LFS file on the hub."""
-    return hashlib.sha1(b"blob %d\0" % len(text) + text).hexdigest()
+    return hashlib.sha1(b"blob %d\0" % len(content) + content).hexdigest()
 
 
 @contextmanager
-def running(hub: Hub) -> Iterator[Hub]:
+def serve_hub(hub: FakeHub) -> Iterator[FakeHub]:
     """Serve `hub` from a background thread for the duration of the block."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             with suppress(ConnectionError):
-                hub.answer(self)
+                hub.handle_request(self)
 
         def log_message(self, *_: object) -> None:
             pass

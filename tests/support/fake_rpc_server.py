@@ -29,7 +29,7 @@ HELLO: Message = {
 }
 
 
-def result(value: Message) -> Method:
+def reply_with(value: Message) -> Method:
     """Build an RPC method that returns `value` immediately."""
 
     def method(_params: Message) -> Generator[Message, None, Message]:
@@ -39,32 +39,32 @@ def result(value: Message) -> Method:
     return method
 
 
-def error(reason: ExoError) -> Method:
+def fail_with(exception: ExoError) -> Method:
     """Build an RPC method that raises `exception`."""
 
     def method(_params: Message) -> Generator[Message, None, Message]:
-        raise reason
+        raise exception
         yield {}
 
     return method
 
 
-def script(*events: Message, ends: Message | ExoError | None) -> Method:
+def reply_with_events(*events: Message, outcome: Message | ExoError | None) -> Method:
     """Build an RPC method that streams `events`, then returns or raises `outcome`. None blocks forever."""
 
     def method(_params: Message) -> Generator[Message, None, Message]:
         yield from events
-        if ends is None:
+        if outcome is None:
             threading.Event().wait()
-        if isinstance(ends, ExoError):
-            raise ends
-        return ends or {}
+        if isinstance(outcome, ExoError):
+            raise outcome
+        return outcome or {}
 
     return method
 
 
 STARTED: Message = {"type": "started", "task_id": "t-1", "instance_id": "i-abc", "model": "smollm2", "node_id": "n-a"}
-ANSWER: Message = {
+CHAT_RESULT: Message = {
     "task_id": "t-1",
     "instance_id": "i-abc",
     "model": "smollm2",
@@ -74,17 +74,32 @@ ANSWER: Message = {
 }
 
 
-def chunks(*texts: str) -> list[Message]:
+def make_chunk_events(*texts: str) -> list[Message]:
     return [{"type": "chunk", "sequence": sequence, "text": text} for sequence, text in enumerate(texts)]
 
 
-def answers(*texts: str) -> Method:
+def reply_with_chat(*texts: str) -> Method:
     """Build a chat method that waits, starts, streams `texts` and succeeds."""
-    return script({"type": "waiting", "text": "smollm2 is busy"}, STARTED, *chunks(*texts), ends={"item": ANSWER})
+    return reply_with_events(
+        {"type": "waiting", "text": "smollm2 is busy"},
+        STARTED,
+        *make_chunk_events(*texts),
+        outcome={"item": CHAT_RESULT},
+    )
 
 
-CALL: Message = {"type": "call", "sequence": 3, "id": "c1", "name": "weather", "arguments": '{"city": "Rome"}'}
-ACTING: list[Message] = [{"type": "reasoning", "sequence": 0, "text": "so"}, *chunks("Let me", " see"), CALL]
+TOOL_CALL_EVENT: Message = {
+    "type": "call",
+    "sequence": 3,
+    "id": "c1",
+    "name": "weather",
+    "arguments": '{"city": "Rome"}',
+}
+TOOL_USE_EVENTS: list[Message] = [
+    {"type": "reasoning", "sequence": 0, "text": "so"},
+    *make_chunk_events("Let me", " see"),
+    TOOL_CALL_EVENT,
+]
 """A response with reasoning, text and a tool call."""
 
 
@@ -95,13 +110,13 @@ class FakeNode:
         """Start listening. With `hello=None`, accept connections but never respond."""
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.methods, self.hello = methods, hello
-        self.asked: list[Message] = []
-        self.connections = self._present = 0
+        self.requests: list[Message] = []
+        self.connections = self._active_clients = 0
         self.path = path
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(os.fspath(path))
         self._listener.listen()
-        self._open: list[socket.socket] = []
+        self._sockets: list[socket.socket] = []
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
@@ -110,28 +125,28 @@ class FakeNode:
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self.path.unlink(missing_ok=True)
-        for connection in self._open:
+        for connection in self._sockets:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
-    def wait_asked(self, frame: Message, seconds: float = 5) -> None:
+    def wait_for_frame(self, frame: Message, seconds: float = 5) -> None:
         deadline = time.monotonic() + seconds
-        while frame not in self.asked:
-            assert time.monotonic() < deadline, self.asked
+        while frame not in self.requests:
+            assert time.monotonic() < deadline, self.requests
             time.sleep(0.01)
 
-    def wait_questions(self, count: int, seconds: float = 10) -> None:
+    def wait_for_requests(self, count: int, seconds: float = 10) -> None:
         """Wait until `count` requests have arrived, not counting cancellations."""
         deadline = time.monotonic() + seconds
-        while sum("method" in frame for frame in self.asked) < count:
-            assert time.monotonic() < deadline, self.asked
+        while sum("method" in frame for frame in self.requests) < count:
+            assert time.monotonic() < deadline, self.requests
             time.sleep(0.01)
 
-    def wait_left(self, seconds: float = 5, but: int = 0) -> None:
+    def wait_for_disconnect(self, seconds: float = 5, remaining: int = 0) -> None:
         """Wait until at most `remaining` clients are connected."""
         deadline = time.monotonic() + seconds
-        while self._present > but:
-            assert time.monotonic() < deadline, f"{self._present} clients are still connected"
+        while self._active_clients > remaining:
+            assert time.monotonic() < deadline, f"{self._active_clients} clients are still connected"
             time.sleep(0.01)
 
     def __enter__(self) -> "FakeNode":
@@ -144,30 +159,30 @@ class FakeNode:
         with contextlib.suppress(OSError):
             while True:
                 connection, _ = self._listener.accept()
-                self._open.append(connection)
+                self._sockets.append(connection)
                 self.connections += 1
                 threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
-        with contextlib.suppress(OSError), self._counted(), connection, connection.makefile("rb") as lines:
+        with contextlib.suppress(OSError), self._track_client(), connection, connection.makefile("rb") as lines:
             if self.hello is None:
                 threading.Event().wait()
             self._send(connection, {"hello": self.hello})
             for line in lines:
                 frame = json.loads(line)
-                self.asked.append(frame)
+                self.requests.append(frame)
                 if "method" in frame:
-                    threading.Thread(target=self._answer, args=(connection, frame), daemon=True).start()
+                    threading.Thread(target=self._handle_request, args=(connection, frame), daemon=True).start()
 
     @contextlib.contextmanager
-    def _counted(self) -> Iterator[None]:
-        self._present += 1
+    def _track_client(self) -> Iterator[None]:
+        self._active_clients += 1
         try:
             yield
         finally:
-            self._present -= 1
+            self._active_clients -= 1
 
-    def _answer(self, connection: socket.socket, frame: Message) -> None:
+    def _handle_request(self, connection: socket.socket, frame: Message) -> None:
         with contextlib.suppress(OSError):
             events = self.methods[frame["method"]](frame.get("params") or {})
             try:

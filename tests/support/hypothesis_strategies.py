@@ -27,26 +27,34 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge
-from tests.support.builders import a_card, a_download, a_node, a_record, a_status, a_task, an_instance
+from tests.support.builders import (
+    make_card,
+    make_download,
+    make_instance,
+    make_node_facts,
+    make_record,
+    make_status,
+    make_task,
+)
 
 NODES, INSTANCES, TASKS, MODELS = "abc", ("i", "j"), ("t1", "t2"), ("tiny", "other")
 NODE, INSTANCE = st.sampled_from(NODES), st.sampled_from(INSTANCES)
 RUNNER = st.sampled_from([f"{instance_id}-{rank}" for instance_id in INSTANCES for rank in (0, 1)])
-STATUS = st.sampled_from([a_status(name.removeprefix("Runner")) for name in TRANSITIONS])
-PLACED = st.builds(
-    an_instance,
+STATUS = st.sampled_from([make_status(name.removeprefix("Runner")) for name in TRANSITIONS])
+PLACED_INSTANCE = st.builds(
+    make_instance,
     INSTANCE,
     st.sampled_from([("a",), ("a", "b"), ("b", "c")]),
-    st.sampled_from([a_card(model_id) for model_id in MODELS]),
+    st.sampled_from([make_card(model_id) for model_id in MODELS]),
 )
-FACTS = st.builds(a_node, NODE, memory_bytes=st.sampled_from([1 << 30, 1 << 33]))
+FACTS = st.builds(make_node_facts, NODE, memory_bytes=st.sampled_from([1 << 30, 1 << 33]))
 PROGRESS = st.builds(
-    a_download, NODE, st.sampled_from(MODELS), st.sampled_from(["Pending", "Ongoing", "Completed", "Failed"])
+    make_download, NODE, st.sampled_from(MODELS), st.sampled_from(["Pending", "Ongoing", "Completed", "Failed"])
 )
-TASK = st.builds(a_task, st.sampled_from(TASKS), INSTANCE, st.sampled_from(TaskStatus))
+TASK = st.builds(make_task, st.sampled_from(TASKS), INSTANCE, st.sampled_from(TaskStatus))
 EDGE = st.builds(Edge, source=NODE, sink=NODE, address=st.sampled_from(["x:1", "y:1"]))
 EVENTS = st.one_of(
-    st.builds(InstanceCreated, instance=PLACED),
+    st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),
     st.builds(KeepAliveChanged, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
     st.builds(RunnerStatusUpdated, runner_id=RUNNER, runner_status=STATUS, attempt=st.none() | st.integers(0, 3)),
@@ -74,7 +82,7 @@ EVENTS = st.one_of(
 STEPS = st.tuples(EVENTS, st.sampled_from([0.0, 1.0, 70.0]), st.sampled_from([None, None, "c1", "c2"]))
 LOGS = st.lists(STEPS, max_size=25).map(
     lambda steps: [
-        a_record(event, index, seconds=index * wait, command_id=command_id)
+        make_record(event, index, seconds=index * wait, command_id=command_id)
         for index, (event, wait, command_id) in enumerate(steps)
     ]
 )

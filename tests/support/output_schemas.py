@@ -8,24 +8,24 @@ import jsonschema_rs
 from exo_cli import schemas
 
 
-def judged(written: str, kind: str | None = None) -> dict[str, Any]:
+def validate_output(output: str, kind: str | None = None) -> dict[str, Any]:
     """Parse JSON output, assert that it matches its schema with no undeclared fields, and return it.
 
     Pass `kind` for a document that has no "kind" field.
     """
-    document = json.loads(written)
+    document = json.loads(output)
     kind = kind or document.get("kind", schemas.ERROR_KIND)
-    schema = closed(json.loads(schemas.read_schema(kind)))
+    schema = forbid_extra_properties(json.loads(schemas.read_schema(kind)))
     errors = [f"{error.instance_path}: {error.message}" for error in jsonschema_rs.iter_errors(schema, document)]
     assert not errors, (kind, errors)
     return document
 
 
-def closed(schema: Any) -> Any:
+def forbid_extra_properties(schema: Any) -> Any:
     """Return a copy of `schema` in which objects default to `additionalProperties: false`."""
     if isinstance(schema, list):
-        return [closed(value) for value in schema]
+        return [forbid_extra_properties(value) for value in schema]
     if not isinstance(schema, dict):
         return schema
-    strict = {key: closed(value) for key, value in schema.items()}
+    strict = {key: forbid_extra_properties(value) for key, value in schema.items()}
     return {"additionalProperties": False} | strict if isinstance(schema.get("properties"), dict) else strict

@@ -20,7 +20,7 @@ printf "%s\\n" "$@" > {argv_file}.new
 mv {argv_file}.new {argv_file}
 """
 # For each shell: arguments that skip user configuration, and setup commands.
-BEGINNINGS = {
+STARTUP = {
     "bash": (["--norc", "--noprofile", "-i"], [f"PS1='{PROMPT}'", "source {scripts}/exo.bash"]),
     "zsh": (
         ["-f", "-i"],
@@ -49,19 +49,19 @@ set show-all-if-ambiguous on
 class Shell:
     """An interactive shell with the exo completions loaded."""
 
-    def __init__(self, name: str, program: Path, folder: Path) -> None:
-        self.name, self._heard, self._marks = name, folder / "argv", cycle("QWYZVUNO")
-        recorder = folder / "bin" / "exo"
+    def __init__(self, name: str, program: Path, directory: Path) -> None:
+        self.name, self._argv_file, self._markers = name, directory / "argv", cycle("QWYZVUNO")
+        recorder = directory / "bin" / "exo"
         recorder.parent.mkdir()
-        recorder.write_text(RECORDER.format(program=program, argv_file=self._heard))
+        recorder.write_text(RECORDER.format(program=program, argv_file=self._argv_file))
         recorder.chmod(0o755)
-        (folder / "inputrc").write_text(READLINE)
-        argv, setup_lines = BEGINNINGS[name]
+        (directory / "inputrc").write_text(READLINE)
+        argv, setup_lines = STARTUP[name]
         environment = {
             **os.environ,
             "PATH": f"{recorder.parent}:/usr/bin:/bin",
-            "HOME": str(folder),
-            "INPUTRC": str(folder / "inputrc"),
+            "HOME": str(directory),
+            "INPUTRC": str(directory / "inputrc"),
             "TERM": "xterm",
         }
         path = shutil.which(name)
@@ -70,7 +70,7 @@ class Shell:
             # Python warns about forking while threads run (a fake node's). This child execs immediately.
             warnings.simplefilter("ignore", DeprecationWarning)
             self.terminal = pexpect.spawn(
-                path, argv, env=environment, cwd=str(folder), encoding="utf-8", timeout=20, dimensions=(40, 200)
+                path, argv, env=environment, cwd=str(directory), encoding="utf-8", timeout=20, dimensions=(40, 200)
             )
         self.terminal.delaybeforesend = None
         for line in setup_lines:
@@ -86,22 +86,22 @@ class Shell:
         """Erase the current line with Ctrl-U."""
         self.type("\x15")
 
-    def completed(self, line: str) -> list[str]:
+    def complete_line(self, line: str) -> list[str]:
         """Type `line`, press TAB and Enter, and return the arguments that `exo` receives."""
-        self._heard.unlink(missing_ok=True)
+        self._argv_file.unlink(missing_ok=True)
         self.type(f"{line}\t\r")
         deadline = time.monotonic() + 10
-        while not self._heard.exists():
+        while not self._argv_file.exists():
             assert time.monotonic() < deadline, f"{self.name} ran nothing: {self.terminal.before!r}"
             time.sleep(0.01)
-        return self._heard.read_text().splitlines()
+        return self._argv_file.read_text().splitlines()
 
-    def tab_seconds(self, line: str) -> float:
+    def time_completion(self, line: str) -> float:
         """Return the seconds from pressing TAB until the shell echoes the next key."""
         self.type(line)
         self.terminal.expect_exact(line.split()[-1])
         # Rotate markers so that a redraw of an earlier line does not match.
-        marker = next(self._marks)
+        marker = next(self._markers)
         start = time.perf_counter()
         self.type(f"\t{marker}")
         self.terminal.expect_exact(marker)

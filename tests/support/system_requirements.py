@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 
-def needs(*programs: str) -> None:
+def require_programs(*programs: str) -> None:
     """Skip the test if a program is missing, or fail it if EXO_TEST_NEED_ALL is set."""
     for program in programs:
         if shutil.which(program) is None:

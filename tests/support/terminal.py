@@ -12,40 +12,40 @@ class Terminal:
     """A subprocess attached to a pseudo-terminal."""
 
     def __init__(self, program, *argv):
-        self.terminal, self.other = pty.openpty()
-        termios.tcsetwinsize(self.terminal, (30, 120))
-        self.before = termios.tcgetattr(self.other)
+        self.master_fd, self.slave_fd = pty.openpty()
+        termios.tcsetwinsize(self.master_fd, (30, 120))
+        self.initial_attributes = termios.tcgetattr(self.slave_fd)
         self.process = subprocess.Popen(
             [program, *argv],
-            stdin=self.other,
-            stdout=self.other,
-            stderr=self.other,
+            stdin=self.slave_fd,
+            stdout=self.slave_fd,
+            stderr=self.slave_fd,
             env={**os.environ, "TERM": "xterm"},
             start_new_session=True,
         )
-        self.seen = ""
+        self.output = ""
 
-    def press(self, keys, shows):
+    def press(self, keys, expected):
         """Send `keys` and wait until `expected` appears in the new output."""
-        self.seen = ""
-        os.write(self.terminal, keys.encode())
-        self.wait_shows(shows)
+        self.output = ""
+        os.write(self.master_fd, keys.encode())
+        self.wait_for_output(expected)
 
-    def wait_shows(self, text):
+    def wait_for_output(self, text):
         deadline = time.monotonic() + 10
-        while text not in self.seen:
-            assert time.monotonic() < deadline, self.seen
-            if select.select([self.terminal], [], [], 0.1)[0]:
-                self.seen += os.read(self.terminal, 65536).decode(errors="replace")
+        while text not in self.output:
+            assert time.monotonic() < deadline, self.output
+            if select.select([self.master_fd], [], [], 0.1)[0]:
+                self.output += os.read(self.master_fd, 65536).decode(errors="replace")
 
-    def wait_ends(self):
-        self.wait_shows("\x1b[?1049l")
+    def wait_for_exit(self):
+        self.wait_for_output("\x1b[?1049l")
         code = self.process.wait(10)
-        assert termios.tcgetattr(self.other) == self.before
+        assert termios.tcgetattr(self.slave_fd) == self.initial_attributes
         return code
 
     def close(self):
         self.process.kill()
         self.process.wait()
-        os.close(self.terminal)
-        os.close(self.other)
+        os.close(self.master_fd)
+        os.close(self.slave_fd)

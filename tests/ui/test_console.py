@@ -49,7 +49,7 @@ def test_json_escapes_control_characters_losslessly(text: str, indent: int | Non
     assert json.loads(encoded) == {"name": text, text: [1]}
 
 
-class _Terminal(io.StringIO):
+class _FakeTerminal(io.StringIO):
     def isatty(self) -> bool:
         return True
 
@@ -73,13 +73,13 @@ class _Terminal(io.StringIO):
 def test_color_depends_on_option_environment_and_tty(
     when: str, environ: dict[str, str], on_terminal: bool, expected: bool
 ) -> None:
-    stream = _Terminal() if on_terminal else io.StringIO()
+    stream = _FakeTerminal() if on_terminal else io.StringIO()
     assert should_use_color(stream, when, environ) is expected
 
 
-def _drawn(table: Table, monkeypatch: pytest.MonkeyPatch, *, on_terminal: bool, width: int = 30) -> list[str]:
+def _render_table(table: Table, monkeypatch: pytest.MonkeyPatch, *, on_terminal: bool, width: int = 30) -> list[str]:
     console = Console()
-    console.out = _Terminal() if on_terminal else io.StringIO()
+    console.out = _FakeTerminal() if on_terminal else io.StringIO()
     monkeypatch.setattr(console, "_terminal_width", lambda: width)
     monkeypatch.setenv("NO_COLOR", "1")
     console.table(table)
@@ -88,15 +88,15 @@ def _drawn(table: Table, monkeypatch: pytest.MonkeyPatch, *, on_terminal: bool, 
 
 def test_table_is_truncated_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Table(("ID", "ERROR"), (("i-123456789012", "x" * 60),), frozenset({1}))
-    assert _drawn(table, monkeypatch, on_terminal=False)[1] == "i-123456789012  " + "x" * 60
-    lines = _drawn(table, monkeypatch, on_terminal=True)
+    assert _render_table(table, monkeypatch, on_terminal=False)[1] == "i-123456789012  " + "x" * 60
+    lines = _render_table(table, monkeypatch, on_terminal=True)
     assert [len(line) <= 30 for line in lines] == [True, True]
     assert lines[1].startswith("i-123456789012  x")
     assert lines[1].endswith("…")
 
 
 def test_wide_and_combining_characters_keep_columns_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
-    lines = _drawn(Table(("NAME", "N"), (("日本", "1"), ("e\u0301", "2"))), monkeypatch, on_terminal=False)
+    lines = _render_table(Table(("NAME", "N"), (("日本", "1"), ("e\u0301", "2"))), monkeypatch, on_terminal=False)
     assert lines == ["NAME  N", "日本  1", "e\u0301     2"]
 
 
@@ -111,7 +111,7 @@ def test_piped_progress_prints_one_plain_line_per_change() -> None:
 
 def test_terminal_progress_is_truncated_and_erased(monkeypatch: pytest.MonkeyPatch) -> None:
     console = Console()
-    console.err = _Terminal()
+    console.err = _FakeTerminal()
     monkeypatch.setattr(console, "_terminal_width", lambda: 10)
     console.progress("a long line of progress")
     console.end_progress()

@@ -7,15 +7,15 @@ import pytest
 from exo_cli import schemas
 from exo_cli.app import READ_ONLY_COMMANDS
 from tests.commands.test_node_runners import NODE, RUNNER
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
-HELD = {**RUNNER, "memory": {"model_bytes": 5 << 20, "note": None}}
+RUNNER_WITH_MEMORY = {**RUNNER, "memory": {"model_bytes": 5 << 20, "note": None}}
 
 
 @pytest.fixture
 def runners(node):
     """A fake node with two runners, only one of which reports memory usage."""
-    return node(runners=result({"revision": 7, "items": [HELD, RUNNER]}))
+    return node(runners=reply_with({"revision": 7, "items": [RUNNER_WITH_MEMORY, RUNNER]}))
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_value_output_prints_one_value_per_line(exo, runners, path, lines):
 
 
 def test_value_output_supports_single_item(exo, node):
-    node(node=result({"revision": 7, "item": NODE}))
+    node(node=reply_with({"revision": 7, "item": NODE}))
     assert exo("node", "show", "-o", "value=.master").out == "true\n"
     assert "\x1b" not in exo("node", "show", "-o", "value=.name").out
 
@@ -87,16 +87,16 @@ def test_every_command_with_structured_output_declares_its_kinds():
     """`exo schema` and `--fields` depend on KINDS_BY_COMMAND."""
     from exo_cli._command_table import TABLE
 
-    def printing(node, path):
+    def iter_output_commands(node, path):
         if (
             isinstance(node["options"].get("--output", ("", None))[1], tuple)
             and "name" in node["options"]["--output"][1]
         ):
             yield " ".join(path)
         for name, child in node["commands"].items():
-            yield from printing(child, (*path, name))
+            yield from iter_output_commands(child, (*path, name))
 
-    assert {*printing(TABLE, ())} - {""} == set(schemas.KINDS_BY_COMMAND)
+    assert {*iter_output_commands(TABLE, ())} - {""} == set(schemas.KINDS_BY_COMMAND)
     assert {kind for kinds in schemas.KINDS_BY_COMMAND.values() for kind in kinds} <= set(schemas.list_kinds())
     assert set(schemas.KINDS_BY_COMMAND) >= READ_ONLY_COMMANDS
 

@@ -13,11 +13,21 @@ from exo_cli.api import PRODUCT
 from exo_cli.commands.chat import session
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, NotFoundError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.tasks import DEFAULT_SAMPLING
-from tests.support.fake_rpc_server import ACTING, ANSWER, HELLO, STARTED, answers, chunks, error, result, script
+from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
+    HELLO,
+    STARTED,
+    TOOL_USE_EVENTS,
+    fail_with,
+    make_chunk_events,
+    reply_with,
+    reply_with_chat,
+    reply_with_events,
+)
 
 
 def test_chat_writes_only_the_response_to_stdout(exo, node):
-    requests = node(chat=answers("Hel", "lo\nwor", "ld")).asked
+    requests = node(chat=reply_with_chat("Hel", "lo\nwor", "ld")).requests
     outcome = exo(
         "chat", "hi", "--temperature", "0", "--max-tokens", "5", "--stop", "a", "--stop", "b", "-m", "smollm2"
     )
@@ -33,37 +43,37 @@ def test_chat_writes_only_the_response_to_stdout(exo, node):
 
 
 def test_chat_does_not_duplicate_trailing_newline(exo, node):
-    node(chat=answers("done\n"))
+    node(chat=reply_with_chat("done\n"))
     assert exo("chat", "hi").out == "done\n"
 
 
 def test_piped_response_is_not_sanitized(exo, node):
-    node(chat=answers("\x1b[1mbold\u202e\x00"))
+    node(chat=reply_with_chat("\x1b[1mbold\u202e\x00"))
     assert exo("chat", "hi").out == "\x1b[1mbold\u202e\x00\n"
 
 
 def test_stats_flag_prints_usage_and_timing(exo, node):
-    node(chat=answers("x"))
+    node(chat=reply_with_chat("x"))
     stats_line = exo("chat", "hi", "--stats").err.splitlines()[-1]
     assert stats_line == "3 tokens, 2.0 tokens/s, first token after 0.50 s, prompt 9 tokens, seed 7"
 
 
 def test_chat_prints_json_document_or_jsonl_chunks(exo, node):
-    node(chat=answers("a", "b"))
+    node(chat=reply_with_chat("a", "b"))
     document = json.loads(exo("chat", "hi", "-o", "json").out)
-    assert document == {"kind": "Chat", "schema": 1, "revision": None, "item": {**ANSWER, "text": "ab"}}
+    assert document == {"kind": "Chat", "schema": 1, "revision": None, "item": {**CHAT_RESULT, "text": "ab"}}
     lines = [json.loads(line) for line in exo("chat", "hi", "-o", "jsonl").out.splitlines()]
     assert [line["choices"][0]["delta"].get("content") for line in lines] == ["a", "b", None]
     assert [line["choices"][0]["finish_reason"] for line in lines] == [None, None, "stop"]
     assert {line["object"] for line in lines} == {"chat.completion.chunk"}
-    assert lines[-1]["usage"] == ANSWER["usage"]
+    assert lines[-1]["usage"] == CHAT_RESULT["usage"]
 
 
-LIKELY = [{"token": "a", "token_id": 5, "logprob": -0.5, "bytes": [97], "top_logprobs": []}]
+LOGPROBS = [{"token": "a", "token_id": 5, "logprob": -0.5, "bytes": [97], "top_logprobs": []}]
 
 
 def test_chat_sends_penalties_logit_bias_and_json_schema(exo, node, tmp_path):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     (tmp_path / "schema.json").write_text('{"const": "né"}')
     args = ["--repetition-penalty", "1.5", "--presence-penalty", "-1", "--logit-bias", "5=-100", "--logit-bias=6=0.5"]
     assert exo("chat", "hi", *args, "--json-schema", str(tmp_path / "schema.json")).code == 0
@@ -73,18 +83,22 @@ def test_chat_sends_penalties_logit_bias_and_json_schema(exo, node, tmp_path):
 
 
 def test_json_schema_on_stdin_is_not_added_to_prompt(exo, node):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     assert exo("chat", "hi", "--json-schema", "-", stdin="true").code == 0
     assert (requests[0]["params"]["messages"][0]["content"], requests[0]["params"]["json_schema"]) == ("hi", "true")
 
 
 def test_json_output_includes_logprobs(exo, node):
-    requests = node(chat=script(STARTED, {**chunks("a")[0], "logprobs": LIKELY}, ends={"item": ANSWER})).asked
+    requests = node(
+        chat=reply_with_events(
+            STARTED, {**make_chunk_events("a")[0], "logprobs": LOGPROBS}, outcome={"item": CHAT_RESULT}
+        )
+    ).requests
     outcome = exo("chat", "hi", "--top-logprobs", "0", "-o", "json")
-    assert json.loads(outcome.out)["item"]["logprobs"] == {"content": LIKELY}
+    assert json.loads(outcome.out)["item"]["logprobs"] == {"content": LOGPROBS}
     assert requests[0]["params"]["top_logprobs"] == 0
     first, last = map(json.loads, exo("chat", "hi", "--top-logprobs", "0", "-o", "jsonl").out.splitlines())
-    assert first["choices"][0]["logprobs"] == {"content": LIKELY}
+    assert first["choices"][0]["logprobs"] == {"content": LOGPROBS}
     assert "logprobs" not in last["choices"][0]
 
 
@@ -118,13 +132,13 @@ def test_chat_rejects_invalid_generation_options(exo, args, code, expected):
     ],
 )
 def test_prompt_combines_argument_and_stdin(exo, node, args, stdin, content):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     assert exo("chat", *args, stdin=stdin).code == 0
     assert requests[0]["params"]["messages"] == [{"role": "user", "content": content}]
 
 
 def test_prompt_includes_file_redirected_to_stdin(start_program, node, tmp_path):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     (tmp_path / "prompt").write_text("from a file\n")
     with (tmp_path / "prompt").open() as file:
         assert start_program("chat", "sum up", stdin=file).wait(timeout=10) == 0
@@ -137,14 +151,14 @@ def test_oversized_piped_prompt_is_rejected(exo):
 
 
 def test_attachment_name_may_be_invalid_utf8(exo, node, tmp_path):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     (tmp_path / "na\udce9me").write_text("hello")
     assert exo("chat", "--file", str(tmp_path / "na\udce9me")).code == 0
     assert requests[0]["params"]["messages"][0]["content"] == f"File {tmp_path}/na\ufffdme:\nhello"
 
 
 def test_attachments_are_added_to_prompt_with_file_names(exo, node, tmp_path):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     files = [tmp_path / "a.py", tmp_path / "empty"]
     files[0].write_text("\ufeffx = 1\n\n")
     files[1].touch()
@@ -183,7 +197,7 @@ def test_only_one_file_option_can_read_stdin(exo):
 
 @pytest.mark.long
 def test_idle_stdin_pipe_prints_waiting_notice(start_program, node):
-    node(chat=answers("x"))
+    node(chat=reply_with_chat("x"))
     process = start_program("chat", "hi", stdin=subprocess.PIPE)
     assert process.stderr.readline() == b"waiting for input on stdin (use --no-stdin to skip)\n"
     process.stdin.close()
@@ -204,7 +218,7 @@ def test_chat_rejects_non_utf8_stdin(exo):
 
 
 def test_system_prompt_is_the_first_message(exo, node):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     exo("chat", "hi", "--system", "be brief")
     assert [message["role"] for message in requests[0]["params"]["messages"]] == ["system", "user"]
 
@@ -217,7 +231,7 @@ def test_system_prompt_is_the_first_message(exo, node):
     ],
 )
 def test_midstream_error_keeps_partial_text_and_reports_cause(exo, node, reason, code):
-    node(chat=script(STARTED, *chunks("The cap", "ital"), ends=reason))
+    node(chat=reply_with_events(STARTED, *make_chunk_events("The cap", "ital"), outcome=reason))
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.out) == (code, "The capital\n")
     assert outcome.err.startswith(f"error: {reason.message}\n")
@@ -225,26 +239,26 @@ def test_midstream_error_keeps_partial_text_and_reports_cause(exo, node, reason,
 
 
 def test_response_timeout_cancels_request_and_exits_6(exo, node):
-    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
+    fake_node = node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
     outcome = exo("chat", "hi", "--timeout", "0.2")
     assert (outcome.code, outcome.out) == (6, "The cap\n")
     assert (
         outcome.err == "error: response timed out after 0.2 s (including model loading)\nhint: exo chat --timeout 0.4\n"
     )
-    fake_node.wait_asked({"id": 1, "cancel": True})
+    fake_node.wait_for_frame({"id": 1, "cancel": True})
 
-    def endless(_params):
+    def stream_forever(_params):
         yield STARTED
         while True:
             yield {"type": "chunk", "sequence": 0, "text": "word "}
             time.sleep(0.01)
 
-    fake_node.methods["chat"] = endless
+    fake_node.methods["chat"] = stream_forever
     assert exo("chat", "hi", "--timeout", "0.2").code == 6
 
 
 def test_chat_exits_5_when_node_dies_midstream(start_program, node):
-    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
+    fake_node = node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
     process = start_program("chat", "hi")
     assert process.stdout.read(7) == b"The cap"
     fake_node.close()
@@ -258,25 +272,25 @@ NONE_PLACED = NotFoundError("no model is placed", "exo place smollm2", code="no_
 
 @pytest.mark.parametrize(("model_args", "model"), [((), "smollm2"), (("-m", "other"), "other")])
 def test_no_place_error_suggests_place_command(exo, node, model_args, model):
-    node(chat=error(NONE_PLACED))
+    node(chat=fail_with(NONE_PLACED))
     outcome = exo("chat", "hi", *model_args, "--no-place")
     assert (outcome.code, outcome.err) == (3, f"error: {model} is not placed\nhint: exo place {model}\n")
 
 
 def test_chat_places_default_model_when_none_is_placed(exo, node):
-    fake_node = node(**bringing(chat=refusing(NONE_PLACED, then=answers("x"))))
+    fake_node = node(**with_placement_methods(chat=fail_first(NONE_PLACED, then=reply_with_chat("x"))))
     assert exo("chat", "hi").out == "x\n"
-    assert asked_for(fake_node) == [("chat", None), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert list_requests(fake_node) == [("chat", None), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
 
 
 def test_node_validation_error_names_the_cli_option(exo, node):
-    node(chat=error(UsageError("logit_bias.0.1: input should be less than or equal to 100")))
+    node(chat=fail_with(UsageError("logit_bias.0.1: input should be less than or equal to 100")))
     outcome = exo("chat", "hi", "--logit-bias", "5=101")
     assert outcome.err == "error: --logit-bias: input should be less than or equal to 100\nhint: exo chat --help\n"
 
 
 def test_infinite_stdin_hits_prompt_size_limit(start_program, node):
-    node(chat=answers("x"))
+    node(chat=reply_with_chat("x"))
     process = start_program("chat", "hi", stdin=subprocess.PIPE)
     with suppress(BrokenPipeError):
         while process.poll() is None:
@@ -286,7 +300,7 @@ def test_infinite_stdin_hits_prompt_size_limit(start_program, node):
 
 
 def test_ctrl_c_cancels_request_and_keeps_partial_text(start_program, node):
-    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
+    fake_node = node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
     process = start_program("chat", "hi")
     assert process.stdout.read(7) == b"The cap"
     start = time.monotonic()
@@ -295,23 +309,23 @@ def test_ctrl_c_cancels_request_and_keeps_partial_text(start_program, node):
     assert process.returncode == -signal.SIGINT
     assert time.monotonic() - start < 1
     assert (out, stderr) == (b"\n", b"interrupted\n")
-    fake_node.wait_asked({"id": 1, "cancel": True})
+    fake_node.wait_for_frame({"id": 1, "cancel": True})
 
 
 def test_closed_stdout_cancels_request_and_exits_silently(start_program, node):
-    def endless(_params):
+    def stream_forever(_params):
         yield STARTED
         while True:
             yield {"type": "chunk", "sequence": 0, "text": "word " * 100}
             time.sleep(0.001)
 
-    fake_node = node(chat=endless)
+    fake_node = node(chat=stream_forever)
     process = start_program("chat", "hi")
     process.stdout.read(20)
     process.stdout.close()
     assert process.wait(timeout=5) == -signal.SIGPIPE
     assert process.stderr.read() == b""
-    fake_node.wait_asked({"id": 1, "cancel": True})
+    fake_node.wait_for_frame({"id": 1, "cancel": True})
 
 
 def test_no_start_fails_without_a_running_node(exo, home):
@@ -344,89 +358,93 @@ def test_hung_node_does_not_trigger_a_solo_node(exo, node, home):
 def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
     loading = {"instance_id": "i-abc", "model": "smollm2", "status": "loading", "progress": "3 of 30 layers"}
     fake_node = node(
-        instances=result({"revision": 1, "items": []}),
-        place=result({"revision": 2, "item": {**loading, "changed": "created"}}),
-        wait=script({"type": "progress", "item": loading}, ends={"item": {**loading, "status": "ready"}}),
-        chat=answers("x"),
+        instances=reply_with({"revision": 1, "items": []}),
+        place=reply_with({"revision": 2, "item": {**loading, "changed": "created"}}),
+        wait=reply_with_events({"type": "progress", "item": loading}, outcome={"item": {**loading, "status": "ready"}}),
+        chat=reply_with_chat("x"),
     )
     fake_node.hello = {**HELLO, "solo": True}
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[0] == "smollm2: loading, 3 of 30 layers"
     assert "exo node start --detach" in outcome.err.splitlines()[-1]
-    assert [request["method"] for request in fake_node.asked if "method" in request] == [
+    assert [request["method"] for request in fake_node.requests if "method" in request] == [
         "instances",
         "place",
         "wait",
         "chat",
     ]
-    assert fake_node.asked[1]["params"]["model"] == "smollm2"
+    assert fake_node.requests[1]["params"]["model"] == "smollm2"
 
 
 # Automatic placement -------------------------------------------------------------------------------------------------
 
 PLACED = {"instance_id": "i-abc", "model": "smollm2", "nodes": ["n-a"], "context_tokens": 512}
 NOT_PLACED = NotFoundError("no instance of 'smollm2'", "exo place smollm2", code="no_instance")
-SEVERAL = UsageError("multiple models are placed: a, b", "exo chat --model a", code="several_models")
+MULTIPLE_MODELS = UsageError("multiple models are placed: a, b", "exo chat --model a", code="several_models")
 
 
-def refusing(*errors, then):
+def fail_first(*errors, then):
     """Return an RPC handler that raises each error in turn, then delegates to `then`."""
     remaining = list(errors)
-    return lambda params: (error(remaining.pop(0)) if remaining else then)(params)
+    return lambda params: (fail_with(remaining.pop(0)) if remaining else then)(params)
 
 
-def bringing(**methods):
+def with_placement_methods(**methods):
     """Add successful `place` and `wait` handlers to the given RPC methods."""
     return {
-        "place": result({"revision": 2, "item": {**PLACED, "status": "pending", "changed": "created"}}),
-        "wait": script(
-            {"type": "progress", "item": PLACED | {"status": "loading"}}, ends={"item": {"status": "ready"}}
+        "place": reply_with({"revision": 2, "item": {**PLACED, "status": "pending", "changed": "created"}}),
+        "wait": reply_with_events(
+            {"type": "progress", "item": PLACED | {"status": "loading"}}, outcome={"item": {"status": "ready"}}
         ),
         **methods,
     }
 
 
-def asked_for(fake):
+def list_requests(fake_node):
     """Return (method, model) for each request that the fake node received."""
-    return [(request["method"], request["params"].get("model")) for request in fake.asked if "method" in request]
+    return [
+        (request["method"], request["params"].get("model")) for request in fake_node.requests if "method" in request
+    ]
 
 
 def test_chat_places_an_unplaced_model(exo, node):
-    fake_node = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
+    fake_node = node(**with_placement_methods(chat=fail_first(NOT_PLACED, then=reply_with_chat("x"))))
     outcome = exo("chat", "hi", "-m", "smollm2")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[:2] == ["smollm2: on n-a, 512 tokens of context", "smollm2: loading"]
-    assert asked_for(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert list_requests(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
 
 
 def test_instance_deleted_while_waiting_is_not_placed_again(exo, node):
     deleted = BadStateError("instance i-abc was deleted", "exo runners", code="instance_deleted")
-    fake_node = node(**bringing(chat=script({"type": "waiting", "text": "loading"}, ends=deleted)))
+    fake_node = node(
+        **with_placement_methods(chat=reply_with_events({"type": "waiting", "text": "loading"}, outcome=deleted))
+    )
     assert exo("chat", "hi", "-m", "smollm2").code == 7
-    assert asked_for(fake_node) == [("chat", "smollm2")]
+    assert list_requests(fake_node) == [("chat", "smollm2")]
 
 
 def test_instance_lost_while_waiting_is_placed_again_with_same_options(exo, node):
-    lost = script({"type": "waiting", "text": "loading"}, ends=NOT_PLACED)
-    remaining = [lost, answers("x")]
-    fake_node = node(**bringing(chat=lambda params: remaining.pop(0)(params)))
+    lost = reply_with_events({"type": "waiting", "text": "loading"}, outcome=NOT_PLACED)
+    remaining = [lost, reply_with_chat("x")]
+    fake_node = node(**with_placement_methods(chat=lambda params: remaining.pop(0)(params)))
     assert exo("chat", "hi", "-m", "smollm2").out == "x\n"
-    assert asked_for(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
-    assert fake_node.asked[1]["params"]["again"] is True
+    assert list_requests(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert fake_node.requests[1]["params"]["again"] is True
 
 
 def test_no_place_disables_automatic_placement(exo, node):
-    fake_node = node(**bringing(chat=error(NOT_PLACED)))
+    fake_node = node(**with_placement_methods(chat=fail_with(NOT_PLACED)))
     outcome = exo("chat", "hi", "-m", "smollm2", "--no-place")
     assert (outcome.code, outcome.out) == (3, "")
     assert outcome.err == "error: smollm2 is not placed\nhint: exo place smollm2\n"
-    assert asked_for(fake_node) == [("chat", "smollm2")]
+    assert list_requests(fake_node) == [("chat", "smollm2")]
 
 
 def test_chat_exits_9_when_model_does_not_fit(exo, node):
-    reject = error(InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x"))
-    node(**bringing(chat=error(NOT_PLACED), place=reject))
+    reject = fail_with(InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x"))
+    node(**with_placement_methods(chat=fail_with(NOT_PLACED), place=reject))
     assert exo("chat", "hi", "-m", "smollm2").code == 9
 
 
@@ -435,17 +453,19 @@ IN_USE = InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x", details={"in
 
 def test_placement_retries_while_memory_is_in_use(exo, node, monkeypatch):
     monkeypatch.setattr(session, "PLACEMENT_RETRY_SECONDS", 0.01)
-    fake_node = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
-    fake_node.methods["place"] = refusing(IN_USE, IN_USE, then=fake_node.methods["place"])
+    fake_node = node(**with_placement_methods(chat=fail_first(NOT_PLACED, then=reply_with_chat("x"))))
+    fake_node.methods["place"] = fail_first(IN_USE, IN_USE, then=fake_node.methods["place"])
     outcome = exo("chat", "hi", "-m", "smollm2")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[0] == "waiting to place smollm2: memory is in use by i-x"
-    command_ids = [request["params"]["command_id"] for request in fake_node.asked if request.get("method") == "place"]
+    command_ids = [
+        request["params"]["command_id"] for request in fake_node.requests if request.get("method") == "place"
+    ]
     assert len(set(command_ids)) == 3, "each retry needs a new command ID because rejections are cached"
 
 
 def test_placement_times_out_while_memory_is_in_use(exo, node):
-    node(**bringing(chat=error(NOT_PLACED), place=error(IN_USE)))
+    node(**with_placement_methods(chat=fail_with(NOT_PLACED), place=fail_with(IN_USE)))
     outcome = exo("chat", "hi", "-m", "smollm2", "--timeout", "0.1")
     assert outcome.code == 6
     assert "could not place smollm2 within 0.1 s: memory is in use by i-x" in outcome.err
@@ -453,29 +473,37 @@ def test_placement_times_out_while_memory_is_in_use(exo, node):
 
 
 def test_chat_timeout_also_covers_placement(exo, node):
-    fake_node = node(**bringing(chat=refusing(NOT_PLACED, then=answers("x"))))
+    fake_node = node(**with_placement_methods(chat=fail_first(NOT_PLACED, then=reply_with_chat("x"))))
     assert exo("chat", "hi", "-m", "smollm2", "--timeout", "100").code == 0
-    timeouts = [item["params"]["timeout_seconds"] for item in fake_node.asked if item.get("method") in {"wait", "chat"}]
+    timeouts = [
+        item["params"]["timeout_seconds"] for item in fake_node.requests if item.get("method") in {"wait", "chat"}
+    ]
     assert len(timeouts) == 3
     assert all(90 < item <= 100 for item in timeouts)
 
 
 def test_chat_defaults_to_last_used_model(exo, node, home):
-    fake_node = node(**bringing(chat=error(SEVERAL)))
+    fake_node = node(**with_placement_methods(chat=fail_with(MULTIPLE_MODELS)))
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.err) == (2, "error: multiple models are placed: a, b\nhint: exo chat --model a\n")
-    fake_node.methods["chat"] = answers("x")
+    fake_node.methods["chat"] = reply_with_chat("x")
     assert exo("chat", "hi", "-m", "b").code == 0
     assert (home / "state/last-model").read_text() == "b\n"
-    fake_node.asked.clear()
-    fake_node.methods["chat"] = refusing(SEVERAL, NOT_PLACED, then=answers("x"))
+    fake_node.requests.clear()
+    fake_node.methods["chat"] = fail_first(MULTIPLE_MODELS, NOT_PLACED, then=reply_with_chat("x"))
     assert exo("chat", "hi").out == "x\n"
-    assert asked_for(fake_node) == [("chat", None), ("chat", "b"), ("place", "b"), ("wait", None), ("chat", "smollm2")]
+    assert list_requests(fake_node) == [
+        ("chat", None),
+        ("chat", "b"),
+        ("place", "b"),
+        ("wait", None),
+        ("chat", "smollm2"),
+    ]
     assert (home / "state/last-model").read_text() == "b\n"
 
 
 def test_unreadable_or_unwritable_last_model_file_is_ignored(exo, node, home):
-    node(chat=answers("x"))
+    node(chat=reply_with_chat("x"))
     (home / "state/last-model").mkdir(parents=True)
     assert exo("chat", "hi").code == 0
     (home / "state/last-model").rmdir()
@@ -497,7 +525,7 @@ def test_help_describes_defaults_of_unset_options(exo, option):
 
 
 def test_reasoning_is_separate_from_response_text(exo, node):
-    node(chat=script(STARTED, *ACTING[:2], ends={"item": ANSWER}))
+    node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS[:2], outcome={"item": CHAT_RESULT}))
     outcome = exo("chat", "hi", "--think")
     assert (outcome.code, outcome.out, outcome.err) == (0, "Let me\n", "so\n")
     assert json.loads(exo("chat", "hi", "-o", "json").out)["item"]["reasoning"] == "so"
@@ -505,7 +533,7 @@ def test_reasoning_is_separate_from_response_text(exo, node):
 
 
 def test_tool_calls_are_printed_as_json_lines(exo, node, tmp_path):
-    requests = node(chat=script(STARTED, *ACTING, ends={"item": ANSWER})).asked
+    requests = node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT})).requests
     tool = {"name": "weather", "parameters": {"type": "object"}}
     (tmp_path / "tools").write_text(json.dumps([{"type": "function", "function": {**tool, "strict": True}}]))
     outcome = exo("chat", "hi", "--tools", tmp_path / "tools", "--no-think")

@@ -3,11 +3,11 @@
 import pytest
 
 from exo_cli.commands.chat import DEFAULT_MAX_TOKENS
-from tests.support.fake_rpc_server import ANSWER, STARTED, answers, chunks, script
+from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_chat, reply_with_events
 
 
 def test_max_tokens_has_an_overridable_default(exo, node):
-    requests = node(chat=answers("x")).asked
+    requests = node(chat=reply_with_chat("x")).requests
     exo("chat", "hi")
     exo("chat", "hi", "--max-tokens", "4000")
     assert [request["params"]["sampling"] for request in requests if request.get("method") == "chat"] == [
@@ -26,12 +26,12 @@ def test_max_tokens_has_an_overridable_default(exo, node):
     ],
 )
 def test_truncated_response_prints_stop_reason(exo, node, tokens, args, reason):
-    item = {**ANSWER, "finish_reason": "length", "usage": {**ANSWER["usage"], "tokens": tokens}}
-    node(chat=script(STARTED, *chunks("and so"), ends={"item": item}))
+    item = {**CHAT_RESULT, "finish_reason": "length", "usage": {**CHAT_RESULT["usage"], "tokens": tokens}}
+    node(chat=reply_with_events(STARTED, *make_chunk_events("and so"), outcome={"item": item}))
     outcome = exo("chat", "hi", *args)
     assert (outcome.code, outcome.out, outcome.err) == (0, "and so\n", f"stopped at {tokens} tokens ({reason})\n")
 
 
 def test_complete_response_prints_no_truncation_notice(exo, node):
-    node(chat=script(STARTED, *chunks("done"), ends={"item": ANSWER}))
+    node(chat=reply_with_events(STARTED, *make_chunk_events("done"), outcome={"item": CHAT_RESULT}))
     assert exo("chat", "hi", "--max-tokens", "3").err == ""

@@ -14,7 +14,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import wait_until
-from tests.support.fake_rpc_server import STARTED, answers, chunks, script
+from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with_chat, reply_with_events
 
 
 class Session:
@@ -31,22 +31,22 @@ class Session:
             start_new_session=True,
         )
         os.close(child_fd)
-        self.seen = ""
+        self.output = ""
 
     def type(self, text):
         os.write(self.terminal, text.encode())
 
-    def wait_shows(self, text):
+    def expect(self, text):
         """Consume output through `text` and return the output before it."""
         deadline = time.monotonic() + 10
-        while text not in self.seen:
-            assert time.monotonic() < deadline, self.seen
+        while text not in self.output:
+            assert time.monotonic() < deadline, self.output
             try:
                 if select.select([self.terminal], [], [], 0.1)[0]:
-                    self.seen += os.read(self.terminal, 4096).decode()
+                    self.output += os.read(self.terminal, 4096).decode()
             except OSError:
                 break
-        before, match, self.seen = self.seen.partition(text)
+        before, match, self.output = self.output.partition(text)
         assert match, before
         return before
 
@@ -56,20 +56,20 @@ class Session:
         wait_until(lambda: process.status() == psutil.STATUS_SLEEPING, "the session to block")
         process.send_signal(signal.SIGINT)
 
-    def end(self):
+    def close(self):
         self.process.kill()
         self.process.wait()
         os.close(self.terminal)
 
 
-def opened_by_a_reader(fifo):
+def try_open_fifo_writer(fifo):
     """Open the write end of a FIFO, or return None if it has no reader yet."""
     with suppress(OSError):
         return os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
 
 
 @pytest.fixture
-def session(program_path):
+def start_session(program_path):
     """Return a factory for chat sessions that are closed at teardown."""
     sessions = []
 
@@ -79,18 +79,18 @@ def session(program_path):
 
     yield start
     for chat in sessions:
-        chat.end()
+        chat.close()
 
 
-def test_session_keeps_history_until_clear_and_exits_on_eof(session, node):
-    requests = node(chat=answers("Hello.")).asked
-    chat = session("--system", "be brief")
-    chat.wait_shows("> ")
+def test_session_keeps_history_until_clear_and_exits_on_eof(start_session, node):
+    requests = node(chat=reply_with_chat("Hello.")).requests
+    chat = start_session("--system", "be brief")
+    chat.expect("> ")
     for line in ("hi", "again", "/clear", "restart", "/bogus"):
         chat.type(line + "\n")
         if not line.startswith("/"):
-            chat.wait_shows("Hello.")
-        chat.wait_shows("> ")
+            chat.expect("Hello.")
+        chat.expect("> ")
     chat.type("\x04")
     assert chat.process.wait(timeout=5) == 0
     turns = [[message["role"] for message in request["params"]["messages"]] for request in requests]
@@ -101,26 +101,26 @@ def test_session_keeps_history_until_clear_and_exits_on_eof(session, node):
     ]
 
 
-def test_session_supports_again_system_save_and_load_commands(session, node, tmp_path):
-    requests = node(chat=answers("Hello.")).asked
-    chat, file = session(), tmp_path / "chat.json"
-    chat.wait_shows("> ")
+def test_session_supports_again_system_save_and_load_commands(start_session, node, tmp_path):
+    requests = node(chat=reply_with_chat("Hello.")).requests
+    chat, file = start_session(), tmp_path / "chat.json"
+    chat.expect("> ")
 
-    def say(line, shows):
+    def send_line(line, expected):
         chat.type(line + "\n")
-        chat.wait_shows(shows)
-        chat.wait_shows("> ")
+        chat.expect(expected)
+        chat.expect("> ")
 
-    say("/again", "no prompt to retry")
-    say('"""one\ntwo"""', "Hello.")
-    say("/again", "Hello.")
-    say("/system be brief", "system prompt updated")
-    say(f"/save {file}", "saved 3 messages to")
-    say("/clear", "history cleared")
-    say("/load /nowhere", "no such file: /nowhere")
-    say(f"/load {file}", "loaded 3 messages")
-    say("more", "Hello.")
-    say("/help", "/again")
+    send_line("/again", "no prompt to retry")
+    send_line('"""one\ntwo"""', "Hello.")
+    send_line("/again", "Hello.")
+    send_line("/system be brief", "system prompt updated")
+    send_line(f"/save {file}", "saved 3 messages to")
+    send_line("/clear", "history cleared")
+    send_line("/load /nowhere", "no such file: /nowhere")
+    send_line(f"/load {file}", "loaded 3 messages")
+    send_line("more", "Hello.")
+    send_line("/help", "/again")
     chat.type("/exit\n")
     assert chat.process.wait(timeout=5) == 0
     histories = [
@@ -134,32 +134,32 @@ def test_session_supports_again_system_save_and_load_commands(session, node, tmp
     ]
 
 
-def test_invalid_save_or_load_path_does_not_end_session(session, node, tmp_path):
-    requests = node(chat=answers("Hello.")).asked
+def test_invalid_save_or_load_path_does_not_end_session(start_session, node, tmp_path):
+    requests = node(chat=reply_with_chat("Hello.")).requests
     invalid_file = tmp_path / "foreign.json"
     invalid_file.write_text('[{"role": "robot", "content": "beep"}]')
-    chat = session()
-    chat.wait_shows("> ")
+    chat = start_session()
+    chat.expect("> ")
     for line, expected in (
         ("/save ~nonexistent-user/chat.json", "no such user"),
         (f"/load {invalid_file}", "is not a saved conversation"),
         ("hi", "Hello."),
     ):
         chat.type(line + "\n")
-        chat.wait_shows(expected)
-        chat.wait_shows("> ")
+        chat.expect(expected)
+        chat.expect("> ")
     assert requests[0]["params"]["messages"] == [{"role": "user", "content": "hi"}]
 
 
-def test_history_survives_failed_and_interrupted_commands(session, node, tmp_path):
-    fake_node = node(chat=answers("Hello."))
+def test_history_survives_failed_and_interrupted_commands(start_session, node, tmp_path):
+    fake_node = node(chat=reply_with_chat("Hello."))
     saved_file, surrogate_file = tmp_path / "saved.json", tmp_path / "surrogate.json"
     surrogate_file.write_text('[{"role": "user", "content": "half \\ud83d"}]')
     (tmp_path / "deep.json").write_text("[" * 5000)
     (tmp_path / "none.json").write_text("{}")
     os.mkfifo(tmp_path / "slow")
-    chat = session()
-    chat.wait_shows("> ")
+    chat = start_session()
+    chat.expect("> ")
     for line, expected in (
         (f"/load {surrogate_file}", "loaded 1 messages"),
         (f"/save {saved_file}", "saved 1 messages to"),
@@ -168,94 +168,96 @@ def test_history_survives_failed_and_interrupted_commands(session, node, tmp_pat
         (f"/save {tmp_path / 'slow'}", "not a regular file"),
     ):
         chat.type(line + "\n")
-        chat.wait_shows(expected)
-        chat.wait_shows("> ")
+        chat.expect(expected)
+        chat.expect("> ")
     assert json.loads(saved_file.read_text()) == [{"role": "user", "content": "half ?"}]
     chat.type(f"/load {tmp_path / 'slow'}\n")
-    writer = wait_until(lambda: opened_by_a_reader(tmp_path / "slow"), "a reader on the FIFO")
+    writer = wait_until(lambda: try_open_fifo_writer(tmp_path / "slow"), "a reader on the FIFO")
     chat.interrupt()
-    chat.wait_shows("> ")
+    chat.expect("> ")
     os.close(writer)
     for line in ('"""', "discarded"):
         chat.type(line + "\n")
-        chat.wait_shows("> ")
+        chat.expect("> ")
     chat.interrupt()
-    chat.wait_shows("> ")
+    chat.expect("> ")
     chat.type("hi\n")
-    chat.wait_shows("Hello.")
-    assert [request["content"] for request in fake_node.asked[-1]["params"]["messages"]] == ["half ?", "hi"]
+    chat.expect("Hello.")
+    assert [request["content"] for request in fake_node.requests[-1]["params"]["messages"]] == ["half ?", "hi"]
 
 
-def test_session_reconnects_after_node_restart(session, node):
-    node(chat=answers("Hello.")).close()
-    fake_node = node(chat=answers("Hello."))
-    chat = session()
-    chat.wait_shows("> ")
+def test_session_reconnects_after_node_restart(start_session, node):
+    node(chat=reply_with_chat("Hello.")).close()
+    fake_node = node(chat=reply_with_chat("Hello."))
+    chat = start_session()
+    chat.expect("> ")
     chat.type("one\n")
-    chat.wait_shows("Hello.")
-    chat.wait_shows("> ")
+    chat.expect("Hello.")
+    chat.expect("> ")
     fake_node.close()
     chat.type("two\n")
-    chat.wait_shows("no node is running")
-    fake_node = node(chat=answers("Again."))
+    chat.expect("no node is running")
+    fake_node = node(chat=reply_with_chat("Again."))
     chat.type("/again\n")
-    chat.wait_shows("Again.")
-    assert [request["content"] for request in fake_node.asked[-1]["params"]["messages"]] == ["one", "Hello.", "two"]
+    chat.expect("Again.")
+    assert [request["content"] for request in fake_node.requests[-1]["params"]["messages"]] == ["one", "Hello.", "two"]
 
 
-def test_ctrl_c_cancels_response_but_keeps_session(session, node):
-    fake_node = node(chat=script(STARTED, *chunks("The cap"), ends=None))
-    chat = session()
-    chat.wait_shows("> ")
+def test_ctrl_c_cancels_response_but_keeps_session(start_session, node):
+    fake_node = node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
+    chat = start_session()
+    chat.expect("> ")
     chat.type("hi\n")
-    chat.wait_shows("The cap")
+    chat.expect("The cap")
     chat.interrupt()
-    chat.wait_shows("> ")
-    fake_node.methods["chat"] = answers("Hello.")
+    chat.expect("> ")
+    fake_node.methods["chat"] = reply_with_chat("Hello.")
     chat.type("hi\n")
-    chat.wait_shows("Hello.")
+    chat.expect("Hello.")
     histories = [
-        request["params"]["messages"] for request in fake_node.asked if "method" in request
+        request["params"]["messages"] for request in fake_node.requests if "method" in request
     ]  # skip the cancel frame
     assert histories[-1] == [{"role": "user", "content": "hi"}]
-    chat.wait_shows("> ")
+    chat.expect("> ")
     chat.type("/exit\n")
     assert chat.process.wait(timeout=5) == 0
 
 
-def test_error_ends_turn_but_keeps_session(session, node):
-    fake_node = node(chat=script(ends=BadStateError("the runner died", "exo runners")))
-    chat = session()
-    chat.wait_shows("> ")
+def test_error_ends_turn_but_keeps_session(start_session, node):
+    fake_node = node(chat=reply_with_events(outcome=BadStateError("the runner died", "exo runners")))
+    chat = start_session()
+    chat.expect("> ")
     chat.type("hi\n")
-    chat.wait_shows("the runner died")
-    fake_node.methods["chat"] = answers("\x1b[31mHello.")
+    chat.expect("the runner died")
+    fake_node.methods["chat"] = reply_with_chat("\x1b[31mHello.")
     chat.type("hi\n")
-    chat.wait_shows("\\x1b[31mHello.")
-    chat.wait_shows("> ")
+    chat.expect("\\x1b[31mHello.")
+    chat.expect("> ")
     chat.type("\x04")
     assert chat.process.wait(timeout=5) == 0
 
 
-def test_failed_retry_keeps_previous_response(session, node):
-    fake_node = node(chat=answers("Hello."))
-    chat = session()
-    chat.wait_shows("> ")
+def test_failed_retry_keeps_previous_response(start_session, node):
+    fake_node = node(chat=reply_with_chat("Hello."))
+    chat = start_session()
+    chat.expect("> ")
     for line, expected in (("hi", "Hello."), ("/again", "runner crashed"), ('"""/usr/bin has what?"""', "Hello.")):
         fake_node.methods["chat"] = (
-            script(ends=BadStateError("runner crashed")) if line == "/again" else answers("Hello.")
+            reply_with_events(outcome=BadStateError("runner crashed"))
+            if line == "/again"
+            else reply_with_chat("Hello.")
         )
         chat.type(f"{line}\n")
-        chat.wait_shows(expected)
-        chat.wait_shows("> ")
-    contents = [message["content"] for message in fake_node.asked[-1]["params"]["messages"]]
+        chat.expect(expected)
+        chat.expect("> ")
+    contents = [message["content"] for message in fake_node.requests[-1]["params"]["messages"]]
     assert contents == ["hi", "Hello.", "/usr/bin has what?"]
 
 
-def test_again_retries_a_failed_prompt(session, node):
-    fake_node = node(chat=script(ends=BadStateError("runner crashed")))
-    chat = session()
-    chat.wait_shows("> ")
+def test_again_retries_a_failed_prompt(start_session, node):
+    fake_node = node(chat=reply_with_events(outcome=BadStateError("runner crashed")))
+    chat = start_session()
+    chat.expect("> ")
     for line, expected in (
         ("hi", "runner crashed"),
         ("/again", "Hello."),
@@ -263,21 +265,23 @@ def test_again_retries_a_failed_prompt(session, node):
         ("more", "runner crashed"),
     ):
         fake_node.methods["chat"] = (
-            answers("Hello.") if expected == "Hello." else script(ends=BadStateError("runner crashed"))
+            reply_with_chat("Hello.")
+            if expected == "Hello."
+            else reply_with_events(outcome=BadStateError("runner crashed"))
         )
         chat.type(f"{line}\n")
-        chat.wait_shows(expected)
-        chat.wait_shows("> ")
+        chat.expect(expected)
+        chat.expect("> ")
     chat.type("/clear\n")
-    chat.wait_shows("history cleared")
+    chat.expect("history cleared")
     chat.type("/again\n")
-    chat.wait_shows("no prompt to retry")
-    histories = [[message["content"] for message in request["params"]["messages"]] for request in fake_node.asked]
+    chat.expect("no prompt to retry")
+    histories = [[message["content"] for message in request["params"]["messages"]] for request in fake_node.requests]
     assert histories == [["hi"], ["hi"], ["hi"], ["hi", "Hello.", "more"]]
 
 
 def test_redirected_stdout_excludes_input_prompts(node, program_path):
-    node(chat=answers("Hello."))
+    node(chat=reply_with_chat("Hello."))
     terminal, child_fd = pty.openpty()
     try:
         os.write(terminal, b"hi\n\x04")
@@ -288,9 +292,9 @@ def test_redirected_stdout_excludes_input_prompts(node, program_path):
     assert (completed.stdout, completed.stderr.count(b"> ")) == (b"Hello.\n", 2)
 
 
-def test_interactive_session_rejects_tools(session, node, tmp_path):
-    node(chat=answers("x"))
+def test_interactive_session_rejects_tools(start_session, node, tmp_path):
+    node(chat=reply_with_chat("x"))
     (tmp_path / "tools").write_text('{"name": "weather"}')
-    chat = session("--tools", str(tmp_path / "tools"))
-    chat.wait_shows("--tools requires a prompt")
+    chat = start_session("--tools", str(tmp_path / "tools"))
+    chat.expect("--tools requires a prompt")
     assert chat.process.wait(timeout=5) == 2

@@ -11,11 +11,11 @@ import zstandard
 from exo_cli.engine.core.events import InstanceCreated
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, append_crc, encode_header, encode_record
 from exo_cli.engine.core.state import State
-from tests.support.builders import a_record, an_instance
+from tests.support.builders import make_instance, make_record
 
 STALE = str(Path("tests/data/recordings/stale-after-crash.bin").resolve())
-DEEP = "[" * 100_000
-MODULE = """
+DEEP_JSON = "[" * 100_000
+REDUCERS_SOURCE = """
 import sys
 
 class Unprintable(Exception):
@@ -36,7 +36,7 @@ def prints(state, record):
 
 
 @pytest.fixture
-def there(tmp_path, monkeypatch):
+def bad_inputs(tmp_path, monkeypatch):
     """Change to a directory of invalid inputs: FIFOs, a zstd bomb, deeply nested JSON, faulty reducers and more."""
     monkeypatch.chdir(tmp_path)
     Path("empty").touch()
@@ -44,8 +44,8 @@ def there(tmp_path, monkeypatch):
     os.mkfifo("pipe")
     os.mkfifo("pipe2")
     Path("bomb.zst").write_bytes(zstandard.ZstdCompressor().compress(bytes(1 << 28)))
-    Path("deep.json").write_text(DEEP)
-    Path("hostile_reducers.py").write_text(MODULE)
+    Path("deep.json").write_text(DEEP_JSON)
+    Path("hostile_reducers.py").write_text(REDUCERS_SOURCE)
     shutil.copy(STALE, "a b;$(c).bin")
     Path("own").mkdir()
     Path("own/00000000000000000000.log").touch()
@@ -77,7 +77,7 @@ def there(tmp_path, monkeypatch):
         ((STALE, "--with", "9" * 5000 + "=deep.json"), 2, "expected INDEX=FILE"),
         ((STALE, "--with", "3=deep.json"), 12, "deep.json: invalid event"),
         ((STALE, "--with", "3=/dev/zero"), 12, "longer than"),
-        ((STALE, "--bisect", f"term == {DEEP}"), 3, "never matches"),
+        ((STALE, "--bisect", f"term == {DEEP_JSON}"), 3, "never matches"),
         (("http://[::1",), 2, "no host in"),
         ((STALE, "--reducer", "hostile_reducers:exits"), 1, "SystemExit"),
         ((STALE, "--reducer", "hostile_reducers:unprintable"), 1, "raised at record 0: Unprintable"),
@@ -88,7 +88,7 @@ def there(tmp_path, monkeypatch):
         (("a b;$(c).bin", "--at", "-99999"), 3, "a b;$(c).bin"),
     ],
 )
-def test_invalid_input_prints_one_error_with_runnable_hints(exo, there, args, code, expected):
+def test_invalid_input_prints_one_error_with_runnable_hints(exo, bad_inputs, args, code, expected):
     outcome = exo("replay", *args)
     assert (outcome.code, outcome.out) == (code, "")
     first, *hints = outcome.err.splitlines()
@@ -111,7 +111,7 @@ def test_invalid_model_name_in_log_exits_12(exo, tmp_path):
         state_hash=state.hash(),
         state=state.dump(),
     )
-    line = encode_record(a_record(InstanceCreated(instance=an_instance())))
+    line = encode_record(make_record(InstanceCreated(instance=make_instance())))
     body = line.partition(b',"crc":')[0].replace(b'"tiny"', b'"../../etc"') + b"}"
     (tmp_path / "log").write_bytes(encode_header(header) + append_crc(body) + line)
     outcome = exo("replay", str(tmp_path / "log"))
@@ -120,18 +120,18 @@ def test_invalid_model_name_in_log_exits_12(exo, tmp_path):
     assert "'../../etc' is not a model name" in outcome.err
 
 
-def test_custom_reducer_output_goes_to_stderr(exo, there):
+def test_custom_reducer_output_goes_to_stderr(exo, bad_inputs):
     outcome = exo("replay", STALE, "--reducer", "hostile_reducers:prints", "-o", "json")
     assert (outcome.code, outcome.out[:1]) == (0, "{")
     assert "reducer output" in outcome.err
 
 
 def test_repeated_filter_matches_either_value(exo):
-    def told(*kinds):
+    def filter_events(*kinds):
         return exo("replay", STALE, *(arg for kind in kinds for arg in ("--filter", f"type={kind}"))).out.splitlines()
 
-    both = told("InstanceCreated", "InstanceDeleted")
-    assert len(both) == len(told("InstanceCreated")) + len(told("InstanceDeleted")) == 2
+    both = filter_events("InstanceCreated", "InstanceDeleted")
+    assert len(both) == len(filter_events("InstanceCreated")) + len(filter_events("InstanceDeleted")) == 2
 
 
 def test_combined_queries_print_every_section(exo):

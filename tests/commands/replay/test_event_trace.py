@@ -6,20 +6,20 @@ import pytest
 
 from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress, NodeJoined
 from exo_cli.ui.replay import format_event_trace
-from tests.engine.replay.test_query import a_log, status
-from tests.support.builders import a_download, a_node, an_instance
+from tests.engine.replay.test_query import status_event, write_log
+from tests.support.builders import make_download, make_instance, make_node_facts
 
 FAILED = {"error_message": "404", "total_bytes": 9}
 
 
-def a_moment(index, what, by="a"):
-    return {"index": index, "at": None, "by": by, "client": None, "cause": None, "what": what}
+def make_entry(index, description, by="a"):
+    return {"index": index, "at": None, "by": by, "client": None, "cause": None, "what": description}
 
 
-def lines_of(*descriptions, resumes_at=None):
+def format_trace_lines(*descriptions, resumes_at=None):
     trace = {
         "id": "x",
-        "moments": [a_moment(index, description) for index, description in enumerate(descriptions)],
+        "moments": [make_entry(index, description) for index, description in enumerate(descriptions)],
         "left_out": 0 if resumes_at is None else 7,
         "left_out_before": resumes_at,
         "refused": [],
@@ -44,11 +44,11 @@ def lines_of(*descriptions, resumes_at=None):
     ],
 )  # fmt: skip
 def test_repeated_events_collapse_into_one_line(descriptions, lines):
-    assert lines_of(*descriptions) == lines
+    assert format_trace_lines(*descriptions) == lines
 
 
 def test_omission_marker_appears_at_the_gap():
-    assert lines_of(*["x"] * 3, *["y"] * 3, resumes_at=3) == [
+    assert format_trace_lines(*["x"] * 3, *["y"] * 3, resumes_at=3) == [
         "0  3 times, up to record 2: x  (a)",
         "... 7 events omitted",
         "3  3 times, up to record 5: y  (a)",
@@ -56,30 +56,30 @@ def test_omission_marker_appears_at_the_gap():
 
 
 @pytest.fixture
-def flood(tmp_path):
+def flood_log(tmp_path):
     """A log in which a download alternates between failed and ongoing twice a second."""
-    downloads = [a_download("b", "org/llama", "Failed" if n % 2 else "Ongoing", **FAILED) for n in range(900)]
+    downloads = [make_download("b", "org/llama", "Failed" if n % 2 else "Ongoing", **FAILED) for n in range(900)]
     events = [NodeDownloadProgress(download_progress=download) for download in downloads]
-    joined = NodeJoined(node_id="b", facts=a_node("b"), incarnation=1)
-    return a_log(tmp_path / "log", [joined, *events], seconds=0.5)
+    joined = NodeJoined(node_id="b", facts=make_node_facts("b"), incarnation=1)
+    return write_log(tmp_path / "log", [joined, *events], seconds=0.5)
 
 
-def test_flood_trace_is_collapsed_in_text_and_complete_in_json(exo, flood):
-    stats = exo("replay", flood, "--stats").out
+def test_flood_trace_is_collapsed_in_text_and_complete_in_json(exo, flood_log):
+    stats = exo("replay", flood_log, "--stats").out
     assert "\nflood download b/org/llama: 900 NodeDownloadProgress, up to 120 per minute\n" in stats
-    assert f"\n  trace:  exo replay {flood} --explain b/org/llama\n" in stats
-    first, _, last = exo("replay", flood, "--explain", "b/org/llama").out.splitlines()
+    assert f"\n  trace:  exo replay {flood_log} --explain b/org/llama\n" in stats
+    first, _, last = exo("replay", flood_log, "--explain", "b/org/llama").out.splitlines()
     assert "450 times, up to record 900: org/llama on b: DownloadOngoing, " in first
     assert "then DownloadFailed, 0 of 9 bytes: 404" in first
     assert last == "b/org/llama: it is DownloadFailed: 404"
-    trace = json.loads(exo("replay", flood, "--explain", "b/org/llama", "-o", "json").out)["item"]["story"]
+    trace = json.loads(exo("replay", flood_log, "--explain", "b/org/llama", "-o", "json").out)["item"]["story"]
     assert len(trace["moments"]) == 900
 
 
 def test_runner_status_after_shutdown_is_marked_as_revived(exo, tmp_path):
-    statuses = [status("i-0", name) for name in ("Idle", "Loading", "Shutdown", "Idle")]
-    events = [InstanceCreated(instance=an_instance("i")), *statuses]
-    lines = exo("replay", a_log(tmp_path / "log", events), "--events").out.splitlines()
+    statuses = [status_event("i-0", name) for name in ("Idle", "Loading", "Shutdown", "Idle")]
+    events = [InstanceCreated(instance=make_instance("i")), *statuses]
+    lines = exo("replay", write_log(tmp_path / "log", events), "--events").out.splitlines()
     assert [line.split("i-0: ")[1].split(" (attempt")[0] for line in lines[1:]] == [
         "none -> RunnerIdle",
         "RunnerIdle -> RunnerLoading",

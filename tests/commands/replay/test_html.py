@@ -15,7 +15,7 @@ import pytest
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.replay_timeline import PAGE_MARKER, render_html_timeline
 from tests.commands.replay.test_report import CLEAN, LOST, STALE
-from tests.commands.replay.test_timeline import a_lane, a_span, lanes
+from tests.commands.replay.test_timeline import make_lane, make_span, make_timeline
 
 HOSTILE = [
     "</script><img src=x onerror=alert(1)>",
@@ -29,67 +29,67 @@ HOSTILE = [
 ]
 
 
-class Parsed(HTMLParser):
+class ParsedPage(HTMLParser):
     """The elements of an HTML page and their text content."""
 
     def __init__(self, text):
         super().__init__(convert_charrefs=True)
-        self.elements, self.texts, self._open = [], [], ""
+        self.elements, self.texts, self._open_tag = [], [], ""
         self.feed(text)
         self.close()
 
     def handle_starttag(self, tag, attrs):
         self.elements.append((tag, dict(attrs)))
-        self._open = tag
+        self._open_tag = tag
         self.texts.append((tag, ""))
 
     def handle_endtag(self, tag):
-        self._open = ""
+        self._open_tag = ""
 
     def handle_data(self, data):
-        if self._open:
-            self.texts[-1] = (self._open, self.texts[-1][1] + data)
+        if self._open_tag:
+            self.texts[-1] = (self._open_tag, self.texts[-1][1] + data)
 
-    def every(self, tag):
+    def find_all(self, tag):
         return [attrs for name, attrs in self.elements if name == tag]
 
     def text(self, tag):
         return [text for name, text in self.texts if name == tag]
 
 
-def a_page(name="a log", why="w", lane="r", error=None):
-    row = {"index": 0, "type": "T", "what": why, "by": why, "client": why, "cause": None}
-    span = {**a_span("Ready", 0), "from_at": None, "to_at": None, "row": row, "error": error or why}
-    finding = {"kind": "k", "id": lane, "since_index": 1, "until_index": None, "why": why, "remedy": why}
+def make_page(name="a log", reason="w", lane="r", error=None):
+    row = {"index": 0, "type": "T", "what": reason, "by": reason, "client": reason, "cause": None}
+    span = {**make_span("Ready", 0), "from_at": None, "to_at": None, "row": row, "error": error or reason}
+    finding = {"kind": "k", "id": lane, "since_index": 1, "until_index": None, "why": reason, "remedy": reason}
     span["findings"] = [finding]
-    return render_html_timeline(name, lanes(a_lane(span, name=lane, of=lane, refused=[1])), [finding])
+    return render_html_timeline(name, make_timeline(make_lane(span, name=lane, parent=lane, rejected=[1])), [finding])
 
 
-PLAIN = [tag for tag, _ in Parsed(a_page()).elements]
+BASELINE_TAGS = [tag for tag, _ in ParsedPage(make_page()).elements]
 
 
 @pytest.mark.parametrize("text", HOSTILE, ids=ascii)
 def test_hostile_log_text_cannot_inject_markup(text):
-    html = a_page(name=text, why=text, lane=text)
+    html = make_page(name=text, reason=text, lane=text)
     html.encode("ascii")
-    parsed = Parsed(html)
-    assert [tag for tag, _ in parsed.elements] == PLAIN
-    assert [attrs.get("type") for attrs in parsed.every("script")] == ["application/json", None]
+    parsed = ParsedPage(html)
+    assert [tag for tag, _ in parsed.elements] == BASELINE_TAGS
+    assert [attrs.get("type") for attrs in parsed.find_all("script")] == ["application/json", None]
     data, script = parsed.text("script")
-    assert script == Parsed(a_page()).text("script")[1]
+    assert script == ParsedPage(make_page()).text("script")[1]
     [lane] = json.loads(data)["lanes"]
     assert lane["id"] == lane["of"] == lane["stretches"][0]["row"]["what"] == sanitize(text)
     assert parsed.text("title")[0] == parsed.text("h1")[0] == sanitize(text)
 
 
 def test_html_attributes_contain_no_log_data():
-    attributes = [attrs for tag, attrs in Parsed(a_page(*HOSTILE[:3])).elements]
-    assert attributes == [attrs for tag, attrs in Parsed(a_page()).elements]
+    attributes = [attrs for tag, attrs in ParsedPage(make_page(*HOSTILE[:3])).elements]
+    assert attributes == [attrs for tag, attrs in ParsedPage(make_page()).elements]
 
 
 def test_csp_allows_only_the_inline_script_and_style():
-    parsed = Parsed(a_page())
-    [policy] = [meta["content"] for meta in parsed.every("meta") if "http-equiv" in meta]
+    parsed = ParsedPage(make_page())
+    [policy] = [meta["content"] for meta in parsed.find_all("meta") if "http-equiv" in meta]
     directives = dict(part.strip().split(" ", 1) for part in policy.split(";"))
     for directive, text in (("script-src", parsed.text("script")[1]), ("style-src", parsed.text("style")[0])):
         digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
@@ -99,10 +99,10 @@ def test_csp_allows_only_the_inline_script_and_style():
 
 
 def test_page_uses_no_external_resources_or_unsafe_dom_apis():
-    html = a_page()
+    html = make_page()
     assert html.encode().startswith(PAGE_MARKER)
-    assert not {attrs.get(name) for _, attrs in Parsed(html).elements for name in ("src", "href", "style")} - {None}
-    _, script = Parsed(html).text("script")
+    assert not {attrs.get(name) for _, attrs in ParsedPage(html).elements for name in ("src", "href", "style")} - {None}
+    _, script = ParsedPage(html).text("script")
     for api in ("innerHTML", "outerHTML", "insertAdjacent", "document.write", "eval(", "fetch(", "import(", ".style"):
         assert api not in script
     assert html.count("http://") == script.count("http://www.w3.org/2000/svg") == 1
@@ -110,7 +110,7 @@ def test_page_uses_no_external_resources_or_unsafe_dom_apis():
 
 def test_page_embeds_spans_and_findings(exo):
     outcome = exo("replay", LOST, "--html", "-")
-    data = json.loads(Parsed(outcome.out).text("script")[0])
+    data = json.loads(ParsedPage(outcome.out).text("script")[0])
     assert (outcome.code, outcome.err) == (0, "")
     stale = [
         (lane["id"], item["status"], item["begin"], item["end"], item["stale"])

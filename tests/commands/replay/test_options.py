@@ -18,7 +18,7 @@ from exo_cli.commands.replay.options import (
 from exo_cli.engine.core.errors import UsageError
 
 HOST = SimpleNamespace()
-GIVEN = {
+OPTION_VALUES = {
     "without": (1,),
     "added": ("1=x",),
     "filters": ("type=x",),
@@ -27,19 +27,19 @@ GIVEN = {
     "output": ReplayFormat.JSON,
     **dict.fromkeys(("at", "show", "explain", "why", "node", "shrink", "bisect", "reducer", "export", "html"), "x"),
 }
-NAMES = [field.name for field in fields(ReplayArgs) if field.name not in {"host", "logs", "implicit_options"}]
+OPTION_NAMES = [field.name for field in fields(ReplayArgs) if field.name not in {"host", "logs", "implicit_options"}]
 
 
-def asked(*names, logs=("a",)):
-    return ReplayArgs(HOST, logs, **{name: GIVEN.get(name, True) for name in names})
+def make_args(*names, logs=("a",)):
+    return ReplayArgs(HOST, logs, **{name: OPTION_VALUES.get(name, True) for name in names})
 
 
 def test_every_option_belongs_to_a_mode():
     supported = {name for mode in (*MODES, REPORT_MODE, COMPARE_MODE) for name in (*mode.selected_by, *mode.accepts)}
-    assert supported == set(NAMES)
+    assert supported == set(OPTION_NAMES)
 
 
-@pytest.mark.parametrize(("first", "second"), list(combinations(NAMES, 2)))
+@pytest.mark.parametrize(("first", "second"), list(combinations(OPTION_NAMES, 2)))
 def test_option_pair_is_supported_by_selected_mode_or_rejected(first, second):
     candidates = [mode for mode in MODES if {first, second} & {*mode.selected_by}] or [REPORT_MODE]
     missing_dependency = candidates == [REPORT_MODE] and any(
@@ -47,18 +47,18 @@ def test_option_pair_is_supported_by_selected_mode_or_rejected(first, second):
         for option in (first, second)
     )
     if not missing_dependency and any({first, second} <= {*mode.selected_by, *mode.accepts} for mode in candidates):
-        mode = select_mode(asked(first, second))
+        mode = select_mode(make_args(first, second))
         assert {first, second} <= {*mode.selected_by, *mode.accepts}
     else:
         with pytest.raises(UsageError):
-            select_mode(asked(first, second))
+            select_mode(make_args(first, second))
 
 
 @pytest.mark.parametrize(
     ("names", "mode"), [((), COMPARE_MODE), (("check",), COMPARE_MODE), (("explain", "check"), COMPARE_MODE)]
 )
 def test_multiple_logs_select_compare_mode(names, mode):
-    assert select_mode(asked(*names, logs=("a", "b"))) is mode
+    assert select_mode(make_args(*names, logs=("a", "b"))) is mode
 
 
 @pytest.mark.parametrize(
@@ -75,4 +75,4 @@ def test_multiple_logs_select_compare_mode(names, mode):
 )
 def test_usage_error_names_the_incompatible_options(names, expected):
     with pytest.raises(UsageError, match=expected):
-        select_mode(asked(*names))
+        select_mode(make_args(*names))

@@ -13,13 +13,13 @@ from exo_cli.engine.core.state import State
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
-def _record(index: int, term: int = 1) -> bytes:
+def _make_record_line(index: int, term: int = 1) -> bytes:
     by = By(node="n-a", user="\x1b[31mmallory\u202e")
     return encode_record(Record(index=index, term=term, at=AT, by=by, event=NodeTimedOut(node_id="n-b")))
 
 
 @pytest.fixture
-def log(tmp_path):
+def write_log(tmp_path):
     """Return a function that writes a header and the given encoded records, and returns the log path."""
     state = State()
     header = encode_header(
@@ -42,8 +42,8 @@ def log(tmp_path):
     return write
 
 
-def test_replay_json_has_expected_fields(exo, log):
-    outcome = exo("replay", log(_record(0), _record(1)), "-o", "json")
+def test_replay_json_has_expected_fields(exo, write_log):
+    outcome = exo("replay", write_log(_make_record_line(0), _make_record_line(1)), "-o", "json")
     document = json.loads(outcome.out)
     assert (outcome.code, outcome.err) == (0, "")
     assert (document["kind"], document["schema"], document["revision"]) == ("Replay", 1, 1)
@@ -61,21 +61,21 @@ def test_replay_json_has_expected_fields(exo, log):
     assert document["item"]["torn_tail"] is None
 
 
-def test_summary_shows_event_and_finding_counts(exo, log):
-    lines = exo("replay", log(_record(0), _record(1))).out.splitlines()
+def test_summary_shows_event_and_finding_counts(exo, write_log):
+    lines = exo("replay", write_log(_make_record_line(0), _make_record_line(1))).out.splitlines()
     assert "events      2 (0 to 1)" in lines
     assert "findings    not checked (use --check)" in lines
-    assert "findings    0" in exo("replay", log(_record(0)), "--check").out.splitlines()
+    assert "findings    0" in exo("replay", write_log(_make_record_line(0)), "--check").out.splitlines()
 
 
-def test_at_option_stops_at_record_index(exo, log):
-    path = log(_record(0), _record(1), _record(2))
+def test_at_option_stops_at_record_index(exo, write_log):
+    path = write_log(_make_record_line(0), _make_record_line(1), _make_record_line(2))
     assert json.loads(exo("replay", path, "--at", "1", "-o", "json").out)["revision"] == 1
     assert exo("replay", path, "--at", "9").code == 3
 
 
-def test_findings_exit_1_only_with_check(exo, log):
-    path = log(_record(0), _record(5))
+def test_findings_exit_1_only_with_check(exo, write_log):
+    path = write_log(_make_record_line(0), _make_record_line(5))
     outcome = exo("replay", path, "--check")
     assert outcome.code == 1
     assert "index_gap" in outcome.out
@@ -83,15 +83,15 @@ def test_findings_exit_1_only_with_check(exo, log):
     assert exo("replay", path).code == 0
 
 
-def test_follow_prints_index_gap_with_remedy(start_program, log):
-    process = start_program("replay", log(_record(0), _record(5)), "--follow")
+def test_follow_prints_index_gap_with_remedy(start_program, write_log):
+    process = start_program("replay", write_log(_make_record_line(0), _make_record_line(5)), "--follow")
     lines = [process.stdout.readline().decode().split() for _ in range(4)]
     assert [fields[0] for fields in lines] == ["0", "5", "finding", "remedy:"]
     assert lines[2][1] == "index_gap"
 
 
-def test_torn_tail_is_a_warning_unless_strict(exo, log):
-    path = log(_record(0), _record(1)[:-20])
+def test_torn_tail_is_a_warning_unless_strict(exo, write_log):
+    path = write_log(_make_record_line(0), _make_record_line(1)[:-20])
     outcome = exo("replay", path, "-o", "json")
     assert outcome.code == 0
     assert outcome.err.startswith("warning: the log ends in the middle of a record")
@@ -103,10 +103,10 @@ def test_torn_tail_is_a_warning_unless_strict(exo, log):
         assert outcome.err.startswith("warning: the log ends in the middle of a record")
 
 
-def test_corrupt_record_exits_12_with_location(exo, log):
-    bad = bytearray(_record(1))
+def test_corrupt_record_exits_12_with_location(exo, write_log):
+    bad = bytearray(_make_record_line(1))
     bad[30] ^= 1
-    path = log(_record(0), bytes(bad), _record(2))
+    path = write_log(_make_record_line(0), bytes(bad), _make_record_line(2))
     outcome = exo("replay", path)
     assert (outcome.code, outcome.out) == (12, "")
     assert "line 3, byte " in outcome.err
@@ -114,8 +114,8 @@ def test_corrupt_record_exits_12_with_location(exo, log):
     assert exo("replay", path, "--skip-bad").code == 0
 
 
-def test_replay_reads_log_from_stdin(exo, log, tmp_path):
-    log(_record(0))
+def test_replay_reads_log_from_stdin(exo, write_log, tmp_path):
+    write_log(_make_record_line(0))
     assert exo("replay", "-", stdin=(tmp_path / "log.jsonl").read_bytes()).code == 0
 
 
@@ -123,7 +123,7 @@ def test_missing_log_exits_3(exo, tmp_path):
     assert exo("replay", str(tmp_path / "none")).code == 3
 
 
-def test_trace_hint_names_the_log_with_the_gap(exo, log, tmp_path):
-    shorter = str(shutil.copy(log(_record(0)), tmp_path / "shorter.jsonl"))
-    path = log(_record(0), _record(5))
+def test_trace_hint_names_the_log_with_the_gap(exo, write_log, tmp_path):
+    shorter = str(shutil.copy(write_log(_make_record_line(0)), tmp_path / "shorter.jsonl"))
+    path = write_log(_make_record_line(0), _make_record_line(5))
     assert f"  trace:  exo replay {path} --events --from 0 --to 10\n" in exo("replay", shorter, path, "--check").out

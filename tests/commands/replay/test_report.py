@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine.replay.test_upstream_recordings import events_in, frames
+from tests.engine.replay.test_upstream_recordings import encode_frames, load_events
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
 STALE, LOST, CLEAN, LATE = (
     str(RECORDINGS / name) for name in ("stale-after-crash.bin", "node-lost.bin.zst", "clean.bin", "late-status.bin")
 )
 RUNNER = "runner-2217beaddbc496cb"
-LAST = "runner-795e8229451abd81"  # in LOST; its node times out at record 96
+LOST_RUNNER = "runner-795e8229451abd81"  # in LOST; its node times out at record 96
 
 
 def test_check_exits_1_and_suggests_commands(exo):
@@ -70,7 +70,9 @@ def test_json_and_jsonl_outputs_agree(exo, args, monkeypatch):
         assert lines == [document]
 
 
-@pytest.mark.parametrize("args", [("--check",), ("--check", "--stats"), (), ("--show", "runners"), ("--explain", LAST)])
+@pytest.mark.parametrize(
+    "args", [("--check",), ("--check", "--stats"), (), ("--show", "runners"), ("--explain", LOST_RUNNER)]
+)
 def test_to_option_matches_at_option(exo, args):
     outcome = exo("replay", LOST, *args, "--to", "96")
     assert (outcome.code, outcome.err) == (1 if "--check" in args else 0, "")
@@ -150,9 +152,9 @@ def test_invalid_replay_options_are_usage_errors(exo, args):
 
 
 def test_check_reports_entity_that_dominates_the_log(exo, tmp_path):
-    events = events_in("clean.bin")
+    events = load_events("clean.bin")
     [progress] = [event for event in events if "NodeDownloadProgress" in event][2:3]
-    (tmp_path / "flood.bin").write_bytes(frames([*events[:19], *[progress] * 3000, *events[19:]]))
+    (tmp_path / "flood.bin").write_bytes(encode_frames([*events[:19], *[progress] * 3000, *events[19:]]))
     outcome = exo("replay", str(tmp_path / "flood.bin"), "--check")
     assert outcome.code == 0
     assert "3005 of 3078 events are about download " in outcome.out

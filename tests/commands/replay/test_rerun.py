@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 from exo_cli.app import main
 from exo_cli.engine.core.scheduler import planner
 from exo_cli.engine.system.installation import upgrade_command
-from tests.engine.node.test_recorder import live, recorded
+from tests.engine.node.test_recorder import open_recorder, run_scenario
 
 
 @pytest.fixture(scope="module")
 def lines(tmp_path_factory):
     """A recording of a node that places a model."""
     file = tmp_path_factory.mktemp("recording") / "r"
-    with recorded(file) as recorder:
-        live(recorder)
+    with open_recorder(file) as recorder:
+        run_scenario(recorder)
     return file.read_bytes().splitlines(keepends=True)
 
 
 @pytest.fixture
-def recording(tmp_path):
+def write_recording(tmp_path):
     """Return a function that writes byte chunks to a recording file and returns its path."""
 
     def write(*chunks):
@@ -33,18 +33,18 @@ def recording(tmp_path):
     return write
 
 
-def with_changes(line, **changes):
+def replace_fields(line, **changes):
     return json.dumps({**json.loads(line), **changes}).encode() + b"\n"
 
 
-def test_matching_rerun_prints_one_line(exo, recording, lines):
-    outcome = exo("replay", recording(*lines), "--rerun")
+def test_matching_rerun_prints_one_line(exo, write_recording, lines):
+    outcome = exo("replay", write_recording(*lines), "--rerun")
     assert (outcome.code, outcome.out, outcome.err) == (0, f"{len(lines) - 1} inputs, no difference\n", "")
-    assert exo("replay", recording(lines[0]), "--rerun").out == "0 inputs, no difference\n"
+    assert exo("replay", write_recording(lines[0]), "--rerun").out == "0 inputs, no difference\n"
 
 
-def test_rerun_json_has_expected_fields(exo, recording, lines):
-    path = recording(*lines)
+def test_rerun_json_has_expected_fields(exo, write_recording, lines):
+    path = write_recording(*lines)
     document = json.loads(exo("replay", path, "--rerun", "-o", "json").out)
     assert document == {
         "kind": "Rerun",
@@ -62,10 +62,10 @@ def test_rerun_json_has_expected_fields(exo, recording, lines):
     }
 
 
-def test_changed_planner_rule_reports_the_diverging_input(exo, recording, lines, monkeypatch):
+def test_changed_planner_rule_reports_the_diverging_input(exo, write_recording, lines, monkeypatch):
     number = next(n for n, line in enumerate(lines[1:], 1) if b'"type":"CreateRunner"' in line)
     monkeypatch.setitem(planner.RULES, "create runner", lambda view: iter(()))
-    outcome = exo("replay", recording(*lines), "--rerun")
+    outcome = exo("replay", write_recording(*lines), "--rerun")
     assert (outcome.code, outcome.err) == (10, "")
     first, *rest = outcome.out.splitlines()
     assert first.startswith(f"input {number} (line {number + 1}) at 2026-01-01T00:00:0")
@@ -75,27 +75,29 @@ def test_changed_planner_rule_reports_the_diverging_input(exo, recording, lines,
     assert rest[1] == "effects.act"
     assert rest[2].startswith('  recorded [{"instance_id": ')
     assert rest[3] == "  now      nothing"
-    json_outcome = exo("replay", recording(*lines), "--rerun", "-o", "json")
+    json_outcome = exo("replay", write_recording(*lines), "--rerun", "-o", "json")
     assert json_outcome.code == 10
     difference = json.loads(json_outcome.out)["item"]["difference"]
     assert (difference["input"], difference["fields"]) == (number, fields)
 
 
-def test_rerun_reports_at_most_twenty_changes(exo, recording, lines):
+def test_rerun_reports_at_most_twenty_changes(exo, write_recording, lines):
     effects = {"note": [{"type": "Note", "kind": str(number), "fields": {}} for number in range(30)], "act": []}
-    path = recording(lines[0], with_changes(lines[1], effects=effects | {"send": None}))
+    path = write_recording(lines[0], replace_fields(lines[1], effects=effects | {"send": None}))
     outcome = exo("replay", path, "--rerun")
     assert outcome.code == 10
     difference = json.loads(exo("replay", path, "--rerun", "-o", "json").out)["item"]["difference"]
     assert len(difference["changes"]) <= 20
 
 
-def test_rerun_escapes_control_characters(exo, recording, lines):
+def test_rerun_escapes_control_characters(exo, write_recording, lines):
     hostile = "\x1b[31mred\u202e"
     effects = {"note": [{"type": "Note", "kind": hostile, "fields": {hostile: 1}}]}
     recorded_input = {"type": "AppendFailed", "error": hostile}
     outcome = exo(
-        "replay", recording(*lines[:2], with_changes(lines[2], input=recorded_input, effects=effects)), "--rerun"
+        "replay",
+        write_recording(*lines[:2], replace_fields(lines[2], input=recorded_input, effects=effects)),
+        "--rerun",
     )
     assert outcome.code == 10
     assert "\x1b" not in outcome.out
@@ -103,8 +105,8 @@ def test_rerun_escapes_control_characters(exo, recording, lines):
 
 
 @pytest.mark.parametrize("cut", [1, 20, -1])
-def test_torn_last_line_is_skipped_with_warning(exo, recording, lines, cut):
-    outcome = exo("replay", recording(*lines[:5], lines[5][:cut]), "--rerun")
+def test_torn_last_line_is_skipped_with_warning(exo, write_recording, lines, cut):
+    outcome = exo("replay", write_recording(*lines[:5], lines[5][:cut]), "--rerun")
     assert (outcome.code, outcome.out) == (0, "4 inputs, no difference\n")
     assert outcome.err.startswith("warning: the recording ends in the middle of a line (line 6, ")
 
@@ -113,17 +115,17 @@ def test_rerun_reads_recording_from_stdin(exo, lines):
     assert exo("replay", "-", "--rerun", stdin=b"".join(lines)).out == f"{len(lines) - 1} inputs, no difference\n"
 
 
-def test_rerun_rejects_invalid_recording(exo, recording, lines, tmp_path):
+def test_rerun_rejects_invalid_recording(exo, write_recording, lines, tmp_path):
     for chunks, expected in (
         ((), "is empty: expected a recording"),
         ((b'{"kind":"exo-log","format":1}\n',), "line 1 is invalid: not a recording"),
         ((b"\x80\n",), "line 1 is invalid"),
         ((lines[0], b"nonsense\n", lines[1]), "line 2 is invalid"),
         ((lines[0], lines[1], b"\n"), "line 3 is invalid"),
-        ((with_changes(lines[0], state={"nodes": 1}),), "line 1 is invalid: nodes"),
+        ((replace_fields(lines[0], state={"nodes": 1}),), "line 1 is invalid: nodes"),
         ((lines[0][:50],), "line 1 is invalid"),
     ):
-        outcome = exo("replay", recording(*chunks), "--rerun")
+        outcome = exo("replay", write_recording(*chunks), "--rerun")
         assert (outcome.code, outcome.out) == (12, "")
         assert expected in outcome.err
         assert "hint: exo node start --record FILE" in outcome.err
@@ -131,37 +133,37 @@ def test_rerun_rejects_invalid_recording(exo, recording, lines, tmp_path):
     assert exo("replay", str(tmp_path), "--rerun").code == 12
 
 
-def test_replaying_a_recording_suggests_rerun(exo, recording, lines):
-    path = recording(*lines)
+def test_replaying_a_recording_suggests_rerun(exo, write_recording, lines):
+    path = write_recording(*lines)
     for args in ((), ("--check",), ("--explain", "a")):
         outcome = exo("replay", path, *args)
         assert (outcome.code, outcome.out) == (12, "")
         assert f"hint: exo replay {path} --rerun" in outcome.err
 
 
-def test_newer_recording_format_suggests_upgrade(exo, recording, lines):
-    unknown_input = with_changes(lines[1], input={"type": "Novelty"})
-    for chunks in ((with_changes(lines[0], format=2, novelty=1), *lines[1:]), (lines[0], unknown_input)):
-        outcome = exo("replay", recording(*chunks), "--rerun")
+def test_newer_recording_format_suggests_upgrade(exo, write_recording, lines):
+    unknown_input = replace_fields(lines[1], input={"type": "Novelty"})
+    for chunks in ((replace_fields(lines[0], format=2, novelty=1), *lines[1:]), (lines[0], unknown_input)):
+        outcome = exo("replay", write_recording(*chunks), "--rerun")
         assert (outcome.code, outcome.out) == (12, "")
         assert f"hint: {upgrade_command()}" in outcome.err
 
 
-def test_rerun_rejects_oversized_line(exo, recording, lines, monkeypatch):
+def test_rerun_rejects_oversized_line(exo, write_recording, lines, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.replay.experiments.MAX_RECORDING_LINE_BYTES", 50_000)
-    outcome = exo("replay", recording(*lines[:2], b"[" * 60_000), "--rerun")
+    outcome = exo("replay", write_recording(*lines[:2], b"[" * 60_000), "--rerun")
     assert (outcome.code, outcome.out) == (12, "")
     assert "longer than 50000 bytes" in outcome.err
 
 
 @pytest.mark.parametrize("args", [("--check",), ("--at", "3"), ("--events",), ("--follow",), ("--bisect", "x")])
-def test_rerun_rejects_other_modes(exo, recording, lines, args):
-    outcome = exo("replay", recording(*lines), "--rerun", *args)
+def test_rerun_rejects_other_modes(exo, write_recording, lines, args):
+    outcome = exo("replay", write_recording(*lines), "--rerun", *args)
     assert (outcome.code, outcome.out) == (2, "")
 
 
-def test_rerun_requires_exactly_one_recording(exo, recording, lines):
-    path = recording(*lines)
+def test_rerun_requires_exactly_one_recording(exo, write_recording, lines):
+    path = write_recording(*lines)
     assert exo("replay", path, path, "--rerun").code == 2
     outcome = exo("replay", "--rerun")
     assert (outcome.code, outcome.out) == (2, "")

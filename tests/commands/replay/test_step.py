@@ -14,61 +14,61 @@ LOG = Path("tests/data/recordings/node-lost.bin.zst").resolve()
 
 
 @pytest.fixture
-def walker(program_path):
+def stepper(program_path):
     terminal = Terminal(program_path, "replay", LOG, "--step")
     yield terminal
     terminal.close()
 
 
-def test_step_keys_navigate_search_and_quit(walker):
-    walker.wait_shows("record 0 (1 of 93)")
-    walker.press("\x1b[C", "record 1 (2 of 93)")
-    walker.press("ll", "record 3 (4 of 93)")
-    walker.press("\x1b[D", "record 2 (3 of 93)")
-    walker.press("\x1b[6~", "(23 of 93)")
-    walker.press("G", "record 112 (93 of 93)")
-    walker.press("lh", "record 111 (92 of 93)")
-    walker.press("/NodeTimedOut\r", "record 96 (")
-    assert "stale_runner runner-795e8229451abd81" in walker.seen
-    walker.press("/placed:\r", "record 15 (")
-    walker.press("n", "record 48 (")
-    walker.press("\x1b[3~l", "record 49 (")
-    walker.press("N", "record 48 (")
-    walker.press("N", "record 15 (")
-    walker.press("/moon\r", "no match for 'moon'")
-    walker.press("/x\x1bl", "record 16 (")
-    walker.press("\x1b[H", "record 0 (1 of 93)")
-    os.write(walker.terminal, b"q")
-    assert walker.wait_ends() == 0
+def test_step_keys_navigate_search_and_quit(stepper):
+    stepper.wait_for_output("record 0 (1 of 93)")
+    stepper.press("\x1b[C", "record 1 (2 of 93)")
+    stepper.press("ll", "record 3 (4 of 93)")
+    stepper.press("\x1b[D", "record 2 (3 of 93)")
+    stepper.press("\x1b[6~", "(23 of 93)")
+    stepper.press("G", "record 112 (93 of 93)")
+    stepper.press("lh", "record 111 (92 of 93)")
+    stepper.press("/NodeTimedOut\r", "record 96 (")
+    assert "stale_runner runner-795e8229451abd81" in stepper.output
+    stepper.press("/placed:\r", "record 15 (")
+    stepper.press("n", "record 48 (")
+    stepper.press("\x1b[3~l", "record 49 (")
+    stepper.press("N", "record 48 (")
+    stepper.press("N", "record 15 (")
+    stepper.press("/moon\r", "no match for 'moon'")
+    stepper.press("/x\x1bl", "record 16 (")
+    stepper.press("\x1b[H", "record 0 (1 of 93)")
+    os.write(stepper.master_fd, b"q")
+    assert stepper.wait_for_exit() == 0
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
-def test_fatal_signal_restores_terminal(walker, signum):
-    walker.wait_shows("record 0 (1 of 93)")
-    walker.process.send_signal(signum)
-    assert walker.wait_ends() == -signum
+def test_fatal_signal_restores_terminal(stepper, signum):
+    stepper.wait_for_output("record 0 (1 of 93)")
+    stepper.process.send_signal(signum)
+    assert stepper.wait_for_exit() == -signum
 
 
-def test_resize_redraws_screen(walker):
-    walker.wait_shows("record 0 (1 of 93)")
-    walker.seen = ""
-    termios.tcsetwinsize(walker.other, (12, 60))
-    walker.wait_shows("…")
+def test_resize_redraws_screen(stepper):
+    stepper.wait_for_output("record 0 (1 of 93)")
+    stepper.output = ""
+    termios.tcsetwinsize(stepper.slave_fd, (12, 60))
+    stepper.wait_for_output("…")
 
 
-def test_step_past_last_record_exits_3(walker, program_path):
+def test_step_past_last_record_exits_3(stepper, program_path):
     terminal = Terminal(program_path, "replay", LOG, "--step", "--at", "999")
     try:
-        terminal.wait_shows("the last record is 112")
+        terminal.wait_for_output("the last record is 112")
         assert terminal.process.wait(10) == 3
     finally:
         terminal.close()
 
 
-def test_sigint_restores_terminal(walker):
-    walker.wait_shows("record 0 (1 of 93)")
-    walker.process.send_signal(signal.SIGINT)
-    assert walker.wait_ends() == -signal.SIGINT
+def test_sigint_restores_terminal(stepper):
+    stepper.wait_for_output("record 0 (1 of 93)")
+    stepper.process.send_signal(signal.SIGINT)
+    assert stepper.wait_for_exit() == -signal.SIGINT
 
 
 def test_step_requires_a_terminal(program_path):

@@ -11,83 +11,85 @@ from tests.commands.replay.test_report import LOST, STALE
 STALE_SINCE_4 = {"kind": "stale_runner", "id": "r", "since_index": 4, "until_index": None, "why": "w", "remedy": "x"}
 
 
-def a_span(status, begin, end=None, *findings):
+def make_span(status, begin, end=None, *findings):
     return {"status": status, "from_index": begin, "to_index": end, "findings": findings}
 
 
-def a_lane(*spans, sort="runner", name="r", of=None, refused=()):
-    marks = [{"index": index, "why": "late"} for index in refused]
-    return {"sort": sort, "id": name, "of": of, "spans": spans, "refused": marks}
+def make_lane(*spans, kind="runner", name="r", parent=None, rejected=()):
+    marks = [{"index": index, "why": "late"} for index in rejected]
+    return {"sort": kind, "id": name, "of": parent, "spans": spans, "refused": marks}
 
 
-def lanes(*rows, first=0, last=9, **overrides):
+def make_timeline(*rows, first=0, last=9, **overrides):
     defaults = {"first_at": None, "last_at": None, "left_out": 0}
     return {"first_index": first, "last_index": last, "lanes": list(rows), **defaults, **overrides}
 
 
-def held(since, until=None, kind="stale_runner"):
+def make_finding(since, until=None, kind="stale_runner"):
     return {"kind": kind, "since_index": since, "until_index": until}
 
 
 @pytest.mark.parametrize(
     ("span", "expected"),
     [
-        (a_span("Ready", 2, 5), [(2, 5, ())]),
-        (a_span("Ready", 2), [(2, 10, ())]),
-        (a_span("Ready", 12), []),
-        (a_span("Ready", -3, 0), []),
-        (a_span("Ready", 2, None, held(4)), [(2, 4, ()), (4, 10, ("stale_runner",))]),
-        (a_span("Ready", 2, 8, held(4, 6)), [(2, 4, ()), (4, 6, ("stale_runner",)), (6, 8, ())]),
-        (a_span("Ready", 2, 8, held(4, 4)), [(2, 4, ()), (4, 5, ("stale_runner",)), (5, 8, ())]),
-        (a_span("Ready", 2, 8, held(1, 20)), [(2, 8, ("stale_runner",))]),
-        (a_span("Ready", 2, 8, held(1, None, "a"), held(6, None, "b")), [(2, 6, ("a",)), (6, 8, ("a", "b"))]),
-        (a_span("Ready", 2, 8, held(1), held(1)), [(2, 8, ("stale_runner",))]),
+        (make_span("Ready", 2, 5), [(2, 5, ())]),
+        (make_span("Ready", 2), [(2, 10, ())]),
+        (make_span("Ready", 12), []),
+        (make_span("Ready", -3, 0), []),
+        (make_span("Ready", 2, None, make_finding(4)), [(2, 4, ()), (4, 10, ("stale_runner",))]),
+        (make_span("Ready", 2, 8, make_finding(4, 6)), [(2, 4, ()), (4, 6, ("stale_runner",)), (6, 8, ())]),
+        (make_span("Ready", 2, 8, make_finding(4, 4)), [(2, 4, ()), (4, 5, ("stale_runner",)), (5, 8, ())]),
+        (make_span("Ready", 2, 8, make_finding(1, 20)), [(2, 8, ("stale_runner",))]),
+        (make_span("Ready", 2, 8, make_finding(1, None, "a"), make_finding(6, None, "b")), [(2, 6, ("a",)), (6, 8, ("a", "b"))]),
+        (make_span("Ready", 2, 8, make_finding(1), make_finding(1)), [(2, 8, ("stale_runner",))]),
     ],
 )  # fmt: skip
 def test_spans_split_at_finding_boundaries(span, expected):
     assert [
-        (segment.begin, segment.end, segment.finding_kinds) for segment in split_lane(lanes(), a_lane(span))
+        (segment.begin, segment.end, segment.finding_kinds) for segment in split_lane(make_timeline(), make_lane(span))
     ] == expected
 
 
 @pytest.mark.parametrize(
     ("lane", "row"),
     [
-        (a_lane(a_span("Idle", 0, 5), a_span("Ready", 5)), "iiiiiiiiiirrrrrrrrrr"),
-        (a_lane(a_span("Idle", 2, 4)), "    iiii"),
-        (a_lane(a_span("Strange", 8)), " " * 16 + "????"),
-        (a_lane(a_span("Running", 0, None, held(5))), "RRRRRRRRRR!R!R!R!R!R"),
-        (a_lane(a_span("Ready", 0), refused=[9, 0]), "orrrrrrrrrrrrrrrrror"),
-        (a_lane(a_span("Present", 0), sort="node"), "===================="),
+        (make_lane(make_span("Idle", 0, 5), make_span("Ready", 5)), "iiiiiiiiiirrrrrrrrrr"),
+        (make_lane(make_span("Idle", 2, 4)), "    iiii"),
+        (make_lane(make_span("Strange", 8)), " " * 16 + "????"),
+        (make_lane(make_span("Running", 0, None, make_finding(5))), "RRRRRRRRRR!R!R!R!R!R"),
+        (make_lane(make_span("Ready", 0), rejected=[9, 0]), "orrrrrrrrrrrrrrrrror"),
+        (make_lane(make_span("Present", 0), kind="node"), "===================="),
     ],
 )
 def test_lane_renders_as_status_glyphs(lane, row):
     name = "node r" if lane["sort"] == "node" else "r"
-    first, *_ = replay_timeline.render_text_timeline(lanes(lane), (), width=len(name) + 22, color=False)
+    first, *_ = replay_timeline.render_text_timeline(make_timeline(lane), (), width=len(name) + 22, color=False)
     assert first == f"{name}  {row}"
 
 
 @pytest.mark.parametrize(
     ("spans", "glyph"),
     [
-        ([a_span("Ready", 0, 3), a_span("Running", 3, 100)], "R"),
-        ([a_span("Ready", 0, 3), a_span("Failed", 3, 4), a_span("Idle", 4, 100)], "F"),
-        ([a_span("Ready", 0, 3, held(1, 2)), a_span("Failed", 3, 4)], "!"),
+        ([make_span("Ready", 0, 3), make_span("Running", 3, 100)], "R"),
+        ([make_span("Ready", 0, 3), make_span("Failed", 3, 4), make_span("Idle", 4, 100)], "F"),
+        ([make_span("Ready", 0, 3, make_finding(1, 2)), make_span("Failed", 3, 4)], "!"),
     ],
 )
 def test_shared_column_prefers_findings_then_failures_then_longest_span(spans, glyph):
-    first, *_ = replay_timeline.render_text_timeline(lanes(a_lane(*spans), last=1999), (), width=23, color=False)
+    first, *_ = replay_timeline.render_text_timeline(
+        make_timeline(make_lane(*spans), last=1999), (), width=23, color=False
+    )
     assert first[3] == glyph
 
 
 def test_runner_labels_are_indented_and_sanitized():
-    timeline = lanes(a_lane(sort="instance", name="i"), a_lane(name="\x1b[2J\u202er", of="i"))
+    timeline = make_timeline(make_lane(kind="instance", name="i"), make_lane(name="\x1b[2J\u202er", parent="i"))
     lines = list(replay_timeline.render_text_timeline(timeline, (), width=60, color=False))
     assert lines[:2] == ["i", "  \\x1b[2J\\u202er"]
 
 
 def test_timeline_has_ansi_escapes_only_with_color():
-    timeline = lanes(a_lane(a_span("Ready", 0, None, held(5))))
+    timeline = make_timeline(make_lane(make_span("Ready", 0, None, make_finding(5))))
     plain, colored = (
         "\n".join(replay_timeline.render_text_timeline(timeline, (), width=40, color=color)) for color in (False, True)
     )
@@ -100,8 +102,11 @@ def test_timeline_has_ansi_escapes_only_with_color():
 def test_timeline_shows_axis_legend_findings_and_omissions():
     resolved = {**STALE_SINCE_4, "until_index": 7}
     out_of_range = {**STALE_SINCE_4, "since_index": 20}
-    timeline = lanes(
-        a_lane(a_span("Ready", 0, None, held(4))), left_out=3, first_at="2026-01-01T00:00:00Z", last_at="then"
+    timeline = make_timeline(
+        make_lane(make_span("Ready", 0, None, make_finding(4))),
+        left_out=3,
+        first_at="2026-01-01T00:00:00Z",
+        last_at="then",
     )
     lines = list(
         replay_timeline.render_text_timeline(timeline, [STALE_SINCE_4, resolved, out_of_range], width=40, color=False)
@@ -120,12 +125,12 @@ def test_timeline_shows_axis_legend_findings_and_omissions():
     ("since", "until", "is_visible"), [(0, 2, False), (0, 6, True), (9, None, True), (10, None, False), (5, 5, True)]
 )
 def test_only_findings_in_range_are_visible(since, until, is_visible):
-    assert bool(select_visible_findings(lanes(first=5), [held(since, until)])) is is_visible
+    assert bool(select_visible_findings(make_timeline(first=5), [make_finding(since, until)])) is is_visible
 
 
 def test_timeline_fits_requested_width():
-    spans = [a_span(name, index, index + 1) for index, name in enumerate(replay_timeline.STATUS_GLYPHS)]
-    timeline = lanes(*(a_lane(*spans, name="n" * size) for size in (3, 300)), last=11)
+    spans = [make_span(name, index, index + 1) for index, name in enumerate(replay_timeline.STATUS_GLYPHS)]
+    timeline = make_timeline(*(make_lane(*spans, name="n" * size) for size in (3, 300)), last=11)
     for width in (20, 40, 80, 100, 200):
         lines = list(replay_timeline.render_text_timeline(timeline, (), width=width, color=False))
         assert max(map(len, lines)) <= width

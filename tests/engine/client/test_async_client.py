@@ -9,7 +9,7 @@ import trio
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ConflictError, NotFoundError, UnavailableError
-from tests.support.fake_rpc_server import HELLO, FakeNode, answers, error, result, script
+from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with, reply_with_chat, reply_with_events
 
 
 @pytest.fixture
@@ -23,16 +23,16 @@ def client(path: Path) -> AsyncClient:
 
 
 async def test_stream_yields_events_in_order_then_result(path, client):
-    with FakeNode(path, {"chat": answers("a", "b")}) as node:
+    with FakeNode(path, {"chat": reply_with_chat("a", "b")}) as node:
         async with client.stream("chat", model="m") as events:
             assert [event["type"] async for event in events] == ["waiting", "started", "chunk", "chunk"]
             assert events.result["item"]["finish_reason"] == "stop"
-        assert node.asked == [{"id": 1, "method": "chat", "params": {"model": "m"}}]
+        assert node.requests == [{"id": 1, "method": "chat", "params": {"model": "m"}}]
 
 
 async def test_unread_stream_does_not_block_other_calls(path, client):
-    flood = script(*({"text": "x" * 10_000} for _ in range(1000)), ends={})
-    with FakeNode(path, {"flood": flood, "status": result({"revision": 3})}):
+    flood = reply_with_events(*({"text": "x" * 10_000} for _ in range(1000)), outcome={})
+    with FakeNode(path, {"flood": flood, "status": reply_with({"revision": 3})}):
         async with client.stream("flood") as events:
             await anext(events)
             assert await client.call("status") == {"revision": 3}
@@ -41,19 +41,19 @@ async def test_unread_stream_does_not_block_other_calls(path, client):
 async def test_concurrent_calls_beyond_listen_backlog_succeed(path, client):
     results = []
 
-    async def ask():
+    async def call_status():
         results.append(await client.call("status"))
 
-    with FakeNode(path, {"status": result({"revision": 3})}):
+    with FakeNode(path, {"status": reply_with({"revision": 3})}):
         async with trio.open_nursery() as nursery:
             for _ in range(300):
-                nursery.start_soon(ask)
+                nursery.start_soon(call_status)
     assert results == [{"revision": 3}] * 300
 
 
 async def test_client_waits_for_slow_handshake(path, client, nursery, autojump_clock):
 
-    async def greet(stream):
+    async def serve_slowly(stream):
         await trio.sleep(10)
         await stream.send_all(json.dumps({"hello": HELLO}).encode() + b"\n")
         await stream.receive_some()
@@ -62,20 +62,20 @@ async def test_client_waits_for_slow_handshake(path, client, nursery, autojump_c
     with trio.socket.socket(trio.socket.AF_UNIX) as socket:
         await socket.bind(str(path))
         socket.listen()
-        nursery.start_soon(trio.serve_listeners, greet, [trio.SocketListener(socket)])
+        nursery.start_soon(trio.serve_listeners, serve_slowly, [trio.SocketListener(socket)])
         assert await client.call("status") == {"revision": 3}
         nursery.cancel_scope.cancel()
 
 
 async def test_exiting_stream_closes_connection(path, client):
-    with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node:
+    with FakeNode(path, {"chat": reply_with_events({"n": 1}, outcome=None)}) as node:
         async with client.stream("chat") as events:
             await anext(events)
-        await trio.to_thread.run_sync(node.wait_left)
+        await trio.to_thread.run_sync(node.wait_for_disconnect)
 
 
 async def test_node_error_is_raised_with_hints(path, client):
-    with FakeNode(path, {"chat": error(NotFoundError("no model is placed", "exo place smollm2"))}):
+    with FakeNode(path, {"chat": fail_with(NotFoundError("no model is placed", "exo place smollm2"))}):
         with pytest.raises(NotFoundError, match="no model is placed") as caught:
             await client.call("chat")
         assert caught.value.hints == ("exo place smollm2",)
@@ -88,7 +88,7 @@ async def test_missing_socket_is_reported_as_absent(client):
 
 
 async def test_disconnect_is_reported_as_lost(path, client):
-    with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node:
+    with FakeNode(path, {"chat": reply_with_events({"n": 1}, outcome=None)}) as node:
         async with client.stream("chat") as events:
             await anext(events)
             node.close()
@@ -98,7 +98,7 @@ async def test_disconnect_is_reported_as_lost(path, client):
 
 
 async def test_response_timeout_is_reported_as_hung(path, client):
-    with FakeNode(path, {"status": script(ends=None)}), pytest.raises(UnavailableError) as caught:
+    with FakeNode(path, {"status": reply_with_events(outcome=None)}), pytest.raises(UnavailableError) as caught:
         await client.call("status", deadline_seconds=0.05)
     assert caught.value.details["reason"] == "hung"
 

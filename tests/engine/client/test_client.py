@@ -18,7 +18,7 @@ from exo_cli.engine.core.errors import (
     NotFoundError,
     UnavailableError,
 )
-from tests.support.fake_rpc_server import HELLO, FakeNode, error, result, script
+from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with, reply_with_events
 
 
 @pytest.fixture
@@ -27,23 +27,26 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "control.sock"
 
 
-def _client(path: Path, source: str | None = None) -> Client:
+def _connect(path: Path, source: str | None = None) -> Client:
     return Client(Endpoint(f"unix:{path}", source))
 
 
-def _reason(caught: pytest.ExceptionInfo[UnavailableError]) -> object:
+def _get_reason(caught: pytest.ExceptionInfo[UnavailableError]) -> object:
     return caught.value.details["reason"]
 
 
 def test_call_returns_result(path: Path) -> None:
-    with FakeNode(path, {"status": result({"revision": 3})}) as node, _client(path) as client:
+    with FakeNode(path, {"status": reply_with({"revision": 3})}) as node, _connect(path) as client:
         assert client.hello["node_id"] == HELLO["node_id"]
         assert client.call("status", a=1) == {"revision": 3}
-        assert node.asked == [{"id": 1, "method": "status", "params": {"a": 1}}]
+        assert node.requests == [{"id": 1, "method": "status", "params": {"a": 1}}]
 
 
 def test_a_stream_yields_events_and_returns_its_result(path: Path) -> None:
-    with FakeNode(path, {"wait": script({"n": 1}, {"n": 2}, ends={"item": {}})}), _client(path) as client:
+    with (
+        FakeNode(path, {"wait": reply_with_events({"n": 1}, {"n": 2}, outcome={"item": {}})}),
+        _connect(path) as client,
+    ):
         stream = client.stream("wait")
         assert [next(stream), next(stream)] == [{"n": 1}, {"n": 2}]
         with pytest.raises(StopIteration) as end:
@@ -54,15 +57,15 @@ def test_a_stream_yields_events_and_returns_its_result(path: Path) -> None:
 @pytest.mark.parametrize("code", [code for code in ExitCode if code])
 def test_error_preserves_code_and_hints(path: Path, code: ExitCode) -> None:
     failure = FailedError("no", "exo runners", code="odd", exit_code=code, details={"a": 1})
-    with FakeNode(path, {"place": error(failure)}), _client(path) as client, pytest.raises(ExoError) as caught:
+    with FakeNode(path, {"place": fail_with(failure)}), _connect(path) as client, pytest.raises(ExoError) as caught:
         client.call("place")
     assert (caught.value.exit_code, caught.value.code, caught.value.hints) == (code, "odd", ("exo runners",))
     assert caught.value.details == {"a": 1}
 
 
 def test_no_master_error_is_preserved_when_deadline_is_set(path: Path) -> None:
-    methods = {"wait": error(UnavailableError("no master"))}
-    with FakeNode(path, methods), _client(path) as client, pytest.raises(UnavailableError) as caught:
+    methods = {"wait": fail_with(UnavailableError("no master"))}
+    with FakeNode(path, methods), _connect(path) as client, pytest.raises(UnavailableError) as caught:
         next(client.stream("wait", deadline_seconds=5))
     assert (caught.value.message, caught.value.details) == ("no master", {})
 
@@ -75,8 +78,8 @@ def test_exit_code_selects_error_class() -> None:
 
 def test_absent_node_error_names_endpoint_and_its_source(path: Path) -> None:
     with pytest.raises(UnavailableError) as caught:
-        _client(path, "EXO_ENDPOINT")
-    assert _reason(caught) == "absent"
+        _connect(path, "EXO_ENDPOINT")
+    assert _get_reason(caught) == "absent"
     assert f"unix:{path} (from EXO_ENDPOINT)" in caught.value.message
 
 
@@ -85,87 +88,91 @@ def test_stale_socket_is_reported_as_absent(path: Path) -> None:
     stale.bind(str(path))
     stale.close()
     with pytest.raises(UnavailableError) as caught:
-        _client(path)
-    assert _reason(caught) == "absent"
+        _connect(path)
+    assert _get_reason(caught) == "absent"
 
 
 def test_overlong_socket_path_raises_unavailable_error(tmp_path: Path) -> None:
     with pytest.raises(UnavailableError):
-        _client(tmp_path / ("x" * 200))
+        _connect(tmp_path / ("x" * 200))
 
 
 def test_handshake_timeout_is_reported_as_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
     with FakeNode(path, {}, hello=None), pytest.raises(UnavailableError) as caught:
-        _client(path)
-    assert _reason(caught) == "hung"
+        _connect(path)
+    assert _get_reason(caught) == "hung"
 
 
 def test_non_exo_service_is_reported_as_foreign(path: Path) -> None:
     with FakeNode(path, {}, hello={"ftp": 220}), pytest.raises(UnavailableError) as caught:
-        _client(path)
-    assert _reason(caught) == "foreign"
+        _connect(path)
+    assert _get_reason(caught) == "foreign"
 
 
 @pytest.mark.parametrize(("version", "message"), [(0, "the node is out of date"), (2, "the command is out of date")])
 def test_protocol_mismatch_names_outdated_side(path: Path, version: int, message: str) -> None:
     with FakeNode(path, {}, hello={**HELLO, "control": version}), pytest.raises(ConflictError, match=message):
-        _client(path)
+        _connect(path)
 
 
 def test_response_timeout_is_reported_as_hung(path: Path) -> None:
-    with FakeNode(path, {"status": script(ends=None)}), _client(path) as client:
+    with FakeNode(path, {"status": reply_with_events(outcome=None)}), _connect(path) as client:
         start = time.monotonic()
         with pytest.raises(UnavailableError) as caught:
             client.call("status", deadline_seconds=0.1)
         assert time.monotonic() - start < 1
-    assert _reason(caught) == "hung"
+    assert _get_reason(caught) == "hung"
 
 
 def test_disconnect_during_stream_is_reported_as_lost(path: Path) -> None:
-    with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node, _client(path) as client:
+    with FakeNode(path, {"chat": reply_with_events({"n": 1}, outcome=None)}) as node, _connect(path) as client:
         stream = client.stream("chat")
         next(stream)
         node.close()
         with pytest.raises(UnavailableError) as caught:
             next(stream)
-    assert _reason(caught) == "lost"
+    assert _get_reason(caught) == "lost"
 
 
 def test_idle_stream_stays_open_while_liveness_probe_succeeds(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_client, "IDLE_PROBE_SECONDS", 0.05)
-    with FakeNode(path, {"chat": script({"n": 1}, ends=None)}) as node, _client(path) as client:
+    with FakeNode(path, {"chat": reply_with_events({"n": 1}, outcome=None)}) as node, _connect(path) as client:
         stream = client.stream("chat")
         next(stream)
         monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
         before = node.connections
         node.hello = HELLO
 
-        def stop_greeting(_self: object) -> None:
+        def disable_handshake(_self: object) -> None:
             node.hello = None
 
         original = engine_client.LocalConnection.close
         # The first probe succeeds and the second times out, so the node is reported as hung.
-        monkeypatch.setattr(engine_client.LocalConnection, "close", lambda link: (original(link), stop_greeting(link)))
+        monkeypatch.setattr(
+            engine_client.LocalConnection, "close", lambda link: (original(link), disable_handshake(link))
+        )
         with pytest.raises(UnavailableError) as caught:
             next(stream)
         monkeypatch.setattr(engine_client.LocalConnection, "close", original)
         assert node.connections - before == 2
-    assert _reason(caught) == "hung"
+    assert _get_reason(caught) == "hung"
 
 
 def test_closing_stream_cancels_request_and_skips_remaining_frames(path: Path) -> None:
-    with FakeNode(path, {"chat": script({"n": 1}, {"n": 2}, ends={}), "status": result({"ok": 1})}) as node:
-        with _client(path) as client:
+    with FakeNode(
+        path, {"chat": reply_with_events({"n": 1}, {"n": 2}, outcome={}), "status": reply_with({"ok": 1})}
+    ) as node:
+        with _connect(path) as client:
             stream = client.stream("chat")
             next(stream)
             stream.close()
             assert client.call("status") == {"ok": 1}
-        node.wait_asked({"id": 1, "cancel": True})
+        node.wait_for_frame({"id": 1, "cancel": True})
 
 
 def test_reconnect_opens_new_connection(path: Path) -> None:
-    with FakeNode(path, {"status": result({})}) as node, _client(path) as client:
+    with FakeNode(path, {"status": reply_with({})}) as node, _connect(path) as client:
         client.reconnect()
         assert client.call("status") == {}
         assert node.connections == 2

@@ -21,7 +21,7 @@ def program(tmp_path, monkeypatch):
     return path
 
 
-def interrupted(log, place):
+def spawn_with_interrupt(log, interrupt_at):
     """Spawn a node and raise SIGINT at the nth executed line. Return whether that line was reached."""
     lines = 0
 
@@ -31,7 +31,7 @@ def interrupted(log, place):
             return None
         if event == "line":
             lines += 1
-            if lines == place:
+            if lines == interrupt_at:
                 signal.raise_signal(signal.SIGINT)
         return trace
 
@@ -45,7 +45,7 @@ def interrupted(log, place):
     return True
 
 
-def alive():
+def list_live_children():
     children = []
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
@@ -61,15 +61,15 @@ def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         interrupt_at = 1
-        while interrupted(tmp_path / "state" / "node.log", interrupt_at):
+        while spawn_with_interrupt(tmp_path / "state" / "node.log", interrupt_at):
             deadline = time.monotonic() + 5
-            while orphans := alive():
+            while orphans := list_live_children():
                 assert time.monotonic() < deadline, (interrupt_at, orphans)
                 time.sleep(0.005)
             assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
             interrupt_at += 1
         assert interrupt_at > 20, "too few lines were interrupted"
-        [process] = alive()
+        [process] = list_live_children()
         process.kill()
         for child in psutil.Process().children():
             child.wait(5)

@@ -9,7 +9,7 @@ from exo_cli.engine.core.protocol import messages
 
 
 @pytest.fixture
-def answers(monkeypatch):
+def queue_responses(monkeypatch):
     """A function that queues (delay in seconds, response) pairs for a fake node with a fake clock."""
     steps, now = [], [1000.0]
 
@@ -39,17 +39,24 @@ def answers(monkeypatch):
     return steps.extend
 
 
-OPENED = [(0, messages.ControlResponse(result={"item": {}})), (0, messages.ControlResponse(stream_id="s"))]
-ENDED = messages.PollResponse(control={"s": ({"event": {"n": 1}}, {"result": {"n": 2}})})
-LOST = ConnectionError("lost")
+OPEN_RESPONSES = [(0, messages.ControlResponse(result={"item": {}})), (0, messages.ControlResponse(stream_id="s"))]
+FINAL_RESPONSE = messages.PollResponse(control={"s": ({"event": {"n": 1}}, {"result": {"n": 2}})})
+CONNECTION_LOST = ConnectionError("lost")
 
 
-def test_stream_retries_after_connection_loss_during_long_poll(answers):
-    answers([*OPENED, (remote.LONG_POLL_SECONDS + 0.1, LOST), (0.5, LOST), (0.5, ENDED)])
+def test_stream_retries_after_connection_loss_during_long_poll(queue_responses):
+    queue_responses(
+        [
+            *OPEN_RESPONSES,
+            (remote.LONG_POLL_SECONDS + 0.1, CONNECTION_LOST),
+            (0.5, CONNECTION_LOST),
+            (0.5, FINAL_RESPONSE),
+        ]
+    )
     assert list(Client(Endpoint("h:7101", "a test")).stream("chat")) == [{"n": 1}]
 
 
-def test_stream_fails_when_node_stays_unreachable(answers):
-    answers([*OPENED, *[(0.5, LOST)] * 9])
+def test_stream_fails_when_node_stays_unreachable(queue_responses):
+    queue_responses([*OPEN_RESPONSES, *[(0.5, CONNECTION_LOST)] * 9])
     with pytest.raises(UnavailableError, match="cannot reach a node"):
         list(Client(Endpoint("h:7101", "a test")).stream("chat"))

@@ -17,11 +17,11 @@ from exo_cli.engine.client.service import (
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.system.paths import find_paths
 
-NASTY = ["--name=50% \"my\" $HOME\\ 'desk'; reboot", "--peer=10.0.0.5:7101"]
+ARGS_NEEDING_ESCAPES = ["--name=50% \"my\" $HOME\\ 'desk'; reboot", "--peer=10.0.0.5:7101"]
 
 
 @pytest.fixture
-def calls(tmp_path, monkeypatch):
+def take_calls(tmp_path, monkeypatch):
     """Stub systemctl and launchctl, and return a function that drains their call log.
 
     Subcommands listed in the file `fails` exit with an error.
@@ -47,13 +47,13 @@ def calls(tmp_path, monkeypatch):
     return take
 
 
-def what(home, options=NASTY):
+def make_spec(home, options=ARGS_NEEDING_ESCAPES):
     environment = {"EXO_HOME": str(home), "HF_TOKEN": "secret", "HF_HOME": "/m o/100%"}
     return build_service_spec(find_paths(environment), options, environment)
 
 
 def test_systemd_unit_is_valid_and_escapes_arguments(tmp_path):
-    service = SystemdService(what(tmp_path / "a home"), tmp_path / "config")
+    service = SystemdService(make_spec(tmp_path / "a home"), tmp_path / "config")
     text = service.content.decode()
     assert "secret" not in text
     assert f'Environment="EXO_HOME={tmp_path}/a home"' in text
@@ -71,64 +71,64 @@ def test_systemd_unit_is_valid_and_escapes_arguments(tmp_path):
 
 
 def test_launchd_plist_keeps_arguments_verbatim(tmp_path):
-    service = LaunchdService(what(tmp_path), tmp_path)
+    service = LaunchdService(make_spec(tmp_path), tmp_path)
     plist = plistlib.loads(service.content)
-    assert plist["ProgramArguments"][-4:] == ["node", "start", *NASTY]
+    assert plist["ProgramArguments"][-4:] == ["node", "start", *ARGS_NEEDING_ESCAPES]
     assert plist["EnvironmentVariables"] == {"EXO_HOME": str(tmp_path), "HF_HOME": "/m o/100%"}
     assert plist["KeepAlive"] == {"SuccessfulExit": False}
     assert service.file.name == f"{plist['Label']}.plist"
 
 
-def test_systemd_install_and_uninstall_are_idempotent(tmp_path, calls):
-    service = SystemdService(what(tmp_path), tmp_path)
+def test_systemd_install_and_uninstall_are_idempotent(tmp_path, take_calls):
+    service = SystemdService(make_spec(tmp_path), tmp_path)
     unit = service.unit
     assert install_service(service)
-    assert calls() == [
+    assert take_calls() == [
         f"systemctl --user {command}" for command in ("daemon-reload", f"enable {unit}", f"restart {unit}")
     ]
     assert not install_service(service)
-    assert calls()[-1] == f"systemctl --user start {unit}"
-    other = SystemdService(what(tmp_path, ["--no-vote"]), tmp_path)
+    assert take_calls()[-1] == f"systemctl --user start {unit}"
+    other = SystemdService(make_spec(tmp_path, ["--no-vote"]), tmp_path)
     assert other.file == service.file
     assert install_service(other)
-    assert calls()[-1] == f"systemctl --user restart {unit}"
+    assert take_calls()[-1] == f"systemctl --user restart {unit}"
     assert uninstall_service(other)
-    assert calls() == [f"systemctl --user disable --now {unit}", "systemctl --user daemon-reload"]
+    assert take_calls() == [f"systemctl --user disable --now {unit}", "systemctl --user daemon-reload"]
     assert not service.file.exists()
     assert not uninstall_service(other)
-    assert calls() == []
+    assert take_calls() == []
 
 
-def test_launchd_reloads_only_when_service_changes(tmp_path, calls):
-    service, domain = LaunchdService(what(tmp_path), tmp_path), f"gui/{os.getuid()}"
+def test_launchd_reloads_only_when_service_changes(tmp_path, take_calls):
+    service, domain = LaunchdService(make_spec(tmp_path), tmp_path), f"gui/{os.getuid()}"
     (tmp_path / "fails").write_text("print\n")
     assert install_service(service)
-    assert calls()[1:] == [f"launchctl bootstrap {domain} {service.file}"]
+    assert take_calls()[1:] == [f"launchctl bootstrap {domain} {service.file}"]
     (tmp_path / "fails").unlink()
     assert not install_service(service)
-    assert len(calls()) == 1
-    other = LaunchdService(what(tmp_path, ["--no-vote"]), tmp_path)
+    assert len(take_calls()) == 1
+    other = LaunchdService(make_spec(tmp_path, ["--no-vote"]), tmp_path)
     assert install_service(other)
-    assert [line.split()[1] for line in calls()] == ["print", "bootout", "bootstrap"]
+    assert [line.split()[1] for line in take_calls()] == ["print", "bootout", "bootstrap"]
     assert uninstall_service(other)
-    assert [line.split()[1] for line in calls()] == ["bootout"]
+    assert [line.split()[1] for line in take_calls()] == ["bootout"]
     assert not service.file.exists()
 
 
-def test_service_manager_errors_are_reported(tmp_path, calls, monkeypatch):
+def test_service_manager_errors_are_reported(tmp_path, take_calls, monkeypatch):
     (tmp_path / "fails").write_text("--user daemon-reload\n")
     with pytest.raises(FailedError, match="daemon-reload: no such thing"):
-        install_service(SystemdService(what(tmp_path), tmp_path))
-    assert not SystemdService(what(tmp_path), tmp_path).file.exists()
+        install_service(SystemdService(make_spec(tmp_path), tmp_path))
+    assert not SystemdService(make_spec(tmp_path), tmp_path).file.exists()
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(FailedError, match="systemctl: command not found") as caught:
-        install_service(SystemdService(what(tmp_path), tmp_path))
+        install_service(SystemdService(make_spec(tmp_path), tmp_path))
     assert caught.value.hints == ("exo node start --detach",)
 
 
 def test_service_name_is_unique_per_exo_home():
     paths = find_paths({"HOME": "/home/me"})
     assert build_service_spec(paths, (), {}).name == "exo"
-    names = {what(home).name for home in ("/a", "/b")}
+    names = {make_spec(home).name for home in ("/a", "/b")}
     assert len(names) == 2
     assert "exo" not in names

@@ -8,14 +8,14 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.client.watch import ListTracker, ReconnectingClient
 from exo_cli.engine.core.errors import UnavailableError
-from tests.support.fake_rpc_server import HELLO, FakeNode, error, script
+from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with_events
 
 
-class Clock:
+class FakeClock:
     """A clock that advances on `sleep` and runs the next callback each time."""
 
     def __init__(self, *callbacks):
-        self.now, self.then, self.pauses = 1000.0, list(callbacks), []
+        self.now, self.callbacks, self.pauses = 1000.0, list(callbacks), []
 
     def monotonic(self):
         return self.now
@@ -23,8 +23,8 @@ class Clock:
     def sleep(self, seconds):
         self.now += seconds
         self.pauses.append(seconds)
-        if self.then:
-            self.then.pop(0)()
+        if self.callbacks:
+            self.callbacks.pop(0)()
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def path(tmp_path):
 
 
 @pytest.fixture
-def nodes(path):
+def start_node(path):
     """A function that starts a fake node, replacing the previous node."""
     servers = []
 
@@ -48,7 +48,7 @@ def nodes(path):
         server.close()
 
 
-def followed(path, clock, method, seconds=60, **params):
+def follow_stream(path, clock, method, seconds=60, **params):
     """Return a stream's events, warnings and result. Run the clock's first callback after the first event."""
     warnings, events = [], []
     with Client(Endpoint(f"unix:{path}")) as client:
@@ -56,8 +56,8 @@ def followed(path, clock, method, seconds=60, **params):
         try:
             while True:
                 events.append(next(stream))
-                if clock.then and len(events) == 1:
-                    clock.then.pop(0)()
+                if clock.callbacks and len(events) == 1:
+                    clock.callbacks.pop(0)()
         except StopIteration as end:
             return events, warnings, end.value
 
@@ -72,66 +72,70 @@ def followed(path, clock, method, seconds=60, **params):
         ("wait", {"type": "progress", "item": {}}, {}),
     ],
 )
-def test_stream_resumes_from_last_position(path, nodes, method, event, resume_params):
-    first = nodes(**{method: script(event, ends=None)})
+def test_stream_resumes_from_last_position(path, start_node, method, event, resume_params):
+    first = start_node(**{method: reply_with_events(event, outcome=None)})
     restarted = []
-    clock = Clock(
-        first.close, lambda: None, lambda: restarted.append(nodes(**{method: script({"n": 2}, ends={"ok": 1})}))
+    clock = FakeClock(
+        first.close,
+        lambda: None,
+        lambda: restarted.append(start_node(**{method: reply_with_events({"n": 2}, outcome={"ok": 1})})),
     )
-    events, warnings, result = followed(path, clock, method, what="x")
+    events, warnings, result = follow_stream(path, clock, method, what="x")
     assert (events, result) == ([event, {"n": 2}], {"ok": 1})
-    assert restarted[0].asked[0]["params"] == {"what": "x", **resume_params}
+    assert restarted[0].requests[0]["params"] == {"what": "x", **resume_params}
     assert clock.pauses == [0.1, 0.2]
     assert len(warnings) == 1
     assert warnings[0].endswith("; reconnecting")
 
 
-def test_timeout_spans_reconnects(path, nodes):
-    first = nodes(wait=script({"n": 1}, ends=None))
-    clock = Clock(first.close, lambda: None, lambda: restarted.append(nodes(wait=script(ends={}))))
+def test_timeout_spans_reconnects(path, start_node):
+    first = start_node(wait=reply_with_events({"n": 1}, outcome=None))
+    clock = FakeClock(
+        first.close, lambda: None, lambda: restarted.append(start_node(wait=reply_with_events(outcome={})))
+    )
     restarted = []
-    followed(path, clock, "wait", timeout_seconds=10.0)
-    assert first.asked[0]["params"] == {"timeout_seconds": 10.0}
-    assert restarted[0].asked[0]["params"]["timeout_seconds"] == pytest.approx(9.7)
+    follow_stream(path, clock, "wait", timeout_seconds=10.0)
+    assert first.requests[0]["params"] == {"timeout_seconds": 10.0}
+    assert restarted[0].requests[0]["params"]["timeout_seconds"] == pytest.approx(9.7)
 
 
-def test_reconnect_gives_up_after_timeout(path, nodes):
-    first = nodes(watch=script({"n": 1}, ends=None))
-    clock = Clock(first.close)
+def test_reconnect_gives_up_after_timeout(path, start_node):
+    first = start_node(watch=reply_with_events({"n": 1}, outcome=None))
+    clock = FakeClock(first.close)
     with pytest.raises(UnavailableError, match="could not reconnect within 60 s"):
-        followed(path, clock, "watch")
+        follow_stream(path, clock, "watch")
     assert clock.now == pytest.approx(1060)
     assert max(clock.pauses) == 1
 
 
-def test_reconnect_gives_up_when_every_request_is_lost(path, nodes):
+def test_reconnect_gives_up_when_every_request_is_lost(path, start_node):
     lost = UnavailableError("lost", details={"reason": "lost"})
-    nodes(watch=error(lost))
-    clock = Clock()
+    start_node(watch=fail_with(lost))
+    clock = FakeClock()
     with pytest.raises(UnavailableError, match="could not reconnect within 5 s"):
-        followed(path, clock, "watch", seconds=5)
+        follow_stream(path, clock, "watch", seconds=5)
     assert clock.now == pytest.approx(1005)
 
 
 @pytest.mark.parametrize(("seconds", "solo"), [(0, False), (60, True)])
-def test_no_reconnect_for_solo_node_or_zero_timeout(path, nodes, seconds, solo):
-    first = nodes({**HELLO, "solo": solo}, watch=script({"n": 1}, ends=None))
-    clock = Clock(first.close)
+def test_no_reconnect_for_solo_node_or_zero_timeout(path, start_node, seconds, solo):
+    first = start_node({**HELLO, "solo": solo}, watch=reply_with_events({"n": 1}, outcome=None))
+    clock = FakeClock(first.close)
     with pytest.raises(UnavailableError, match="the node closed the connection"):
-        followed(path, clock, "watch", seconds=seconds)
+        follow_stream(path, clock, "watch", seconds=seconds)
     assert clock.pauses == []
 
 
-def test_node_error_is_not_retried(path, nodes):
-    nodes(watch=error(UnavailableError("no master")))
+def test_node_error_is_not_retried(path, start_node):
+    start_node(watch=fail_with(UnavailableError("no master")))
     with pytest.raises(UnavailableError, match="no master"):
-        followed(path, Clock(), "watch")
+        follow_stream(path, FakeClock(), "watch")
 
 
-LISTS = st.dictionaries(st.sampled_from("abc"), st.integers(0, 2), max_size=3)
+SNAPSHOTS = st.dictionaries(st.sampled_from("abc"), st.integers(0, 2), max_size=3)
 
 
-@given(st.lists(st.tuples(LISTS, st.booleans()), min_size=1, max_size=8))
+@given(st.lists(st.tuples(SNAPSHOTS, st.booleans()), min_size=1, max_size=8))
 def test_deltas_reconstruct_list_despite_gaps(snapshots):
     tracker, actual, synced = ListTracker("id"), {}, 0
     for revision, (expected, gap) in enumerate(snapshots):

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from exo_cli.engine.core.cards import card_from_config
-from tests.support.builders import NO_MODEL_NAMES
+from tests.support.builders import INVALID_MODEL_NAMES
 
 CONFIG = {
     "model_type": "llama",
@@ -65,19 +65,20 @@ def test_alternative_config_key_names_are_accepted():
     assert card_from_config("a/b", {**CONFIG, "n_layers": 1}, 1).n_layers == CONFIG["num_hidden_layers"]
 
 
-NEEDED = ["num_hidden_layers", "hidden_size", "vocab_size"]
-NO_NUMBERS = [0, -1, 1.5, "30", True, [30]]
+REQUIRED_KEYS = ["num_hidden_layers", "hidden_size", "vocab_size"]
+INVALID_NUMBERS = [0, -1, 1.5, "30", True, [30]]
 
 
 @pytest.mark.parametrize(
-    ("key", "value"), [*product(NEEDED, [None, *NO_NUMBERS]), *product(["num_attention_heads"], NO_NUMBERS)]
+    ("key", "value"),
+    [*product(REQUIRED_KEYS, [None, *INVALID_NUMBERS]), *product(["num_attention_heads"], INVALID_NUMBERS)],
 )
 def test_invalid_required_value_error_names_key(key, value):
     with pytest.raises(ValueError, match=f"config.json: {key} must be a positive integer"):
         card_from_config("a/b", CONFIG | {key: value}, 1)
 
 
-@pytest.mark.parametrize("name", NO_MODEL_NAMES)
+@pytest.mark.parametrize("name", INVALID_MODEL_NAMES)
 def test_invalid_model_name_is_rejected(name):
     with pytest.raises(ValueError, match="model name"):
         card_from_config(name, CONFIG, 1)

@@ -13,7 +13,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.protocol.messages import ErrorResponse
 
-CHILDREN = ExoError.__subclasses__()
+ERROR_CLASSES = ExoError.__subclasses__()
 
 
 def test_abstract_error_cannot_be_raised():
@@ -21,7 +21,7 @@ def test_abstract_error_cannot_be_raised():
         raise ExoError("no")
 
 
-@pytest.mark.parametrize("error_class", CHILDREN, ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("error_class", ERROR_CLASSES, ids=lambda cls: cls.__name__)
 def test_every_error_class_has_code_and_exit_code(error_class):
     error = error_class("one line", "exo runners", details={"needed": 1})
     assert (error.message, error.hints, str(error)) == ("one line", ("exo runners",), "one line")
@@ -34,7 +34,9 @@ def test_every_error_class_has_code_and_exit_code(error_class):
 
 
 def test_error_codes_are_unique():
-    assert len({cls.code for cls in CHILDREN}) == len({cls.exit_code for cls in CHILDREN}) == len(CHILDREN)
+    assert (
+        len({cls.code for cls in ERROR_CLASSES}) == len({cls.exit_code for cls in ERROR_CLASSES}) == len(ERROR_CLASSES)
+    )
 
 
 def test_error_instance_can_override_codes():
@@ -56,7 +58,7 @@ def test_rejection_compares_by_value_and_defaults_to_failed():
 
 
 def test_exit_code_maps_to_error_class_or_failed_error():
-    assert {error_class_for_exit_code(int(cls.exit_code)) for cls in CHILDREN} == set(CHILDREN)
+    assert {error_class_for_exit_code(int(cls.exit_code)) for cls in ERROR_CLASSES} == set(ERROR_CLASSES)
     assert {error_class_for_exit_code(code) for code in (0, 8, 10, 13, 99, -1)} == {FailedError}
 
 

@@ -18,10 +18,10 @@ from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.state import State
 from exo_cli.ui.replay_timeline import STATUS_GLYPHS
 from tests.engine.core.replay.test_redaction import EXAMPLES
-from tests.support.builders import a_state, a_status, an_instance
+from tests.support.builders import make_instance, make_state, make_status
 
 
-def states():
+def make_states():
     """Return an empty state and a state containing every entity in the example events."""
     full = State()
     for event in EXAMPLES:
@@ -30,17 +30,17 @@ def states():
     return [State(), full]
 
 
-def names_in(state):
+def get_entity_ids(state):
     downloads = (f"{node_id}/{model_id}" for node_id, models in state.downloads.items() for model_id in models)
     return {*state.runners, *state.tasks, *state.instances, *state.nodes, *downloads}
 
 
 @pytest.mark.parametrize("event", EXAMPLES, ids=lambda event: event.type)
 def test_events_absent_from_a_table_need_no_handler(event):
-    for state in states():
+    for state in make_states():
         next_state = state.copy()
         fold_event(next_state, event, 0, None)
-        removed = names_in(state) - names_in(next_state)
+        removed = get_entity_ids(state) - get_entity_ids(next_state)
         assert removed <= {name for _, name in REMOVED_ENTITIES.get(type(event), lambda *_: ())(state, event)}
         if type(event) not in INDEX_UPDATERS:
             before, after = ReverseIndex(state), ReverseIndex(next_state)
@@ -57,8 +57,8 @@ def test_events_absent_from_a_table_need_no_handler(event):
 
 def test_routine_status_update_affects_no_rule():
     for earlier, later in product(TRANSITIONS, repeat=2):
-        state = a_state(instances=[an_instance()], runners={"i-0": earlier.removeprefix("Runner")})
-        event = RunnerStatusUpdated(runner_id="i-0", runner_status=a_status(later.removeprefix("Runner")))
+        state = make_state(instances=[make_instance()], runners={"i-0": earlier.removeprefix("Runner")})
+        event = RunnerStatusUpdated(runner_id="i-0", runner_status=make_status(later.removeprefix("Runner")))
         if is_routine_status_update(state, event):
             assert not any(
                 rule.affected_ids.get(type(event), lambda *_: ())(ReverseIndex(state), state, event)

@@ -17,24 +17,26 @@ def card_from_gguf(name, head, file_bytes, path=None):
     return card_from_headers(name, [parse_header(head, file_bytes)], path=path)
 
 
-def text(value):
+def pack_string(value):
     return struct.pack("<Q", len(value)) + value.encode()
 
 
-def fact(name, kind, value):
-    packed = {UINT32: lambda: struct.pack("<I", value), STRING: lambda: text(value), ARRAY: lambda: value}[kind]()
-    return text(name) + struct.pack("<I", kind) + packed
+def pack_metadata_entry(name, kind, value):
+    packed = {UINT32: lambda: struct.pack("<I", value), STRING: lambda: pack_string(value), ARRAY: lambda: value}[
+        kind
+    ]()
+    return pack_string(name) + struct.pack("<I", kind) + packed
 
 
-def strings(*values):
-    return struct.pack("<IQ", STRING, len(values)) + b"".join(map(text, values))
+def pack_string_array(*values):
+    return struct.pack("<IQ", STRING, len(values)) + b"".join(map(pack_string, values))
 
 
-def tensor(name, dimensions, kind, offset):
-    return text(name) + struct.pack(f"<I{len(dimensions)}QIQ", len(dimensions), *dimensions, kind, offset)
+def pack_tensor_info(name, dimensions, kind, offset):
+    return pack_string(name) + struct.pack(f"<I{len(dimensions)}QIQ", len(dimensions), *dimensions, kind, offset)
 
 
-def facts(**overrides):
+def make_metadata(**overrides):
     entries = {
         "general.architecture": (STRING, "llama"),
         "llama.block_count": (UINT32, 2),
@@ -42,21 +44,21 @@ def facts(**overrides):
         "llama.attention.head_count": (UINT32, 4),
         "llama.attention.head_count_kv": (UINT32, 2),
         "llama.context_length": (UINT32, 512),
-        "tokenizer.ggml.tokens": (ARRAY, strings("a", "b", "c")),
+        "tokenizer.ggml.tokens": (ARRAY, pack_string_array("a", "b", "c")),
         **{name.replace("__", "."): value for name, value in overrides.items()},
     }
-    return [fact(name, *value) for name, value in entries.items() if value is not None]
+    return [pack_metadata_entry(name, *value) for name, value in entries.items() if value is not None]
 
 
 TENSORS = [
-    tensor("token_embd.weight", (64, 3), 8, 0),
-    tensor("blk.0.attn_q.weight", (64, 64), 3, 224),
-    tensor("blk.1.attn_q.weight", (64, 64), 3, 224 + 2560),
+    pack_tensor_info("token_embd.weight", (64, 3), 8, 0),
+    pack_tensor_info("blk.0.attn_q.weight", (64, 64), 3, 224),
+    pack_tensor_info("blk.1.attn_q.weight", (64, 64), 3, 224 + 2560),
 ]
 
 
-def a_file(metadata=None, tensors=None, version=3, weights=224 + 2 * 2560):
-    metadata = facts() if metadata is None else metadata
+def make_gguf(metadata=None, tensors=None, version=3, weights=224 + 2 * 2560):
+    metadata = make_metadata() if metadata is None else metadata
     tensors = TENSORS if tensors is None else tensors
     head = struct.pack("<4sIQQ", b"GGUF", version, len(tensors), len(metadata))
     head += b"".join(metadata) + b"".join(tensors)
@@ -64,7 +66,7 @@ def a_file(metadata=None, tensors=None, version=3, weights=224 + 2 * 2560):
 
 
 def test_card_has_all_placement_fields():
-    card = card_from_gguf("tiny", a_file(), len(a_file()), path="/m/tiny.gguf")
+    card = card_from_gguf("tiny", make_gguf(), len(make_gguf()), path="/m/tiny.gguf")
     assert card.model_dump() == {
         "model_id": "tiny",
         "n_layers": 2,
@@ -89,8 +91,8 @@ def test_card_has_all_placement_fields():
 
 def test_per_layer_arrays_and_missing_keys_are_handled():
     by_layer = struct.pack("<IQII", UINT32, 2, 4, 4)
-    file = a_file(
-        facts(
+    file = make_gguf(
+        make_metadata(
             llama__attention__head_count=(ARRAY, by_layer),
             llama__attention__head_count_kv=None,
             llama__context_length=None,
@@ -101,7 +103,7 @@ def test_per_layer_arrays_and_missing_keys_are_handled():
 
 
 def test_partial_header_raises_short_header_error():
-    file = a_file()
+    file = make_gguf()
     for length in range(24, len(file) - 6000, 7):
         with pytest.raises(ShortHeaderError):
             card_from_gguf("tiny", file[:length], len(file))
@@ -112,30 +114,36 @@ def test_partial_header_raises_short_header_error():
     [
         (b"", "not a GGUF file"),
         (b"GGML" + bytes(100), "not a GGUF file"),
-        (a_file(version=1), "version 1"),
-        (a_file(version=3 << 24), "version"),
-        (a_file()[:-1], "truncated: 1 bytes"),
-        (a_file()[:200], "extends past the end of the file"),
-        (a_file(tensors=[]), "0 tensors"),
+        (make_gguf(version=1), "version 1"),
+        (make_gguf(version=3 << 24), "version"),
+        (make_gguf()[:-1], "truncated: 1 bytes"),
+        (make_gguf()[:200], "extends past the end of the file"),
+        (make_gguf(tensors=[]), "0 tensors"),
         (struct.pack("<4sIQQ", b"GGUF", 3, 1, 1 << 63) + bytes(64), "metadata entries"),
         (struct.pack("<4sIQQ", b"GGUF", 3, 1 << 63, 0) + bytes(64), "tensors"),
         (struct.pack("<4sIQQQ", b"GGUF", 3, 1, 1, 1 << 62) + bytes(64), "extends past the end of the file"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", UINT32, 1 << 62))]), "extends past the end of the file"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 20))]), "extends past the end of the file"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 62))]), "unsupported array of"),
-        (a_file([fact("a", ARRAY, struct.pack("<IQ", ARRAY, 1) * 100)]), "unsupported array of"),
-        (a_file([text("a") + struct.pack("<I", 99)]), "unknown type 99"),
-        (a_file(tensors=[tensor("t", (64,), 77, 0)]), "unknown type 77"),
-        (a_file(tensors=[tensor("t", (1,) * 9, 0, 0)]), "9 dimensions"),
-        (a_file(tensors=[*TENSORS, tensor("t", (1 << 63,) * 8, 0, 0)]), "truncated"),
-        (a_file(tensors=[*TENSORS, tensor("t", (64,), 0, 1 << 63)]), "truncated"),
-        (a_file(facts(general__architecture=None)), "no valid architecture name"),
-        (a_file(facts(general__architecture=(STRING, "../x"))), "no valid architecture name"),
-        (a_file(facts(llama__block_count=(UINT32, 0))), "block_count"),
-        (a_file(facts(llama__block_count=(UINT32, 4_000_000_000))), "4000000000 layers"),
-        (a_file(facts(llama__embedding_length=(STRING, "64"))), "embedding_length"),
-        (a_file(facts(general__alignment=(UINT32, 1 << 31))), "alignment"),
-        (a_file(facts(tokenizer__ggml__tokens=None)), "vocab_size"),
+        (
+            make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", UINT32, 1 << 62))]),
+            "extends past the end of the file",
+        ),
+        (
+            make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", STRING, 1 << 20))]),
+            "extends past the end of the file",
+        ),
+        (make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", STRING, 1 << 62))]), "unsupported array of"),
+        (make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", ARRAY, 1) * 100)]), "unsupported array of"),
+        (make_gguf([pack_string("a") + struct.pack("<I", 99)]), "unknown type 99"),
+        (make_gguf(tensors=[pack_tensor_info("t", (64,), 77, 0)]), "unknown type 77"),
+        (make_gguf(tensors=[pack_tensor_info("t", (1,) * 9, 0, 0)]), "9 dimensions"),
+        (make_gguf(tensors=[*TENSORS, pack_tensor_info("t", (1 << 63,) * 8, 0, 0)]), "truncated"),
+        (make_gguf(tensors=[*TENSORS, pack_tensor_info("t", (64,), 0, 1 << 63)]), "truncated"),
+        (make_gguf(make_metadata(general__architecture=None)), "no valid architecture name"),
+        (make_gguf(make_metadata(general__architecture=(STRING, "../x"))), "no valid architecture name"),
+        (make_gguf(make_metadata(llama__block_count=(UINT32, 0))), "block_count"),
+        (make_gguf(make_metadata(llama__block_count=(UINT32, 4_000_000_000))), "4000000000 layers"),
+        (make_gguf(make_metadata(llama__embedding_length=(STRING, "64"))), "embedding_length"),
+        (make_gguf(make_metadata(general__alignment=(UINT32, 1 << 31))), "alignment"),
+        (make_gguf(make_metadata(tokenizer__ggml__tokens=None)), "vocab_size"),
     ],
 )
 def test_malformed_file_raises_value_error(file, message):
@@ -146,13 +154,13 @@ def test_malformed_file_raises_value_error(file, message):
 
 def test_invalid_model_name_is_rejected():
     with pytest.raises(ValueError, match="is not a model name"):
-        card_from_gguf("..", a_file(), len(a_file()))
+        card_from_gguf("..", make_gguf(), len(make_gguf()))
 
 
 @settings(deadline=None, max_examples=200)
 @given(st.data())
 def test_random_corruption_raises_only_value_error(data):
-    file = bytearray(a_file())
+    file = bytearray(make_gguf())
     for _ in range(data.draw(st.integers(1, 4))):
         offset = data.draw(st.integers(0, len(file) - 5500))
         file[offset : offset + 1] = data.draw(st.binary(min_size=1, max_size=9))
@@ -162,7 +170,7 @@ def test_random_corruption_raises_only_value_error(data):
 
 def test_worst_case_header_parses_in_bounded_time():
     empty = bytes(8 * (1 << 21))
-    file = a_file([fact("a", ARRAY, struct.pack("<IQ", STRING, 1 << 21) + empty)])
+    file = make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", STRING, 1 << 21) + empty)])
     start = time.perf_counter()
     with pytest.raises(ValueError, match="architecture"):
         card_from_gguf("tiny", file, len(file))
@@ -171,14 +179,14 @@ def test_worst_case_header_parses_in_bounded_time():
 
 def test_only_requested_arrays_are_fully_parsed():
     token_types = struct.pack("<IQ3I", UINT32, 3, 1, 1, 3)
-    file = a_file(facts(tokenizer__ggml__token_type=(ARRAY, token_types)))
+    file = make_gguf(make_metadata(tokenizer__ggml__token_type=(ARRAY, token_types)))
     names = ("tokenizer.ggml.tokens", "tokenizer.ggml.token_type")
     metadata = parse_gguf_metadata(file, len(file), names)
     assert [metadata[name] for name in names] == [["a", "b", "c"], [1, 1, 3]]
     assert metadata["llama.block_count"] == 2
     assert parse_gguf_metadata(file, len(file), ())[names[0]] == (3, None)
-    long_token_file = a_file(facts(tokenizer__ggml__tokens=(ARRAY, strings("a", "b" * (1 << 17)))))
+    long_token_file = make_gguf(make_metadata(tokenizer__ggml__tokens=(ARRAY, pack_string_array("a", "b" * (1 << 17)))))
     assert parse_gguf_metadata(long_token_file, len(long_token_file), names)[names[0]] == ["a", ""]
     huge_array = struct.pack("<IQ", UINT32, 1 << 60)
     with pytest.raises(ValueError, match="extends past the end of the file"):
-        parse_gguf_metadata(a_file(facts(x=(ARRAY, huge_array))), len(file), ("x",))
+        parse_gguf_metadata(make_gguf(make_metadata(x=(ARRAY, huge_array))), len(file), ("x",))

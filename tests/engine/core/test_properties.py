@@ -25,7 +25,16 @@ from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.planner import plan_next_action
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
-from tests.support.builders import a_card, a_download, a_local, a_node, a_record, a_state, a_wish, at
+from tests.support.builders import (
+    make_card,
+    make_download,
+    make_local_state,
+    make_node_facts,
+    make_place_command,
+    make_record,
+    make_state,
+    wall_time,
+)
 from tests.support.hypothesis_strategies import (
     EVENTS,
     FACTS,
@@ -34,7 +43,7 @@ from tests.support.hypothesis_strategies import (
     MODELS,
     NODE,
     NODES,
-    PLACED,
+    PLACED_INSTANCE,
     PROGRESS,
     RUNNER,
     STATUS,
@@ -43,8 +52,8 @@ from tests.support.hypothesis_strategies import (
 
 COMMANDS = st.one_of(
     st.builds(
-        a_wish,
-        st.sampled_from([a_card(model_id) for model_id in MODELS]),
+        make_place_command,
+        st.sampled_from([make_card(model_id) for model_id in MODELS]),
         new=st.booleans(),
         evict=st.booleans(),
         min_nodes=st.integers(1, 2),
@@ -52,10 +61,12 @@ COMMANDS = st.one_of(
     ),
     st.builds(protocol_commands.DeleteInstance, instance_id=INSTANCE),
     st.builds(protocol_commands.SetKeepAlive, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
-    st.builds(protocol_commands.UnloadInstance, instance_id=INSTANCE, at=st.just(at(2000))),
+    st.builds(protocol_commands.UnloadInstance, instance_id=INSTANCE, at=st.just(wall_time(2000))),
     st.builds(protocol_commands.CordonNode, node_id=NODE, ends_after_seconds=st.sampled_from([None, 30.0])),
     st.builds(protocol_commands.UncordonNode, node_id=NODE),
-    st.builds(protocol_commands.MigrateInstance, instance_id=INSTANCE, at=st.sampled_from([at(0), at(2000)])),
+    st.builds(
+        protocol_commands.MigrateInstance, instance_id=INSTANCE, at=st.sampled_from([wall_time(0), wall_time(2000)])
+    ),
     st.builds(protocol_commands.PromoteNode, node_id=NODE),
     st.builds(protocol_commands.RestartInstance, instance_id=INSTANCE),
     st.builds(protocol_commands.ForgetRunner, runner_id=RUNNER),
@@ -75,13 +86,13 @@ def fold(records: list[Record], state: State | None = None) -> State:
     return state
 
 
-def same(one: State, other: State) -> bool:
+def states_equal(left: State, right: State) -> bool:
     """Compare every field, including the key order of mappings."""
-    pairs = [(getattr(one, field.name), getattr(other, field.name)) for field in fields(State)]
+    pairs = [(getattr(left, field.name), getattr(right, field.name)) for field in fields(State)]
     return all(a == b and (not isinstance(a, dict) or list(a) == list(b)) for a, b in pairs)
 
 
-def resolved(state: State, command: protocol_commands.Command, pick: int) -> protocol_commands.Command:
+def retarget_command(state: State, command: protocol_commands.Command, pick: int) -> protocol_commands.Command:
     """Point the command at a current or past instance, so that it is not always rejected."""
     instance_ids = [*state.instances, *state.past_instances]
     if not instance_ids:
@@ -100,7 +111,7 @@ def resolved(state: State, command: protocol_commands.Command, pick: int) -> pro
 @quick
 @given(LOGS, st.integers(0, 25))
 def test_incremental_fold_matches_full_fold(records, cut):
-    assert same(fold(records[cut:], fold(records[:cut])), fold(records))
+    assert states_equal(fold(records[cut:], fold(records[:cut])), fold(records))
 
 
 @quick
@@ -115,7 +126,7 @@ def test_snapshot_plus_tail_matches_full_fold(records, cut):
 def test_state_round_trips_with_same_hash(records):
     state = fold(records)
     restored = load(state.dump())
-    assert same(restored, state)
+    assert states_equal(restored, state)
     assert restored.hash() == state.hash() == state.copy().hash()
     assert restored.dump() == state.dump()
 
@@ -124,7 +135,7 @@ def test_state_round_trips_with_same_hash(records):
 @given(LOGS)
 def test_decoded_records_fold_to_same_state(records):
     decoded = [decode_line(encode_record(record)) for record in records]
-    assert same(fold([line for line in decoded if isinstance(line, Record)]), fold(records))
+    assert states_equal(fold([line for line in decoded if isinstance(line, Record)]), fold(records))
 
 
 @quick
@@ -136,7 +147,7 @@ def test_apply_to_copy_does_not_mutate_input(records):
         after = apply_to_copy(state, record)
         assert state.dump() == before
         apply(copied, record)
-        assert same(copied, after)
+        assert states_equal(copied, after)
         state = after
 
 
@@ -144,11 +155,11 @@ def test_apply_to_copy_does_not_mutate_input(records):
 @given(LOGS, EVENTS)
 def test_events_are_idempotent(records, event):
     """Failures are the exception: they increment a counter, so the master never appends one twice."""
-    once = apply_to_copy(fold(records), a_record(event, 100))
-    twice = apply_to_copy(once, a_record(event, 100))
+    once = apply_to_copy(fold(records), make_record(event, 100))
+    twice = apply_to_copy(once, make_record(event, 100))
     is_failure = isinstance(event, RunnerStatusUpdated) and isinstance(event.runner_status, RunnerFailed)
     if not is_failure:
-        assert same(once, twice)
+        assert states_equal(once, twice)
 
 
 @quick
@@ -165,7 +176,7 @@ def test_state_hash_ignores_timestamps(records):
 @given(LOGS, COMMANDS, st.integers(0, 7))
 def test_decide_is_deterministic_and_does_not_mutate_state(records, command, pick):
     state = fold(records)
-    command, before = resolved(state, command, pick), state.dump()
+    command, before = retarget_command(state, command, pick), state.dump()
     first = decide(state, command, "c")
     assert first == decide(load(state.dump()), command, "c")
     assert state.dump() == before
@@ -179,18 +190,21 @@ def test_decide_is_deterministic_and_does_not_mutate_state(records, command, pic
 def test_decider_never_produces_stale_state(commands):
     """Any command sequence yields only valid transitions and no dangling references."""
     state = fold(
-        [a_record(NodeJoined(node_id=name, facts=a_node(name), incarnation=0), i) for i, name in enumerate("ab")]
+        [
+            make_record(NodeJoined(node_id=name, facts=make_node_facts(name), incarnation=0), i)
+            for i, name in enumerate("ab")
+        ]
     )
     terminal: dict[str, int] = {}
     for number, (command, pick) in enumerate(commands):
-        decision = decide(state, resolved(state, command, pick), f"c{number}")
+        decision = decide(state, retarget_command(state, command, pick), f"c{number}")
         for event in () if isinstance(decision, Rejection) else decision:
-            _is_legal(state, event)
+            _assert_valid_event(state, event)
             if isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
                 terminal[event.task_id] = terminal.get(event.task_id, 0) + 1
             if isinstance(event, TaskCreated):
                 terminal[event.task_id] = 0
-            state = apply_to_copy(state, a_record(event, state.index + 1))
+            state = apply_to_copy(state, make_record(event, state.index + 1))
         assert all(count <= 1 for count in terminal.values())
         assert all(set(instance.node_ids) <= state.nodes.keys() for instance in state.instances.values())
         assert state.failures.keys() <= state.instances.keys()
@@ -199,7 +213,7 @@ def test_decider_never_produces_stale_state(commands):
         assert all(task.instance_id in state.instances for task in open_tasks)
 
 
-def _is_legal(state: State, event: object) -> None:
+def _assert_valid_event(state: State, event: object) -> None:
     match event:
         case RunnerStatusUpdated():
             runner = state.runners.get(event.runner_id)
@@ -228,7 +242,7 @@ def _is_legal(state: State, event: object) -> None:
 @given(LOGS, COMMANDS, st.integers(0, 7))
 def test_repeated_command_produces_no_events(records, command, pick):
     state = fold(records)
-    command = resolved(state, command, pick)
+    command = retarget_command(state, command, pick)
     if isinstance(
         command,
         protocol_commands.PlaceInstance
@@ -241,7 +255,7 @@ def test_repeated_command_produces_no_events(records, command, pick):
     if isinstance(decision, Rejection):
         return
     for event in decision:
-        state = apply_to_copy(state, a_record(event, state.index + 1))
+        state = apply_to_copy(state, make_record(event, state.index + 1))
     second_decision = decide(state, command, "c")
     assert isinstance(second_decision, Rejection) or second_decision == ()
 
@@ -265,13 +279,16 @@ def test_planner_converges_on_any_state(records, node_id, now):
 
 
 @quick
-@given(st.lists(PLACED, max_size=2, unique_by=lambda instance: instance.instance_id))
+@given(st.lists(PLACED_INSTANCE, max_size=2, unique_by=lambda instance: instance.instance_id))
 def test_planner_is_idle_when_all_runners_are_ready(instances):
-    state = a_state(
+    state = make_state(
         instances=instances,
         runners={runner_id: "Ready" for instance in instances for runner_id in instance.runner_ids},
-        downloads=[a_download(node_id, model_id) for node_id in NODES for model_id in MODELS],
+        downloads=[make_download(node_id, model_id) for node_id in NODES for model_id in MODELS],
     )
     for node_id in NODES:
         local_runners = [shard.runner_id for instance in instances if (shard := instance.shard_on_node(node_id))]
-        assert plan_next_action(a_local(node_id, state, dict.fromkeys(local_runners, "Ready")), state, {}, 0.0) is None
+        assert (
+            plan_next_action(make_local_state(node_id, state, dict.fromkeys(local_runners, "Ready")), state, {}, 0.0)
+            is None
+        )

@@ -27,16 +27,24 @@ from exo_cli.engine.core.runners import TRANSITIONS, copy_with
 from exo_cli.engine.core.state import MAX_OUTCOMES, MAX_TOMBSTONES, State, load
 from exo_cli.engine.core.tasks import CreateRunner, TaskStatus
 from exo_cli.engine.core.topology import Edge
-from tests.support.builders import a_download, a_node, a_record, a_state, a_status, a_task, an_instance
+from tests.support.builders import (
+    make_download,
+    make_instance,
+    make_node_facts,
+    make_record,
+    make_state,
+    make_status,
+    make_task,
+)
 
 
-def status(name, runner_id="i-0", attempt=1, **fields):
-    return RunnerStatusUpdated(runner_id=runner_id, runner_status=a_status(name, **fields), attempt=attempt)
+def status_event(name, runner_id="i-0", attempt=1, **fields):
+    return RunnerStatusUpdated(runner_id=runner_id, runner_status=make_status(name, **fields), attempt=attempt)
 
 
 def fold(state, *events, seconds=0.0, step=1.0, **by):
     for number, event in enumerate(events):
-        apply(state, a_record(event, state.index + 1, seconds=seconds + number * step, **by))
+        apply(state, make_record(event, state.index + 1, seconds=seconds + number * step, **by))
     return state
 
 
@@ -44,110 +52,127 @@ def fold(state, *events, seconds=0.0, step=1.0, **by):
 
 
 def test_shutdown_removes_runner():
-    state = a_state(runners={"i-0": "Idle", "j-0": "Ready"})
-    assert list(fold(state, status("Shutdown")).runners) == ["j-0"]
+    state = make_state(runners={"i-0": "Idle", "j-0": "Ready"})
+    assert list(fold(state, status_event("Shutdown")).runners) == ["j-0"]
 
 
 def test_other_statuses_add_or_update_runner():
-    assert list(fold(State(), status("Idle")).runners) == ["i-0"]
+    assert list(fold(State(), status_event("Idle")).runners) == ["i-0"]
     for name in TRANSITIONS.keys() - {"RunnerShutdown"}:
-        state = fold(State(), status("Idle"), status(name.removeprefix("Runner")))
+        state = fold(State(), status_event("Idle"), status_event(name.removeprefix("Runner")))
         assert state.runners["i-0"].status.type == name
 
 
 def test_shutdown_of_unknown_runner_is_ignored():
-    assert fold(a_state(), status("Shutdown")).runners == {}
+    assert fold(make_state(), status_event("Shutdown")).runners == {}
 
 
 def test_reducer_applies_invalid_transitions():
     """The reducer does not validate, so replaying an upstream log exposes revived and orphaned runners."""
-    state = fold(State(), status("Ready"), status("Shutdown"), status("Loading"), status("Idle", attempt=None))
+    state = fold(
+        State(),
+        status_event("Ready"),
+        status_event("Shutdown"),
+        status_event("Loading"),
+        status_event("Idle", attempt=None),
+    )
     assert state.runners["i-0"].status.type == "RunnerIdle"
     assert state.runners["i-0"].attempt is None
 
 
 def test_since_index_marks_start_of_status():
-    state = fold(State(), status("Loading", layers_loaded=1), status("Loading", layers_loaded=2), status("Loaded"))
+    state = fold(
+        State(),
+        status_event("Loading", layers_loaded=1),
+        status_event("Loading", layers_loaded=2),
+        status_event("Loaded"),
+    )
     assert state.runners["i-0"].since_index == 2
-    state = fold(State(), status("Loading", layers_loaded=1), status("Loading", layers_loaded=2))
+    state = fold(State(), status_event("Loading", layers_loaded=1), status_event("Loading", layers_loaded=2))
     assert state.runners["i-0"].since_index == 0
-    assert fold(state, status("Loading", attempt=2)).runners["i-0"].since_index == 2
+    assert fold(state, status_event("Loading", attempt=2)).runners["i-0"].since_index == 2
 
 
 def test_ring_endpoint_persists_within_attempt():
-    state = fold(State(), status("Idle", ring_endpoint="h:1"), status("Connecting"))
+    state = fold(State(), status_event("Idle", ring_endpoint="h:1"), status_event("Connecting"))
     assert state.runners["i-0"].ring_endpoint == "h:1"
-    assert fold(state, status("Idle", attempt=2)).runners["i-0"].ring_endpoint is None
+    assert fold(state, status_event("Idle", attempt=2)).runners["i-0"].ring_endpoint is None
 
 
 # Failures
 
 
-def failed(runner_id="i-0", attempt=1):
-    return status("Failed", runner_id, attempt, error_message="boom", phase="RunnerLoading")
+def failure_event(runner_id="i-0", attempt=1):
+    return status_event("Failed", runner_id, attempt, error_message="boom", phase="RunnerLoading")
 
 
 def test_failures_are_counted_and_the_fifth_is_terminal():
-    state = a_state(instances=[an_instance()])
+    state = make_state(instances=[make_instance()])
     for attempt in range(1, FAILURES_MAX + 1):
-        fold(state, status("Idle", attempt=attempt), failed(attempt=attempt))
+        fold(state, status_event("Idle", attempt=attempt), failure_event(attempt=attempt))
         failures = state.failures["i"]
         assert (failures.count, failures.terminal) == (attempt, attempt == FAILURES_MAX)
         assert (failures.last_error, failures.phase, failures.runner_id) == ("boom", "RunnerLoading", "i-0")
         if attempt < FAILURES_MAX:
-            fold(state, status("Shutdown", attempt=attempt))
+            fold(state, status_event("Shutdown", attempt=attempt))
             assert state.failures["i"].count == attempt, "shutdown keeps the count"
-    assert "i" not in fold(state, status("Shutdown", attempt=5)).failures, "shutdown resets a terminal failure"
+    assert "i" not in fold(state, status_event("Shutdown", attempt=5)).failures, "shutdown resets a terminal failure"
 
 
 def test_sibling_shutdown_keeps_terminal_failure():
     """The failure itself shuts down the sibling; resetting then would restart a sharded model forever."""
-    state = a_state(instances=[an_instance("i", ("a", "b"))])
+    state = make_state(instances=[make_instance("i", ("a", "b"))])
     for attempt in range(1, FAILURES_MAX + 1):
-        fold(state, failed("i-1", attempt), *([] if attempt == FAILURES_MAX else [status("Shutdown", "i-1", attempt)]))
-    fold(state, status("Ready", "i-0"), status("Shutdown", "i-0"))
+        fold(
+            state,
+            failure_event("i-1", attempt),
+            *([] if attempt == FAILURES_MAX else [status_event("Shutdown", "i-1", attempt)]),
+        )
+    fold(state, status_event("Ready", "i-0"), status_event("Shutdown", "i-0"))
     assert state.failures["i"].terminal
-    assert "i" not in fold(state, status("Shutdown", "i-1", 5)).failures
+    assert "i" not in fold(state, status_event("Shutdown", "i-1", 5)).failures
 
 
 def test_failure_reported_by_two_ranks_counts_once():
-    state = a_state(instances=[an_instance("i", ("a", "b"))])
-    assert fold(state, failed("i-0"), failed("i-1")).failures["i"].count == 1
+    state = make_state(instances=[make_instance("i", ("a", "b"))])
+    assert fold(state, failure_event("i-0"), failure_event("i-1")).failures["i"].count == 1
 
 
 @pytest.mark.parametrize(("ready_seconds", "count"), [(59.0, 2), (60.0, 1)])
 def test_failure_count_resets_after_a_minute_ready(ready_seconds, count):
-    state = a_state(instances=[an_instance()])
-    fold(state, failed(), status("Shutdown"), status("Ready", attempt=2), seconds=0.0, step=0.0)
-    fold(state, failed(attempt=2), seconds=ready_seconds)
+    state = make_state(instances=[make_instance()])
+    fold(state, failure_event(), status_event("Shutdown"), status_event("Ready", attempt=2), seconds=0.0, step=0.0)
+    fold(state, failure_event(attempt=2), seconds=ready_seconds)
     assert state.failures["i"].count == count
 
 
 def test_running_time_counts_toward_failure_reset():
     """A busy runner never stays in RunnerReady for a full minute."""
-    state = a_state(instances=[an_instance()])
-    fold(state, failed(), status("Shutdown"), status("Ready", attempt=2), seconds=0.0, step=0.0)
-    fold(state, status("Running", attempt=2), status("Ready", attempt=2), seconds=40.0, step=0.0)
+    state = make_state(instances=[make_instance()])
+    fold(state, failure_event(), status_event("Shutdown"), status_event("Ready", attempt=2), seconds=0.0, step=0.0)
+    fold(state, status_event("Running", attempt=2), status_event("Ready", attempt=2), seconds=40.0, step=0.0)
     assert state.failures["i"].count == 1
-    assert fold(state, status("Running", attempt=2), seconds=60.0).failures == {}
+    assert fold(state, status_event("Running", attempt=2), seconds=60.0).failures == {}
 
 
 def test_stopping_healthy_sibling_keeps_failure_count():
-    state = a_state(instances=[an_instance("i", ("a", "b"))])
-    fold(state, status("Ready", "i-0"), status("Ready", "i-1"), seconds=0.0)
-    fold(state, failed("i-0"), status("Shutdown", "i-0"), status("ShuttingDown", "i-1"), seconds=100.0)
+    state = make_state(instances=[make_instance("i", ("a", "b"))])
+    fold(state, status_event("Ready", "i-0"), status_event("Ready", "i-1"), seconds=0.0)
+    fold(
+        state, failure_event("i-0"), status_event("Shutdown", "i-0"), status_event("ShuttingDown", "i-1"), seconds=100.0
+    )
     assert (state.failures["i"].count, state.failures["i"].last_error) == (1, "boom")
 
 
 def test_failure_of_unknown_instance_is_not_counted():
-    assert fold(State(), failed()).failures == {}
+    assert fold(State(), failure_event()).failures == {}
 
 
 # Instances, nodes, downloads
 
 
 def test_instance_deletion_clears_failures_but_keeps_runners():
-    state = fold(State(), InstanceCreated(instance=an_instance()), failed())
+    state = fold(State(), InstanceCreated(instance=make_instance()), failure_event())
     assert list(state.instances) == ["i"]
     fold(state, InstanceDeleted(instance_id="i", reason=DeleteReason.NODE_LOST))
     assert (state.instances, state.failures) == ({}, {})
@@ -166,7 +191,7 @@ def test_past_instances_are_bounded():
 def test_tombstones_keep_recent_delete_reasons_and_options():
     state = State()
     for number in range(MAX_TOMBSTONES + 5):
-        instance = an_instance(f"i{number}", keep_alive_seconds=number + 1)
+        instance = make_instance(f"i{number}", keep_alive_seconds=number + 1)
         fold(state, InstanceCreated(instance=instance), InstanceDeleted(instance_id=f"i{number}", reason="idle"))
     assert len(state.endings) == MAX_TOMBSTONES
     assert state.latest_tombstone(instance.model_card.model_id).keep_alive_seconds == MAX_TOMBSTONES + 5
@@ -182,26 +207,26 @@ def test_tombstones_keep_recent_delete_reasons_and_options():
 def test_downloads_keep_insertion_order():
     state = State()
     for model_id in ("M_A", "M_B"):
-        fold(state, NodeDownloadProgress(download_progress=a_download("node-1", model_id)))
+        fold(state, NodeDownloadProgress(download_progress=make_download("node-1", model_id)))
     assert list(state.downloads["node-1"]) == ["M_A", "M_B"]
-    fold(state, NodeDownloadProgress(download_progress=a_download("node-1", "M_A", "Failed")))
+    fold(state, NodeDownloadProgress(download_progress=make_download("node-1", "M_A", "Failed")))
     assert list(state.downloads["node-1"]) == ["M_A", "M_B"]
     assert state.downloads["node-1"]["M_A"].kind == "DownloadFailed"
 
 
 def test_node_facts_update_keeps_incarnation():
-    state = fold(State(), NodeJoined(node_id="a", facts=a_node("a"), incarnation=3))
+    state = fold(State(), NodeJoined(node_id="a", facts=make_node_facts("a"), incarnation=3))
     assert state.nodes["a"].incarnation == 3
-    fold(state, NodeGatheredInfo(node_id="a", facts=a_node("renamed")))
+    fold(state, NodeGatheredInfo(node_id="a", facts=make_node_facts("renamed")))
     assert (state.nodes["a"].facts.name, state.nodes["a"].incarnation) == ("renamed", 3)
-    fold(state, NodeGatheredInfo(node_id="foreign", facts=a_node("foreign")))
+    fold(state, NodeGatheredInfo(node_id="foreign", facts=make_node_facts("foreign")))
     assert state.nodes["foreign"].incarnation == 0
 
 
 def test_node_timeout_removes_its_downloads_and_edges():
     edges = [Edge(source=source, sink=sink, address="x:1") for source, sink in ("ab", "ba", "bc")]
     state = fold(
-        a_state(nodes="abc", downloads=[a_download("a"), a_download("b")], instances=[an_instance()]),
+        make_state(nodes="abc", downloads=[make_download("a"), make_download("b")], instances=[make_instance()]),
         *(TopologyEdgeCreated(edge=edge) for edge in edges),
         NodeTimedOut(node_id="a"),
     )
@@ -228,7 +253,7 @@ def test_term_and_voter_events_update_state():
 
 
 def test_task_is_created_updated_and_deleted():
-    state = fold(State(), TaskCreated(task_id="t", task=a_task()))
+    state = fold(State(), TaskCreated(task_id="t", task=make_task()))
     fold(state, TaskStatusUpdated(task_id="t", task_status=TaskStatus.COMPLETE, tokens=7, finish_reason="stop"))
     task = state.tasks["t"]
     assert (task.task_status, getattr(task, "tokens", None), getattr(task, "seconds", 0)) == ("Complete", 7, None)
@@ -250,13 +275,13 @@ def test_upstream_worker_task_ignores_token_count():
 
 
 def test_command_outcome_is_recorded():
-    state = fold(State(), InstanceCreated(instance=an_instance()), command_id="c1")
+    state = fold(State(), InstanceCreated(instance=make_instance()), command_id="c1")
     assert (state.outcomes["c1"].subject, state.outcomes["c1"].changed) == ("i", "created")
     fold(state, InstanceDeleted(instance_id="i"), command_id="c2")
     assert (state.outcomes["c2"].subject, state.outcomes["c2"].changed) == ("i", "deleted")
-    fold(state, status("ShuttingDown"), command_id="c3")
+    fold(state, status_event("ShuttingDown"), command_id="c3")
     assert (state.outcomes["c3"].subject, state.outcomes["c3"].changed) == (None, "changed")
-    fold(state, status("Ready"))
+    fold(state, status_event("Ready"))
     assert list(state.outcomes) == ["c1", "c2", "c3"]
 
 
@@ -269,9 +294,9 @@ def test_outcomes_are_bounded():
 
 
 def test_apply_to_copy_does_not_mutate_input():
-    state = a_state(instances=[an_instance()], runners={"i-0": "Ready"}, downloads=[a_download("a")])
+    state = make_state(instances=[make_instance()], runners={"i-0": "Ready"}, downloads=[make_download("a")])
     before = state.dump()
-    after = apply_to_copy(state, a_record(status("Shutdown"), 101))
+    after = apply_to_copy(state, make_record(status_event("Shutdown"), 101))
     assert state.dump() == before
     assert (after.index, after.runners) == (101, {})
 
@@ -281,7 +306,7 @@ def test_every_event_has_a_handler():
 
 
 def test_copy_with_matches_pydantic_model_copy():
-    task, updates = a_task("t"), {"tokens": 3, "task_status": TaskStatus.COMPLETE}
+    task, updates = make_task("t"), {"tokens": 3, "task_status": TaskStatus.COMPLETE}
     actual, expected = copy_with(task, updates), task.model_copy(update=updates)
     assert actual == expected
     assert (actual.model_fields_set, repr(actual)) == (expected.model_fields_set, repr(expected))

@@ -7,8 +7,8 @@ import pytest
 from exo_cli.engine.core.runners import REACHABLE, SERVING, TRANSITIONS, RunnerStatus, is_valid_transition
 
 NAMES = [status.__name__ for status in get_args(get_args(RunnerStatus)[0])]
-ENDS = {"RunnerShutdown"}
-WAY_UP = ["Idle", "Connecting", "Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running"]
+TERMINAL = {"RunnerShutdown"}
+STARTUP_ORDER = ["Idle", "Connecting", "Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running"]
 
 
 def test_transition_table_covers_every_status():
@@ -19,18 +19,18 @@ def test_transition_table_covers_every_status():
 
 @pytest.mark.parametrize("name", NAMES)
 def test_every_nonterminal_status_can_reach_shutdown(name):
-    assert bool(TRANSITIONS[name]) == (name not in ENDS)
-    assert name in ENDS or "RunnerShutdown" in REACHABLE[name]
+    assert bool(TRANSITIONS[name]) == (name not in TERMINAL)
+    assert name in TERMINAL or "RunnerShutdown" in REACHABLE[name]
 
 
 def test_status_tags_match_class_names():
     assert [status.model_fields["type"].default for status in get_args(get_args(RunnerStatus)[0])] == NAMES
 
 
-@pytest.mark.parametrize("earlier", range(len(WAY_UP)))
-@pytest.mark.parametrize("later", range(len(WAY_UP)))
+@pytest.mark.parametrize("earlier", range(len(STARTUP_ORDER)))
+@pytest.mark.parametrize("later", range(len(STARTUP_ORDER)))
 def test_transitions_move_forward_and_may_skip_steps(earlier, later):
-    source, target = f"Runner{WAY_UP[earlier]}", f"Runner{WAY_UP[later]}"
+    source, target = f"Runner{STARTUP_ORDER[earlier]}", f"Runner{STARTUP_ORDER[later]}"
     both_serving = {source, target} <= SERVING
     assert is_valid_transition(source, target) == (
         later > earlier or both_serving or source == target == "RunnerLoading"
@@ -46,4 +46,4 @@ def test_any_live_runner_can_fail_or_shut_down(name):
 
 
 def test_failed_runner_cannot_recover_within_attempt():
-    assert not REACHABLE["RunnerFailed"] & {f"Runner{status}" for status in WAY_UP}
+    assert not REACHABLE["RunnerFailed"] & {f"Runner{status}" for status in STARTUP_ORDER}

@@ -13,13 +13,13 @@ from exo_cli.engine.dataplane.forwarding import UNREACHABLE_TIMEOUT_SECONDS, Rem
 from exo_cli.engine.dataplane.streams import MAX_BATCH_BYTES, StreamRegistry, collect_frames
 
 
-class Other:
+class FakePeer:
     """A peer with a real stream registry and no network."""
 
     def __init__(self):
         self.streams, self.polls, self.rejects, self.is_down = StreamRegistry(), [], False, False
 
-    async def ask(self, _address, message, _timeout_seconds):
+    async def send_request(self, _address, message, _timeout_seconds):
         self.polls.append(set(message.after))
         if self.is_down:
             raise trio.BrokenResourceError
@@ -35,85 +35,85 @@ class Other:
 
 
 @pytest.fixture
-def other():
-    return Other()
+def peer():
+    return FakePeer()
 
 
 @pytest.fixture
-def elsewhere(other, nursery):
-    return RemoteRequests(other.ask, nursery)
+def remote(peer, nursery):
+    return RemoteRequests(peer.ask, nursery)
 
 
-async def said(stream, after=-1):
+async def read_texts(stream, after=-1):
     with trio.fail_after(1):
         return [frame.text for frame in await stream.read(after)]
 
 
-async def test_single_poll_serves_all_subscribers(other, elsewhere):
-    peer_streams = [other.streams.open(name, "i") for name in "abc"]
-    with elsewhere.subscribe("a", "x") as a, elsewhere.subscribe("b", "x") as b:
+async def test_single_poll_serves_all_subscribers(peer, remote):
+    peer_streams = [peer.streams.open(name, "i") for name in "abc"]
+    with remote.subscribe("a", "x") as a, remote.subscribe("b", "x") as b:
         for step in range(5):
             for stream in peer_streams:
                 stream.put_text(str(step))
-            assert [await said(reader, step - 1) for reader in (a, b)] == [[str(step)]] * 2
-        assert len(other.polls) <= 7
+            assert [await read_texts(reader, step - 1) for reader in (a, b)] == [[str(step)]] * 2
+        assert len(peer.polls) <= 7
         # A new subscriber does not wait for the pending long poll.
-        with elsewhere.subscribe("c", "x") as c:
-            assert await said(c) == [*"01234"]
-            assert other.polls[-1] == {"a", "b", "c"}
+        with remote.subscribe("c", "x") as c:
+            assert await read_texts(c) == [*"01234"]
+            assert peer.polls[-1] == {"a", "b", "c"}
     await trio.testing.wait_all_tasks_blocked()
-    count = len(other.polls)
+    count = len(peer.polls)
     peer_streams[0].put_text("unread")
     await trio.testing.wait_all_tasks_blocked()
-    assert len(other.polls) == count
+    assert len(peer.polls) == count
 
 
-async def test_lost_stream_does_not_affect_other_streams(other, elsewhere):
-    peer_stream = other.streams.open("a", "i")
-    with elsewhere.subscribe("a", "x") as a, elsewhere.subscribe("lost", "x") as lost:
+async def test_lost_stream_does_not_affect_other_streams(peer, remote):
+    peer_stream = peer.streams.open("a", "i")
+    with remote.subscribe("a", "x") as a, remote.subscribe("lost", "x") as lost:
         with pytest.raises(FailedError, match="node restarted"):
-            await said(lost)
+            await read_texts(lost)
         peer_stream.put_text("still here")
-        assert await said(a) == ["still here"]
-        other.rejects = True
+        assert await read_texts(a) == ["still here"]
+        peer.rejects = True
         peer_stream.put_text("!")
         with pytest.raises(UnavailableError, match="rejected"):
-            await said(a, 1)
+            await read_texts(a, 1)
 
 
-async def test_streams_fail_after_unreachable_timeout(other, elsewhere, autojump_clock):
-    peer_stream = other.streams.open("a", "i")
-    with elsewhere.subscribe("a", "x") as a:
-        other.is_down = True
+async def test_streams_fail_after_unreachable_timeout(peer, remote, autojump_clock):
+    peer_stream = peer.streams.open("a", "i")
+    with remote.subscribe("a", "x") as a:
+        peer.is_down = True
         await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS / 2)
-        other.is_down = False
+        peer.is_down = False
         peer_stream.put_text("back")
-        assert await said(a) == ["back"]
+        assert await read_texts(a) == ["back"]
         with ExitStack() as subscriptions:
             for name in "bcde":
-                subscriptions.enter_context(elsewhere.subscribe(name, "x"))
-            other.is_down = True
+                subscriptions.enter_context(remote.subscribe(name, "x"))
+            peer.is_down = True
             await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS * 0.8)
         await trio.sleep(UNREACHABLE_TIMEOUT_SECONDS * 0.4)  # Other readers unsubscribing must not reset the timeout.
         assert isinstance(a.failure, UnavailableError)
 
 
-async def test_dedicated_subscription_is_polled_separately(other, elsewhere):
+async def test_dedicated_subscription_is_polled_separately(peer, remote):
     for name in "ab":
-        other.streams.open(name, "i")
-    with elsewhere.subscribe("a", "x"), elsewhere.subscribe("b", "x", dedicated=True):
+        peer.streams.open(name, "i")
+    with remote.subscribe("a", "x"), remote.subscribe("b", "x", dedicated=True):
         await trio.testing.wait_all_tasks_blocked()
-        assert sorted(map(sorted, other.polls)) == [["a"], ["b"]]
+        assert sorted(map(sorted, peer.polls)) == [["a"], ["b"]]
 
 
-async def test_subscriptions_beyond_poll_limit_are_split(other, elsewhere):
+async def test_subscriptions_beyond_poll_limit_are_split(peer, remote):
     names = [f"t{number}" for number in range(MAX_STREAMS_PER_POLL + 2)]
     with ExitStack() as stack:
-        streams = [stack.enter_context(elsewhere.subscribe(name, "x")) for name in names]
+        streams = [stack.enter_context(remote.subscribe(name, "x")) for name in names]
         for name in names:
-            other.streams.open(name, "i").put_text(name)
-        assert [(await said(stream))[0] for stream in streams] == names
-    assert max(map(len, other.polls)) == MAX_STREAMS_PER_POLL
+            peer.streams.open(name, "i").put_text(name)
+        assert [(await read_texts(stream))[0] for stream in streams] == names
+    assert max(map(len, peer.polls)) == MAX_STREAMS_PER_POLL
 
 
 def test_collect_frames_respects_batch_size_limit():

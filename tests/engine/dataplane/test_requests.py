@@ -16,7 +16,7 @@ from exo_cli.engine.dataplane.streams import (
     READER_TIMEOUT_SECONDS,
     RETENTION_SECONDS,
 )
-from tests.support.builders import a_state, a_task, an_instance
+from tests.support.builders import make_instance, make_state, make_task
 
 
 async def test_slow_reader_receives_all_frames_after_retention_expires():
@@ -32,41 +32,45 @@ async def test_slow_reader_receives_all_frames_after_retention_expires():
     assert [frame.type for frame in frames] == ["TokenChunk", "TokenChunk", "Finish"]
 
 
-class Two:
+class NodePair:
     """Two request managers: `server` produces a stream that `client` reads."""
 
     def __init__(self, nursery):
-        self.far = RequestManager("a", submit_input=self.feed, send_request=None, state=None, nursery=nursery)
-        self.near = RequestManager("b", submit_input=None, send_request=self.ask, state=None, nursery=nursery)
-        self.stream, self.is_there, self.asked = self.far.streams.open("t", "i"), True, 0
+        self.server = RequestManager(
+            "a", submit_input=self.submit_input, send_request=None, state=None, nursery=nursery
+        )
+        self.client = RequestManager(
+            "b", submit_input=None, send_request=self.send_request, state=None, nursery=nursery
+        )
+        self.stream, self.is_reachable, self.n_polls = self.server.streams.open("t", "i"), True, 0
         self.stream.polled_at = trio.current_time()
 
-    async def feed(self, _event):
+    async def submit_input(self, _event):
         raise AssertionError("unexpected cancellation")
 
-    async def ask(self, _address, message, _seconds):
+    async def send_request(self, _address, message, _seconds):
         assert isinstance(message, PollRequest)
-        self.asked += 1
-        if not self.is_there:
+        self.n_polls += 1
+        if not self.is_reachable:
             raise trio.BrokenResourceError
-        return await self.far.handle_peer_request(message)
+        return await self.server.handle_peer_request(message)
 
     def read(self):
-        return self.near.read_frames("t", "far")
+        return self.client.read_frames("t", "far")
 
 
 async def test_paused_remote_reader_receives_remaining_frames(autojump_clock, nursery):
-    nodes = Two(nursery)
+    nodes = NodePair(nursery)
     nodes.stream.put_text("so")
     async with aclosing(nodes.read()) as reader:
         frames = [await anext(reader)]
         for word in ("much", " more"):
             nodes.stream.put_text(word)
             await trio.sleep(2 * READER_TIMEOUT_SECONDS)
-            assert nodes.far.streams.abandoned_ids(trio.current_time()) == []
+            assert nodes.server.streams.abandoned_ids(trio.current_time()) == []
         nodes.stream.finish(trio.current_time(), "stop")
         await trio.sleep(2 * RETENTION_SECONDS)
-        nodes.far.streams.remove_expired(trio.current_time())
+        nodes.server.streams.remove_expired(trio.current_time())
         frames += [frame async for frame in reader]
     assert "".join(frame.text for frame in frames[:-1]) == "somuch more"
     assert frames[-1].type == "Finish"
@@ -75,12 +79,12 @@ async def test_paused_remote_reader_receives_remaining_frames(autojump_clock, nu
 async def test_cancelled_stream_finishes_after_grace_period_without_runner(autojump_clock, nursery):
     inputs = []
 
-    async def feed(given):
-        inputs.append(given)
+    async def submit_input(replica_input):
+        inputs.append(replica_input)
 
-    manager = RequestManager("a", submit_input=feed, send_request=None, state=None, nursery=nursery)
+    manager = RequestManager("a", submit_input=submit_input, send_request=None, state=None, nursery=nursery)
     stream = manager.streams.open("t", "i")
-    manager._tasks["t"] = a_task("t", "i")
+    manager._tasks["t"] = make_task("t", "i")
     stream.count_tokens(3, trio.current_time())
     await manager.cancel("t")
     await manager.clean_up()
@@ -94,28 +98,28 @@ async def test_cancelled_stream_finishes_after_grace_period_without_runner(autoj
 
 
 async def test_peer_loss_is_raised_after_buffered_frames(autojump_clock, nursery):
-    nodes = Two(nursery)
+    nodes = NodePair(nursery)
     nodes.stream.put_text("so")
     async with aclosing(nodes.read()) as reader:
         assert (await anext(reader)).text == "so"
-        nodes.is_there = False
+        nodes.is_reachable = False
         with pytest.raises(UnavailableError, match="cannot be reached"):
             await anext(reader)
 
 
 async def test_polling_stops_when_reader_closes(autojump_clock, nursery):
-    nodes = Two(nursery)
+    nodes = NodePair(nursery)
     nodes.stream.put_text("so")
     async with aclosing(nodes.read()) as reader:
         await anext(reader)
-    n_polls = nodes.asked
+    n_polls = nodes.n_polls
     await trio.sleep(2 * READER_TIMEOUT_SECONDS)
-    assert nodes.asked == n_polls
-    assert nodes.far.streams.abandoned_ids(trio.current_time()) == ["t"]
+    assert nodes.n_polls == n_polls
+    assert nodes.server.streams.abandoned_ids(trio.current_time()) == ["t"]
 
 
 async def test_remote_stream_buffer_is_bounded(autojump_clock, nursery):
-    nodes = Two(nursery)
+    nodes = NodePair(nursery)
     nodes.stream.put_text("x" * (MAX_BUFFERED_BYTES // MAX_JSON_BYTES_PER_CHAR + 1))
     async with aclosing(nodes.read()) as reader:
         await anext(reader)
@@ -132,12 +136,14 @@ async def test_remote_stream_buffer_is_bounded(autojump_clock, nursery):
     ],
 )
 async def test_task_fails_unless_worker_rank_acknowledges(response, errors):
-    async def ask(_address, _message, _seconds):
+    async def send_request(_address, _message, _seconds):
         if isinstance(response, Exception):
             raise response
         return response
 
-    manager = RequestManager("a", submit_input=None, send_request=ask, state=lambda: a_state(nodes="ab"), nursery=None)
+    manager = RequestManager(
+        "a", submit_input=None, send_request=send_request, state=lambda: make_state(nodes="ab"), nursery=None
+    )
     stream = manager.streams.open("t", "i")
-    assert await manager.notify_worker_ranks(a_task(), an_instance(node_ids="ab")) is (not errors)
+    assert await manager.notify_worker_ranks(make_task(), make_instance(node_ids="ab")) is (not errors)
     assert [frame.error for frame in stream.read_nowait(-1)] == errors

@@ -21,7 +21,7 @@ def stream():
     return Stream("t", "i")
 
 
-def an_image(number=0, data="YQ=="):
+def make_image(number=0, data="YQ=="):
     return Image(number=number, data=data)
 
 
@@ -38,11 +38,11 @@ def test_coalesced_frame_length_is_bounded(stream):
 
 def test_unread_text_is_coalesced_but_images_are_not(stream):
     for number in range(COALESCE_THRESHOLD_FRAMES + 1):
-        stream.put_image(an_image(number))
+        stream.put_image(make_image(number))
     for text in "abc":
         stream.put_text(text)
-    stream.put_image(an_image(99))
-    stream.put_image(an_image(99))
+    stream.put_image(make_image(99))
+    stream.put_image(make_image(99))
     stream.put_text("d")
     frames = stream.read_nowait(-1)
     assert [frame.sequence for frame in frames] == list(range(COALESCE_THRESHOLD_FRAMES + 5))
@@ -62,7 +62,7 @@ def test_adjacent_text_frames_are_coalesced_on_read(stream):
     for text in "ab":
         stream.put_text(text)
     stream.put_text("c", "reasoning")
-    stream.put_image(an_image())
+    stream.put_image(make_image())
     stream.put_text("d")
     for _ in range(3):
         stream.put_text("e" * MAX_COALESCED_LENGTH)
@@ -89,7 +89,7 @@ def test_logprobs_are_preserved_and_count_toward_buffer_size(stream):
 def test_finished_stream_ignores_further_frames(stream):
     assert stream.finish(0.0, "stop")
     assert not stream.finish(0.0, "error")
-    stream.put_image(an_image())
+    stream.put_image(make_image())
     assert [frame.type for frame in stream.read_nowait(-1)] == ["Finish"]
 
 
@@ -99,12 +99,12 @@ def test_buffer_limit_is_exceeded_only_when_reader_stalls(stream, kind):
     last_sequence = -1
     for number in range(2 * MAX_BUFFERED_BYTES // MAX_IMAGE_CHARS):
         stream.put_text("\0" * chunk_length) if kind == "text" else stream.put_image(
-            an_image(number, "A" * chunk_length)
+            make_image(number, "A" * chunk_length)
         )
         last_sequence = stream.read_nowait(last_sequence)[-1].sequence
         assert not stream.is_over_limit
     while not stream.is_over_limit:
-        stream.put_text("\0" * chunk_length) if kind == "text" else stream.put_image(an_image(0, "A" * chunk_length))
+        stream.put_text("\0" * chunk_length) if kind == "text" else stream.put_image(make_image(0, "A" * chunk_length))
     # A full buffer must still fit in one poll response.
     assert (
         len(encode_envelope(Envelope(source="n", body=PollResponse(frames={"t": stream.read_nowait(last_sequence)}))))

@@ -6,7 +6,7 @@ from exo_cli.engine.inference.mlx.cpu import ops
 
 
 @pytest.fixture(autouse=True, scope="session")
-def unhurried():
+def disable_cpu_ops():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ops, "install_cpu_ops", lambda: None)
         yield

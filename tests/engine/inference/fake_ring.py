@@ -6,7 +6,7 @@ from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.ring import Op
 
 
-class Link:
+class FakeRing:
     """An implementation of the `Ring` interface over in-memory queues."""
 
     def __init__(self, rank, size, incoming, outgoing):
@@ -31,7 +31,7 @@ class Link:
         return self._hidden
 
 
-class Layers:
+class FakeStage:
     """A stage that adds 1 to its input and raises on the call numbers in `fails_at`."""
 
     hidden_size = 1
@@ -60,7 +60,7 @@ class Layers:
         return hidden
 
 
-class Several(LocalModelRunner):
+class MicrobatchRunner(LocalModelRunner):
     """A model runner with two microbatches, like a pipeline. Asserts that no in-flight batch is modified."""
 
     is_lazy = False

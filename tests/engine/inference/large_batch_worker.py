@@ -7,17 +7,17 @@ import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op, Ring
 
-GIVEN, ROWS, HIDDEN_SIZE = 3, 4, 1 << 20
+BATCH_COUNT, ROWS, HIDDEN_SIZE = 3, 4, 1 << 20
 
 
-def main(_strategy: str, number: str, addresses: str) -> None:
-    rank = int(number)
+def main(_strategy: str, rank_arg: str, addresses: str) -> None:
+    rank = int(rank_arg)
     ring = Ring(addresses.split(","), rank)
     if rank == 0:
-        for _ in range(GIVEN):
+        for _ in range(BATCH_COUNT):
             ring.send(FrameHeader(Op.COMPUTE, rows=ROWS, positions=1), mx.zeros((ROWS, 1, HIDDEN_SIZE)))
     received = []
-    for _ in range(GIVEN):
+    for _ in range(BATCH_COUNT):
         received.append(ring.receive_hidden(ring.receive(), HIDDEN_SIZE))
         if rank == 1:
             ring.send(FrameHeader(Op.COMPUTE, rows=ROWS, positions=1), received[-1] + 1, blocking=False)

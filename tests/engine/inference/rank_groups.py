@@ -9,12 +9,12 @@ from contextlib import ExitStack
 
 from exo_cli.engine.runner.protocol import Assign, Cancel, Connect, Generate, Load, Memory, Stop, Warmup
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS
-from tests.engine.runner.child_harness import Child, a_chat, an_instance
+from tests.engine.runner.child_harness import RunnerProcess, make_chat_params, make_instance
 
-RING_SECONDS = 90
+RING_TIMEOUT_SECONDS = 90
 
 
-def free_addresses(count):
+def find_free_addresses(count):
     sockets = [socket.socket() for _ in range(count)]
     try:
         for sock in sockets:
@@ -25,9 +25,9 @@ def free_addresses(count):
             sock.close()
 
 
-def logits_of(size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker"):
+def compute_sharded_logits(size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker"):
     """Run `size` workers in a ring and return rank 0's logits by model name."""
-    addresses = free_addresses(size)
+    addresses = find_free_addresses(size)
     with ExitStack() as stack:
         ranks = []
         for rank in range(size):
@@ -40,27 +40,27 @@ def logits_of(size, folders, strategy="pipeline", module="tests.engine.inference
             stack.callback(process.wait, 10)
             stack.callback(process.kill)
             ranks.append(process)
-        outputs = [process.communicate(timeout=RING_SECONDS)[0] for process in ranks]
+        outputs = [process.communicate(timeout=RING_TIMEOUT_SECONDS)[0] for process in ranks]
         assert [process.returncode for process in ranks] == [0] * size
     return dict(map(json.loads, outputs[0].splitlines()))
 
 
-class Group:
+class RunnerGroup:
     """Runner processes that serve one sharded model. `instance` overrides the tiny-model defaults."""
 
-    def __init__(self, stack, model, size, *, child=Child, precisions=(), threads=1, **instance):
-        self.instance = an_instance("mlx", **{"layers": LAYERS, "ranks": size, "context": CONTEXT, **instance})
+    def __init__(self, stack, model, size, *, child=RunnerProcess, precisions=(), threads=1, **instance):
+        self.instance = make_instance("mlx", **{"layers": LAYERS, "ranks": size, "context": CONTEXT, **instance})
         self.children = [stack.enter_context(child()) for _ in range(size)]
-        addresses = tuple(free_addresses(size))
+        addresses = tuple(find_free_addresses(size))
         for rank, child in enumerate(self.children):
             precision = precisions[rank] if precisions else "auto"
             child.send(Assign(instance=self.instance, runner_id=f"i-1-{rank}", threads=threads, precision=precision))
             child.send(Connect(ring=addresses), Load(model_path=str(model)), Warmup())
         for child in self.children:
-            child.until_status("RunnerReady", RING_SECONDS)
+            child.wait_for_status("RunnerReady", RING_TIMEOUT_SECONDS)
 
-    def ask(self, task_id, text="hello", **sampling):
-        self.submit_params(task_id, a_chat(text, **sampling))
+    def submit(self, task_id, text="hello", **sampling):
+        self.submit_params(task_id, make_chat_params(text, **sampling))
 
     def submit_params(self, task_id, params):
         self.children[0].send(Generate(task_id=task_id, params=params))
@@ -71,12 +71,12 @@ class Group:
         for child in self.children:
             child.send(Cancel(task_id=task_id))
 
-    def done(self, task_id, seconds=RING_SECONDS):
+    def done(self, task_id, seconds=RING_TIMEOUT_SECONDS):
         """Wait for the task to finish and return each rank's `Done` report."""
-        return [child.until_done(task_id, seconds) for child in self.children]
+        return [child.wait_for_done(task_id, seconds) for child in self.children]
 
     def text(self, task_id):
-        return self.children[0].text_of(task_id)
+        return self.children[0].generated_text(task_id)
 
     def weight_bytes(self):
         """Return the size of the weights loaded on each rank."""
@@ -90,13 +90,13 @@ class Group:
         for child in self.children:
             child.send(Stop())
         for child in self.children:
-            child.rest()
+            child.read_to_eof()
             assert child.wait() == 0
 
 
-def answer_alone(folder, text, **sampling):
-    with Child() as child:
+def generate_single_rank(folder, text, **sampling):
+    with RunnerProcess() as child:
         child.make_ready(model=folder, layers=LAYERS, context=CONTEXT)
-        child.ask("t-1", text, **sampling)
-        child.until_done("t-1")
-        return child.text_of("t-1")
+        child.submit("t-1", text, **sampling)
+        child.wait_for_done("t-1")
+        return child.generated_text("t-1")

@@ -15,7 +15,7 @@ def gguf_file():
     return next(Path(spec.origin).parent.glob("*.gguf"))
 
 
-def shelf(folder):
+def link_model(folder):
     """Symlink the model into `folder` so that `exo place smollm2` needs no download."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "smollm2.gguf").symlink_to(gguf_file())

@@ -13,11 +13,11 @@ from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
-from tests.engine.runner.child_harness import an_instance
+from tests.engine.runner.child_harness import make_instance
 
 
 @pytest.fixture(params=["llama", pytest.param("unlisted", marks=pytest.mark.long)])
-def vocabulary(tmp_path, request):
+def model_tokenizer(tmp_path, request):
     """A tokenizer that prepends a BOS token, loaded natively or through mlx-lm."""
     write_tokenizer(tmp_path)
     tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
@@ -29,20 +29,20 @@ def vocabulary(tmp_path, request):
     return load_tokenizer(tmp_path, {**CONFIGS["llama"], "model_type": request.param})
 
 
-def asking(text):
+def make_raw_params(text):
     return ChatParams(messages=(ChatMessage(role="user", content=text),), raw=True)
 
 
-def test_raw_prompt_gets_single_bos_and_no_template(vocabulary):
+def test_raw_prompt_gets_single_bos_and_no_template(model_tokenizer):
     for text in ("hi", "<end>hi"):
-        request = Request("t", asking(text), lambda: False, vocabulary, 100)
-        assert request.prompt == [255, *vocabulary.encode("hi")]
-    assert len(vocabulary.encode("hi")) == 2
+        request = Request("t", make_raw_params(text), lambda: False, model_tokenizer, 100)
+        assert request.prompt == [255, *model_tokenizer.encode("hi")]
+    assert len(model_tokenizer.encode("hi")) == 2
 
 
-def test_raw_output_is_not_parsed(vocabulary):
-    request, text = Request("t", asking("<think>"), lambda: False, vocabulary, 100), "a<think>b</think>c"
-    deltas = [delta for token in vocabulary.encode(text) for delta in request.append_token(token)]
+def test_raw_output_is_not_parsed(model_tokenizer):
+    request, text = Request("t", make_raw_params("<think>"), lambda: False, model_tokenizer, 100), "a<think>b</think>c"
+    deltas = [delta for token in model_tokenizer.encode(text) for delta in request.append_token(token)]
     assert (
         "".join(output.text for output in [*deltas, *request.finish("stop")] if isinstance(output, TextDelta)) == text
     )
@@ -50,8 +50,8 @@ def test_raw_output_is_not_parsed(vocabulary):
 
 
 def test_llamacpp_rejects_raw_prompts():
-    instance = an_instance("llamacpp", context=100)
+    instance = make_instance("llamacpp", context=100)
     engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
     with pytest.raises(EngineError, match="does not support raw prompts: use --engine mlx") as raised:
-        engine.begin("t", asking("hi"), lambda: False)
+        engine.begin("t", make_raw_params("hi"), lambda: False)
     assert raised.value.code == "unsupported"

@@ -10,12 +10,12 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.loader import open_model_directory
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from tests.engine.inference.tiny_models import CONFIGS, give_own_code, write_model
+from tests.engine.inference.tiny_models import CONFIGS, add_remote_code, write_model
 
 
 @pytest.fixture
 def folder(tmp_path):
-    return give_own_code(write_model(tmp_path / "custom", "llama"))
+    return add_remote_code(write_model(tmp_path / "custom", "llama"))
 
 
 def test_untrusted_remote_code_error_names_flag(folder):

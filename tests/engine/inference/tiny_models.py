@@ -39,7 +39,7 @@ _GRANITE = {
     "embedding_multiplier": 3.0,
     "residual_multiplier": 0.5,
 }
-_OTHERS: dict[str, dict[str, Any]] = {
+_OVERRIDES: dict[str, dict[str, Any]] = {
     "apertus": {**_NO_BIAS, "post_norm": False, "qk_norm": True},
     "cohere": {"logit_scale": 0.5},
     "cohere2": {"logit_scale": 0.5, "sliding_window": 16, "sliding_window_pattern": 3},
@@ -89,7 +89,7 @@ _OTHERS: dict[str, dict[str, Any]] = {
     "starcoder2": {"norm_epsilon": 1e-5},
 }
 CONFIGS: dict[str, dict[str, Any]] = {
-    **{name: {**_COMMON, "model_type": name, **overrides} for name, overrides in _OTHERS.items()},
+    **{name: {**_COMMON, "model_type": name, **overrides} for name, overrides in _OVERRIDES.items()},
     "mistral3": {
         "model_type": "mistral3",
         "vocab_size": 256,
@@ -118,15 +118,15 @@ CONFIGS: dict[str, dict[str, Any]] = {
     "gemma3_text": _GEMMA3_TEXT,
     "gemma3": {"model_type": "gemma3", "vocab_size": 256, "text_config": _GEMMA3_TEXT, "eos_token_id": 255},
 }
-_REFUSES = "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
+_ROLE_CHECK = "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
 _TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content }}{% endfor %}[assistant]"
 
 
 def write_model(
     folder: Path,
-    family: str,
+    architecture: str,
     *,
-    packed: bool = False,
+    quantized: bool = False,
     group_size: int = 32,
     dtype: str = "float32",
     **overrides: object,
@@ -136,26 +136,26 @@ def write_model(
     import mlx.nn as nn
     from mlx.utils import tree_flatten
 
-    config = {**CONFIGS[family], "torch_dtype": dtype, **overrides}
+    config = {**CONFIGS[architecture], "torch_dtype": dtype, **overrides}
     folder.mkdir(parents=True)
-    mx.random.seed(len(family))
+    mx.random.seed(len(architecture))
     model = build_model(config)
     if config["model_type"].startswith("gemma3"):
         language_model = getattr(model, "language_model", model)
         language_model.sanitize({})  # Ties the LM head to the embedding, as for a checkpoint without a head.
     model.set_dtype(getattr(mx, dtype))
-    if packed:
+    if quantized:
         config["quantization"] = {"group_size": group_size, "bits": 4}
-        nn.quantize(model, group_size=group_size, bits=4, class_predicate=lambda _path, module: _packs(module))
+        nn.quantize(model, group_size=group_size, bits=4, class_predicate=lambda _path, module: _can_quantize(module))
     # All-ones norm weights would hide a skipped or repeated norm.
-    weights = {name: _shaken(name, value) for name, value in tree_flatten(model.parameters())}
+    weights = {name: _perturb_norm(name, value) for name, value in tree_flatten(model.parameters())}
     mx.save_safetensors(str(folder / "model.safetensors"), weights)
     (folder / "config.json").write_text(json.dumps(config))
     write_tokenizer(folder, config["vocab_size"])
     return folder
 
 
-def cut_weights(folder: Path, layers_per_file: int) -> Path:
+def split_weights(folder: Path, layers_per_file: int) -> Path:
     """Split the weights into indexed files, with the final norm and LM head in the last file."""
     import mlx.core as mx
 
@@ -163,7 +163,7 @@ def cut_weights(folder: Path, layers_per_file: int) -> Path:
     assert isinstance(tensors, dict), "expected a safetensors file"
     count = -(-LAYERS // layers_per_file) + 1
     weight_map = {
-        name: f"model-{_file_of(name, layers_per_file, count):05}-of-{count:05}.safetensors" for name in tensors
+        name: f"model-{_get_file_number(name, layers_per_file, count):05}-of-{count:05}.safetensors" for name in tensors
     }
     for file in set(weight_map.values()):
         mx.save_safetensors(
@@ -174,7 +174,7 @@ def cut_weights(folder: Path, layers_per_file: int) -> Path:
     return folder
 
 
-def _file_of(name: str, layers_per_file: int, count: int) -> int:
+def _get_file_number(name: str, layers_per_file: int, count: int) -> int:
     parts = name.split(".")
     if "layers" in parts:
         return int(parts[parts.index("layers") + 1]) // layers_per_file + 1
@@ -197,17 +197,17 @@ def write_tokenizer(folder: Path, size: int = 256) -> None:
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
 
 
-def _packs(module: Any) -> bool:
+def _can_quantize(module: Any) -> bool:
     return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
 
 
-def _shaken(name: str, value: Any) -> Any:
+def _perturb_norm(name: str, value: Any) -> Any:
     import mlx.core as mx
 
     return value + 0.1 * mx.random.normal(value.shape, value.dtype) if "norm" in name else value
 
 
-def give_own_code(folder: Path) -> Path:
+def add_remote_code(folder: Path) -> Path:
     """Add a custom model that always generates `x` and a custom tokenizer that decodes to uppercase."""
     (folder / "modeling.py").write_text(
         "import mlx.core as mx\n"
@@ -215,7 +215,7 @@ def give_own_code(folder: Path) -> Path:
         "class Model(Llama):\n"
         "    def __call__(self, *args, **kwargs):\n"
         "        logits = super().__call__(*args, **kwargs)\n"
-        f"        return mx.zeros_like(logits) + (mx.arange(logits.shape[-1]) == {_letter(folder, 'x')})\n"
+        f"        return mx.zeros_like(logits) + (mx.arange(logits.shape[-1]) == {_get_token_id(folder, 'x')})\n"
     )
     (folder / "tokenization.py").write_text(
         "from transformers import PreTrainedTokenizerFast\n\n"
@@ -235,13 +235,21 @@ def give_own_code(folder: Path) -> Path:
     return folder
 
 
-def _letter(folder: Path, letter: str) -> int:
-    return int(json.loads((folder / "tokenizer.json").read_text())["model"]["vocab"][letter])
+def _get_token_id(folder: Path, token: str) -> int:
+    return int(json.loads((folder / "tokenizer.json").read_text())["model"]["vocab"][token])
 
 
-TOLD = ("<think>", "hm", "</think>", "Yes.", "<tool_call>", '{"name":"look","arguments":{"days":"3"}}', "</tool_call>")
+TOOL_RESPONSE_TOKENS = (
+    "<think>",
+    "hm",
+    "</think>",
+    "Yes.",
+    "<tool_call>",
+    '{"name":"look","arguments":{"days":"3"}}',
+    "</tool_call>",
+)
 """The tokens that a `write_gguf_model` model generates when the request has tools."""
-_OPENS, _CONTROL = "<look>", 3
+_TRIGGER_TOKEN, _CONTROL_TOKEN_TYPE = "<look>", 3
 
 
 def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> Path:
@@ -250,10 +258,10 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
 
     hidden, heads, kv_heads, intermediate = 32, 4, 2, 64
     text_tokens = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
-    vocab = [*text_tokens, _OPENS, *TOLD, "<end>"]
+    vocab = [*text_tokens, _TRIGGER_TOKEN, *TOOL_RESPONSE_TOKENS, "<end>"]
     mx.random.seed(7)
 
-    def matrix(rows: int, columns: int = hidden) -> Any:
+    def random_matrix(rows: int, columns: int = hidden) -> Any:
         return mx.random.normal((rows, columns)) * 0.5
 
     shapes = {
@@ -263,9 +271,9 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
     }  # fmt: skip
     # The last hidden dimensions encode the tool response: each token sets one dimension, which selects the next token.
     # Text tokens set the final dimension, which suppresses the tool response tokens.
-    chain_length = len(TOLD) + 1
+    chain_length = len(TOOL_RESPONSE_TOKENS) + 1
     free_dims = mx.arange(hidden) < hidden - chain_length - 1
-    embedding, output = matrix(len(vocab)) * free_dims, matrix(len(vocab)) * free_dims
+    embedding, output = random_matrix(len(vocab)) * free_dims, random_matrix(len(vocab)) * free_dims
     embedding[: len(text_tokens), -1] = 1
     output[len(text_tokens) : -1, -1] = -1000
     for index in range(chain_length):
@@ -273,7 +281,7 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
         output[len(text_tokens) + index + 1, hidden - 1 - chain_length + index] = 100
     tensors = {"token_embd.weight": embedding, "output.weight": output, "output_norm.weight": mx.ones(hidden)}
     for index in range(layers):
-        tensors |= {f"blk.{index}.{name}.weight": matrix(*shape) for name, shape in shapes.items()}
+        tensors |= {f"blk.{index}.{name}.weight": random_matrix(*shape) for name, shape in shapes.items()}
         for name in ("attn_output", "ffn_down"):
             tensors[f"blk.{index}.{name}.weight"] *= free_dims[:, None]
         tensors |= {f"blk.{index}.{name}.weight": mx.ones(hidden) for name in ("attn_norm", "ffn_norm")}
@@ -283,11 +291,11 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
         "llama.attention.head_count_kv": kv_heads, "llama.rope.dimension_count": hidden // heads,
         "tokenizer.ggml.eos_token_id": len(vocab) - 1, "tokenizer.ggml.bos_token_id": len(vocab) - 1,
     }  # fmt: skip
-    token_types = [_CONTROL if token.startswith("<") and len(token) > 1 else 1 for token in vocab]
+    token_types = [_CONTROL_TOKEN_TYPE if token.startswith("<") and len(token) > 1 else 1 for token in vocab]
     metadata = {
         "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
         "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
-        "tokenizer.chat_template": f"{_REFUSES}{_TEMPLATE}{{% if tools %}}{_OPENS}{{% endif %}}{{# <tool_call> #}}",
+        "tokenizer.chat_template": f"{_ROLE_CHECK}{_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}{{# <tool_call> #}}",
         "tokenizer.ggml.token_type": mx.array(token_types, mx.int32),
         "tokenizer.ggml.add_bos_token": mx.array(False),
         "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),

@@ -31,10 +31,10 @@ from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.reader import ScannedLine, SkippedLine, TornTail, list_segments, scan_log
 from exo_cli.engine.system.installation import upgrade_command
 
-FIRST = f"{0:020}.log"
+FIRST_SEGMENT = f"{0:020}.log"
 
 
-def a_header(base_index: int = -1, base_term: int = 0) -> SegmentHeader:
+def make_header(base_index: int = -1, base_term: int = 0) -> SegmentHeader:
     return SegmentHeader(
         version="1.0",
         cluster_id="c-1",
@@ -46,35 +46,35 @@ def a_header(base_index: int = -1, base_term: int = 0) -> SegmentHeader:
     )
 
 
-def a_record(index: int, text: str = "größer 🦀") -> Record:
+def make_record(index: int, text: str = "größer 🦀") -> Record:
     event = RunnerStatusUpdated(runner_id="r-1", runner_status=RunnerFailed(error_message=text))
     return Record(index=index, term=1, at=datetime(2026, 1, 2, tzinfo=UTC), by=By(node="n-1"), event=event)
 
 
-def lines_of(count: int, first: int = 0) -> list[bytes]:
+def make_lines(count: int, first: int = 0) -> list[bytes]:
     """Return the lines of a valid segment: a header and `count` records."""
-    return [encode_header(a_header(first - 1)), *(encode_record(a_record(first + n)) for n in range(count))]
+    return [encode_header(make_header(first - 1)), *(encode_record(make_record(first + n)) for n in range(count))]
 
 
-LINES = lines_of(80)
+LINES = make_lines(80)
 
 
-def write(folder: Path, data: bytes, first: int = 0) -> Path:
+def write_segment(folder: Path, data: bytes, first: int = 0) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{first:020}.log"
     path.write_bytes(data)
     return path
 
 
-def indexes(seen: list) -> list[int]:
-    return [entry.line.index for entry in seen if isinstance(entry, ScannedLine) and isinstance(entry.line, Record)]
+def record_indexes(entries: list) -> list[int]:
+    return [entry.line.index for entry in entries if isinstance(entry, ScannedLine) and isinstance(entry.line, Record)]
 
 
 def reopen(folder: Path) -> DiskLog:
-    return DiskLog.open_or_create(folder, a_header)
+    return DiskLog.open_or_create(folder, make_header)
 
 
-def refuses(path: Path, *, record: int | None = None, byte: int | None = None) -> None:
+def assert_rejected(path: Path, *, record: int | None = None, byte: int | None = None) -> None:
     """Check that readers and the writer reject the segment, report the location and leave it unchanged."""
     before = path.read_bytes()
     for read in (lambda: list(scan_log(path)), lambda: list(scan_log(path.parent)), lambda: reopen(path.parent)):
@@ -92,12 +92,12 @@ def refuses(path: Path, *, record: int | None = None, byte: int | None = None) -
     assert path.read_bytes() == before
 
 
-def cuts_back(path: Path, kept: list[int], torn_at: int) -> None:
+def assert_torn_tail_recovered(path: Path, intact_indexes: list[int], torn_at: int) -> None:
     """Check that readers only report the torn tail, while the writer truncates it, warns and can append."""
     before = path.read_bytes()
     for source in (path, path.parent, io.BytesIO(before)):
         entries = list(scan_log(source))
-        assert indexes(entries) == kept
+        assert record_indexes(entries) == intact_indexes
         assert [entry.offset for entry in entries if isinstance(entry, TornTail)] == [torn_at]
         assert isinstance(entries[-1], TornTail)
     assert path.read_bytes() == before
@@ -105,131 +105,145 @@ def cuts_back(path: Path, kept: list[int], torn_at: int) -> None:
     assert len(log.warnings) == 1
     assert str(path) in log.warnings[0]
     assert f"byte {torn_at}" in log.warnings[0]
-    next_index = len(kept)
-    log.append([a_record(next_index)])
-    assert [record.index for record in log.read(0)] == [*kept, next_index]
+    next_index = len(intact_indexes)
+    log.append([make_record(next_index)])
+    assert [record.index for record in log.read(0)] == [*intact_indexes, next_index]
     log.close()
     entries = list(scan_log(path.parent))
-    assert indexes(entries) == [*kept, next_index]
+    assert record_indexes(entries) == [*intact_indexes, next_index]
     assert not [entry for entry in entries if isinstance(entry, TornTail)]
 
 
 class TestTornTails:
-    def test_every_cut_of_the_last_two_records(self, tmp_path):
-        valid = b"".join(lines_of(4))
-        ends = [sum(map(len, lines_of(4)[: n + 2])) for n in range(4)]
+    def test_truncation_anywhere_in_last_two_records_is_recovered(self, tmp_path):
+        valid = b"".join(make_lines(4))
+        ends = [sum(map(len, make_lines(4)[: n + 2])) for n in range(4)]
         for cut in range(ends[1], len(valid) + 1):
             folder = tmp_path / str(cut)
-            path = write(folder, valid[:cut])
+            path = write_segment(folder, valid[:cut])
             intact = [n for n, end in enumerate(ends) if end - 1 <= cut]  # A record is intact without its newline.
             torn = [entry for entry in scan_log(path) if isinstance(entry, TornTail)]
             if cut in ends:
                 assert not torn
-                assert indexes(list(scan_log(path))) == intact
+                assert record_indexes(list(scan_log(path))) == intact
             else:
                 torn_at = cut if cut + 1 in ends else max(end for end in ends if end <= cut)
                 assert torn == [TornTail(str(path), torn_at, cut - torn_at)]
-                cuts_back(path, intact, torn_at)
+                assert_torn_tail_recovered(path, intact, torn_at)
 
-    def test_a_missing_newline_costs_no_record(self, tmp_path):
-        valid = b"".join(lines_of(2))
-        path = write(tmp_path / "log", valid[:-1])
+    def test_missing_final_newline_is_restored(self, tmp_path):
+        valid = b"".join(make_lines(2))
+        path = write_segment(tmp_path / "log", valid[:-1])
         reopen(tmp_path / "log").close()
         assert path.read_bytes() == valid
 
     @pytest.mark.parametrize("padding", [1, 7, 512, 5000])
-    def test_padding_with_zeros(self, tmp_path, padding):
-        header, *records = lines_of(3)
+    def test_trailing_zeros_are_truncated(self, tmp_path, padding):
+        header, *records = make_lines(3)
         valid = header + b"".join(records)
         last = len(valid) - len(records[-1])
-        cuts_back(write(tmp_path / "after", valid + b"\0" * padding), [0, 1, 2], len(valid))
-        cuts_back(write(tmp_path / "inside", valid[: last + 20] + b"\0" * padding), [0, 1], last)
-        cuts_back(write(tmp_path / "newline", valid[:-1] + b"\0" * padding), [0, 1, 2], len(valid) - 1)
+        assert_torn_tail_recovered(write_segment(tmp_path / "after", valid + b"\0" * padding), [0, 1, 2], len(valid))
+        assert_torn_tail_recovered(
+            write_segment(tmp_path / "inside", valid[: last + 20] + b"\0" * padding), [0, 1], last
+        )
+        assert_torn_tail_recovered(
+            write_segment(tmp_path / "newline", valid[:-1] + b"\0" * padding), [0, 1, 2], len(valid) - 1
+        )
 
-    def test_blocks_never_written_in_a_line_of_whole_length(self, tmp_path):
-        lines = [*lines_of(2), encode_record(a_record(2, "x" * 3000))]
+    def test_unwritten_blocks_in_last_line_are_torn_tail(self, tmp_path):
+        lines = [*make_lines(2), encode_record(make_record(2, "x" * 3000))]
         valid = b"".join(lines)
         last = len(valid) - len(lines[-1])
         block = -(-last // 512) * 512
-        cuts_back(write(tmp_path / "inside", valid[:block] + b"\0" * 1024 + valid[block + 1024 :]), [0, 1], last)
-        cuts_back(write(tmp_path / "front", valid[:last] + b"\0" * 512 + valid[last + 512 :]), [0, 1], last)
+        assert_torn_tail_recovered(
+            write_segment(tmp_path / "inside", valid[:block] + b"\0" * 1024 + valid[block + 1024 :]), [0, 1], last
+        )
+        assert_torn_tail_recovered(
+            write_segment(tmp_path / "front", valid[:last] + b"\0" * 512 + valid[last + 512 :]), [0, 1], last
+        )
         # The hole covers three records of a batch and part of the fourth.
-        lines = [*lines_of(2), *(encode_record(a_record(n)) for n in range(2, 6))]
+        lines = [*make_lines(2), *(encode_record(make_record(n)) for n in range(2, 6))]
         last = sum(map(len, lines[:2])) + len(lines[2])
         hole = sum(map(len, lines[3:6])) + 50
         valid = b"".join(lines)
-        cuts_back(write(tmp_path / "batch", valid[:last] + b"\0" * hole + valid[last + hole :]), [0, 1], last)
+        assert_torn_tail_recovered(
+            write_segment(tmp_path / "batch", valid[:last] + b"\0" * hole + valid[last + hole :]), [0, 1], last
+        )
 
-    def test_a_cut_within_a_character(self, tmp_path):
-        valid = b"".join(lines_of(3))
+    def test_truncation_inside_utf8_character_is_recovered(self, tmp_path):
+        valid = b"".join(make_lines(3))
         for character in ("ö".encode(), "🦀".encode()):
             cut = valid.rindex(character) + 1
             with pytest.raises(UnicodeDecodeError):
                 valid[:cut].decode()
-            cuts_back(write(tmp_path / str(cut), valid[:cut]), [0, 1], sum(map(len, lines_of(2))))
+            assert_torn_tail_recovered(
+                write_segment(tmp_path / str(cut), valid[:cut]), [0, 1], sum(map(len, make_lines(2)))
+            )
 
-    def test_every_cut_of_the_header_makes_an_empty_log(self, tmp_path):
-        header = lines_of(0)[0]
+    def test_truncated_header_yields_empty_log(self, tmp_path):
+        header = make_lines(0)[0]
         for cut in (*range(40), len(header) // 2, len(header) - 2):
-            cuts_back(write(tmp_path / str(cut), header[:cut]), [], 0)
-        cuts_back(write(tmp_path / "zeros", b"\0" * 4096), [], 0)
-        cuts_back(write(tmp_path / "whole", header[:-1]), [], len(header) - 1)
+            assert_torn_tail_recovered(write_segment(tmp_path / str(cut), header[:cut]), [], 0)
+        assert_torn_tail_recovered(write_segment(tmp_path / "zeros", b"\0" * 4096), [], 0)
+        assert_torn_tail_recovered(write_segment(tmp_path / "whole", header[:-1]), [], len(header) - 1)
 
-    def test_a_newest_segment_without_a_whole_header_is_taken_off(self, tmp_path):
+    def test_newest_segment_with_torn_header_is_removed(self, tmp_path):
         for cut in (0, 30):
             folder = tmp_path / str(cut)
-            write(folder, b"".join(lines_of(3)))
-            newest = write(folder, lines_of(0, first=3)[0][:cut], first=3)
+            write_segment(folder, b"".join(make_lines(3)))
+            newest = write_segment(folder, make_lines(0, first=3)[0][:cut], first=3)
             entries = list(scan_log(folder))
-            assert indexes(entries) == [0, 1, 2]
+            assert record_indexes(entries) == [0, 1, 2]
             assert entries[-1] == TornTail(str(newest), 0, cut)
             log = reopen(folder)
             assert log.warnings == [str(entries[-1])]
-            log.append([a_record(3)])
+            log.append([make_record(3)])
             assert [record.index for record in log.read(0)] == [0, 1, 2, 3]
             log.close()
-            assert list_segments(folder) == [folder / FIRST]
+            assert list_segments(folder) == [folder / FIRST_SEGMENT]
 
 
-class TestDamage:
+class TestCorruption:
     @pytest.mark.long
     @pytest.mark.parametrize("mask", [0x01, 0x80, 0x0A, 0xFF])
-    def test_a_flip_anywhere_before_the_last_record(self, tmp_path, mask):
-        lines = lines_of(4)
+    def test_bit_flip_before_last_record_is_rejected(self, tmp_path, mask):
+        lines = make_lines(4)
         valid = b"".join(lines)
         starts = [sum(map(len, lines[:n])) for n in range(5)]
         for offset in range(0, starts[4], 1 if mask == 1 else 7):
             line = max(n for n in range(5) if starts[n] <= offset)
             corrupt = valid[:offset] + bytes([valid[offset] ^ mask]) + valid[offset + 1 :]
-            path = write(tmp_path / "log", corrupt)
-            refuses(path, record=line - 1 if line else None, byte=starts[line])
+            path = write_segment(tmp_path / "log", corrupt)
+            assert_rejected(path, record=line - 1 if line else None, byte=starts[line])
 
-    def test_a_flip_in_the_last_record_is_not_taken_for_a_torn_write(self, tmp_path):
-        lines = lines_of(3)
+    def test_bit_flip_in_last_record_is_not_treated_as_torn_write(self, tmp_path):
+        lines = make_lines(3)
         valid = b"".join(lines)
         start = len(valid) - len(lines[-1])
         for offset in range(start, len(valid)):
-            path = write(tmp_path / "log", valid[:offset] + bytes([valid[offset] ^ 1]) + valid[offset + 1 :])
-            refuses(path, record=2, byte=start)
+            path = write_segment(tmp_path / "log", valid[:offset] + bytes([valid[offset] ^ 1]) + valid[offset + 1 :])
+            assert_rejected(path, record=2, byte=start)
 
-    def test_a_newline_that_became_a_zero_joins_no_records(self, tmp_path):
-        lines = lines_of(3)
-        path = write(tmp_path / "log", b"".join(lines[:3])[:-1] + b"\0" + lines[3])
-        refuses(path, record=1)
-        refuses(write(tmp_path / "cut", path.read_bytes()[:-10]), record=1)
+    def test_zeroed_newline_between_records_is_rejected(self, tmp_path):
+        lines = make_lines(3)
+        path = write_segment(tmp_path / "log", b"".join(lines[:3])[:-1] + b"\0" + lines[3])
+        assert_rejected(path, record=1)
+        assert_rejected(write_segment(tmp_path / "cut", path.read_bytes()[:-10]), record=1)
 
-    def test_zeros_before_whole_records(self, tmp_path):
-        lines = lines_of(3)
-        refuses(write(tmp_path / "log", b"".join(lines[:3]) + b"\0" * 600 + b"\n" + lines[3]), record=2)
-        refuses(write(tmp_path / "glued", b"".join(lines[:3]) + b"\0" * 600 + lines[3] + b"\n"), record=2)
+    def test_zeros_before_intact_records_are_rejected(self, tmp_path):
+        lines = make_lines(3)
+        assert_rejected(write_segment(tmp_path / "log", b"".join(lines[:3]) + b"\0" * 600 + b"\n" + lines[3]), record=2)
+        assert_rejected(
+            write_segment(tmp_path / "glued", b"".join(lines[:3]) + b"\0" * 600 + lines[3] + b"\n"), record=2
+        )
 
-    def test_debris_in_front_of_a_later_append(self, tmp_path):
-        lines = lines_of(3)
-        refuses(write(tmp_path / "log", b"".join(lines[:3])[:-9] + lines[3]), record=1)
+    def test_partial_record_before_intact_record_is_rejected(self, tmp_path):
+        lines = make_lines(3)
+        assert_rejected(write_segment(tmp_path / "log", b"".join(lines[:3])[:-9] + lines[3]), record=1)
 
-    def test_a_torn_segment_that_is_not_the_newest(self, tmp_path):
-        path = write(tmp_path, b"".join(lines_of(3))[:-20])
-        write(tmp_path, b"".join(lines_of(2, first=3)), first=3)
+    def test_torn_tail_in_older_segment_is_rejected(self, tmp_path):
+        path = write_segment(tmp_path, b"".join(make_lines(3))[:-20])
+        write_segment(tmp_path, b"".join(make_lines(2, first=3)), first=3)
         with pytest.raises(BadDataError, match="record 2 "):
             list(scan_log(tmp_path))
         log = reopen(tmp_path)
@@ -237,48 +251,48 @@ class TestDamage:
             log.read(0)
         assert [record.index for record in log.read(3)] == [3, 4]
         log.close()
-        assert indexes(list(scan_log(path))) == [0, 1]
+        assert record_indexes(list(scan_log(path))) == [0, 1]
 
     @pytest.mark.parametrize("text", [b"hello", b"hello\n", b"\x89PNG\r\n\x1a\n", b"{}\n", b"\n", b'{"index":0'])
-    def test_what_is_no_log_at_all(self, tmp_path, text):
-        refuses(write(tmp_path, text), byte=0)
+    def test_non_log_file_is_rejected(self, tmp_path, text):
+        assert_rejected(write_segment(tmp_path, text), byte=0)
 
-    def test_records_without_a_header(self, tmp_path):
-        refuses(write(tmp_path / "log", b"".join(lines_of(3)[1:])), byte=0)
-        refuses(write(tmp_path / "cut", b"".join(lines_of(1)[1:])[:-4]), byte=0)
+    def test_segment_without_header_is_rejected(self, tmp_path):
+        assert_rejected(write_segment(tmp_path / "log", b"".join(make_lines(3)[1:])), byte=0)
+        assert_rejected(write_segment(tmp_path / "cut", b"".join(make_lines(1)[1:])[:-4]), byte=0)
 
-    def test_a_record_that_is_missing_stops_the_writer_and_not_the_reader(self, tmp_path):
-        lines = lines_of(4)
-        path = write(tmp_path, b"".join(lines[:2] + lines[3:]))
-        assert indexes(list(scan_log(path))) == [0, 2, 3]
+    def test_index_gap_fails_writer_but_not_reader(self, tmp_path):
+        lines = make_lines(4)
+        path = write_segment(tmp_path, b"".join(lines[:2] + lines[3:]))
+        assert record_indexes(list(scan_log(path))) == [0, 2, 3]
         with pytest.raises(BadDataError, match="expected record 1, got 2"):
             reopen(tmp_path)
 
-    def test_a_segment_under_a_wrong_name(self, tmp_path):
-        write(tmp_path, b"".join(lines_of(2, first=7)), first=9)
+    def test_misnamed_segment_is_rejected(self, tmp_path):
+        write_segment(tmp_path, b"".join(make_lines(2, first=7)), first=9)
         with pytest.raises(BadDataError, match="belongs to another segment"):
             reopen(tmp_path)
 
-    def test_bad_lines_can_be_passed_over(self, tmp_path):
-        lines = lines_of(5)
+    def test_skip_bad_skips_corrupt_records(self, tmp_path):
+        lines = make_lines(5)
         lines[2] = lines[2].replace(b"RunnerFailed", b"RunnerFazled")
         lines[5] = lines[5][:-30]
-        path = write(tmp_path, b"".join(lines))
+        path = write_segment(tmp_path, b"".join(lines))
         entries = list(scan_log(path, skip_bad=True))
-        assert indexes(entries) == [0, 2, 3]
+        assert record_indexes(entries) == [0, 2, 3]
         [skipped] = [entry for entry in entries if isinstance(entry, SkippedLine)]
         assert (skipped.number, skipped.offset, skipped.unknown) == (3, len(lines[0] + lines[1]), False)
         assert isinstance(entries[-1], TornTail)
 
-    def test_a_bad_header_can_be_passed_over(self, tmp_path):
-        lines = lines_of(2)
-        path = write(tmp_path, b"rubbish\n" + b"".join(lines[1:]))
-        assert indexes(list(scan_log(path, skip_bad=True))) == [0, 1]
+    def test_skip_bad_skips_corrupt_header(self, tmp_path):
+        lines = make_lines(2)
+        path = write_segment(tmp_path, b"rubbish\n" + b"".join(lines[1:]))
+        assert record_indexes(list(scan_log(path, skip_bad=True))) == [0, 1]
 
-    def test_damage_that_came_after_opening_is_seen_by_a_read(self, tmp_path):
+    def test_read_detects_corruption_after_open(self, tmp_path):
         log = reopen(tmp_path)
-        log.append([a_record(n) for n in range(3)])
-        path = tmp_path / FIRST
+        log.append([make_record(n) for n in range(3)])
+        path = tmp_path / FIRST_SEGMENT
         data = path.read_bytes()
         path.write_bytes(data.replace(b'{"index":1', b'{"index":7'))
         with pytest.raises(BadDataError, match="record 1 ") as caught:
@@ -287,7 +301,7 @@ class TestDamage:
         log.close()
 
 
-DAMAGES = {
+CORRUPTIONS = {
     "blank": lambda line: b"\n",
     "cut": lambda line: line[:-30] + b"\n",
     "flipped": lambda line: line.replace(b"r-1", b"r-2", 1),
@@ -299,15 +313,15 @@ DAMAGES = {
 
 @settings(max_examples=60, deadline=None, database=None)
 @given(
-    st.dictionaries(st.integers(0, 80), st.sampled_from(sorted(DAMAGES)), max_size=6),
+    st.dictionaries(st.integers(0, 80), st.sampled_from(sorted(CORRUPTIONS)), max_size=6),
     st.integers(0, 80),
     st.booleans(),
 )
 @example({5: "blank", 31: "blank"}, 80, True)
 @example({32: "open"}, 32, False)
 def test_batched_scan_matches_line_by_line_scan(tmp_path_factory, corruptions, count, skip_bad):
-    lines = [DAMAGES.get(corruptions.get(n, ""), bytes)(line) for n, line in enumerate(LINES[: count + 1])]
-    path = write(tmp_path_factory.mktemp("log"), b"".join(lines))
+    lines = [CORRUPTIONS.get(corruptions.get(n, ""), bytes)(line) for n, line in enumerate(LINES[: count + 1])]
+    path = write_segment(tmp_path_factory.mktemp("log"), b"".join(lines))
     results = []
     for source in (path, io.BytesIO(path.read_bytes())):
         results.append(entries := [])
@@ -320,11 +334,11 @@ def test_batched_scan_matches_line_by_line_scan(tmp_path_factory, corruptions, c
 
 
 class TestNewerLogs:
-    def test_an_unknown_event(self, tmp_path):
-        lines = lines_of(3)
+    def test_unknown_event_requires_skip_unknown(self, tmp_path):
+        lines = make_lines(3)
         head = lines[2].partition(b',"crc":"')[0]
         lines[2] = append_crc(head.replace(b"RunnerStatusUpdated", b"CoffeeMade") + b"}")
-        path = write(tmp_path, b"".join(lines))
+        path = write_segment(tmp_path, b"".join(lines))
         with pytest.raises(BadDataError, match=r"record 1 .*'CoffeeMade'") as caught:
             list(scan_log(path))
         assert "--skip-unknown" in caught.value.hints[0]
@@ -333,69 +347,69 @@ class TestNewerLogs:
         with pytest.raises(BadDataError):
             reopen(tmp_path)
         entries = list(scan_log(path, skip_unknown=True))
-        assert indexes(entries) == [0, 2]
+        assert record_indexes(entries) == [0, 2]
         assert [entry.unknown for entry in entries if isinstance(entry, SkippedLine)] == [True]
 
-    def test_a_newer_format(self, tmp_path):
-        path = write(tmp_path, append_crc(b'{"kind":"exo-log","format":99}') + b"".join(lines_of(2)[1:]))
-        refuses(path)
+    def test_newer_format_is_rejected_with_upgrade_hint(self, tmp_path):
+        path = write_segment(tmp_path, append_crc(b'{"kind":"exo-log","format":99}') + b"".join(make_lines(2)[1:]))
+        assert_rejected(path)
         with pytest.raises(BadDataError, match="format 99") as caught:
             list(scan_log(path, skip_bad=True, skip_unknown=True))
         assert caught.value.hints[0] == upgrade_command()
 
 
 class TestSegments:
-    def test_a_folder_of_several_reads_as_one(self, tmp_path):
+    def test_multiple_segments_read_as_single_log(self, tmp_path):
         for first, count in ((0, 100), (100, 1), (101, 200)):
             footer = SegmentFooter(index=first + count - 1, term=1, state_hash="0" * 64)
-            write(tmp_path, b"".join(lines_of(count, first)) + encode_footer(footer), first)
+            write_segment(tmp_path, b"".join(make_lines(count, first)) + encode_footer(footer), first)
         (tmp_path / "notes.log").write_text("unrelated file")
         entries = list(scan_log(tmp_path))
-        assert indexes(entries) == list(range(301))
+        assert record_indexes(entries) == list(range(301))
         assert len([entry for entry in entries if isinstance(entry.line, SegmentHeader)]) == 3
         log = reopen(tmp_path)
         assert (log.first_index, log.last_index) == (0, 300)
         for first in (0, 63, 64, 99, 100, 101, 165, 300):
             assert [record.index for record in log.read(first)] == list(range(first, 301))
         assert [record.index for record in log.read(99, limit_bytes=1)] == [99]
-        log.append([a_record(301)])
+        log.append([make_record(301)])
         assert [record.index for record in log.read(299)] == [299, 300, 301]
         log.close()
         # Any suffix of segments is a log.
-        (tmp_path / FIRST).unlink()
+        (tmp_path / FIRST_SEGMENT).unlink()
         log = reopen(tmp_path)
         assert log.first_index == 100
         assert log.read(100)[-1].index == 301
         log.close()
 
-    def test_segments_one_after_another_in_a_stream(self, tmp_path):
-        both = b"".join(lines_of(2)) + b"".join(lines_of(2, first=2))
-        assert indexes(list(scan_log(io.BytesIO(both)))) == [0, 1, 2, 3]
+    def test_concatenated_segments_scan_from_stream(self, tmp_path):
+        both = b"".join(make_lines(2)) + b"".join(make_lines(2, first=2))
+        assert record_indexes(list(scan_log(io.BytesIO(both)))) == [0, 1, 2, 3]
 
-    def test_records_go_on_after_a_closing(self, tmp_path):
+    def test_append_continues_after_footer(self, tmp_path):
         log = reopen(tmp_path)
-        log.append([a_record(0)])
+        log.append([make_record(0)])
         log.close(SegmentFooter(index=0, term=1, state_hash="ab" * 32))
         entries = []
-        log = DiskLog.open_or_create(tmp_path, a_header, visit=entries.append)
+        log = DiskLog.open_or_create(tmp_path, make_header, visit=entries.append)
         assert [type(line).__name__ for line in entries] == ["SegmentHeader", "Record", "SegmentFooter"]
-        log.append([a_record(n) for n in range(1, 200)])
+        log.append([make_record(n) for n in range(1, 200)])
         assert [record.index for record in log.read(0)] == list(range(200))
         log.close()
         log = reopen(tmp_path)
         assert [record.index for record in log.read(127)] == list(range(127, 200))
         log.close()
 
-    def test_a_header_is_made_only_for_a_new_log(self, tmp_path):
+    def test_header_is_created_only_for_new_log(self, tmp_path):
         entries = []
-        log = DiskLog.open_or_create(tmp_path, lambda: a_header(4, 2), visit=entries.append)
-        assert entries == [log.header] == [a_header(4, 2)]
+        log = DiskLog.open_or_create(tmp_path, lambda: make_header(4, 2), visit=entries.append)
+        assert entries == [log.header] == [make_header(4, 2)]
         log.close()
         log = DiskLog.open_or_create(tmp_path, lambda: pytest.fail("the log already exists"))
-        assert (log.header, log.last_index, log.last_term, log.warnings) == (a_header(4, 2), 4, 2, [])
+        assert (log.header, log.last_index, log.last_term, log.warnings) == (make_header(4, 2), 4, 2, [])
         log.close()
 
-    def test_no_log(self, tmp_path):
+    def test_missing_log_raises_not_found(self, tmp_path):
         with pytest.raises(NotFoundError):
             list(scan_log(tmp_path))
         with pytest.raises(NotFoundError):
@@ -403,26 +417,26 @@ class TestSegments:
 
 
 class TestRestarts:
-    def test_what_was_there_moves_to_abandoned(self, tmp_path):
-        write(tmp_path, b"".join(lines_of(3)))
-        write(tmp_path, b"".join(lines_of(2, first=3)), first=3)
+    def test_restart_moves_old_segments_to_abandoned(self, tmp_path):
+        write_segment(tmp_path, b"".join(make_lines(3)))
+        write_segment(tmp_path, b"".join(make_lines(2, first=3)), first=3)
         log = reopen(tmp_path)
-        log.restart(a_header(2, 7).model_copy(update={"adopted_from": {"term": 1, "index": 4}}))
-        log.append([a_record(3).model_copy(update={"term": 7})])
-        log.restart(a_header(9, 8))
+        log.restart(make_header(2, 7).model_copy(update={"adopted_from": {"term": 1, "index": 4}}))
+        log.append([make_record(3).model_copy(update={"term": 7})])
+        log.restart(make_header(9, 8))
         log.close()
         assert [path.name for path in list_segments(tmp_path)] == [f"{10:020}.log"]
         older, newer = sorted((tmp_path / "abandoned").iterdir())
         assert {older.name.split("-", 1)[1], newer.name.split("-", 1)[1]} == {"1-4", "7-3"}
         first = next(path for path in (older, newer) if path.name.endswith("-1-4"))
-        assert indexes(list(scan_log(first))) == [0, 1, 2, 3, 4]
-        assert indexes(list(scan_log(tmp_path))) == []
+        assert record_indexes(list(scan_log(first))) == [0, 1, 2, 3, 4]
+        assert record_indexes(list(scan_log(tmp_path))) == []
 
     @pytest.mark.parametrize("moved", [True, False])
-    def test_a_crash_in_the_middle_of_one_is_made_good(self, tmp_path, moved):
+    def test_interrupted_restart_is_completed_on_open(self, tmp_path, moved):
         if not moved:
-            write(tmp_path, b"".join(lines_of(3)))
-        (tmp_path / "restart.tmp").write_bytes(encode_header(a_header(1, 7)))
+            write_segment(tmp_path, b"".join(make_lines(3)))
+        (tmp_path / "restart.tmp").write_bytes(encode_header(make_header(1, 7)))
         log = reopen(tmp_path)
         assert (log.last_index, log.last_term) == (1, 7)
         assert len(log.warnings) == 1
@@ -430,9 +444,9 @@ class TestRestarts:
         assert [path.name for path in list_segments(tmp_path)] == [f"{2:020}.log"]
         assert len(list((tmp_path / "abandoned").rglob("*.log"))) == (0 if moved else 1)
 
-    def test_a_crash_before_it_began_is_nothing(self, tmp_path):
-        write(tmp_path, b"".join(lines_of(3)))
-        (tmp_path / "restart.tmp").write_bytes(encode_header(a_header(1, 7))[:-5])
+    def test_incomplete_restart_file_is_discarded(self, tmp_path):
+        write_segment(tmp_path, b"".join(make_lines(3)))
+        (tmp_path / "restart.tmp").write_bytes(encode_header(make_header(1, 7))[:-5])
         (tmp_path / "new.tmp").write_bytes(b"")
         log = reopen(tmp_path)
         assert (log.last_index, log.warnings) == (2, [])
@@ -440,18 +454,18 @@ class TestRestarts:
         assert not list(tmp_path.glob("*.tmp"))
 
 
-WRITER = """
+WRITER_PRELUDE = """
 import resource, sys
 from pathlib import Path
 sys.path.insert(0, {here!r})
-from test_disk import a_header, a_record
+from test_disk import make_header, make_record
 from exo_cli.engine.log.disk import DiskLog
-log = DiskLog.open_or_create(Path({folder!r}), a_header)
+log = DiskLog.open_or_create(Path({folder!r}), make_header)
 """
 
 
-def a_process(folder: Path, script: str) -> subprocess.Popen:
-    text = WRITER.format(here=str(Path(__file__).parent), folder=str(folder)) + script
+def spawn_writer(folder: Path, script: str) -> subprocess.Popen:
+    text = WRITER_PRELUDE.format(here=str(Path(__file__).parent), folder=str(folder)) + script
     return subprocess.Popen(
         [sys.executable, "-c", text],
         stdout=subprocess.PIPE,
@@ -462,94 +476,94 @@ def a_process(folder: Path, script: str) -> subprocess.Popen:
 
 
 class TestProcesses:
-    def test_a_second_one_is_refused_by_name(self, tmp_path):
-        with a_process(tmp_path, "print('open', flush=True); input()") as process:
+    def test_second_writer_is_rejected_with_lock_holder_pid(self, tmp_path):
+        with spawn_writer(tmp_path, "print('open', flush=True); input()") as process:
             assert process.stdout.readline() == "open\n"
             with pytest.raises(ConflictError, match=f"in use by pid {process.pid}") as caught:
                 reopen(tmp_path)
             assert caught.value.details["pid"] == process.pid
-            assert indexes(list(scan_log(tmp_path))) == []  # readers need no lock
+            assert record_indexes(list(scan_log(tmp_path))) == []  # readers need no lock
             process.kill()
         reopen(tmp_path).close()
 
     @pytest.mark.long
-    def test_nothing_acknowledged_is_lost_to_a_kill(self, tmp_path):
+    def test_sigkill_loses_no_acknowledged_record(self, tmp_path):
         script = """
 index = 0
 while True:
-    log.append([a_record(index + n, "x" * (index * 37 % 5000)) for n in range(3)])
+    log.append([make_record(index + n, "x" * (index * 37 % 5000)) for n in range(3)])
     index += 3
     print(index - 1, flush=True)
 """
         acknowledged = -1
         for _ in range(3):
-            with a_process(tmp_path, script.replace("index = 0", "index = log.last_index + 1")) as process:
+            with spawn_writer(tmp_path, script.replace("index = 0", "index = log.last_index + 1")) as process:
                 for _ in range(40):
                     acknowledged = int(process.stdout.readline())
                 process.send_signal(signal.SIGKILL)
                 for line in process.stdout:
                     acknowledged = int(line)
             entries = list(scan_log(tmp_path))
-            assert indexes(entries) == list(range(len(indexes(entries))))
-            assert indexes(entries)[-1] >= acknowledged
+            assert record_indexes(entries) == list(range(len(record_indexes(entries))))
+            assert record_indexes(entries)[-1] >= acknowledged
         log = reopen(tmp_path)
-        log.append([a_record(log.last_index + 1)])
+        log.append([make_record(log.last_index + 1)])
         log.close()
         assert not [entry for entry in scan_log(tmp_path) if not isinstance(entry, ScannedLine)]
 
-    def test_a_full_disk_costs_the_batch_and_no_more(self, tmp_path):
+    def test_full_disk_rolls_back_only_failed_batch(self, tmp_path):
         # RLIMIT_FSIZE acts like a full disk: a short write, then an error.
         script = """
-log.append([a_record(0)])
+log.append([make_record(0)])
 end = log._writer.end_offset
 resource.setrlimit(resource.RLIMIT_FSIZE, (end + 1000, resource.RLIM_INFINITY))
 for _ in range(3):
     try:
-        log.append([a_record(1), a_record(2, "x" * 2000), a_record(3)])
+        log.append([make_record(1), make_record(2, "x" * 2000), make_record(3)])
     except OSError as error:
         print(error.errno, error.filename, log.last_index, log._writer.path.stat().st_size - end)
-log.append([a_record(1)])
+log.append([make_record(1)])
 resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-log.append([a_record(2), a_record(3)])
+log.append([make_record(2), make_record(3)])
 print([record.index for record in log.read(0)])
 """
-        with a_process(tmp_path, script) as process:
+        with spawn_writer(tmp_path, script) as process:
             output = process.stdout.read().splitlines()
-        assert output == [f"27 {tmp_path / FIRST} 0 0"] * 3 + ["[0, 1, 2, 3]"]
-        assert indexes(list(scan_log(tmp_path))) == [0, 1, 2, 3]
+        assert output == [f"27 {tmp_path / FIRST_SEGMENT} 0 0"] * 3 + ["[0, 1, 2, 3]"]
+        assert record_indexes(list(scan_log(tmp_path))) == [0, 1, 2, 3]
 
     @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
-    def test_what_cannot_be_cut_back_is_not_written_to_again(self, tmp_path):
+    def test_failed_rollback_blocks_appends_until_reopen(self, tmp_path):
         log = reopen(tmp_path)
-        log.append([a_record(0)])
+        log.append([make_record(0)])
         saved_fd = os.dup(log._writer._fd)
         full = os.open("/dev/full", os.O_RDWR)
         os.dup2(full, log._writer._fd)  # Both writes and truncation now fail.
         with pytest.raises(OSError, match="No space left"):
-            log.append([a_record(1)])
+            log.append([make_record(1)])
         os.dup2(saved_fd, log._writer._fd)
         with pytest.raises(OSError, match="until it is reopened"):
-            log.append([a_record(1)])
+            log.append([make_record(1)])
         os.close(saved_fd)
         os.close(full)
         assert [record.index for record in log.read(0)] == [0]
         log.close(SegmentFooter(index=0, term=1, state_hash="0" * 64))
         log = reopen(tmp_path)
-        log.append([a_record(1)])
+        log.append([make_record(1)])
         log.close()
 
     @pytest.mark.long
-    def test_reading_takes_no_memory_with_the_length(self, tmp_path):
+    def test_read_memory_does_not_grow_with_log_length(self, tmp_path):
         script = """
 import resource
 from exo_cli.engine.log.reader import scan_log
 for round in range(40):
-    log.append([a_record(log.last_index + 1 + n, "x" * 100) for n in range(500)])
+    log.append([make_record(log.last_index + 1 + n, "x" * 100) for n in range(500)])
     if round in (3, 39):
         for _ in scan_log(Path({folder!r})): pass
         log.read(log.last_index // 2, limit_bytes=1000)
         print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
 """.replace("{folder!r}", repr(str(tmp_path)))
-        with a_process(tmp_path, script) as process:
+        with spawn_writer(tmp_path, script) as process:
             short, long = (int(line) for line in process.stdout)
         assert long < short * 1.1

@@ -10,26 +10,26 @@ import pytest
 from exo_cli.engine.log.journal import MAX_FIELD_CHARS, Journal
 
 
-def a_clock():
+def make_clock():
     now = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
-    def tell() -> datetime:
+    def tick() -> datetime:
         nonlocal now
         now += timedelta(milliseconds=1)
         return now
 
-    return tell
+    return tick
 
 
-def lines(path: Path) -> list[dict]:
+def read_entries(path: Path) -> list[dict]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def test_entry_is_written_as_json_line(tmp_path):
-    journal = Journal(tmp_path / "journal", clock=a_clock())
+    journal = Journal(tmp_path / "journal", clock=make_clock())
     journal.record("refused", code="stale", reason="the instance is gone", index=7, ids=("a", "b"), optional=None)
     journal.close()
-    assert lines(journal.path) == [
+    assert read_entries(journal.path) == [
         {
             "at": "2026-01-02T03:04:05.001Z",
             "kind": "refused",
@@ -46,7 +46,7 @@ def test_timestamp_defaults_to_system_clock(tmp_path):
     journal = Journal(tmp_path)
     journal.record("started")
     journal.close()
-    timestamp = datetime.fromisoformat(lines(journal.path)[0]["at"])
+    timestamp = datetime.fromisoformat(read_entries(journal.path)[0]["at"])
     assert abs(timestamp.timestamp() - time.clock_gettime(time.CLOCK_REALTIME)) < 60
 
 
@@ -56,7 +56,7 @@ def test_long_fields_are_truncated(tmp_path):
         "long", text="ß" * 5000, inner={"text": ["x" * 5000]}, path=Path("/tmp"), odd=b"\xff", bad="\udc80\n\0"
     )
     journal.close()
-    [line] = lines(journal.path)
+    [line] = read_entries(journal.path)
     assert len(line["text"]) == len(line["inner"]) == MAX_FIELD_CHARS
     assert (line["path"], line["bad"]) == ("/tmp", "\udc80\n\0")
 
@@ -71,7 +71,7 @@ def test_rotation_keeps_newest_entries_within_size_limit(tmp_path):
             assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= limit
     journal.close()
     assert sorted(path.name for path in tmp_path.iterdir()) == [journal.path.name, journal.backup_path.name]
-    numbers = [line["number"] for line in lines(journal.backup_path) + lines(journal.path)]
+    numbers = [line["number"] for line in read_entries(journal.backup_path) + read_entries(journal.path)]
     assert numbers == list(range(numbers[0], 2000))
     assert len(numbers) > limit // 2 // 130
 
@@ -97,12 +97,12 @@ def test_counters_are_flushed_once_per_minute(tmp_path):
             journal.increment("foreign")
         journal.flush_counts(1000.0 + second)
     journal.flush()
-    assert [(line["seconds"], line["n_heartbeat"], line.get("n_foreign")) for line in lines(journal.path)] == [
+    assert [(line["seconds"], line["n_heartbeat"], line.get("n_foreign")) for line in read_entries(journal.path)] == [
         (60, 61, None),
         (60, 60, 1),
     ]
     journal.close()
-    assert lines(journal.path)[-1]["n_heartbeat"] == 9
+    assert read_entries(journal.path)[-1]["n_heartbeat"] == 9
 
 
 def test_counter_keys_are_bounded(tmp_path):
@@ -110,7 +110,7 @@ def test_counter_keys_are_bounded(tmp_path):
     for number in range(10_000):
         journal.increment(f"key {number}")
     journal.close()
-    [line] = lines(journal.path)
+    [line] = read_entries(journal.path)
     assert len(line) < 300
     assert line["n_other"] > 9000
 
@@ -121,12 +121,12 @@ def test_entries_are_buffered_for_at_most_one_second(tmp_path):
     assert not journal.path.exists()
     time.sleep(1.05)
     journal.flush_counts(0.0)
-    assert len(lines(journal.path)) == 1
+    assert len(read_entries(journal.path)) == 1
     for number in range(2000):
         journal.record("many", number=number)
-    assert len(lines(journal.path)) > 500, "a large buffer is flushed early"
+    assert len(read_entries(journal.path)) > 500, "a large buffer is flushed early"
     journal.close()
-    assert len(lines(journal.path)) == 2001
+    assert len(read_entries(journal.path)) == 2001
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
@@ -140,7 +140,7 @@ def test_full_disk_only_drops_entries(tmp_path):
     (tmp_path / "journal.jsonl").unlink()
     journal.record("two")
     journal.close()
-    assert [line["kind"] for line in lines(journal.path)] == ["two"]
+    assert [line["kind"] for line in read_entries(journal.path)] == ["two"]
 
 
 def test_unusable_directory_only_drops_entries(tmp_path):
@@ -159,8 +159,8 @@ def test_unserializable_field_drops_only_its_entry(tmp_path):
     journal.record("deep", value=json.loads("[" * 900 + "]" * 900))
     journal.record("fine")
     journal.close()
-    assert journal.dropped_lines + len(lines(journal.path)) == 3
-    assert lines(journal.path)[-1]["kind"] == "fine"
+    assert journal.dropped_lines + len(read_entries(journal.path)) == 3
+    assert read_entries(journal.path)[-1]["kind"] == "fine"
 
 
 def test_journal_leaks_no_file_descriptors(tmp_path):

@@ -29,9 +29,9 @@ from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
 
 ECDHE_PSK_WITH_CHACHA20_POLY1305_SHA256 = b"\xcc\xac"
-OURS, THEIRS = Secret(bytes(range(32))), Secret(bytes(range(1, 33)))
-_FIRST = 21001 + os.getpid() % 2500 * 3
-_starts = itertools.cycle(range(_FIRST, _FIRST + 1200, 3))
+SECRET, OTHER_SECRET = Secret(bytes(range(32))), Secret(bytes(range(1, 33)))
+_FIRST_PORT = 21001 + os.getpid() % 2500 * 3
+_base_ports = itertools.cycle(range(_FIRST_PORT, _FIRST_PORT + 1200, 3))
 
 # A self-signed certificate and key, such as a man in the middle could present.
 CERTIFICATE = """\
@@ -53,21 +53,21 @@ KDvL7QIgFOuDNDCZNVkrA1f7I0k8Hmq93JTjKQxA2yWDU/SG4wQ=
 """
 
 
-def free_port() -> int:
-    return find_free_base_port(candidates=tuple(itertools.islice(_starts, 40)))
+def find_free_port() -> int:
+    return find_free_base_port(candidates=tuple(itertools.islice(_base_ports, 40)))
 
 
-def open_files() -> int:
+def count_open_files() -> int:
     return sum(1 for _ in Path("/dev/fd").iterdir())
 
 
-async def echo(question: bytes) -> bytes:
-    return question
+async def echo(request: bytes) -> bytes:
+    return request
 
 
 @asynccontextmanager
-async def serving(secret: Secret | None, **options: TransportLimits) -> AsyncIterator[NngTransport]:
-    node = await NngTransport.listen("127.0.0.1", free_port(), secret=secret, **options)
+async def run_node(secret: Secret | None, **options: TransportLimits) -> AsyncIterator[NngTransport]:
+    node = await NngTransport.listen("127.0.0.1", find_free_port(), secret=secret, **options)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         yield node
@@ -75,10 +75,10 @@ async def serving(secret: Secret | None, **options: TransportLimits) -> AsyncIte
     await node.aclose()
 
 
-async def until(is_so: Callable[[], bool]) -> None:
+async def wait_until(condition: Callable[[], bool]) -> None:
     """Poll `condition` for long enough to outlast nng's 10 s handshake timeout."""
     with trio.fail_after(20):
-        while not is_so():  # noqa: ASYNC110 - nng counters have no event
+        while not condition():  # noqa: ASYNC110 - nng counters have no event
             await trio.sleep(0.02)
 
 
@@ -86,15 +86,15 @@ async def until(is_so: Callable[[], bool]) -> None:
 @pytest.mark.parametrize(
     ("client_secret", "node_secret", "message"),
     [
-        (THEIRS, OURS, "cluster secret mismatch"),
-        (None, OURS, "requires a cluster secret"),
-        (OURS, None, "cluster secret mismatch"),
+        (OTHER_SECRET, SECRET, "cluster secret mismatch"),
+        (None, SECRET, "requires a cluster secret"),
+        (SECRET, None, "cluster secret mismatch"),
     ],
 )
 async def test_nodes_with_different_secrets_cannot_communicate(
     client_secret: Secret | None, node_secret: Secret | None, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving(node_secret) as node, serving(node_secret) as member, serving(client_secret) as outsider:
+    async with run_node(node_secret) as node, run_node(node_secret) as member, run_node(client_secret) as outsider:
         outsider.subscribe(node.address, "events")
         for data in (False, True):
             with pytest.raises(trio.BrokenResourceError, match=message):
@@ -107,19 +107,23 @@ async def test_nodes_with_different_secrets_cannot_communicate(
         assert sum(node.rejection_counts.values()) > 1
         assert (node_secret is None) == ("wrong_secret" not in node.rejection_counts)
         assert member.rejection_counts == {}
-    for secret in (OURS, THEIRS):
+    for secret in (SECRET, OTHER_SECRET):
         assert secret.key.hex() not in caplog.text
         assert secret.text not in caplog.text
 
 
 @pytest.mark.parametrize(
     ("client_secret", "node_secret", "message"),
-    [(THEIRS, OURS, "has a different secret"), (None, OURS, "this machine has none"), (OURS, None, "has no secret")],
+    [
+        (OTHER_SECRET, SECRET, "has a different secret"),
+        (None, SECRET, "this machine has none"),
+        (SECRET, None, "has no secret"),
+    ],
 )
 async def test_blocking_requester_reports_secret_mismatch(
     client_secret: Secret | None, node_secret: Secret | None, message: str
 ) -> None:
-    async with serving(node_secret) as node:
+    async with run_node(node_secret) as node:
         for secret in (node_secret, client_secret):
             client = BlockingRequester(node.address, secret)
             send_request = partial(trio.to_thread.run_sync, client.request, b"x", 5.0)
@@ -132,30 +136,30 @@ async def test_blocking_requester_reports_secret_mismatch(
 
 
 @pytest.fixture
-def in_between(tmp_path: Path) -> Iterator[socket.socket]:
+def tls_listener(tmp_path: Path) -> Iterator[socket.socket]:
     """A TLS listener that uses a certificate instead of the cluster secret."""
     file = tmp_path / "certificate"
     file.write_text(CERTIFICATE)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
-    plain = socket.create_server(("127.0.0.1", free_port()))
+    plain = socket.create_server(("127.0.0.1", find_free_port()))
     with context.wrap_socket(plain, server_side=True, do_handshake_on_connect=False) as listener:
         yield listener
 
 
-async def test_certificate_cannot_replace_secret(in_between: socket.socket) -> None:
-    in_between.settimeout(5)
+async def test_certificate_cannot_replace_secret(tls_listener: socket.socket) -> None:
+    tls_listener.settimeout(5)
 
     def accept() -> None:
-        connection, _ = in_between.accept()
+        connection, _ = tls_listener.accept()
         with connection:
             assert isinstance(connection, ssl.SSLSocket)
             connection.settimeout(5)
             with pytest.raises(ssl.SSLError):
                 connection.do_handshake()
 
-    async with serving(OURS) as node:
-        node.subscribe(f"127.0.0.1:{in_between.getsockname()[1] - 1}", "events")
+    async with run_node(SECRET) as node:
+        node.subscribe(f"127.0.0.1:{tls_listener.getsockname()[1] - 1}", "events")
         await trio.to_thread.run_sync(accept)
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -167,16 +171,16 @@ async def test_certificate_cannot_replace_secret(in_between: socket.socket) -> N
                 context.wrap_socket(connection)
 
         await trio.to_thread.run_sync(connect)
-        await until(lambda: node.rejection_counts.get("wrong_secret", 0) >= 1)
+        await wait_until(lambda: node.rejection_counts.get("wrong_secret", 0) >= 1)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("secret", [None, OURS])
+@pytest.mark.parametrize("secret", [None, SECRET])
 async def test_idle_connections_do_not_block_requests(secret: Secret | None) -> None:
-    async with serving(secret) as node, serving(secret) as member, serving(secret) as new_member:
+    async with run_node(secret) as node, run_node(secret) as member, run_node(secret) as new_member:
         assert await member.request(node.address, b"x", timeout_seconds=5) == b"x"
         host, port = split_address(node.address)
-        before = open_files()
+        before = count_open_files()
         with ExitStack() as idle_connections:
             for number in range(300):
                 idle_connections.enter_context(socket.create_connection((host, port + number % 3), timeout=5))
@@ -184,14 +188,14 @@ async def test_idle_connections_do_not_block_requests(secret: Secret | None) -> 
                 for _ in range(50):
                     assert await client.request(node.address, b"x", timeout_seconds=1) == b"x"
             # Only the 300 client-side sockets remain open.
-            await until(lambda: open_files() < before + 350)
+            await wait_until(lambda: count_open_files() < before + 350)
             assert node.rejection_counts["silent"] > 0
             assert await new_member.request(node.address, b"x", timeout_seconds=1) == b"x"
 
 
-@pytest.mark.parametrize("secret", [None, OURS])
+@pytest.mark.parametrize("secret", [None, SECRET])
 async def test_oversized_request_is_rejected_and_counted(secret: Secret | None) -> None:
-    async with serving(secret, limits=TransportLimits(message_bytes=1000)) as node, serving(secret) as client:
+    async with run_node(secret, limits=TransportLimits(message_bytes=1000)) as node, run_node(secret) as client:
         with pytest.raises(trio.BrokenResourceError):
             await client.request(node.address, bytes(1001), timeout_seconds=5)
         assert node.rejection_counts == {"too_large": 1}
@@ -201,13 +205,13 @@ async def test_oversized_request_is_rejected_and_counted(secret: Secret | None) 
 
 
 async def test_wildcard_bind_advertises_single_address() -> None:
-    port = free_port()
-    node = await NngTransport.listen("0.0.0.0", port, secret=OURS)
+    port = find_free_port()
+    node = await NngTransport.listen("0.0.0.0", port, secret=SECRET)
     assert node.warning is None
     assert node.address == f"{default_route_ip()}:{port}"
     await node.aclose()
     assert node.rejection_counts == {}
-    node = await NngTransport.listen("::", port, secret=OURS, advertised="desk.example:7101")
+    node = await NngTransport.listen("::", port, secret=SECRET, advertised="desk.example:7101")
     assert (node.warning, node.address) == (None, "desk.example:7101")
     await node.aclose()
 
@@ -215,21 +219,21 @@ async def test_wildcard_bind_advertises_single_address() -> None:
 async def test_cipher_suite_provides_forward_secrecy(nursery: trio.Nursery) -> None:
     server_chunks = []
 
-    async def between(ours: trio.SocketStream) -> None:
+    async def proxy(downstream: trio.SocketStream) -> None:
         async with await trio.open_tcp_stream("127.0.0.1", port) as upstream, trio.open_nursery() as relays:
-            relays.start_soon(passed_on, ours, upstream, [])
-            relays.start_soon(passed_on, upstream, ours, server_chunks)
+            relays.start_soon(forward, downstream, upstream, [])
+            relays.start_soon(forward, upstream, downstream, server_chunks)
 
-    async def passed_on(source: trio.SocketStream, target: trio.SocketStream, seen: list[bytes]) -> None:
+    async def forward(source: trio.SocketStream, target: trio.SocketStream, captured: list[bytes]) -> None:
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             async for chunk in source:
-                seen.append(chunk)
+                captured.append(chunk)
                 await target.send_all(chunk)
 
-    port, proxy_port = free_port(), free_port()
-    node = await NngTransport.listen("127.0.0.1", port, secret=OURS)
+    port, proxy_port = find_free_port(), find_free_port()
+    node = await NngTransport.listen("127.0.0.1", port, secret=SECRET)
     await nursery.start(node.serve, echo, echo)
-    await nursery.start(trio.serve_tcp, between, proxy_port)
+    await nursery.start(trio.serve_tcp, proxy, proxy_port)
     assert await node.request(f"127.0.0.1:{proxy_port}", b"x", timeout_seconds=5) == b"x"
     hello = b"".join(server_chunks)[
         9:
@@ -253,7 +257,7 @@ async def test_incompatible_pynng_fails_at_startup(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(pynng, "TLSConfig", Rewritten)
     with pytest.raises(FailedError, match=r"pynng .* is incompatible") as caught:
-        await NngTransport.listen("127.0.0.1", free_port(), secret=Secret(bytes(32)))
+        await NngTransport.listen("127.0.0.1", find_free_port(), secret=Secret(bytes(32)))
     assert caught.value.hints
 
 

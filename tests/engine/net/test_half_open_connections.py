@@ -6,29 +6,29 @@ import trio
 
 from exo_cli.engine.net import transport
 from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, find_free_base_port, join_address
-from tests.engine.net.test_nng import _STARTS, echo
+from tests.engine.net.test_nng import _BASE_PORTS, echo
 
-HELLO = b"\x00SP\x00\x00\x20\x00\x00"
-PULSE = b"gossip|heartbeat"
+PUB_HANDSHAKE = b"\x00SP\x00\x00\x20\x00\x00"
+HEARTBEAT = b"gossip|heartbeat"
 
 
 async def test_idle_subscription_reconnects(nursery, monkeypatch):
     monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 0.2)
-    port, connections = find_free_base_port(candidates=_STARTS), []
+    port, connections = find_free_base_port(candidates=_BASE_PORTS), []
 
     async def publish(stream):
         connections.append(stream)
-        await stream.send_all(HELLO)
+        await stream.send_all(PUB_HANDSHAKE)
         if len(connections) == 1:
             await trio.sleep_forever()
         with suppress(trio.BrokenResourceError):
             while True:
-                await stream.send_all(len(PULSE).to_bytes(8, "big") + PULSE)
+                await stream.send_all(len(HEARTBEAT).to_bytes(8, "big") + HEARTBEAT)
                 await trio.sleep(0.02)
 
     await nursery.start(trio.serve_tcp, publish, port + PUBLISH_PORT_OFFSET)
     node = await transport.NngTransport.listen(
-        "127.0.0.1", find_free_base_port(candidates=_STARTS[_STARTS.index(port) + 1 :])
+        "127.0.0.1", find_free_base_port(candidates=_BASE_PORTS[_BASE_PORTS.index(port) + 1 :])
     )
     await nursery.start(node.serve, echo, echo)
     node.subscribe(join_address("127.0.0.1", port), "gossip")

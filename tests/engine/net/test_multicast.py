@@ -8,7 +8,7 @@ from exo_cli.engine.net.multicast import Beacon, check_multicast_echo
 from tests.e2e.cluster import free_port
 
 
-def own():
+def list_loopback_interfaces():
     return [interface for interface in list_interfaces() if interface.is_loopback]
 
 
@@ -18,15 +18,15 @@ def test_all_listeners_receive_beacon():
         beacons = [await Beacon.open(port) for _ in range(3)]
         received = [trio.Event() for _ in beacons]
 
-        def hears(place):
-            return lambda datagram: received[place].set() if datagram == b"hello" else None
+        def make_callback(index):
+            return lambda datagram: received[index].set() if datagram == b"hello" else None
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 for index, beacon in enumerate(beacons):
-                    nursery.start_soon(beacon.listen, hears(index))
-                    await beacon.send(b"join", own())
-                await beacons[0].send(b"hello", own())
+                    nursery.start_soon(beacon.listen, make_callback(index))
+                    await beacon.send(b"join", list_loopback_interfaces())
+                await beacons[0].send(b"hello", list_loopback_interfaces())
                 for event in received:
                     await event.wait()
                 nursery.cancel_scope.cancel()
@@ -39,7 +39,7 @@ def test_all_listeners_receive_beacon():
 def test_multicast_echo_check_passes_on_loopback():
     async def main():
         beacon = await Beacon.open(free_port())
-        errors = await check_multicast_echo(own(), beacon)
+        errors = await check_multicast_echo(list_loopback_interfaces(), beacon)
         beacon.close()
         assert list(errors.values()) == [""]
 
@@ -47,17 +47,17 @@ def test_multicast_echo_check_passes_on_loopback():
 
 
 def test_interfaces_are_chosen_by_name_or_address():
-    (loopback,) = own()
+    (loopback,) = list_loopback_interfaces()
     assert list_interfaces([loopback.name]) == list_interfaces(["127.0.0.1"]) == [loopback]
     assert list_interfaces(["192.0.2.77"]) == []
 
 
 def test_interface_list_is_empty_when_permission_is_denied(monkeypatch):
 
-    def refuse():
+    def deny():
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(psutil, "net_if_stats", refuse)
+    monkeypatch.setattr(psutil, "net_if_stats", deny)
     assert list_interfaces() == []
 
 

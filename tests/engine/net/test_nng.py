@@ -29,25 +29,25 @@ from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.node.node import RING_PORTS
 
 # Offset by PID so that concurrent test runs use different ports.
-_FIRST = 20001 + os.getpid() % 3000 * 3
-_STARTS = tuple(range(_FIRST, _FIRST + 1200, 3))
+_FIRST_PORT = 20001 + os.getpid() % 3000 * 3
+_BASE_PORTS = tuple(range(_FIRST_PORT, _FIRST_PORT + 1200, 3))
 
 
-async def echo(question: bytes) -> bytes:
-    return question
+async def echo(request: bytes) -> bytes:
+    return request
 
 
-async def fail(question: bytes) -> bytes:
-    raise ValueError(question)
+async def fail(request: bytes) -> bytes:
+    raise ValueError(request)
 
 
 @contextmanager
-def listener(port: int = 0) -> Iterator[socket.socket]:
+def open_listener(port: int = 0) -> Iterator[socket.socket]:
     with socket.create_server(("127.0.0.1", port)) as server:
         yield server
 
 
-def is_a_holder(text: str | None) -> bool:
+def names_this_process(text: str | None) -> bool:
     return text == f"pid {os.getpid()} ({psutil.Process().name()})"
 
 
@@ -90,24 +90,24 @@ def test_free_port_search_skips_ports_in_use() -> None:
     assert DEFAULT_BASE_PORTS[:4] == (7101, 7104, 7107, 7130)
     assert DEFAULT_BASE_PORTS[-1] == 7187
     assert not {first + offset for first in DEFAULT_BASE_PORTS for offset in range(3)} & set(RING_PORTS)
-    start = find_free_base_port(candidates=_STARTS)
-    with listener(start + 2):
+    start = find_free_base_port(candidates=_BASE_PORTS)
+    with open_listener(start + 2):
         after = find_free_base_port(candidates=tuple(range(start, start + 300, 3)))
         assert after > start
         with pytest.raises(ConflictError, match="no three consecutive ports") as caught:
             find_free_base_port(candidates=(start,))
         assert caught.value.hints
-    assert find_free_base_port("::1", candidates=_STARTS) in _STARTS
+    assert find_free_base_port("::1", candidates=_BASE_PORTS) in _BASE_PORTS
 
 
 def test_port_reservation_is_exclusive_and_ignores_time_wait() -> None:
-    with listener() as server:
+    with open_listener() as server:
         port = server.getsockname()[1]
         assert reserve_port("127.0.0.1", [port]) is None, "the port has a listener"
         with socket.create_connection(server.getsockname()) as client:
             server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
             client.recv(1)
-    with reserve_port("127.0.0.1", [port]) as reservation, listener(port):
+    with reserve_port("127.0.0.1", [port]) as reservation, open_listener(port):
         assert reservation.getsockname()[1] == port
         assert reserve_port("127.0.0.1", [port]) is None
     with reserve_port("127.0.0.1", [port]):
@@ -115,20 +115,20 @@ def test_port_reservation_is_exclusive_and_ignores_time_wait() -> None:
 
 
 def test_port_holder_names_listening_process() -> None:
-    with listener() as server:
-        assert is_a_holder(port_holder(server.getsockname()[1]))
-    assert port_holder(find_free_base_port(candidates=_STARTS)) is None
+    with open_listener() as server:
+        assert names_this_process(port_holder(server.getsockname()[1]))
+    assert port_holder(find_free_base_port(candidates=_BASE_PORTS)) is None
 
 
 @pytest.mark.parametrize("offset", [0, 1, 2])
 async def test_port_conflict_names_holder_and_leaks_no_sockets(offset: int) -> None:
-    port = find_free_base_port(candidates=_STARTS)
-    with listener(port + offset):
+    port = find_free_base_port(candidates=_BASE_PORTS)
+    with open_listener(port + offset):
         with pytest.raises(ConflictError) as caught:
             await NngTransport.listen("127.0.0.1", port)
         match = re.fullmatch(rf"port {port + offset} is in use by (pid .*)", caught.value.message)
         assert match
-        assert is_a_holder(match[1])
+        assert names_this_process(match[1])
         assert caught.value.hints
     await (await NngTransport.listen("127.0.0.1", port)).aclose()
 
@@ -148,7 +148,7 @@ async def test_out_of_range_base_port_is_rejected(port: int) -> None:
 
 @pytest.mark.parametrize("host", ["::1", "localhost"])
 async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
-    port = find_free_base_port("::1", tuple(p for p in _STARTS if p >= find_free_base_port(candidates=_STARTS)))
+    port = find_free_base_port("::1", tuple(p for p in _BASE_PORTS if p >= find_free_base_port(candidates=_BASE_PORTS)))
     node = await NngTransport.listen(host, port)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
@@ -166,7 +166,7 @@ async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
     await node.aclose()
 
 
-async def hears(publisher: NngTransport, follower: NngTransport) -> list[tuple[str, bytes]]:
+async def publish_until_received(publisher: NngTransport, follower: NngTransport) -> list[tuple[str, bytes]]:
     received: list[tuple[str, bytes]] = []
     with trio.fail_after(10):
         while not received:
@@ -176,23 +176,25 @@ async def hears(publisher: NngTransport, follower: NngTransport) -> list[tuple[s
     return received
 
 
-async def sleeps_for_ever(descriptor: int) -> None:
+async def never_readable(descriptor: int) -> None:
     await trio.sleep_forever()
 
 
-async def is_not_able(descriptor: int) -> None:
+async def raise_not_a_socket(descriptor: int) -> None:
     raise OSError("not a socket")
 
 
-@pytest.mark.parametrize("wait_readable", [sleeps_for_ever, is_not_able])
+@pytest.mark.parametrize("wait_readable", [never_readable, raise_not_a_socket])
 async def test_receive_works_when_descriptor_polling_is_broken(
     wait_readable: Callable[[int], object], nursery: trio.Nursery
 ) -> None:
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS), wait_readable=wait_readable)
+    node = await NngTransport.listen(
+        "127.0.0.1", find_free_base_port(candidates=_BASE_PORTS), wait_readable=wait_readable
+    )
     assert node.warning
     node.subscribe(node.address, "events")
     node.subscribe(node.address, "gossip")
-    assert set(await hears(node, node)) == {("events", b"1")}
+    assert set(await publish_until_received(node, node)) == {("events", b"1")}
 
     received: list[int] = []
 
@@ -208,24 +210,24 @@ async def test_receive_works_when_descriptor_polling_is_broken(
                 received += [int(payload[:-1]) for _, payload in await node.receive() if payload.endswith(b"!")]
     assert sorted(received) == list(range(300))
 
-    async def hear() -> None:
+    async def receive_forever() -> None:
         while True:
             await node.receive()
 
-    async def hear_to_the_end() -> None:
+    async def receive_until_closed() -> None:
         with pytest.raises(trio.ClosedResourceError):
-            await hear()
+            await receive_forever()
 
     with trio.fail_after(5):
         async with trio.open_nursery() as inner:
-            inner.start_soon(hear_to_the_end)
+            inner.start_soon(receive_until_closed)
             await trio.sleep(0.05)
             await node.aclose()
 
 
 async def test_self_test_passes_quickly() -> None:
     before = trio.current_time()
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS))
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS))
     assert node.warning is None
     assert trio.current_time() - before < 1
     await node.aclose()
@@ -233,10 +235,10 @@ async def test_self_test_passes_quickly() -> None:
 
 async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixture) -> None:
     limits = TransportLimits(message_bytes=1000, published_bytes=1000)
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS), limits=limits)
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS), limits=limits)
 
-    async def grow(question: bytes) -> bytes:
-        return question * 10
+    async def grow(request: bytes) -> bytes:
+        return request * 10
 
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, grow, echo)
@@ -248,7 +250,7 @@ async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixtur
         assert await node.request(node.address, b"x", timeout_seconds=5) == b"x" * 10
         nursery.cancel_scope.cancel()
     node.subscribe(node.address, "events")
-    await hears(node, node)
+    await publish_until_received(node, node)
     node.publish("events", bytes(1000))
     node.publish("events", bytes(980))
     with trio.fail_after(5):
@@ -262,41 +264,43 @@ def resident_megabytes() -> float:
     return float(psutil.Process().memory_info().rss) / 1e6
 
 
-async def frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> None:
+async def run_frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> None:
     """Complete the REP handshake and then stop reading."""
 
-    async def shake(stream: trio.SocketStream) -> None:
+    async def handshake(stream: trio.SocketStream) -> None:
         await stream.send_all(b"\x00SP\x00\x00\x31\x00\x00")
         await trio.sleep_forever()
 
     async with trio.open_nursery() as nursery:
-        await nursery.start(trio.serve_tcp, shake, port)
+        await nursery.start(trio.serve_tcp, handshake, port)
         task_status.started()
 
 
 async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery) -> None:
-    port = find_free_base_port(candidates=_STARTS)
-    await nursery.start(frozen_node, port)
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=tuple(p for p in _STARTS if p > port)))
+    port = find_free_base_port(candidates=_BASE_PORTS)
+    await nursery.start(run_frozen_node, port)
+    node = await NngTransport.listen(
+        "127.0.0.1", find_free_base_port(candidates=tuple(p for p in _BASE_PORTS if p > port))
+    )
     payload = bytes(2_000_000)
 
-    async def ask(timeout_seconds: float) -> None:
+    async def assert_times_out(timeout_seconds: float) -> None:
         with pytest.raises(trio.TooSlowError):
             await node.request(f"127.0.0.1:{port}", payload, timeout_seconds=timeout_seconds)
 
     async with trio.open_nursery() as requests:
         for _ in range(10):
-            requests.start_soon(ask, 0.2)
+            requests.start_soon(assert_times_out, 0.2)
     before = resident_megabytes()
     for _ in range(100):
-        await ask(0.005)
+        await assert_times_out(0.005)
     assert resident_megabytes() - before < 60  # 200 MB were sent.
     nursery.cancel_scope.cancel()
     await node.aclose()
 
 
 async def test_subprocess_can_start_while_sockets_are_open() -> None:
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_STARTS))
+    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS))
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         process = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
@@ -306,7 +310,7 @@ async def test_subprocess_can_start_while_sockets_are_open() -> None:
     await node.aclose()
 
 
-class Served:
+class ThreadedNode:
     """A node that serves in its own thread, as another process would."""
 
     def __init__(self, address: str) -> None:
@@ -320,12 +324,12 @@ class Served:
         node = await NngTransport.listen(host, port)
         self._stop, self._token = trio.Event(), trio.lowlevel.current_trio_token()
 
-        async def late_or_upper(question: bytes) -> bytes:
-            await trio.sleep(5 if question == b"late" else 0)
-            return question.upper()
+        async def late_or_upper(request: bytes) -> bytes:
+            await trio.sleep(5 if request == b"late" else 0)
+            return request.upper()
 
-        async def late_or_fail(question: bytes) -> bytes:
-            return await (fail(question) if question == b"bad" else late_or_upper(question))
+        async def late_or_fail(request: bytes) -> bytes:
+            return await (fail(request) if request == b"bad" else late_or_upper(request))
 
         async with trio.open_nursery() as nursery:
             await nursery.start(node.serve, late_or_fail, echo)
@@ -334,7 +338,7 @@ class Served:
             nursery.cancel_scope.cancel()
         await node.aclose()
 
-    def __enter__(self) -> "Served":
+    def __enter__(self) -> "ThreadedNode":
         self._thread.start()
         assert self._ready.wait(10)
         return self
@@ -345,39 +349,39 @@ class Served:
 
 
 @pytest.fixture
-def asker() -> Iterator[BlockingRequester]:
-    client = BlockingRequester(f"127.0.0.1:{find_free_base_port(candidates=_STARTS)}")
+def requester() -> Iterator[BlockingRequester]:
+    client = BlockingRequester(f"127.0.0.1:{find_free_base_port(candidates=_BASE_PORTS)}")
     yield client
     client.close()
 
 
-def test_blocking_requester_survives_node_restart(asker: BlockingRequester) -> None:
+def test_blocking_requester_survives_node_restart(requester: BlockingRequester) -> None:
     for _ in range(2):
-        with Served(asker.address):
-            assert asker.request(b"a", 5) == b"A"
-            assert asker.request(b"a", 5, data=True) == b"a"
+        with ThreadedNode(requester.address):
+            assert requester.request(b"a", 5) == b"A"
+            assert requester.request(b"a", 5, data=True) == b"a"
             with pytest.raises(ConnectionError, match="failed to handle the request"):
-                asker.request(b"bad", 5)
+                requester.request(b"bad", 5)
             before = time.monotonic()
             with pytest.raises(TimeoutError):
-                asker.request(b"late", 0.2)
+                requester.request(b"late", 0.2)
             assert 0.15 < time.monotonic() - before < 2
-            assert asker.request(bytes(1_000_000), 5) == bytes(1_000_000)
+            assert requester.request(bytes(1_000_000), 5) == bytes(1_000_000)
         with pytest.raises(ConnectionError):
-            asker.request(b"a", 5)
+            requester.request(b"a", 5)
 
 
-def test_blocking_requester_fails_fast_without_listener(asker: BlockingRequester) -> None:
+def test_blocking_requester_fails_fast_without_listener(requester: BlockingRequester) -> None:
     before = time.monotonic()
     with pytest.raises(ConnectionError):
-        asker.request(b"a", 30)
+        requester.request(b"a", 30)
     assert time.monotonic() - before < 1
-    asker.close()
-    asker.close()
+    requester.close()
+    requester.close()
 
 
 def test_blocking_requester_detects_non_exo_service() -> None:
-    with listener() as server:
+    with open_listener() as server:
         client = BlockingRequester(join_address("127.0.0.1", server.getsockname()[1]))
         with pytest.raises(ConnectionError, match="not an exo node"):
             client.request(b"a", 0.3)

@@ -14,40 +14,42 @@ from exo_cli.engine.core.protocol.invitation import ClusterCredentials, JoinCode
 from exo_cli.engine.net.pairing import MAX_IDLE_CONNECTIONS, PairingServer
 from exo_cli.engine.net.pake import KeyExchange
 
-CODE, WRONG, NEXT = JoinCode("k7mr3xwt"), JoinCode("k7mr3xww"), JoinCode("bcdfghjk")
-GIVEN = ClusterCredentials(secret="exo-secret-1-canary", cluster_id="c-a", port=7101, addresses=("10.0.0.2:7101",))
+CODE, WRONG_CODE, NEXT_CODE = JoinCode("k7mr3xwt"), JoinCode("k7mr3xww"), JoinCode("bcdfghjk")
+CREDENTIALS = ClusterCredentials(
+    secret="exo-secret-1-canary", cluster_id="c-a", port=7101, addresses=("10.0.0.2:7101",)
+)
 HOST = "127.0.0.1"
 
 
 @pytest.fixture
-def dropped():
+def rejections():
     return Counter()
 
 
 @pytest.fixture
-async def door(nursery, dropped):
-    server = PairingServer(nursery, lambda: GIVEN, lambda reason: dropped.update([reason]))
+async def server(nursery, rejections):
+    server = PairingServer(nursery, lambda: CREDENTIALS, lambda reason: rejections.update([reason]))
     await server.invite(HOST, lambda: CODE)
     return server
 
 
-async def come(door, code):
+async def redeem(server, code):
     """Redeem a join code as a joining machine does."""
-    return await trio.to_thread.run_sync(redeem_join_code, HOST, door.port, code)
+    return await trio.to_thread.run_sync(redeem_join_code, HOST, server.port, code)
 
 
-async def refused(door, code, says):
-    with pytest.raises(AuthError, match=says) as caught:
-        await come(door, code)
+async def assert_rejected(server, code, message):
+    with pytest.raises(AuthError, match=message) as caught:
+        await redeem(server, code)
     assert caught.value.exit_code == 4
     assert caught.value.hints[0].startswith("exo cluster invite")
     assert code.text[2:] not in str(caught.value)
 
 
-def lines_to(door, *lines):
+def exchange_lines(server, *lines):
     """Send each line and collect its response until the server closes the connection."""
     responses = []
-    with closing(socket.create_connection((HOST, door.port), 5)) as connection, suppress(ConnectionError):
+    with closing(socket.create_connection((HOST, server.port), 5)) as connection, suppress(ConnectionError):
         for line in lines:
             connection.sendall(line)
             if not (response := connection.recv(4096)):
@@ -56,12 +58,12 @@ def lines_to(door, *lines):
     return responses
 
 
-async def test_correct_code_returns_credentials_only_once(door, dropped, caplog):
+async def test_correct_code_returns_credentials_only_once(server, rejections, caplog):
     caplog.set_level("INFO")
-    assert await come(door, CODE) == GIVEN
-    assert door.invitation is None
-    await refused(door, CODE, "was already used")
-    assert (door.rejection_count, dropped) == (1, {"used code at the door": 1})
+    assert await redeem(server, CODE) == CREDENTIALS
+    assert server.invitation is None
+    await assert_rejected(server, CODE, "was already used")
+    assert (server.rejection_count, rejections) == (1, {"used code at the door": 1})
     messages = [record.getMessage() for record in caplog.records]
     assert messages == [
         "admitted the machine at 127.0.0.1 to the cluster",
@@ -69,70 +71,72 @@ async def test_correct_code_returns_credentials_only_once(door, dropped, caplog)
     ]
 
 
-async def test_three_failed_attempts_revoke_code(door, dropped, caplog):
+async def test_three_failed_attempts_revoke_code(server, rejections, caplog):
     for attempts_left in (2, 1, 0):
-        await refused(
-            door,
-            WRONG,
+        await assert_rejected(
+            server,
+            WRONG_CODE,
             rf"incorrect join code \(attempts left: {attempts_left}\)" if attempts_left else "incorrect join code$",
         )
-    await refused(door, CODE, "too many failed attempts")
-    assert dropped == {"wrong code at the door": 3, "code after too many wrong ones at the door": 1}
+    await assert_rejected(server, CODE, "too many failed attempts")
+    assert rejections == {"wrong code at the door": 3, "code after too many wrong ones at the door": 1}
     assert len(caplog.records) == 2, "repeated rejections are logged once"
     assert CODE.text[2:] not in caplog.text
 
 
-async def test_superseded_code_is_reported_as_expired_and_costs_no_attempt(door):
-    invitation = await door.invite(HOST, lambda: NEXT)
-    await refused(door, CODE, "has expired")
-    assert (invitation.attempts_left, door.invitation) == (3, invitation)
-    assert await come(door, NEXT) == GIVEN
+async def test_superseded_code_is_reported_as_expired_and_costs_no_attempt(server):
+    invitation = await server.invite(HOST, lambda: NEXT_CODE)
+    await assert_rejected(server, CODE, "has expired")
+    assert (invitation.attempts_left, server.invitation) == (3, invitation)
+    assert await redeem(server, NEXT_CODE) == CREDENTIALS
 
 
-async def test_disconnect_after_key_exchange_counts_as_attempt(door):
-    (response,) = await trio.to_thread.run_sync(lines_to, door, knocking(KeyExchange(WRONG, is_server=False)))
+async def test_disconnect_after_key_exchange_counts_as_attempt(server):
+    (response,) = await trio.to_thread.run_sync(
+        exchange_lines, server, encode_pairing_request(KeyExchange(WRONG_CODE, is_server=False))
+    )
     assert list(response) == ["half"]
     with trio.fail_after(5):
-        while door.rejection_count == 0:  # noqa: ASYNC110 - a counter has no event
+        while server.rejection_count == 0:  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
-    assert door.invitation.attempts_left == 2
+    assert server.invitation.attempts_left == 2
 
 
-def knocking(exchange, code=CODE):
+def encode_pairing_request(exchange, code=CODE):
     return PairingRequest(invitation=code.invitation_id, half=exchange.message).model_dump_json().encode() + b"\n"
 
 
-async def test_replayed_exchange_is_rejected(door, nursery):
+async def test_replayed_exchange_is_rejected(server, nursery):
     exchange = KeyExchange(CODE, is_server=False)
-    transcript = [knocking(exchange)]
+    transcript = [encode_pairing_request(exchange)]
 
     def join():
-        with closing(socket.create_connection((HOST, door.port), 5)) as connection:
+        with closing(socket.create_connection((HOST, server.port), 5)) as connection:
             connection.sendall(transcript[0])
             key = exchange.finish(json.loads(connection.recv(4096))["half"])
             transcript.append(KeyConfirmation(proof=key.proof).model_dump_json().encode() + b"\n")
             connection.sendall(transcript[1])
             return key.decrypt(json.loads(connection.recv(4096))["sealed"])
 
-    assert ClusterCredentials.model_validate_json(await trio.to_thread.run_sync(join)) == GIVEN
-    assert await trio.to_thread.run_sync(lines_to, door, *transcript) == [{"closed": "used", "tries": 0}]
+    assert ClusterCredentials.model_validate_json(await trio.to_thread.run_sync(join)) == CREDENTIALS
+    assert await trio.to_thread.run_sync(exchange_lines, server, *transcript) == [{"closed": "used", "tries": 0}]
     # The replay also fails on a server that generates the same code.
-    new_server = PairingServer(nursery, lambda: GIVEN, lambda _reason: None)
+    new_server = PairingServer(nursery, lambda: CREDENTIALS, lambda _reason: None)
     await new_server.invite(HOST, lambda: CODE)
-    key_share, rejection = await trio.to_thread.run_sync(lines_to, new_server, *transcript)
+    key_share, rejection = await trio.to_thread.run_sync(exchange_lines, new_server, *transcript)
     assert (list(key_share), rejection) == (["half"], {"closed": "wrong", "tries": 2})
 
 
-async def test_idle_connections_do_not_block_pairing(door, dropped):
-    idle_streams = [await trio.open_tcp_stream(HOST, door.port) for _ in range(3 * MAX_IDLE_CONNECTIONS)]
+async def test_idle_connections_do_not_block_pairing(server, rejections):
+    idle_streams = [await trio.open_tcp_stream(HOST, server.port) for _ in range(3 * MAX_IDLE_CONNECTIONS)]
     try:
         with trio.fail_after(8):
-            assert await come(door, CODE) == GIVEN
+            assert await redeem(server, CODE) == CREDENTIALS
     finally:
         for stream in idle_streams:
             await stream.aclose()
     with trio.fail_after(5):
-        while dropped["nonsense at the door"] < len(idle_streams):  # noqa: ASYNC110 - a counter has no event
+        while rejections["nonsense at the door"] < len(idle_streams):  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
 
 
@@ -149,17 +153,17 @@ async def test_idle_connections_do_not_block_pairing(door, dropped):
     ],
     ids=["http", "nested", "oversized", "binary", "empty", "extra-field", "newer-version"],
 )
-async def test_malformed_request_closes_connection_and_costs_no_attempt(door, dropped, payload):
-    assert await trio.to_thread.run_sync(lines_to, door, payload) == []
-    assert (door.invitation.attempts_left, dropped) == (3, {"nonsense at the door": 1})
-    assert await come(door, CODE) == GIVEN
+async def test_malformed_request_closes_connection_and_costs_no_attempt(server, rejections, payload):
+    assert await trio.to_thread.run_sync(exchange_lines, server, payload) == []
+    assert (server.invitation.attempts_left, rejections) == (3, {"nonsense at the door": 1})
+    assert await redeem(server, CODE) == CREDENTIALS
 
 
-async def test_invalid_key_share_counts_as_failed_attempt(door):
+async def test_invalid_key_share_counts_as_failed_attempt(server):
     for key_share in ("QUFB", "QQ==", "Qv" + "/" * 41 + "="):
         line = json.dumps({"exo": 1, "invitation": CODE.invitation_id, "half": key_share}).encode() + b"\n"
-        await trio.to_thread.run_sync(lines_to, door, line)
-    await refused(door, CODE, "too many failed attempts")
+        await trio.to_thread.run_sync(exchange_lines, server, line)
+    await assert_rejected(server, CODE, "too many failed attempts")
 
 
 async def test_unreachable_server_raises_unavailable_error():
@@ -173,15 +177,15 @@ async def test_unreachable_server_raises_unavailable_error():
 async def test_client_rejects_impostor_server(nursery):
     """An impostor cannot encrypt credentials with the key derived from the code."""
 
-    async def pretend(stream):
+    async def impersonate(stream):
         await stream.receive_some(4096)
-        exchange = KeyExchange(WRONG, is_server=True)
+        exchange = KeyExchange(WRONG_CODE, is_server=True)
         await stream.send_all(json.dumps({"half": exchange.message}).encode() + b"\n")
         await stream.receive_some(4096)
         await stream.send_all(json.dumps({"sealed": "QUFB" * 40}).encode() + b"\n")
 
     (listener,) = await trio.open_tcp_listeners(0, host=HOST)
-    nursery.start_soon(trio.serve_listeners, pretend, [listener])
+    nursery.start_soon(trio.serve_listeners, impersonate, [listener])
     port = listener.socket.getsockname()[1]
     with pytest.raises(AuthError, match="does not know the join code"):
         await trio.to_thread.run_sync(redeem_join_code, HOST, port, CODE)

@@ -12,10 +12,10 @@ from exo_cli.engine.net.handshakes import HANDSHAKE_TIMEOUT_SECONDS, HandshakeRe
 
 
 @contextmanager
-def no_file_left(above: int) -> Iterator[None]:
+def exhaust_file_descriptors(highest_fd: int) -> Iterator[None]:
     """Occupy every descriptor through `highest_fd` and lower the limit so that no more can be opened."""
     fds = [os.dup(0)]
-    while fds[-1] < above:
+    while fds[-1] < highest_fd:
         fds.append(os.dup(0))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (fds[-1] + 1, hard))
@@ -34,7 +34,7 @@ def test_reaper_closes_connections_without_free_descriptors() -> None:
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.create_connection(listener.getsockname()) as client,
         listener.accept()[0] as accepted,
-        no_file_left(accepted.fileno()),
+        exhaust_file_descriptors(accepted.fileno()),
     ):
         reaper = HandshakeReaper([listener.getsockname()[1]])
         assert reaper.reap((), 0.0) == 0

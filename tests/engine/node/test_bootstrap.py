@@ -5,7 +5,7 @@ import pytest
 from exo_cli.engine.core.state import Node
 from exo_cli.engine.node.bootstrap import create_replica
 from exo_cli.engine.system.paths import find_paths
-from tests.support.builders import a_node, a_state
+from tests.support.builders import make_node_facts, make_state
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ def test_incarnation_increases_on_every_start(file_content, cluster_incarnation,
     paths.data.mkdir(parents=True, exist_ok=True)
     if file_content is not None:
         (paths.data / "incarnation").write_text(file_content)
-    state = a_state(nodes={})
-    state.nodes["a"] = Node(facts=a_node("a"), incarnation=cluster_incarnation)
+    state = make_state(nodes={})
+    state.nodes["a"] = Node(facts=make_node_facts("a"), incarnation=cluster_incarnation)
     for number in (expected, expected + 1):
-        assert create_replica("a", "at_a", a_node("a"), state, (), paths).context.incarnation == number
+        assert create_replica("a", "at_a", make_node_facts("a"), state, (), paths).context.incarnation == number

@@ -22,12 +22,12 @@ from exo_cli.engine.core.scheduler import planner
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.replay.experiments import rerun_recording
-from tests.support.builders import a_node, a_wish, at
+from tests.support.builders import make_node_facts, make_place_command, wall_time
 
 ROOT = Path(__file__).parents[3]
 
 
-class Waits:
+class WaitingClient:
     """A placeholder reply target."""
 
 
@@ -37,43 +37,43 @@ def file(tmp_path):
 
 
 @contextmanager
-def recorded(file, **options):
+def open_recorder(file, **options):
     """Yield a recorder that wraps a single-node replica."""
-    recorder = Recorder(file, Replica("a", 1, "a:7101", a_node("a"), State(), "1"), **options)
+    recorder = Recorder(file, Replica("a", 1, "a:7101", make_node_facts("a"), State(), "1"), **options)
     try:
         yield recorder
     finally:
         recorder.close()
 
 
-def live(recorder, ticks=20):
+def run_scenario(recorder, ticks=20):
     """Start the replica, place a model and advance time. Appends are acknowledged immediately."""
     seconds = 0.0
 
-    def step(given=None):
+    def step(replica_input=None):
         nonlocal seconds
         seconds += 0.25
-        now = Now(seconds, at(seconds))
-        effects = recorder.start(now) if given is None else recorder.step(given, now)
+        now = Now(seconds, wall_time(seconds))
+        effects = recorder.start(now) if replica_input is None else recorder.step(replica_input, now)
         if effects.records:
             step(Appended(effects.records[-1].index))
 
     step()
-    step(CommandSubmitted(Submission(command_id="c-1", by=By(node="a"), command=a_wish()), Waits()))
+    step(CommandSubmitted(Submission(command_id="c-1", by=By(node="a"), command=make_place_command()), WaitingClient()))
     for number in range(ticks):
         recorder._replica.context.open_streams = number // 4
         step(Tick())
-    step(FactsChanged(a_node("a", cores=64)))
+    step(FactsChanged(make_node_facts("a", cores=64)))
 
 
-def lines_of(file):
+def read_lines(file):
     return [json.loads(line) for line in file.read_bytes().splitlines()]
 
 
 def test_recording_has_line_per_step_and_reruns_identically(file):
-    with recorded(file) as recorder:
-        live(recorder)
-    header, *steps = lines_of(file)
+    with open_recorder(file) as recorder:
+        run_scenario(recorder)
+    header, *steps = read_lines(file)
     assert (header["kind"], header["format"], header["node_id"]) == ("exo-record", 1, "a")
     assert [step["input"]["type"] for step in steps[:3]] == ["Start", "Appended", "Submitted"]
     assert [step["open_streams"] for step in steps if "open_streams" in step] == [1, 2, 3, 4]
@@ -87,7 +87,7 @@ def test_recording_has_line_per_step_and_reruns_identically(file):
 def test_recording_is_accessible_only_to_owner(file):
     old_umask = os.umask(0)
     try:
-        with recorded(file):
+        with open_recorder(file):
             assert stat.S_IMODE(file.stat().st_mode) == 0o600
     finally:
         os.umask(old_umask)
@@ -97,7 +97,7 @@ def test_recorder_never_overwrites_existing_path(file, tmp_path):
     file.write_text("precious")
     (tmp_path / "link").symlink_to(tmp_path / "elsewhere")
     for path in (file, tmp_path / "link", tmp_path / "no such folder" / "r", tmp_path):
-        with pytest.raises(UsageError) as caught, recorded(path):
+        with pytest.raises(UsageError) as caught, open_recorder(path):
             pass
         assert caught.value.hints
     assert file.read_text() == "precious"
@@ -105,14 +105,14 @@ def test_recorder_never_overwrites_existing_path(file, tmp_path):
 
 
 def test_recording_stops_at_size_limit_with_single_warning(file, caplog):
-    with recorded(file, limit_bytes=6000) as recorder:
-        live(recorder)
+    with open_recorder(file, limit_bytes=6000) as recorder:
+        run_scenario(recorder)
     assert file.stat().st_size <= 6000
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
     assert f"stopped recording to {file} (the node keeps running)" in caplog.text
     result = rerun_recording(str(file))
     assert result["exit_code"] == ExitCode.OK
-    assert 0 < result["item"]["inputs"] == len(lines_of(file)) - 1
+    assert 0 < result["item"]["inputs"] == len(read_lines(file)) - 1
     assert result["item"]["torn_tail"] is None
 
 
@@ -121,9 +121,9 @@ def test_short_write_stops_only_recording(file, caplog):
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     old_handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     try:
-        with recorded(file) as recorder:
+        with open_recorder(file) as recorder:
             resource.setrlimit(resource.RLIMIT_FSIZE, (6000, hard))
-            live(recorder)
+            run_scenario(recorder)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         signal.signal(signal.SIGXFSZ, old_handler)
@@ -136,23 +136,23 @@ def test_short_write_stops_only_recording(file, caplog):
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
 def test_full_disk_stops_only_recording(file, caplog):
-    with recorded(file) as recorder, Path("/dev/full").open("wb") as full:
+    with open_recorder(file) as recorder, Path("/dev/full").open("wb") as full:
         os.dup2(full.fileno(), recorder._file.fileno())
-        live(recorder, ticks=3)
+        run_scenario(recorder, ticks=3)
     assert len(caplog.records) == 1
     assert "No space left" in caplog.text
 
 
 def test_step_exception_is_recorded_as_last_line(file, monkeypatch):
-    def broken(view):
+    def failing_rule(view):
         raise AssertionError("a rule is broken")
         yield
 
-    with recorded(file) as recorder, monkeypatch.context() as patch:
-        patch.setitem(planner.RULES, "create runner", broken)
+    with open_recorder(file) as recorder, monkeypatch.context() as patch:
+        patch.setitem(planner.RULES, "create runner", failing_rule)
         with pytest.raises(AssertionError):
-            live(recorder)
-        steps = lines_of(file)[1:]
+            run_scenario(recorder)
+        steps = read_lines(file)[1:]
         assert steps[-1]["effects"] == {"raised": "AssertionError: a rule is broken"}
         assert rerun_recording(str(file))["exit_code"] == ExitCode.OK
     difference = rerun_recording(str(file))["item"]["difference"]
@@ -167,12 +167,12 @@ def test_sigkill_loses_no_executed_step(file):
     script = f"""
 import os, signal, sys
 from pathlib import Path
-from tests.engine.node.test_recorder import live, recorded
-with recorded(Path({str(file)!r})) as recorder:
-    live(recorder)
+from tests.engine.node.test_recorder import open_recorder, run_scenario
+with open_recorder(Path({str(file)!r})) as recorder:
+    run_scenario(recorder)
     os.kill(os.getpid(), signal.SIGKILL)
 """
     process = subprocess.run([sys.executable, "-c", script], check=False, cwd=ROOT)
     assert process.returncode == -signal.SIGKILL
-    assert lines_of(file)[-1]["input"]["type"] in {"FactsChanged", "Appended"}
+    assert read_lines(file)[-1]["input"]["type"] in {"FactsChanged", "Appended"}
     assert rerun_recording(str(file))["exit_code"] == ExitCode.OK

@@ -32,7 +32,7 @@ not_callable = 3
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path, monkeypatch):
+def log_path(tmp_path, monkeypatch):
     """Change to a directory containing the reducer module and return the absolute log path."""
     log = Path(STALE).resolve()
     (tmp_path / "some_reducer.py").write_text(MODULE)
@@ -42,27 +42,27 @@ def here(tmp_path, monkeypatch):
     return str(log)
 
 
-def test_builtin_reducer_matches_itself(here):
-    result = compare_reducer(here, "exo_cli.engine.core.reducer:apply", STRICT)
+def test_builtin_reducer_matches_itself(log_path):
+    result = compare_reducer(log_path, "exo_cli.engine.core.reducer:apply", STRICT)
     assert (result["exit_code"], result["item"]["parts_at"]) == (0, None)
 
 
-def test_custom_reducer_diverges_at_orphaning_delete(here):
+def test_custom_reducer_diverges_at_orphaning_delete(log_path):
     # According to the recordings' README.md, record 74 deletes the stale runner's instance.
-    result = compare_reducer(here, "some_reducer:Custom.drop_orphans", STRICT)
+    result = compare_reducer(log_path, "some_reducer:Custom.drop_orphans", STRICT)
     assert (result["exit_code"], result["item"]["parts_at"]["index"]) == (10, 74)
     assert "runners.runner-2217beaddbc496cb" in [change["path"] for change in result["item"]["at_end"]]
 
 
-def test_reducer_exception_is_reported_with_record_index(here):
+def test_reducer_exception_is_reported_with_record_index(log_path):
     with pytest.raises(FailedError, match="raised at record 7: KeyError") as caught:
-        compare_reducer(here, "some_reducer:raises", STRICT)
-    assert caught.value.hints == (f"exo replay {here} --events --from 7 --to 7",)
+        compare_reducer(log_path, "some_reducer:raises", STRICT)
+    assert caught.value.hints == (f"exo replay {log_path} --events --from 7 --to 7",)
 
 
 @pytest.mark.parametrize(
     "name", ["some_reducer", "some_reducer:", ":apply", "some_reducer:not_callable", "no_such:f", "a:b:c"]
 )
-def test_invalid_reducer_name_is_a_usage_error(here, name):
+def test_invalid_reducer_name_is_a_usage_error(log_path, name):
     with pytest.raises(UsageError):
-        compare_reducer(here, name, STRICT)
+        compare_reducer(log_path, name, STRICT)

@@ -19,7 +19,7 @@ from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, replay
 from exo_cli.engine.replay.query import ReplayQuery
 
-EVENTS = 3000
+N_EVENTS = 3000
 
 
 def is_shutdown(event):
@@ -27,61 +27,72 @@ def is_shutdown(event):
 
 
 @pytest.fixture(scope="module")
-def healthy(tmp_path_factory):
+def healthy_log(tmp_path_factory):
     return write_segments(
-        tmp_path_factory.mktemp("logs") / "log", generate_events(EVENTS), LogLimits(segment_bytes=150_000)
+        tmp_path_factory.mktemp("logs") / "log", generate_events(N_EVENTS), LogLimits(segment_bytes=150_000)
     )
 
 
 @pytest.fixture(scope="module")
-def faulty(tmp_path_factory):
+def faulty_log(tmp_path_factory):
     """Every third runner never shuts down."""
     counter = count()
-    events = [event for event in generate_events(EVENTS) if not is_shutdown(event) or next(counter) % 3]
+    events = [event for event in generate_events(N_EVENTS) if not is_shutdown(event) or next(counter) % 3]
     return write_segments(tmp_path_factory.mktemp("logs") / "log", events, LogLimits(segment_bytes=150_000))
 
 
 @pytest.fixture(autouse=True)
-def _short_logs_too(monkeypatch):
+def _index_short_logs(monkeypatch):
     monkeypatch.setattr(index, "MIN_INDEXED_BYTES", 0)
     monkeypatch.setattr(index, "QUIET_SECONDS", 0)
     monkeypatch.setattr(index, "CHECKPOINT_INTERVAL", 512)
 
 
-def answer(path, cache, at=None, **options):
+def replay_or_error(path, cache, at=None, **options):
     try:
         return replay(str(path), at=at, query=ReplayQuery(**options), cache=cache)
     except ExoError as error:
         return type(error), str(error), error.hints
 
 
-def names_in(path):
+def get_entity_ids(path):
     state = replay(str(path))["item"]["state"]
     return [*state["runners"], *state["instances"], *state["nodes"], *state["past_instances"]]
 
 
 @pytest.mark.long
-def test_indexed_queries_match_full_fold(healthy, tmp_path):
+def test_indexed_queries_match_full_fold(healthy_log, tmp_path):
     cache, rng = tmp_path / "cache", random.Random(1)
-    for at in (0, 1, 511, 512, 513, EVENTS - 1, EVENTS, 1 << 70, -1, -EVENTS, *rng.sample(range(EVENTS), 5)):
-        assert answer(healthy, cache, at) == answer(healthy, None, at), at
+    for at in (0, 1, 511, 512, 513, N_EVENTS - 1, N_EVENTS, 1 << 70, -1, -N_EVENTS, *rng.sample(range(N_EVENTS), 5)):
+        assert replay_or_error(healthy_log, cache, at) == replay_or_error(healthy_log, None, at), at
     for at in ("2025-01-01T00:00:00Z", "2026-01-01T00:03:20.1Z", "2026-01-01T00:03:20.2Z", "2030-01-01"):
-        assert answer(healthy, cache, at) == answer(healthy, None, at), at
-    for name in [*rng.sample(names_in(healthy), 8), "tiny", "t-", "i-", "n-0", "t-000000000900", "nothing", ""]:
-        assert answer(healthy, cache, explain=name) == answer(healthy, None, explain=name), name
-        assert answer(healthy, cache, why=name) == answer(healthy, None, why=name), name
+        assert replay_or_error(healthy_log, cache, at) == replay_or_error(healthy_log, None, at), at
+    for name in [
+        *rng.sample(get_entity_ids(healthy_log), 8),
+        "tiny",
+        "t-",
+        "i-",
+        "n-0",
+        "t-000000000900",
+        "nothing",
+        "",
+    ]:
+        assert replay_or_error(healthy_log, cache, explain=name) == replay_or_error(healthy_log, None, explain=name), (
+            name
+        )
+        assert replay_or_error(healthy_log, cache, why=name) == replay_or_error(healthy_log, None, why=name), name
     bounded = {"explain": "n-0", "first": 100, "last": -100}
-    assert answer(healthy, cache, **bounded) == answer(healthy, None, **bounded)
+    assert replay_or_error(healthy_log, cache, **bounded) == replay_or_error(healthy_log, None, **bounded)
     assert [path.suffix for path in cache.iterdir()] == [".sqlite"]
 
 
 @pytest.mark.long
-def test_indexed_explain_includes_findings(faulty, tmp_path):
-    findings = replay(str(faulty), check=True)["item"]["findings"]
+def test_indexed_explain_includes_findings(faulty_log, tmp_path):
+    findings = replay(str(faulty_log), check=True)["item"]["findings"]
     assert findings
     for finding in findings[:5]:
-        result = answer(faulty, tmp_path, explain=finding["id"])
-        assert result == answer(faulty, None, explain=finding["id"])
+        result = replay_or_error(faulty_log, tmp_path, explain=finding["id"])
+        assert result == replay_or_error(faulty_log, None, explain=finding["id"])
         assert result["item"]["story"]["findings"] == [finding]
 
 
@@ -94,70 +105,74 @@ def test_index_handles_log_ending_on_checkpoint(tmp_path):
     newest = max(path.iterdir())
     *lines, last = newest.read_bytes().splitlines(keepends=True)
     newest.write_bytes(b"".join([*lines, encode_footer(decode_line(last).model_copy(update={"state_hash": "0"}))]))
-    assert answer(path, cache, -1) == answer(path, None, -1)
-    assert answer(path, cache, why="i-") == answer(path, None, why="i-")
-    assert answer(path, cache, why="i-")["exit_code"] == 13
+    assert replay_or_error(path, cache, -1) == replay_or_error(path, None, -1)
+    assert replay_or_error(path, cache, why="i-") == replay_or_error(path, None, why="i-")
+    assert replay_or_error(path, cache, why="i-")["exit_code"] == 13
     assert len(list(cache.iterdir())) == 1
 
 
 @pytest.mark.long
-def test_equivalent_paths_share_one_index(healthy, tmp_path, monkeypatch):
-    monkeypatch.chdir(healthy.parent)
-    (tmp_path / "link").symlink_to(healthy)
+def test_equivalent_paths_share_one_index(healthy_log, tmp_path, monkeypatch):
+    monkeypatch.chdir(healthy_log.parent)
+    (tmp_path / "link").symlink_to(healthy_log)
     cache, inodes = tmp_path / "cache", set()
-    for path in (healthy, healthy.name, f"./{healthy.name}", tmp_path / "link"):
-        assert answer(path, cache, 2000) == answer(path, None, 2000)
+    for path in (healthy_log, healthy_log.name, f"./{healthy_log.name}", tmp_path / "link"):
+        assert replay_or_error(path, cache, 2000) == replay_or_error(path, None, 2000)
         inodes |= {file.stat().st_ino for file in cache.iterdir()}
     assert len(inodes) == 1
 
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="macOS requires UTF-8 file names")
-def test_log_with_non_utf8_path_is_indexed(healthy, tmp_path):
-    log, cache = shutil.copytree(healthy, tmp_path / os.fsdecode(b"l\xff")), tmp_path / "cache"
-    assert answer(log, cache, 2000) == answer(log, cache, 2000) == answer(healthy, None, 2000)
+def test_log_with_non_utf8_path_is_indexed(healthy_log, tmp_path):
+    log, cache = shutil.copytree(healthy_log, tmp_path / os.fsdecode(b"l\xff")), tmp_path / "cache"
+    assert (
+        replay_or_error(log, cache, 2000)
+        == replay_or_error(log, cache, 2000)
+        == replay_or_error(healthy_log, None, 2000)
+    )
     assert len(list(cache.iterdir())) == 1
 
 
-def test_log_with_gap_is_not_indexed(healthy, tmp_path):
+def test_log_with_gap_is_not_indexed(healthy_log, tmp_path):
     path, cache = tmp_path / "events.log", tmp_path / "cache"
-    lines = max(healthy.iterdir()).read_bytes().splitlines(keepends=True)
+    lines = max(healthy_log.iterdir()).read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[:9] + lines[10:]))
-    assert answer(path, cache, why="i-") == answer(path, None, why="i-")
+    assert replay_or_error(path, cache, why="i-") == replay_or_error(path, None, why="i-")
     assert list(cache.iterdir()) == []
 
 
 @pytest.mark.long
-def test_index_is_rebuilt_when_log_changes(healthy, tmp_path):
+def test_index_is_rebuilt_when_log_changes(healthy_log, tmp_path):
     copy, cache = tmp_path / "log", tmp_path / "cache"
-    shutil.copytree(healthy, copy)
-    before = answer(copy, cache, -1)
+    shutil.copytree(healthy_log, copy)
+    before = replay_or_error(copy, cache, -1)
     newest = max(copy.iterdir())
     lines = newest.read_bytes().splitlines(keepends=True)
     newest.write_bytes(b"".join(lines[:-20]))
-    assert answer(copy, cache, -1) == answer(copy, None, -1) != before
+    assert replay_or_error(copy, cache, -1) == replay_or_error(copy, None, -1) != before
     os.utime(newest, (1, 1))
     [sidecar] = cache.iterdir()
     inode = sidecar.stat().st_ino
-    answer(copy, cache, -1)
+    replay_or_error(copy, cache, -1)
     assert [file.stat().st_ino for file in cache.iterdir()] != [inode]
 
 
 @pytest.mark.long
-def test_corrupt_index_is_rebuilt(healthy, tmp_path):
+def test_corrupt_index_is_rebuilt(healthy_log, tmp_path):
     cache = tmp_path / "cache"
-    first = answer(healthy, cache, 2000)
+    first = replay_or_error(healthy_log, cache, 2000)
     [sidecar] = cache.iterdir()
     for junk in (b"", b"junk" * 1000, sidecar.read_bytes()[:5000]):
         sidecar.write_bytes(junk)
-        assert answer(healthy, cache, 2000) == first
+        assert replay_or_error(healthy_log, cache, 2000) == first
     sidecar.unlink()
-    assert answer(healthy, cache, 2000) == first
+    assert replay_or_error(healthy_log, cache, 2000) == first
 
 
 @pytest.mark.long
-def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy, tmp_path):
+def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy_log, tmp_path):
     cache = tmp_path / "cache"
-    first = answer(healthy, cache, 2000)
+    first = replay_or_error(healthy_log, cache, 2000)
     [sidecar] = cache.iterdir()
     with closing(sqlite3.connect(sidecar)) as connection:
         [(state,)] = connection.execute(
@@ -165,27 +180,27 @@ def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy, tmp_pa
         )
         connection.execute("UPDATE checkpoint SET state = ?", (state[:-9] + bytes([state[-9] ^ 4]) + state[-8:],))
         connection.commit()
-    assert answer(healthy, cache, 2000) == first
+    assert replay_or_error(healthy_log, cache, 2000) == first
     assert not sidecar.exists()
-    assert answer(healthy, cache, 2000) == first
+    assert replay_or_error(healthy_log, cache, 2000) == first
     assert sidecar.exists()
 
 
-def test_partly_corrupt_log_is_not_indexed(healthy, tmp_path):
-    broken, cache = shutil.copytree(healthy, tmp_path / "log"), tmp_path / "cache"
+def test_partly_corrupt_log_is_not_indexed(healthy_log, tmp_path):
+    broken, cache = shutil.copytree(healthy_log, tmp_path / "log"), tmp_path / "cache"
     last = max(broken.iterdir())
     last.write_bytes(last.read_bytes().replace(b'{"index":2990,', b'{"index":29x0,'))
-    assert answer(broken, cache, 100) == answer(broken, None, 100)
+    assert replay_or_error(broken, cache, 100) == replay_or_error(broken, None, 100)
     assert list(cache.iterdir()) == []
 
 
-def test_unwritable_cache_falls_back_to_full_fold(healthy, tmp_path):
+def test_unwritable_cache_falls_back_to_full_fold(healthy_log, tmp_path):
     cache = tmp_path / "file"
     cache.write_text("not a directory")
-    assert answer(healthy, cache, 17) == answer(healthy, None, 17)
+    assert replay_or_error(healthy_log, cache, 17) == replay_or_error(healthy_log, None, 17)
 
 
-def test_recently_written_log_is_not_indexed(healthy, tmp_path, monkeypatch):
+def test_recently_written_log_is_not_indexed(healthy_log, tmp_path, monkeypatch):
     monkeypatch.setattr(index, "QUIET_SECONDS", 1e9)
-    assert answer(healthy, tmp_path / "cache", 17) == answer(healthy, None, 17)
+    assert replay_or_error(healthy_log, tmp_path / "cache", 17) == replay_or_error(healthy_log, None, 17)
     assert not (tmp_path / "cache").exists()

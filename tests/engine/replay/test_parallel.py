@@ -15,7 +15,7 @@ from exo_cli.engine.replay.source import LogSource
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory):
+def intact_log(tmp_path_factory):
     """Return a log with both compressed and uncompressed segments."""
     return write_segments(
         tmp_path_factory.mktemp("log") / "log", generate_events(5000), LogLimits(segment_bytes=1 << 17)
@@ -23,58 +23,58 @@ def whole(tmp_path_factory):
 
 
 @pytest.fixture
-def log(whole, tmp_path, monkeypatch):
+def log(intact_log, tmp_path, monkeypatch):
     """Return a mutable copy of the log, with the size threshold for parallel folds disabled."""
     monkeypatch.setattr(parallel, "MIN_PARALLEL_BYTES", 0)
     monkeypatch.setattr(parallel, "usable_cpu_count", lambda: 3)
-    return shutil.copytree(whole, tmp_path / "log")
+    return shutil.copytree(intact_log, tmp_path / "log")
 
 
-def plain(log):
+def list_uncompressed(log):
     return sorted(log.glob("*.log"))
 
 
-def nothing(log):
+def leave_intact(log):
     pass
 
 
-def a_torn_end(log):
-    with plain(log)[-1].open("ab") as file:
+def add_torn_tail(log):
+    with list_uncompressed(log)[-1].open("ab") as file:
         file.write(b'{"index":5')
 
 
-def an_empty_segment_at_the_end(log):
-    header = decode_line(plain(log)[-1].read_bytes().splitlines()[0])
+def add_empty_segment(log):
+    header = decode_line(list_uncompressed(log)[-1].read_bytes().splitlines()[0])
     state = replay(str(log))["item"]
     base = {"base_index": 4999, "state": state["state"], "state_hash": state["state_hash"]}
     (log / f"{5000:020}.log").write_bytes(encode_header(header.model_copy(update=base)))
 
 
-def a_torn_middle(log):
-    plain(log)[0].write_bytes(plain(log)[0].read_bytes()[:-5])
+def truncate_middle_segment(log):
+    list_uncompressed(log)[0].write_bytes(list_uncompressed(log)[0].read_bytes()[:-5])
 
 
-def a_wrong_closing(log):
-    *lines, last = plain(log)[0].read_bytes().splitlines(keepends=True)
+def corrupt_footer_hash(log):
+    *lines, last = list_uncompressed(log)[0].read_bytes().splitlines(keepends=True)
     wrong = encode_footer(decode_line(last).model_copy(update={"state_hash": "0" * 64}))
-    plain(log)[0].write_bytes(b"".join(lines) + wrong)
+    list_uncompressed(log)[0].write_bytes(b"".join(lines) + wrong)
 
 
-def a_missing_segment(log):
+def remove_segment(log):
     sorted(log.iterdir())[3].unlink()
 
 
-def damage(log):
-    raw = bytearray(plain(log)[0].read_bytes())
+def flip_bit(log):
+    raw = bytearray(list_uncompressed(log)[0].read_bytes())
     raw[len(raw) // 2] ^= 1
-    plain(log)[0].write_bytes(raw)
+    list_uncompressed(log)[0].write_bytes(raw)
 
 
-FITTING = [nothing, a_torn_end, an_empty_segment_at_the_end]
-OTHERS = [a_torn_middle, a_wrong_closing, a_missing_segment, damage]
+PARALLEL_CASES = [leave_intact, add_torn_tail, add_empty_segment]
+FALLBACK_CASES = [truncate_middle_segment, corrupt_footer_hash, remove_segment, flip_bit]
 
 
-def told(log):
+def replay_or_error(log):
     try:
         return replay(str(log))
     except ExoError as error:
@@ -82,14 +82,14 @@ def told(log):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("change", [*FITTING, *OTHERS])
+@pytest.mark.parametrize("change", [*PARALLEL_CASES, *FALLBACK_CASES])
 def test_parallel_fold_matches_sequential_fold(log, monkeypatch, change):
     change(log)
     with LogSource(str(log)) as source:
-        assert (parallel.fold_in_parallel(source) is not None) == (change in FITTING)
-    parallel_result = told(log)
+        assert (parallel.fold_in_parallel(source) is not None) == (change in PARALLEL_CASES)
+    parallel_result = replay_or_error(log)
     monkeypatch.setattr(engine_replay, "fold_in_parallel", lambda _source: None)
-    assert parallel_result == told(log)
+    assert parallel_result == replay_or_error(log)
 
 
 def test_spawn_failure_falls_back_to_sequential_fold(log, monkeypatch):
@@ -111,6 +111,6 @@ def test_worker_progress_is_relayed(monkeypatch):
     assert updates == [(3 * 4096, None)]
 
 
-def test_short_log_is_not_folded_in_parallel(whole):
-    with LogSource(str(whole)) as source:
+def test_short_log_is_not_folded_in_parallel(intact_log):
+    with LogSource(str(intact_log)) as source:
         assert parallel.fold_in_parallel(source) is None

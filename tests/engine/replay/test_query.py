@@ -23,33 +23,41 @@ from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.engine.replay.source import read_last_index
-from tests.support.builders import BEGAN, a_download, a_node, a_record, a_status, a_task, an_instance
+from tests.support.builders import (
+    EPOCH,
+    make_download,
+    make_instance,
+    make_node_facts,
+    make_record,
+    make_status,
+    make_task,
+)
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
-LEFT = "its instance is gone, and no RunnerShutdown was logged"
-PAIR = an_instance("i", ("a", "b"))
+ORPHANED = "its instance is gone, and no RunnerShutdown was logged"
+TWO_NODE_INSTANCE = make_instance("i", ("a", "b"))
 
 
-def status(runner_id, name, **fields):
-    return RunnerStatusUpdated(runner_id=runner_id, runner_status=a_status(name, **fields), attempt=1)
+def status_event(runner_id, name, **fields):
+    return RunnerStatusUpdated(runner_id=runner_id, runner_status=make_status(name, **fields), attempt=1)
 
 
 EVENTS = [
-    NodeJoined(node_id="a", facts=a_node("a"), incarnation=1),
-    NodeJoined(node_id="b", facts=a_node("b"), incarnation=1),
-    InstanceCreated(instance=PAIR),
-    status("i-0", "Idle"),
-    status("i-1", "Idle"),
-    status("i-1", "Ready"),
-    TaskCreated(task_id="t", task=a_task("t", "i")),
+    NodeJoined(node_id="a", facts=make_node_facts("a"), incarnation=1),
+    NodeJoined(node_id="b", facts=make_node_facts("b"), incarnation=1),
+    InstanceCreated(instance=TWO_NODE_INSTANCE),
+    status_event("i-0", "Idle"),
+    status_event("i-1", "Idle"),
+    status_event("i-1", "Ready"),
+    TaskCreated(task_id="t", task=make_task("t", "i")),
     NodeTimedOut(node_id="b"),
     TaskStatusUpdated(task_id="t", task_status=TaskStatus.FAILED, error_message="node lost"),
     InstanceDeleted(instance_id="i", reason="node_lost"),
-    status("i-0", "Shutdown"),
+    status_event("i-0", "Shutdown"),
 ]
 
 
-def a_log(path, events=EVENTS, seconds=1.0):
+def write_log(path, events=EVENTS, seconds=1.0):
     empty = State()
     header = SegmentHeader(
         version="1",
@@ -60,29 +68,29 @@ def a_log(path, events=EVENTS, seconds=1.0):
         state_hash=empty.hash(),
         state=empty.dump(),
     )
-    records = [a_record(event, index, seconds=seconds * index) for index, event in enumerate(events)]
+    records = [make_record(event, index, seconds=seconds * index) for index, event in enumerate(events)]
     path.write_bytes(encode_header(header) + b"".join(map(encode_record, records)))
     return str(path)
 
 
 @pytest.fixture
 def log(tmp_path):
-    return a_log(tmp_path / "log")
+    return write_log(tmp_path / "log")
 
 
-def story(path, entity_id, **options):
+def explain(path, entity_id, **options):
     return replay(path, query=ReplayQuery(explain=entity_id, **options))["item"]["story"]
 
 
-def indexes(told):
-    return [row["index"] for row in told["moments"]]
+def get_indexes(trace):
+    return [row["index"] for row in trace["moments"]]
 
 
 @pytest.mark.parametrize(
     ("entity_id", "expected", "now"),
     [
         ("i-0", [2, 3, 9, 10], "it is not in the state"),
-        ("i-1", [2, 4, 5, 7, 9], f"it has been RunnerReady since record 5, {LEFT}"),
+        ("i-1", [2, 4, 5, 7, 9], f"it has been RunnerReady since record 5, {ORPHANED}"),
         ("i", [2, 3, 4, 5, 6, 7, 8, 9], "it is not in the state"),
         ("t", [6, 8, 9], "it is Failed"),
         ("a", [0, 2, 3, 9], "it is a cluster member"),
@@ -91,13 +99,13 @@ def indexes(told):
     ],
 )  # fmt: skip
 def test_trace_includes_all_related_events(log, entity_id, expected, now):
-    trace = story(log, entity_id)
-    assert (trace["id"], indexes(trace)) == (entity_id, expected)
+    trace = explain(log, entity_id)
+    assert (trace["id"], get_indexes(trace)) == (entity_id, expected)
     assert trace["now"] == now
 
 
 def test_stale_runner_trace_covers_its_lifecycle():
-    trace = story(str(RECORDINGS / "stale-after-crash.bin"), "runner-2217")
+    trace = explain(str(RECORDINGS / "stale-after-crash.bin"), "runner-2217")
     descriptions = {row["index"]: row["what"] for row in trace["moments"]}
     assert "instance-3898d190f9ebdacc" in descriptions[8]
     assert descriptions[72].endswith("RunnerRunning -> RunnerFailed: Terminated (signal 9)")
@@ -110,7 +118,7 @@ def test_trace_includes_journal_rejections_and_runner_output(tmp_path):
     home = tmp_path / "home"
     for directory in ("data/log", "state/journal", "state/runners"):
         (home / directory).mkdir(parents=True)
-    a_log(home / "data/log" / f"{0:020}.log")
+    write_log(home / "data/log" / f"{0:020}.log")
     lines = [
         {"at": "2026-01-01T00:00:05Z", "kind": "refused", "code": "stale", "reason": "RunnerIdle of i-1 is too late"},
         {"at": "2026-01-01T00:00:06Z", "kind": "refused", "code": "stale", "reason": "of i-0"},
@@ -119,22 +127,22 @@ def test_trace_includes_journal_rejections_and_runner_output(tmp_path):
     (home / "state/journal/journal.jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n{torn")
     (home / "state/runners/i-1.log").write_text("".join(f"line {n}\n" for n in range(30)))
     for path in (home, home / "data/log", home / "data/log" / f"{0:020}.log"):
-        trace = story(str(path), "i-1")
+        trace = explain(str(path), "i-1")
         assert [row["reason"] for row in trace["refused"]] == ["RunnerIdle of i-1 is too late"]
         assert (trace["output"][0], trace["output"][-1]) == ("line 20", "line 29")
 
 
 def test_explain_rejects_unknown_and_ambiguous_ids(log):
     with pytest.raises(NotFoundError, match="no ID in the log matches 'x'"):
-        story(log, "x")
+        explain(log, "x")
     with pytest.raises(NotFoundError, match="no record from 10 onward mentions 't'"):
         replay(log, query=ReplayQuery(explain="t", first=10))
     with pytest.raises(UsageError, match="ambiguous") as caught:
-        story(log, "i-")
+        explain(log, "i-")
     assert caught.value.message.splitlines()[1:] == ["  i-0", "  i-1"]
 
 
-def rows(path, *filters, **bounds):
+def query_indexes(path, *filters, **bounds):
     emitted = []
     replay(path, query=ReplayQuery(filters=filters, on_event=emitted.append, **bounds))
     return [row["index"] for row in emitted]
@@ -154,19 +162,19 @@ def rows(path, *filters, **bounds):
     ],
 )
 def test_events_are_filtered_and_bounded(log, filters, bounds, expected):
-    assert rows(log, *filters, **bounds) == expected
+    assert query_indexes(log, *filters, **bounds) == expected
 
 
 @pytest.mark.parametrize("text", ["colour=red", "type", "=x"])
 def test_invalid_filter_is_rejected(log, text):
     with pytest.raises(UsageError, match="invalid filter"):
-        rows(log, text)
+        query_indexes(log, text)
 
 
 @pytest.mark.parametrize("torn", [b"", b'{"index":11,"term":1,', b'{"kind":"exo-log","form'])
 @pytest.mark.parametrize("n_events", [3, 700])
 def test_last_index_ignores_torn_tail(tmp_path, n_events, torn):
-    path = a_log(tmp_path / "log", [EVENTS[0]] * n_events)
+    path = write_log(tmp_path / "log", [EVENTS[0]] * n_events)
     with Path(path).open("ab") as file:
         file.write(torn)
     assert replay(path, at=-1)["revision"] == read_last_index(path) == n_events - 1
@@ -177,7 +185,7 @@ def test_last_index_ignores_torn_tail(tmp_path, n_events, torn):
 
 @pytest.mark.parametrize("newest", ["header", "half a header", "nothing"])
 def test_last_record_can_precede_newest_segment(tmp_path, newest):
-    state = replay(a_log(tmp_path / f"{0:020}.log"))["item"]["state"]
+    state = replay(write_log(tmp_path / f"{0:020}.log"))["item"]["state"]
     header = SegmentHeader(
         version="1", cluster_id="c", node_id="a", base_index=10, base_term=1, state_hash="", state=state
     )
@@ -189,14 +197,14 @@ def test_last_record_can_precede_newest_segment(tmp_path, newest):
 
 def test_negative_index_on_empty_log_raises_not_found(tmp_path):
     with pytest.raises(NotFoundError, match="has no records yet"):
-        replay(a_log(tmp_path / "log", []), at=-1)
+        replay(write_log(tmp_path / "log", []), at=-1)
 
 
 def test_at_accepts_negative_index_and_timestamp(log):
     assert replay(log, at=-1)["revision"] == 10
     assert replay(log, at=-4)["revision"] == 7
     for seconds, index in ((0, 0), (3.5, 3), (4, 4), (100, 10)):
-        timestamp = (BEGAN + timedelta(seconds=seconds)).isoformat()
+        timestamp = (EPOCH + timedelta(seconds=seconds)).isoformat()
         assert replay(log, at=timestamp)["revision"] == index
         assert replay(log, at=datetime.fromisoformat(timestamp).replace(tzinfo=None).isoformat())["revision"] == index
     with pytest.raises(UsageError, match="invalid index or timestamp"):
@@ -206,32 +214,34 @@ def test_at_accepts_negative_index_and_timestamp(log):
     assert replay(str(RECORDINGS / "clean.bin"), at=-1)["revision"] == 77
 
 
-def statistics(path, **options):
+def query_statistics(path, **options):
     return replay(path, query=ReplayQuery(stats=True, **options))["item"]["statistics"]
 
 
 def test_statistics_count_types_nodes_and_bytes(log, tmp_path):
-    stats = statistics(log)
+    stats = query_statistics(log)
     assert {row["type"]: row["events"] for row in stats["types"]}["RunnerStatusUpdated"] == 4
     size = (tmp_path / "log").stat().st_size - len((tmp_path / "log").read_bytes().splitlines(keepends=True)[0])
     assert sum(row["bytes"] for row in stats["types"]) == size
     assert stats["hours"] == {"2026-01-01T00:00Z": 11}
-    assert statistics(log, first=3, last=5)["types"] == [
-        {"type": "RunnerStatusUpdated", "events": 3, "bytes": stats["types"][0]["bytes"] - _size_of(tmp_path, 10)}
+    assert query_statistics(log, first=3, last=5)["types"] == [
+        {"type": "RunnerStatusUpdated", "events": 3, "bytes": stats["types"][0]["bytes"] - _record_size(tmp_path, 10)}
     ]
 
 
-def _size_of(tmp_path, index):
+def _record_size(tmp_path, index):
     return len((tmp_path / "log").read_bytes().splitlines(keepends=True)[index + 1])
 
 
 def test_statistics_flag_download_progress_flood(tmp_path):
     progress = [
-        NodeDownloadProgress(download_progress=a_download("b", "tiny", "Ongoing", downloaded_bytes=n, total_bytes=9999))
+        NodeDownloadProgress(
+            download_progress=make_download("b", "tiny", "Ongoing", downloaded_bytes=n, total_bytes=9999)
+        )
         for n in range(400)
     ]
-    quiet = statistics(a_log(tmp_path / "quiet", [*EVENTS[:2], *progress], seconds=1.0))
-    loud = statistics(a_log(tmp_path / "loud", [*EVENTS[:2], *progress], seconds=0.1))
+    quiet = query_statistics(write_log(tmp_path / "quiet", [*EVENTS[:2], *progress], seconds=1.0))
+    loud = query_statistics(write_log(tmp_path / "loud", [*EVENTS[:2], *progress], seconds=0.1))
     assert (quiet["busiest"][0]["id"], quiet["busiest"][0]["flood"]) == ("b/tiny", False)
     first = loud["busiest"][0]
     assert (first["id"], first["type"], first["events"], first["flood"]) == (
@@ -240,5 +250,5 @@ def test_statistics_flag_download_progress_flood(tmp_path):
 
 
 def test_upstream_statistics_count_chunk_events():
-    stats = statistics(str(RECORDINGS / "clean.bin"))
+    stats = query_statistics(str(RECORDINGS / "clean.bin"))
     assert {row["type"]: row["events"] for row in stats["types"]}["ChunkGenerated"] == 24

@@ -13,16 +13,16 @@ from exo_cli.engine.replay.experiments import load_log
 from exo_cli.engine.replay.export import export_log
 from tests.e2e.cluster import free_port
 from tests.engine.replay.test_export import STRICT
-from tests.engine.replay.test_upstream_recordings import EXPECTED, events_in, final_state, findings
+from tests.engine.replay.test_upstream_recordings import EXPECTED, final_state_path, load_events, summarize_findings
 
 
 @contextmanager
-def serving(pages):
+def serve_responses(responses):
     """Serve `{path: (status, body)}` on loopback. A status of None sends a 200 response with a truncated body."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            code, body = pages.get(self.path, (404, b"{}"))
+            code, body = responses.get(self.path, (404, b"{}"))
             self.send_response(code or 200)
             self.send_header("Content-Length", str(len(body) + (0 if code else 100)))
             self.end_headers()
@@ -42,9 +42,9 @@ def serving(pages):
         server.server_close()
 
 
-def pages_of(name, n_extra=0, **overrides):
-    state = json.loads(final_state(name).read_text()) | overrides
-    events = events_in(name)
+def make_responses(name, n_extra=0, **overrides):
+    state = json.loads(final_state_path(name).read_text()) | overrides
+    events = load_events(name)
     return {
         "/state": (200, json.dumps(state).encode()),
         "/events": (200, json.dumps([*events, *events[-1:] * n_extra]).encode()),
@@ -53,23 +53,23 @@ def pages_of(name, n_extra=0, **overrides):
 
 @pytest.mark.parametrize("name", EXPECTED)
 def test_remote_events_fold_to_remote_state(name):
-    with serving(pages_of(name)) as url:
+    with serve_responses(make_responses(name)) as url:
         result = replay(url, check=True)
         assert result["item"]["compared"] == []
-        assert findings(result) == EXPECTED[name]
+        assert summarize_findings(result) == EXPECTED[name]
         assert result["exit_code"] == (1 if EXPECTED[name] else 0)
         assert replay(f"{url}/")["exit_code"] == 0
 
 
 def test_events_newer_than_remote_state_are_ignored():
-    with serving(pages_of("clean.bin", n_extra=5)) as url:
+    with serve_responses(make_responses("clean.bin", n_extra=5)) as url:
         result = replay(url)
         assert (result["revision"], result["item"]["compared"]) == (77, [])
         assert "compared" not in replay(url, at=80)["item"]
 
 
 def test_remote_state_mismatch_is_reported():
-    with serving(pages_of("stale-after-crash.bin", runners={})) as url:
+    with serve_responses(make_responses("stale-after-crash.bin", runners={})) as url:
         result = replay(url, check=True)
         [difference] = result["item"]["compared"]
         assert result["exit_code"] == 10
@@ -93,14 +93,14 @@ def test_remote_state_mismatch_is_reported():
     ],
 )
 def test_invalid_response_is_rejected(overrides, message):
-    with serving(pages_of("clean.bin") | overrides) as url, pytest.raises(BadDataError, match=message):
+    with serve_responses(make_responses("clean.bin") | overrides) as url, pytest.raises(BadDataError, match=message):
         replay(url)
 
 
 def test_truncated_response_raises_unavailable(tmp_path):
-    responses = pages_of("clean.bin")
+    responses = make_responses("clean.bin")
     truncated = {"/events": (None, responses["/events"][1][:2000])}
-    with serving(responses | truncated) as url:
+    with serve_responses(responses | truncated) as url:
         for operation in (
             replay,
             load_log,

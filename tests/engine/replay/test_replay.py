@@ -20,19 +20,19 @@ from exo_cli.engine.core.protocol.log_format import (
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay import replay
-from tests.support.builders import a_node, a_record, a_status, an_instance
+from tests.support.builders import make_instance, make_node_facts, make_record, make_status
 
 EVENTS = [
-    NodeJoined(node_id="a", facts=a_node("ä-node"), incarnation=1),
-    InstanceCreated(instance=an_instance("i")),
-    *(RunnerStatusUpdated(runner_id="i-0", runner_status=a_status(name), attempt=1) for name in ("Idle", "Ready")),
+    NodeJoined(node_id="a", facts=make_node_facts("ä-node"), incarnation=1),
+    InstanceCreated(instance=make_instance("i")),
+    *(RunnerStatusUpdated(runner_id="i-0", runner_status=make_status(name), attempt=1) for name in ("Idle", "Ready")),
     RunnerStatusUpdated(
-        runner_id="i-0", runner_status=a_status("Failed", error_message="aus, \u2026 vorbei"), attempt=1
+        runner_id="i-0", runner_status=make_status("Failed", error_message="aus, \u2026 vorbei"), attempt=1
     ),
     InstanceDeleted(instance_id="i"),
 ]  # fmt: skip
-LATE = NodeJoined(node_id="b", facts=a_node("b"), incarnation=1)
-RECORDS = [a_record(event, index, seconds=index) for index, event in enumerate(EVENTS)]
+LATE_JOIN = NodeJoined(node_id="b", facts=make_node_facts("b"), incarnation=1)
+RECORDS = [make_record(event, index, seconds=index) for index, event in enumerate(EVENTS)]
 
 
 def state_at(index, records=RECORDS):
@@ -42,7 +42,7 @@ def state_at(index, records=RECORDS):
     return state
 
 
-def header(state=None):
+def make_header(state=None):
     state = state or State()
     return encode_header(
         SegmentHeader(
@@ -57,18 +57,18 @@ def header(state=None):
     )
 
 
-def closing(state, state_hash=None):
+def make_footer(state, state_hash=None):
     return encode_footer(SegmentFooter(index=state.index, term=state.term, state_hash=state_hash or state.hash()))
 
 
-LINES = [header(), *map(encode_record, RECORDS)]
-UNKNOWN = append_crc(
+LINES = [make_header(), *map(encode_record, RECORDS)]
+UNKNOWN_EVENT_LINE = append_crc(
     b'{"index":6,"term":1,"at":"2026-01-01T00:00:06Z","by":{"node":"a"},"cause":null,"event":{"type":"Moon"}}'
 )
 
 
 @pytest.fixture
-def log(tmp_path):
+def write_log(tmp_path):
     """Return a function that writes lines to a single-file log and returns its path."""
     file = tmp_path / "some.log"
 
@@ -79,33 +79,33 @@ def log(tmp_path):
     return write
 
 
-def item_of(path, **options):
+def replay_item(path, **options):
     return replay(path, **options)["item"]
 
 
-def test_replay_reads_single_file(log):
-    result = replay(log(*LINES))
+def test_replay_reads_single_file(write_log):
+    result = replay(write_log(*LINES))
     assert (result["revision"], result["exit_code"]) == (5, 0)
     assert result["item"]["state"] == state_at(5).dump()
     assert result["item"]["state_hash"] == state_at(5).hash()
     assert json.loads(json.dumps(result)) == result, "the result must be JSON-serializable"
 
 
-def segments(folder):
-    folder.mkdir(parents=True)
+def write_segments(directory):
+    directory.mkdir(parents=True)
     for first, last in [(0, 1), (2, 3), (4, 5)]:
         base = state_at(first - 1)
-        lines = [header(base), *LINES[first + 1 : last + 2], closing(state_at(last))]
-        (folder / f"{first:020}.log").write_bytes(b"".join(lines))
-    (folder / "abandoned").mkdir()
-    (folder / "new.tmp").write_bytes(b"{")
+        lines = [make_header(base), *LINES[first + 1 : last + 2], make_footer(state_at(last))]
+        (directory / f"{first:020}.log").write_bytes(b"".join(lines))
+    (directory / "abandoned").mkdir()
+    (directory / "new.tmp").write_bytes(b"{")
 
 
 @pytest.mark.parametrize("subdirectory", ["", "log", "data/log"])
 def test_replay_finds_segments_in_log_or_home_directory(tmp_path, subdirectory):
-    segments(tmp_path / "home" / subdirectory if subdirectory else tmp_path / "home")
-    assert item_of(str(tmp_path / "home"), check=True) == item_of(str(tmp_path / "home"))
-    assert item_of(str(tmp_path / "home"))["state"] == state_at(5).dump()
+    write_segments(tmp_path / "home" / subdirectory if subdirectory else tmp_path / "home")
+    assert replay_item(str(tmp_path / "home"), check=True) == replay_item(str(tmp_path / "home"))
+    assert replay_item(str(tmp_path / "home"))["state"] == state_at(5).dump()
 
 
 def test_replay_reads_stdin(tmp_path, monkeypatch):
@@ -126,7 +126,7 @@ def test_missing_file_and_empty_directory_are_rejected(tmp_path):
 def test_hint_lists_all_homes_in_parent_directory(tmp_path):
     for name in ("b 1", "a"):
         (tmp_path / "all" / name / "data" / "log").mkdir(parents=True)
-        (tmp_path / "all" / name / "data" / "log" / f"{0:020}.log").write_bytes(WHOLE)
+        (tmp_path / "all" / name / "data" / "log" / f"{0:020}.log").write_bytes(FULL_LOG)
     (tmp_path / "all" / "other").mkdir()
     with pytest.raises(BadDataError, match="but its subdirectories do") as caught:
         replay(str(tmp_path / "all"))
@@ -155,17 +155,17 @@ def test_skip_bad_gives_up_on_endless_garbage(monkeypatch):
 
 # Torn tails
 
-TWO_LAST = len(LINES[-2]) + len(LINES[-1])
-WHOLE = b"".join(LINES)
+LAST_TWO_BYTES = len(LINES[-2]) + len(LINES[-1])
+FULL_LOG = b"".join(LINES)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("zeros", [0, 4096])
 def test_truncation_in_last_two_records_is_a_torn_tail(tmp_path, zeros):
     file = tmp_path / "some.log"
-    ends = [len(WHOLE) - TWO_LAST, len(WHOLE) - len(LINES[-1]), len(WHOLE)]
-    for cut in range(ends[0], len(WHOLE) + 1):
-        file.write_bytes(WHOLE[:cut] + b"\0" * zeros)
+    ends = [len(FULL_LOG) - LAST_TWO_BYTES, len(FULL_LOG) - len(LINES[-1]), len(FULL_LOG)]
+    for cut in range(ends[0], len(FULL_LOG) + 1):
+        file.write_bytes(FULL_LOG[:cut] + b"\0" * zeros)
         result = replay(str(file), check=True)
         item, n_complete = result["item"], sum(cut >= end - 1 for end in ends)
         assert result["exit_code"] == 0
@@ -178,11 +178,11 @@ def test_truncation_in_last_two_records_is_a_torn_tail(tmp_path, zeros):
             assert torn["path"] == str(file)
             assert torn["offset"] + torn["bytes"] == cut + zeros
             assert replay(str(file), strict=True)["exit_code"] == 12
-    assert file.read_bytes() == WHOLE + b"\0" * zeros, "replay must not modify the log"
+    assert file.read_bytes() == FULL_LOG + b"\0" * zeros, "replay must not modify the log"
 
 
 def test_empty_newest_segment_is_a_torn_tail(tmp_path):
-    segments(tmp_path / "log")
+    write_segments(tmp_path / "log")
     (tmp_path / "log" / f"{6:020}.log").write_bytes(b"")
     result = replay(str(tmp_path / "log"))
     assert result["exit_code"] == 0
@@ -194,12 +194,12 @@ def test_empty_newest_segment_is_a_torn_tail(tmp_path):
 
 
 @pytest.mark.parametrize("number", range(1, 5))
-def test_corruption_error_includes_record_and_offset(log, number):
+def test_corruption_error_includes_record_and_offset(write_log, number):
     offset = len(b"".join(LINES[:number]))
     for position in range(offset, offset + len(LINES[number]) - 1, 7):
-        corrupt = bytearray(WHOLE)
+        corrupt = bytearray(FULL_LOG)
         corrupt[position] ^= 1
-        path = log(bytes(corrupt))
+        path = write_log(bytes(corrupt))
         with pytest.raises(BadDataError) as caught:
             replay(path)
         assert caught.value.exit_code == 12
@@ -213,19 +213,19 @@ def test_corruption_error_includes_record_and_offset(log, number):
     assert result["item"]["events"] == 5, "later records are still read"
 
 
-def test_invalid_header_is_rejected_unless_skipped(log):
+def test_invalid_header_is_rejected_unless_skipped(write_log):
     bad = encode_header(
         SegmentHeader(
             version="1", cluster_id="c", node_id="a", base_index=3, base_term=0, state_hash="", state={"index": 2}
         )
     )
     with pytest.raises(BadDataError, match="line 1, byte 0"):
-        replay(log(bad, *LINES[1:]))
-    assert item_of(log(bad, *LINES[1:]), skip_bad=True)["state"] == state_at(5).dump()
+        replay(write_log(bad, *LINES[1:]))
+    assert replay_item(write_log(bad, *LINES[1:]), skip_bad=True)["state"] == state_at(5).dump()
 
 
-def test_unknown_event_is_rejected_unless_skipped(log):
-    path = log(*LINES, UNKNOWN, encode_record(a_record(LATE, 7, seconds=7)))
+def test_unknown_event_is_rejected_unless_skipped(write_log):
+    path = write_log(*LINES, UNKNOWN_EVENT_LINE, encode_record(make_record(LATE_JOIN, 7, seconds=7)))
     with pytest.raises(BadDataError, match="unknown event type 'Moon'"):
         replay(path)
     result = replay(path, skip_unknown=True, check=True)
@@ -239,27 +239,27 @@ def test_unknown_event_is_rejected_unless_skipped(log):
 
 
 @pytest.mark.parametrize("at", range(6))
-def test_replay_returns_state_at_index(tmp_path, log, at):
-    segments(tmp_path / "log")
-    for path in (log(*LINES), str(tmp_path / "log")):
+def test_replay_returns_state_at_index(tmp_path, write_log, at):
+    write_segments(tmp_path / "log")
+    for path in (write_log(*LINES), str(tmp_path / "log")):
         result = replay(path, at=at)
         assert result["revision"] == at
         assert result["item"]["state"] == state_at(at).dump()
 
 
-def test_missing_index_raises_not_found(log):
+def test_missing_index_raises_not_found(write_log):
     with pytest.raises(NotFoundError, match="has no record 6; the last record is 5"):
-        replay(log(*LINES), at=6)
+        replay(write_log(*LINES), at=6)
     with pytest.raises(NotFoundError, match="has no record 2: it has a gap after record 1"):
-        replay(log(*LINES[:3], *LINES[4:]), at=2)
+        replay(write_log(*LINES[:3], *LINES[4:]), at=2)
     with pytest.raises(NotFoundError, match="begins at record 3, after 1"):
-        replay(log(header(state_at(2)), *LINES[4:]), at=1)
+        replay(write_log(make_header(state_at(2)), *LINES[4:]), at=1)
 
 
 # Exit codes
 
-WRONG = [closing(state_at(5), "0" * 64)]
-STALE = [encode_record(a_record(LATE, 6, seconds=600))]
+BAD_HASH = [make_footer(state_at(5), "0" * 64)]
+STALE = [encode_record(make_record(LATE_JOIN, 6, seconds=600))]
 TORN = [b'{"index":']
 
 
@@ -269,34 +269,34 @@ TORN = [b'{"index":']
         ([], {"check": True}, 0),
         (STALE, {}, 0),
         (STALE, {"check": True}, 1),
-        (WRONG, {}, 13),
-        (WRONG + STALE, {"check": True}, 13),
-        (WRONG + STALE + TORN, {"check": True}, 13),
-        (WRONG + STALE + TORN, {"check": True, "strict": True}, 12),
+        (BAD_HASH, {}, 13),
+        (BAD_HASH + STALE, {"check": True}, 13),
+        (BAD_HASH + STALE + TORN, {"check": True}, 13),
+        (BAD_HASH + STALE + TORN, {"check": True, "strict": True}, 12),
         (TORN, {"strict": True}, 12),
         ([], {"strict": True}, 0),
     ],
 )
-def test_exit_code_precedence_is_bad_data_diverged_failed(log, lines, options, code):
-    assert replay(log(*LINES, *lines), **options)["exit_code"] == code
+def test_exit_code_precedence_is_bad_data_diverged_failed(write_log, lines, options, code):
+    assert replay(write_log(*LINES, *lines), **options)["exit_code"] == code
 
 
-def test_check_reports_stale_runner(log):
-    (finding,) = item_of(log(*LINES, *STALE), check=True)["findings"]
+def test_check_reports_stale_runner(write_log):
+    (finding,) = replay_item(write_log(*LINES, *STALE), check=True)["findings"]
     assert finding["kind"] == "stale_runner"
     assert (finding["id"], finding["since_index"], finding["until_index"]) == ("i-0", 5, None)
     assert finding["events"] == [1, 2, 3, 4]
     assert finding["remedy"] == "exo runners forget i-0"
 
 
-def test_remedy_shell_quotes_ids_from_log(log):
+def test_remedy_shell_quotes_ids_from_log(write_log):
     state, name = state_at(3), "x;touch PWNED;#"
     state.runners = {name: state.runners["i-0"]}
-    late = [encode_record(a_record(LATE, index, seconds=index * 100)) for index in (4, 5)]
-    (finding,) = item_of(log(header(state), *late), check=True)["findings"]
+    late = [encode_record(make_record(LATE_JOIN, index, seconds=index * 100)) for index in (4, 5)]
+    (finding,) = replay_item(write_log(make_header(state), *late), check=True)["findings"]
     assert finding["remedy"] == f"exo runners forget '{name}'"
 
 
-def test_fully_corrupt_log_is_rejected_despite_skip_bad(log):
+def test_fully_corrupt_log_is_rejected_despite_skip_bad(write_log):
     with pytest.raises(BadDataError, match="contains no event log"):
-        replay(log(b"\x80garbage\n", b"more\n"), skip_bad=True)
+        replay(write_log(b"\x80garbage\n", b"more\n"), skip_bad=True)

@@ -23,25 +23,25 @@ from exo_cli.engine.replay import replay
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
 LLAMA = "mlx-community/Llama-3.2-1B-Instruct-4bit"
-LOST = "d23f0824128b2f330c5c7fd0a6a3a450"
+LOST_NODE = "d23f0824128b2f330c5c7fd0a6a3a450"
 EXPECTED = {
     "clean.bin": [],
     "stale-after-crash.bin": [("stale_runner", "runner-2217beaddbc496cb", 74)],
     "node-lost.bin.zst": [
         ("stale_runner", "runner-795e8229451abd81", 96),
         ("orphan_task", "task-48db40af72158370", 97),
-        ("ghost_download", f"{LOST}/{LLAMA}", 100),
+        ("ghost_download", f"{LOST_NODE}/{LLAMA}", 100),
     ],
     "late-status.bin": [("stale_runner", "runner-8ca8181166d22876", 46)],
 }
 
 
-def frames(events):
+def encode_frames(events):
     bodies = [msgpack.packb(event) for event in events]
     return b"".join(len(body).to_bytes(4, "big") + body for body in bodies)
 
 
-def events_in(name):
+def load_events(name):
     raw = (RECORDINGS / name).read_bytes()
     raw = zstandard.ZstdDecompressor().decompressobj().decompress(raw) if name.endswith(".zst") else raw
     events, offset = [], 0
@@ -52,14 +52,14 @@ def events_in(name):
     return events
 
 
-def findings(answer):
-    return [(finding["kind"], finding["id"], finding["since_index"]) for finding in answer["item"]["findings"]]
+def summarize_findings(result):
+    return [(finding["kind"], finding["id"], finding["since_index"]) for finding in result["item"]["findings"]]
 
 
 @pytest.mark.parametrize(("name", "expected"), EXPECTED.items())
 def test_check_finds_exactly_the_known_faults(name, expected):
     result = replay(str(RECORDINGS / name), check=True)
-    assert findings(result) == expected
+    assert summarize_findings(result) == expected
     assert result["exit_code"] == (1 if expected else 0)
     assert all(finding["until_index"] is None for finding in result["item"]["findings"])
     for finding in result["item"]["findings"]:
@@ -70,15 +70,17 @@ def test_check_finds_exactly_the_known_faults(name, expected):
 @pytest.mark.parametrize("name", EXPECTED)
 def test_replayed_state_matches_upstream_final_state(name):
     result = replay(str(RECORDINGS / name))
-    assert ours(result["item"]["state"]) == theirs(json.loads(final_state(name).read_text()))
-    assert result["revision"] == json.loads(final_state(name).read_text())["lastEventAppliedIdx"]
+    assert normalize_native_state(result["item"]["state"]) == normalize_upstream_state(
+        json.loads(final_state_path(name).read_text())
+    )
+    assert result["revision"] == json.loads(final_state_path(name).read_text())["lastEventAppliedIdx"]
 
 
-def final_state(name):
+def final_state_path(name):
     return RECORDINGS / f"{name.split('.')[0]}.final-state.json"
 
 
-def ours(state):
+def normalize_native_state(state):
     return {
         "runners": {
             runner_id: (entry["status"]["type"], entry["status"].get("error_message"))
@@ -107,38 +109,38 @@ def ours(state):
     }
 
 
-def theirs(state):
-    def only(tagged):
+def normalize_upstream_state(state):
+    def untag(tagged):
         [(kind, inner)] = tagged.items()
         return kind, inner
 
     def shards(instance):
         assignments = instance["shardAssignments"]
         for node_id, runner_id in assignments["nodeToRunner"].items():
-            _, shard = only(assignments["runnerToShard"][runner_id])
+            _, shard = untag(assignments["runnerToShard"][runner_id])
             yield node_id, (runner_id, shard["startLayer"], shard["endLayer"])
 
-    def bytes_of(kind, inner):
+    def get_progress(kind, inner):
         total = inner.get("downloadProgress", inner)["total"]["inBytes"]
         done = total if kind == "DownloadCompleted" else inner.get("downloadProgress", inner)["downloaded"]["inBytes"]
         return (kind, done, total)
 
-    downloads = [(node, *only(entry)) for node, entries in state["downloads"].items() for entry in entries]
+    downloads = [(node, *untag(entry)) for node, entries in state["downloads"].items() for entry in entries]
     return {
         "runners": {
-            runner_id: (only(entry)[0], only(entry)[1].get("errorMessage"))
+            runner_id: (untag(entry)[0], untag(entry)[1].get("errorMessage"))
             for runner_id, entry in state["runners"].items()
         },
         "instances": {
-            instance_id: (only(entry)[1]["shardAssignments"]["modelId"], dict(shards(only(entry)[1])))
+            instance_id: (untag(entry)[1]["shardAssignments"]["modelId"], dict(shards(untag(entry)[1])))
             for instance_id, entry in state["instances"].items()
         },
         "downloads": {
-            (node, only(inner["shardMetadata"])[1]["modelCard"]["modelId"]): bytes_of(kind, inner)
+            (node, untag(inner["shardMetadata"])[1]["modelCard"]["modelId"]): get_progress(kind, inner)
             for node, kind, inner in downloads
         },
         "tasks": {
-            task_id: (only(entry)[0], only(entry)[1]["taskStatus"], only(entry)[1]["instanceId"])
+            task_id: (untag(entry)[0], untag(entry)[1]["taskStatus"], untag(entry)[1]["instanceId"])
             for task_id, entry in state["tasks"].items()
         },
         "nodes": set(state["topology"]["nodes"]),
@@ -150,9 +152,9 @@ def theirs(state):
     "form", ["array", "pretty array", "compressed array", "compressed frames", "two frames", "piped"]
 )
 def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypatch):
-    events = events_in(name)
+    events = load_events(name)
     text = json.dumps(events, indent=2 if form == "pretty array" else None).encode()
-    framed = frames(events)
+    framed = encode_frames(events)
     halves = [zstandard.compress(framed[: len(framed) // 3]), zstandard.compress(framed[len(framed) // 3 :])]
     contents = {
         "array": text, "pretty array": text, "compressed array": zstandard.compress(text),
@@ -164,7 +166,10 @@ def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypat
         monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BufferedReader(io.BytesIO(contents))))
     result = replay("-" if form == "piped" else str(path), check=True)
     reference = replay(str(RECORDINGS / name), check=True)
-    assert (findings(result), result["item"]["state_hash"]) == (EXPECTED[name], reference["item"]["state_hash"])
+    assert (summarize_findings(result), result["item"]["state_hash"]) == (
+        EXPECTED[name],
+        reference["item"]["state_hash"],
+    )
 
 
 def test_every_upstream_event_type_is_known():
@@ -182,9 +187,9 @@ def test_every_upstream_event_type_is_known():
 
 
 def test_legacy_runner_deleted_event_is_a_shutdown(tmp_path):
-    events = events_in("stale-after-crash.bin")
+    events = load_events("stale-after-crash.bin")
     path = tmp_path / "events.bin"
-    path.write_bytes(frames([*events, {"RunnerDeleted": {"runner_id": "runner-2217beaddbc496cb"}}]))
+    path.write_bytes(encode_frames([*events, {"RunnerDeleted": {"runner_id": "runner-2217beaddbc496cb"}}]))
     result = replay(str(path), check=True)
     assert result["item"]["state"]["runners"] == {}
     assert (result["item"]["findings"], result["exit_code"]) == ([], 0)
@@ -197,7 +202,7 @@ def test_untranslated_data_is_counted_in_notes():
 
 def test_unknown_events_are_counted_or_rejected_when_strict(tmp_path):
     path = tmp_path / "events.bin"
-    path.write_bytes(frames([*events_in("clean.bin")[:5], {"Moon": {}}, *events_in("clean.bin")[5:]]))
+    path.write_bytes(encode_frames([*load_events("clean.bin")[:5], {"Moon": {}}, *load_events("clean.bin")[5:]]))
     result = replay(str(path), check=True)
     assert (result["item"]["notes"]["unknown_events"], result["revision"]) == (1, 78)
     with pytest.raises(BadDataError, match=r"record 5 .*'Moon'"):
@@ -205,19 +210,19 @@ def test_unknown_events_are_counted_or_rejected_when_strict(tmp_path):
 
 
 def test_replay_at_index_matches_fold_of_prefix(tmp_path):
-    events = events_in("node-lost.bin.zst")
+    events = load_events("node-lost.bin.zst")
     path = tmp_path / "cut.bin"
     for index in range(0, len(events), 7):
-        path.write_bytes(frames(events[: index + 1]))
+        path.write_bytes(encode_frames(events[: index + 1]))
         item = replay(str(RECORDINGS / "node-lost.bin.zst"), at=index)["item"]
         assert item["state_hash"] == replay(str(path))["item"]["state_hash"]
 
 
 @pytest.mark.parametrize("cut", [1, 3, 4, 5, 100])
 def test_truncated_recording_is_read_up_to_torn_tail(tmp_path, cut):
-    events = events_in("clean.bin")
+    events = load_events("clean.bin")
     path = tmp_path / "events.bin"
-    path.write_bytes(frames(events) + frames(events[:1])[:cut])
+    path.write_bytes(encode_frames(events) + encode_frames(events[:1])[:cut])
     item = replay(str(path))["item"]
     assert (item["events"], item["torn_tail"]["bytes"]) == (78, cut)
     path.write_bytes(json.dumps(events).encode()[: -cut - 1])
@@ -227,8 +232,8 @@ def test_truncated_recording_is_read_up_to_torn_tail(tmp_path, cut):
 @pytest.mark.parametrize("record", [0, 10, 77])
 @pytest.mark.parametrize("bit", [16, 20, 22, 28])
 def test_corrupt_length_prefix_is_not_a_torn_tail(tmp_path, record, bit):
-    events = events_in("clean.bin")
-    raw, offset = bytearray(frames(events)), len(frames(events[:record]))
+    events = load_events("clean.bin")
+    raw, offset = bytearray(encode_frames(events)), len(encode_frames(events[:record]))
     raw[offset + 3 - bit // 8] ^= 1 << bit % 8
     path = tmp_path / "events.bin"
     path.write_bytes(raw)
@@ -247,7 +252,7 @@ def test_large_event_needs_few_decode_attempts(tmp_path, monkeypatch):
 
 
 def test_lone_surrogate_becomes_replacement_character(tmp_path):
-    text = json.dumps(events_in("stale-after-crash.bin")).replace("Terminated (signal 9)", r"\ud800 \ud83d\ude00")
+    text = json.dumps(load_events("stale-after-crash.bin")).replace("Terminated (signal 9)", r"\ud800 \ud83d\ude00")
     path = tmp_path / "events.json"
     path.write_text(text)
     assert "\ufffd \U0001f600" in replay(str(path), check=True)["item"]["findings"][0]["why"]
@@ -264,11 +269,11 @@ GARBAGE = {
     "a map as a key": (3).to_bytes(4, "big") + b"\x81\x80\x01",
     "numbers": b"[1, 2, 3]",
     "zeros": bytes(100_000),
-    "half a record": frames([{"TestEvent": {}}])[:-3],
+    "half a record": encode_frames([{"TestEvent": {}}])[:-3],
     "endless whitespace": b"[" + b" " * (9 << 20),
     "half a header": b'{"kind":"exo-log","format":1',
     "unterminated string": b'[{"Moon": {"text": "' + b"a" * (20 << 20),
-    "huge array": frames([{"Moon": {"parts": [[]] * (2 << 20)}}]),
+    "huge array": encode_frames([{"Moon": {"parts": [[]] * (2 << 20)}}]),
     "not utf-8": b'[{"TestEvent": "\xff\xfe"}]',
     "no comma": b'[{"TestEvent": {}} {"TestEvent": {}}]',
     "truncated zstd": zstandard.compress(bytes(1000))[:-5],
@@ -279,7 +284,7 @@ GARBAGE = {
         b'{"kind":"exo-log","version":"1","cluster_id":"\\ud800","node_id":"a","base_index":-1,"base_term":0,'
         b'"state_hash":"","state":{}}'
     ),
-    "bad id": frames([{"TaskDeleted": {"task_id": "\x1b[31m"}}]),
+    "bad id": encode_frames([{"TaskDeleted": {"task_id": "\x1b[31m"}}]),
 }
 
 
@@ -313,7 +318,7 @@ def test_decompression_bomb_uses_bounded_memory(tmp_path):
     ("kind", "field"), [("NodeDownloadProgress", "in_bytes"), ("InstanceCreated", "context_length")]
 )
 def test_infinite_number_is_a_skippable_bad_event(tmp_path, kind, field):
-    events = events_in("clean.bin")
+    events = load_events("clean.bin")
     index = next(n for n, event in enumerate(events) if kind in event)
     bad = re.sub(rf'"{field}": [0-9]+', f'"{field}": 1e999', json.dumps(events[index]))
     path = tmp_path / "events.json"
@@ -327,23 +332,25 @@ def test_deeply_nested_node_id_is_a_skippable_bad_event(tmp_path):
     path = tmp_path / "events.bin"
     for depth in range(850, 1020, 10):
         body = b"\x81\xacNodeTimedOut\x81\xa7node_id" + b"\x91" * depth + b"\x00"
-        path.write_bytes(len(body).to_bytes(4, "big") + body + frames(events_in("clean.bin")))
+        path.write_bytes(len(body).to_bytes(4, "big") + body + encode_frames(load_events("clean.bin")))
         assert replay(str(path), skip_bad=True)["revision"] == 78
 
 
 def test_invalid_node_facts_do_not_affect_later_events(tmp_path):
-    events = events_in("clean.bin")
+    events = load_events("clean.bin")
     facts_event = next(event for event in events if "ram_total" in json.dumps(event))
     bad = json.loads(re.sub(r'"in_bytes": [0-9]+', '"in_bytes": "much"', json.dumps(facts_event)))
     path = tmp_path / "events.bin"
-    path.write_bytes(frames([bad, *events]))
+    path.write_bytes(encode_frames([bad, *events]))
     assert replay(str(path), skip_bad=True)["item"]["notes"]["damaged_events"] == 1
 
 
 @pytest.mark.parametrize("seed", range(60))
 def test_random_corruption_raises_only_bad_data_error(tmp_path, seed):
     rng = random.Random(seed)
-    original = frames(events_in("late-status.bin")) if seed % 3 else json.dumps(events_in("clean.bin")).encode()
+    original = (
+        encode_frames(load_events("late-status.bin")) if seed % 3 else json.dumps(load_events("clean.bin")).encode()
+    )
     raw = bytearray(original if seed % 4 else zstandard.compress(original))
     for _ in range(rng.randint(1, 8)):
         start = rng.randrange(len(raw))
@@ -372,12 +379,12 @@ def test_normal_startup_is_never_reported_as_deadlock(name):
 
 def test_upstream_planner_deadlock_is_detected(tmp_path):
     """A rank fails and restarts while its sibling is busy, after which no planner rule applies."""
-    events = events_in("stale-after-crash.bin")[:73]
+    events = load_events("stale-after-crash.bin")[:73]
     runner = "runner-2217beaddbc496cb"
     idle = {"RunnerStatusUpdated": {"runner_id": runner, "runner_status": {"RunnerIdle": {}}}}
     shutdown = {"RunnerStatusUpdated": {"runner_id": runner, "runner_status": {"RunnerShutdown": {}}}}
     path = tmp_path / "events.bin"
-    path.write_bytes(frames([*events, shutdown, idle]))
+    path.write_bytes(encode_frames([*events, shutdown, idle]))
     result = replay(str(path), check=True)
     assert [(finding["kind"], finding["id"]) for finding in result["item"]["findings"]] == [
         ("no_progress", "instance-3898d190f9ebdacc")

@@ -19,7 +19,7 @@ from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.store import ModelStore
-from tests.support.builders import a_card, a_node, a_state, an_instance
+from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 
 
 def test_streaming_methods_match_handlers_that_emit():
@@ -41,8 +41,8 @@ def test_streaming_methods_match_handlers_that_emit():
     ],
 )
 async def test_image_request_is_not_routed_to_text_engine(engines, code, message, tmp_path):
-    instances = [an_instance(name, card=a_card(name), engine=engine) for name, engine in engines.items()]
-    state = a_state(instances=instances, runners={f"{name}-0": "Ready" for name in engines})
+    instances = [make_instance(name, card=make_card(name), engine=engine) for name, engine in engines.items()]
+    state = make_state(instances=instances, runners={f"{name}-0": "Ready" for name in engines})
     replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
     handlers = GenerationHandlers(SimpleNamespace(state=state, replica=replica, store=ModelStore(tmp_path)))
     with pytest.raises(NotFoundError, match=message) as caught:
@@ -51,8 +51,8 @@ async def test_image_request_is_not_routed_to_text_engine(engines, code, message
 
 
 async def test_router_resolves_short_model_name():
-    instance = an_instance("i", card=a_card("mlx-community/Qwen3-4B-4bit"))
-    node = SimpleNamespace(state=a_state(instances=[instance], runners={"i-0": "Ready"}), node_id="a")
+    instance = make_instance("i", card=make_card("mlx-community/Qwen3-4B-4bit"))
+    node = SimpleNamespace(state=make_state(instances=[instance], runners={"i-0": "Ready"}), node_id="a")
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
         rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
         assert rank_0.instance == instance
@@ -71,7 +71,7 @@ async def test_place_explains_why_committed_instance_is_missing(autojump_clock, 
 
     node = SimpleNamespace(
         node_id="a",
-        state=a_state(nodes={"a": a_node("a")}),
+        state=make_state(nodes={"a": make_node_facts("a")}),
         submit=submit,
         wait_changed=trio.sleep,
         engine_name=lambda engine: engine,
@@ -84,52 +84,52 @@ async def test_place_explains_why_committed_instance_is_missing(autojump_clock, 
         await InstanceHandlers(node).place({"model": "m", "engine": "scripted:x"}, None)
 
 
-class Log:
+class RunnerLog:
     """Write a runner log file and read it through the `runner_logs` method."""
 
     def __init__(self, folder: Path):
         self.path = folder / "i-a-0.log"
-        self.told: list[str] = []
+        self.lines: list[str] = []
         self._node = SimpleNamespace(state=State(), node_id="n-a", runner_log_dir=folder)
 
-    async def tell(self, event):
-        self.told.append(event["text"])
+    async def emit(self, event):
+        self.lines.append(event["text"])
 
     async def run(self, **params):
-        await LogFileHandlers(self._node).runner_logs({"runner_id": "i-a-0", **params}, self.tell)
+        await LogFileHandlers(self._node).runner_logs({"runner_id": "i-a-0", **params}, self.emit)
 
-    async def until(self, *lines):
+    async def wait_for_lines(self, *lines):
         with trio.fail_after(5):
-            while self.told != list(lines):  # noqa: ASYNC110 - a list has no event
+            while self.lines != list(lines):  # noqa: ASYNC110 - a list has no event
                 await trio.sleep(0.01)
 
-    def add(self, data: bytes):
+    def append(self, data: bytes):
         with self.path.open("ab") as file:
             file.write(data)
 
 
 @pytest.fixture
 def log(tmp_path):
-    return Log(tmp_path)
+    return RunnerLog(tmp_path)
 
 
 @pytest.mark.parametrize(("lines", "expected"), [(2, ["b", "c"]), (9, ["", "a", "b", "c"]), (0, []), (-1, [])])
 async def test_tail_includes_unterminated_last_line(log, lines, expected):
-    log.add(b"\na\nb\nc")
+    log.append(b"\na\nb\nc")
     await log.run(lines=lines)
-    assert log.told == expected
+    assert log.lines == expected
 
 
 async def test_follow_emits_whole_lines_across_partial_writes_and_rotation(log):
-    log.add(b"old\nhal")
+    log.append(b"old\nhal")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: log.run(follow=True))
-        await log.until("old")
-        log.add("f \N{SNOWMAN}".encode()[:-1])
+        await log.wait_for_lines("old")
+        log.append("f \N{SNOWMAN}".encode()[:-1])
         await trio.sleep(0.6)
-        log.add("\N{SNOWMAN}\nnext".encode()[2:])
-        await log.until("old", "half \N{SNOWMAN}")
+        log.append("\N{SNOWMAN}\nnext".encode()[2:])
+        await log.wait_for_lines("old", "half \N{SNOWMAN}")
         log.path.rename(log.path.with_suffix(".log.1"))
-        log.add(b"n\n")
-        await log.until("old", "half \N{SNOWMAN}", "next", "n")
+        log.append(b"n\n")
+        await log.wait_for_lines("old", "half \N{SNOWMAN}", "next", "n")
         nursery.cancel_scope.cancel()

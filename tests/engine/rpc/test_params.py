@@ -19,12 +19,12 @@ RUNNERS = [
 ]
 
 
-def a_node(wanted):
-    return resolve_node(wanted, NODES)["node_id"]
+def resolve_node_id(query):
+    return resolve_node(query, NODES)["node_id"]
 
 
-def a_restart(wanted):
-    return resolve_item(wanted, RUNNERS, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id")
+def resolve_restart_target(query):
+    return resolve_item(query, RUNNERS, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id")
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def a_restart(wanted):
     [("n-aa1", "n-aa1"), ("big", "n-aa1"), ("n-b", "n-bb3"), ("bi", "n-aa1"), ("odd", "laptop-9")],
 )
 def test_resolution_prefers_id_then_name_then_prefix(query, node_id):
-    assert a_node(query) == node_id
+    assert resolve_node_id(query) == node_id
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_resolution_prefers_id_then_name_then_prefix(query, node_id):
 )
 def test_ambiguous_node_lists_candidates(query, candidates):
     with pytest.raises(UsageError) as caught:
-        a_node(query)
+        resolve_node_id(query)
     assert (caught.value.code, caught.value.exit_code) == ("ambiguous", 2)
     assert caught.value.message.splitlines()[1:] == [f"  {candidate}" for candidate in candidates]
 
@@ -49,17 +49,17 @@ def test_ambiguous_node_lists_candidates(query, candidates):
 @pytest.mark.parametrize("query", ["", "n-x", "BIG"])
 def test_unknown_node_is_not_found(query):
     with pytest.raises(NotFoundError):
-        a_node(query)
+        resolve_node_id(query)
 
 
 @pytest.mark.parametrize("query", ["i-a", "i-a-1", "i-a-"])
 def test_runners_of_same_instance_resolve_to_single_target(query):
-    assert a_restart(query)["instance_id"] == "i-a"
+    assert resolve_restart_target(query)["instance_id"] == "i-a"
 
 
 def test_runners_of_different_instances_are_ambiguous():
     with pytest.raises(UsageError, match="ambiguous"):
-        a_restart("i-")
+        resolve_restart_target("i-")
 
 
 INSTANCES = [

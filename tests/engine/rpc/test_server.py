@@ -16,7 +16,7 @@ from exo_cli.engine.rpc.server import ControlServer
 
 
 @asynccontextmanager
-async def a_server(tmp_path, **methods):
+async def run_server(tmp_path, **methods):
     server = ControlServer(tmp_path / "control.sock", lambda: {"product": "test"}, methods)
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve)
@@ -24,55 +24,55 @@ async def a_server(tmp_path, **methods):
         nursery.cancel_scope.cancel()
 
 
-async def connected(server):
+async def connect(server):
     stream = await trio.open_unix_socket(server.path)
     assert b"hello" in await stream.receive_some(4096)
     return stream
 
 
-def asked(number, method, **fields):
-    return json.dumps({"id": number, "method": method, **fields}).encode() + b"\n"
+def encode_request(request_id, method, **fields):
+    return json.dumps({"id": request_id, "method": method, **fields}).encode() + b"\n"
 
 
-async def until(condition):
+async def wait_until(condition):
     with trio.fail_after(5):
         while not condition():  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
 
 
-async def flood(_params, tell):
+async def flood(_params, emit):
     while True:
-        await tell({"type": "line", "text": "x" * 1000})
+        await emit({"type": "line", "text": "x" * 1000})
 
 
 async def test_server_survives_client_reset_with_unread_events(tmp_path):
-    async with a_server(tmp_path, flood=flood) as server:
-        stream = await connected(server)
-        await stream.send_all(asked(1, "flood"))
+    async with run_server(tmp_path, flood=flood) as server:
+        stream = await connect(server)
+        await stream.send_all(encode_request(1, "flood"))
         await stream.receive_some(10)
         # Send a reset, as the kernel does when a process is killed with unread data.
         stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         stream.socket.close()
-        await until(lambda: server.connections == 0)
-        await (await connected(server)).aclose()
+        await wait_until(lambda: server.connections == 0)
+        await (await connect(server)).aclose()
 
 
 async def test_cancel_in_same_chunk_as_request_is_honored(tmp_path):
     calls, handler_exited = [], trio.Event()
 
-    async def wait(_params, _tell):
+    async def wait(_params, _emit):
         calls.append(1)
         try:
             await trio.sleep_forever()
         finally:
             handler_exited.set()
 
-    async def quick(_params, _tell):
+    async def quick(_params, _emit):
         return {"quick": True}
 
-    async with a_server(tmp_path, wait=wait, quick=quick) as server:
-        stream = await connected(server)
-        await stream.send_all(asked(1, "wait") + b'{"id":1,"cancel":true}\n' + asked(2, "quick"))
+    async with run_server(tmp_path, wait=wait, quick=quick) as server:
+        stream = await connect(server)
+        await stream.send_all(encode_request(1, "wait") + b'{"id":1,"cancel":true}\n' + encode_request(2, "quick"))
         with trio.fail_after(5):
             assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {"quick": True}}
             if calls:
@@ -81,17 +81,17 @@ async def test_cancel_in_same_chunk_as_request_is_honored(tmp_path):
 
 
 async def test_timeout_during_emit_still_delivers_error_frame(tmp_path):
-    async def late(_params, tell):
+    async def late(_params, emit):
         with trio.move_on_after(0.05):
-            await flood(_params, tell)
+            await flood(_params, emit)
         with trio.CancelScope() as scope:
             scope.cancel()
-            await tell({"type": "line", "text": "emitted after cancellation"})
+            await emit({"type": "line", "text": "emitted after cancellation"})
         raise WaitTimeoutError("out of time")
 
-    async with a_server(tmp_path, late=late) as server:
-        stream = await connected(server)
-        await stream.send_all(asked(1, "late"))
+    async with run_server(tmp_path, late=late) as server:
+        stream = await connect(server)
+        await stream.send_all(encode_request(1, "late"))
         await trio.sleep(0.1)  # Do not read, so the timeout expires mid-frame.
         buffer = bytearray()
         with trio.fail_after(5):
@@ -105,16 +105,16 @@ async def test_timeout_during_emit_still_delivers_error_frame(tmp_path):
 async def test_disconnect_cancels_running_request(tmp_path):
     handler_exited = trio.Event()
 
-    async def wait(_params, tell):
+    async def wait(_params, emit):
         try:
-            await tell({"type": "begun"})
+            await emit({"type": "begun"})
             await trio.sleep_forever()
         finally:
             handler_exited.set()
 
-    async with a_server(tmp_path, wait=wait) as server:
-        stream = await connected(server)
-        await stream.send_all(asked(1, "wait"))
+    async with run_server(tmp_path, wait=wait) as server:
+        stream = await connect(server)
+        await stream.send_all(encode_request(1, "wait"))
         await stream.receive_some(4096)
         await stream.aclose()
         with trio.fail_after(5):
@@ -122,13 +122,13 @@ async def test_disconnect_cancels_running_request(tmp_path):
 
 
 async def test_validation_error_names_field(tmp_path):
-    async def chat(params, _tell):
+    async def chat(params, _emit):
         return ChatParams.model_validate(params).model_dump()
 
-    async with a_server(tmp_path, chat=chat) as server:
-        stream = await connected(server)
+    async with run_server(tmp_path, chat=chat) as server:
+        stream = await connect(server)
         invalid_params = {"messages": [{"role": "user", "content": "hi"}], "stop": [""]}
-        await stream.send_all(asked(1, "chat", params=invalid_params))
+        await stream.send_all(encode_request(1, "chat", params=invalid_params))
         error = json.loads(await stream.receive_some(4096))["error"]
         assert (error["exit"], error["message"]) == (2, "stop.0: string should have at least 1 character")
         await stream.aclose()
@@ -137,13 +137,13 @@ async def test_validation_error_names_field(tmp_path):
 async def test_lone_surrogates_in_params_are_replaced(tmp_path):
     texts = []
 
-    async def hear(params, _tell):
+    async def record(params, _emit):
         texts.append(params["text"])
         return {}
 
-    async with a_server(tmp_path, record=hear) as server:
-        stream = await connected(server)
-        await stream.send_all(asked(1, "record", params={"text": "na\udce9me \U0001f600 \ud83d"}))
+    async with run_server(tmp_path, record=record) as server:
+        stream = await connect(server)
+        await stream.send_all(encode_request(1, "record", params={"text": "na\udce9me \U0001f600 \ud83d"}))
         await stream.receive_some(4096)
         assert texts == ["na\ufffdme \U0001f600 \ufffd"]
         await stream.aclose()
@@ -161,29 +161,29 @@ async def test_binding_socket_does_not_affect_permissions_of_other_files(tmp_pat
                 await trio.lowlevel.checkpoint()
 
         nursery.start_soon(make_folders)
-        async with a_server(tmp_path) as server:
+        async with run_server(tmp_path) as server:
             assert server.path.stat().st_mode & 0o777 == 0o600
         nursery.cancel_scope.cancel()
     assert modes == {0o700}
 
 
 async def test_handler_exception_is_reported_without_closing_connection(tmp_path):
-    def failing(error):
-        async def method(_params, _tell):
+    def make_failing_method(error):
+        async def method(_params, _emit):
             raise error
 
         return method
 
     methods = {
-        "empty": failing(ValueError()),
-        "overflow": failing(OverflowError("cannot convert infinity")),
-        "lost": failing(trio.BrokenResourceError("another node is gone")),
+        "empty": make_failing_method(ValueError()),
+        "overflow": make_failing_method(OverflowError("cannot convert infinity")),
+        "lost": make_failing_method(trio.BrokenResourceError("another node is gone")),
     }
-    async with a_server(tmp_path, **methods) as server:
-        stream = await connected(server)
+    async with run_server(tmp_path, **methods) as server:
+        stream = await connect(server)
         messages = []
         for name in methods:
-            await stream.send_all(asked(1, name))
+            await stream.send_all(encode_request(1, name))
             messages.append(json.loads(await stream.receive_some(4096))["error"]["message"])
         assert messages == [
             "invalid request: ValueError",
@@ -204,11 +204,11 @@ async def test_handler_exception_is_reported_without_closing_connection(tmp_path
     ],
 )
 async def test_a_bad_request_or_response_leaves_the_connection_open(tmp_path, value, message):
-    async def method(params, _tell):
+    async def method(params, _emit):
         return {("not a JSON key",): 1} if params else {}
 
-    async with a_server(tmp_path, method=method) as server, await connected(server) as stream:
+    async with run_server(tmp_path, method=method) as server, await connect(server) as stream:
         await stream.send_all(b'{"id": 1, "method": "method", "params": {"x": %s}}\n' % value)
         assert message in json.loads(await stream.receive_some(4096))["error"]["message"]
-        await stream.send_all(asked(2, "method"))
+        await stream.send_all(encode_request(2, "method"))
         assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {}}

@@ -7,8 +7,8 @@ from exo_cli.engine.rpc.server import CLIENT_STALL_SECONDS, RpcRelay
 
 
 async def test_stream_survives_paused_client_until_stall_timeout(autojump_clock, nursery):
-    async def chat(_params, tell):
-        await tell({"type": "chunk", "text": "so"})
+    async def chat(_params, emit):
+        await emit({"type": "chunk", "text": "so"})
         await trio.sleep_forever()
 
     relay = RpcRelay(nursery, {"chat": chat})

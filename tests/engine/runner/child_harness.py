@@ -26,10 +26,10 @@ from exo_cli.engine.runner.protocol import (
     encode,
 )
 
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
-def an_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline"):
+def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline"):
     layer_ranges = load_strategy(strategy).split(layers, [1] * ranks, [layers] * ranks)
     layer_ranges = [range(*bounds) for bounds in pairwise(borders)] if borders else layer_ranges
     card = ModelCard(
@@ -48,16 +48,16 @@ def an_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strateg
     )
 
 
-def a_chat(text="hello", *, stop=(), **sampling):
+def make_chat_params(text="hello", *, stop=(), **sampling):
     return ChatParams(messages=(ChatMessage(role="user", content=text),), sampling=Sampling(**sampling), stop=stop)
 
 
-def tokens_of(report):
+def count_tokens(report):
     """Return the number of tokens in a Step report, or 0 for other reports."""
     return sum(text.tokens for text in report.texts) if isinstance(report, Step) else 0
 
 
-class Child:
+class RunnerProcess:
     """A runner subprocess. Every report read from it is appended to `reports`."""
 
     def __init__(self, *arguments, env=None, cache=None, module="exo_cli.engine.runner.child"):
@@ -84,9 +84,9 @@ class Child:
         """Kill the process if it is running and drain its pipes. Idempotent."""
         if self._process.poll() is None:
             self._process.kill()
-        self._process.wait(PATIENCE_SECONDS)
+        self._process.wait(TIMEOUT_SECONDS)
         for thread in self._threads:
-            thread.join(PATIENCE_SECONDS)
+            thread.join(TIMEOUT_SECONDS)
         for pipe in (self._process.stdin, self._process.stdout, self._process.stderr):
             with contextlib.suppress(BrokenPipeError):
                 pipe.close()
@@ -99,19 +99,19 @@ class Child:
         self._process.stdin.write(data)
         self._process.stdin.flush()
 
-    def end_of_file(self):
+    def close_stdin(self):
         self._process.stdin.close()
 
     def signal(self, number):
         os.kill(self.pid, number)
 
-    def wait(self, seconds=PATIENCE_SECONDS):
+    def wait(self, seconds=TIMEOUT_SECONDS):
         return self._process.wait(seconds)
 
     def alive(self):
         return self._process.poll() is None
 
-    def next(self, seconds=PATIENCE_SECONDS):
+    def next(self, seconds=TIMEOUT_SECONDS):
         line = self._lines.get(timeout=seconds)
         if line is None:
             raise EOFError(self.errors.decode())
@@ -119,58 +119,58 @@ class Child:
         self.reports.append(report)
         return report
 
-    def until(self, wanted, seconds=PATIENCE_SECONDS):
+    def until(self, predicate, seconds=TIMEOUT_SECONDS):
         """Read reports until one satisfies the predicate, and return it."""
         deadline = time.monotonic() + seconds
-        while not wanted(report := self.next(max(0.001, deadline - time.monotonic()))):
+        while not predicate(report := self.next(max(0.001, deadline - time.monotonic()))):
             pass
         return report
 
-    def rest(self, seconds=PATIENCE_SECONDS):
+    def read_to_eof(self, seconds=TIMEOUT_SECONDS):
         """Read until EOF and return all reports."""
         with contextlib.suppress(EOFError):
             self.until(lambda _: False, seconds)
         return self.reports
 
-    def until_status(self, name, seconds=PATIENCE_SECONDS):
+    def wait_for_status(self, name, seconds=TIMEOUT_SECONDS):
         return self.until(lambda r: isinstance(r, StatusReport) and r.status.type == name, seconds).status
 
-    def until_done(self, task_id, seconds=PATIENCE_SECONDS):
+    def wait_for_done(self, task_id, seconds=TIMEOUT_SECONDS):
         """Return the task's Done report, which may already have been read."""
 
-        def is_it(report):
+        def is_done(report):
             return isinstance(report, Done) and report.task_id == task_id
 
-        return next(filter(is_it, self.reports), None) or self.until(is_it, seconds)
+        return next(filter(is_done, self.reports), None) or self.until(is_done, seconds)
 
-    def until_tokens(self, count, seconds=PATIENCE_SECONDS):
+    def wait_for_tokens(self, count, seconds=TIMEOUT_SECONDS):
         n_tokens = 0
 
-        def enough(report):
+        def has_enough_tokens(report):
             nonlocal n_tokens
-            n_tokens += tokens_of(report)
+            n_tokens += count_tokens(report)
             return n_tokens >= count
 
-        return self.until(enough, seconds)
+        return self.until(has_enough_tokens, seconds)
 
     def make_ready(self, engine="mlx", *, model="/none", threads=1, precision="auto", **instance):
-        assigned_instance = an_instance(engine, **instance)
+        assigned_instance = make_instance(engine, **instance)
         self.send(Assign(instance=assigned_instance, runner_id="i-1-0", threads=threads, precision=precision))
         self.send(Load(model_path=str(model)), Warmup())
-        self.until_status("RunnerReady")
+        self.wait_for_status("RunnerReady")
         self.until(lambda report: isinstance(report, Memory))
         self.reports.clear()
 
-    def ask(self, task_id="t-1", text="hello", **sampling):
-        self.send(Generate(task_id=task_id, params=a_chat(text, **sampling)))
+    def submit(self, task_id="t-1", text="hello", **sampling):
+        self.send(Generate(task_id=task_id, params=make_chat_params(text, **sampling)))
 
-    def text_of(self, task_id):
+    def generated_text(self, task_id):
         return "".join(
             part.text for report in self.reports if isinstance(report, Step) for part in report.texts
             if part.task_id == task_id
         )  # fmt: skip
 
-    def images_of(self, task_id):
+    def generated_images(self, task_id):
         steps = [report for report in self.reports if isinstance(report, Step)]
         return [item.image for step in steps for item in step.images if item.task_id == task_id]
 

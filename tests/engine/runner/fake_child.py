@@ -20,9 +20,9 @@ def status(name, **fields):
     report(type="StatusReport", status={"type": name, **fields})
 
 
-def generate(order, cancelled):
-    words = order["params"]["messages"][-1]["content"].split() if order["params"] else ["0"]
-    task_id, count = order["task_id"], float("inf") if words[-1] == "forever" else int(words[-1])
+def generate(command, cancelled):
+    words = command["params"]["messages"][-1]["content"].split() if command["params"] else ["0"]
+    task_id, count = command["task_id"], float("inf") if words[-1] == "forever" else int(words[-1])
     n_tokens = 0
     while n_tokens < count and task_id not in cancelled:
         report(type="Step", texts=[{"task_id": task_id, "text": f"{n_tokens} ", "tokens": 1}])

@@ -10,13 +10,13 @@ from exo_cli.engine.runner import blas
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")
 
-MAKE = """
+BUILD_SCRIPT = """
 import sys
 from pathlib import Path
 from exo_cli.engine.runner.blas import find_openblas
 print(find_openblas(Path(sys.argv[1])))
 """
-USE = """
+MATMUL_SCRIPT = """
 import ctypes
 from exo_cli.engine.inference.mlx.device import openblas_preloaded, set_blas_threads
 import mlx.core as mx
@@ -32,7 +32,7 @@ def cache(tmp_path_factory):
     return tmp_path_factory.mktemp("cache")
 
 
-def run(code, *arguments, env=None):
+def run_python(code, *arguments, env=None):
     result = subprocess.run(
         [sys.executable, "-P", "-c", code, *arguments],
         capture_output=True, text=True, timeout=60, check=True, env={**os.environ, **(env or {})},
@@ -42,7 +42,7 @@ def run(code, *arguments, env=None):
 
 def test_concurrent_builds_produce_one_complete_library(cache):
     processes = [
-        subprocess.Popen([sys.executable, "-P", "-c", MAKE, str(cache)], stdout=subprocess.PIPE, text=True)
+        subprocess.Popen([sys.executable, "-P", "-c", BUILD_SCRIPT, str(cache)], stdout=subprocess.PIPE, text=True)
         for _ in range(3)
     ]
     paths = {process.communicate(timeout=60)[0].strip() for process in processes}
@@ -57,7 +57,7 @@ def test_mlx_uses_preloaded_library(cache):
     environment = blas.blas_environment(cache, 2)
     assert environment["OPENBLAS_NUM_THREADS"] == "2"
     assert environment["LD_PRELOAD"].startswith(str(cache))
-    assert run(USE, env=environment) == "True 1"
+    assert run_python(MATMUL_SCRIPT, env=environment) == "True 1"
 
 
 def test_existing_ld_preload_is_preserved(cache, monkeypatch):

@@ -28,14 +28,14 @@ from exo_cli.engine.runner.protocol import (
     encode,
 )
 from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
-from tests.engine.runner.child_harness import Child, a_chat, an_instance, tokens_of
+from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
 
-ENDLESS = "rate 2000\nrepeat forever token x"
+ENDLESS_SCRIPT = "rate 2000\nrepeat forever token x"
 
 
 @pytest.fixture
 def child():
-    with Child() as process:
+    with RunnerProcess() as process:
         yield process
 
 
@@ -48,17 +48,17 @@ def script(tmp_path):
     return write
 
 
-def dones(child):
+def task_results(child):
     return [(report.task_id, report.reason, report.code) for report in child.reports if isinstance(report, Done)]
 
 
 def test_runner_lifecycle_reports_statuses_in_order(child, script):
-    child.send(Assign(instance=an_instance(script("token Hel\ntoken lo"), layers=2), runner_id="i-1-0", threads=1))
-    child.send(Load(model_path="/none"), Warmup(), Generate(task_id="t-1", params=a_chat(seed=7)))
-    done = child.until_done("t-1")
-    child.until_status("RunnerReady")
+    child.send(Assign(instance=make_instance(script("token Hel\ntoken lo"), layers=2), runner_id="i-1-0", threads=1))
+    child.send(Load(model_path="/none"), Warmup(), Generate(task_id="t-1", params=make_chat_params(seed=7)))
+    done = child.wait_for_done("t-1")
+    child.wait_for_status("RunnerReady")
     child.send(Stop())
-    child.rest()
+    child.read_to_eof()
     assert child.wait() == 0
     assert child.statuses() == [
         "RunnerIdle", "RunnerLoading", "RunnerLoading", "RunnerLoading", "RunnerLoaded", "RunnerWarmingUp",
@@ -66,7 +66,7 @@ def test_runner_lifecycle_reports_statuses_in_order(child, script):
     ]  # fmt: skip
     loading = [r.status for r in child.reports if isinstance(r, StatusReport) and r.status.type == "RunnerLoading"]
     assert [(status.layers_loaded, status.total_layers) for status in loading] == [(0, 2), (1, 2), (2, 2)]
-    assert child.text_of("t-1") == "Hello"
+    assert child.generated_text("t-1") == "Hello"
     assert (done.reason, done.seed, done.usage.tokens, done.usage.prompt_tokens) == ("stop", 7, 2, 1)
     assert done.usage.first_token_seconds is not None
     assert all(report.resident_bytes > 1_000_000 for report in child.reports if isinstance(report, Memory))
@@ -74,11 +74,11 @@ def test_runner_lifecycle_reports_statuses_in_order(child, script):
 
 def test_status_changes_follow_transition_table(child, script):
     child.make_ready(script("token a"), ranks=1)
-    child.ask("t-1")
-    child.ask("t-2")
-    child.until_done("t-2")
+    child.submit("t-1")
+    child.submit("t-2")
+    child.wait_for_done("t-2")
     child.send(Stop())
-    child.rest()
+    child.read_to_eof()
     names = ["RunnerReady", *child.statuses()]
     assert all(after in TRANSITIONS[before] for before, after in itertools.pairwise(names))
 
@@ -89,27 +89,27 @@ def test_ranks_connect_before_loading_and_follow_rank0(script):
         for sock in (first, second):
             sock.bind(("127.0.0.1", 0))
         ring = tuple(f"127.0.0.1:{sock.getsockname()[1]}" for sock in (first, second))
-    with Child() as rank0, Child() as rank1:
+    with RunnerProcess() as rank0, RunnerProcess() as rank1:
         for child, runner in ((rank0, "i-1-0"), (rank1, "i-1-1")):
-            child.send(Assign(instance=an_instance(engine, ranks=2), runner_id=runner, threads=1))
+            child.send(Assign(instance=make_instance(engine, ranks=2), runner_id=runner, threads=1))
             child.send(Connect(ring=ring), Load(model_path="/none"), Warmup())
         for child in (rank0, rank1):
-            child.until_status("RunnerReady")
+            child.wait_for_status("RunnerReady")
             assert child.statuses()[:4] == ["RunnerIdle", "RunnerConnecting", "RunnerConnected", "RunnerLoading"]
-        rank0.send(Generate(task_id="t-1", params=a_chat()))
+        rank0.send(Generate(task_id="t-1", params=make_chat_params()))
         rank1.send(Generate(task_id="t-1"))
-        assert rank0.until_done("t-1").reason == "stop"
-        assert rank1.until_done("t-1").reason == "stop"
-        assert rank1.text_of("t-1") == ""
+        assert rank0.wait_for_done("t-1").reason == "stop"
+        assert rank1.wait_for_done("t-1").reason == "stop"
+        assert rank1.generated_text("t-1") == ""
 
 
 def test_library_stdout_does_not_corrupt_reports(child, script):
     child.make_ready(script('print loud\ntoken a\nprint "{\\"type\\":\\"Done\\"}"\ntoken b\non load print early'))
-    child.ask("t-1")
-    assert child.until_done("t-1").reason == "stop"
-    assert child.text_of("t-1") == "ab"
+    child.submit("t-1")
+    assert child.wait_for_done("t-1").reason == "stop"
+    assert child.generated_text("t-1") == "ab"
     child.send(Stop())
-    child.rest()
+    child.read_to_eof()
     assert child.wait() == 0
     child.close()
     assert b"early" in child.errors
@@ -118,24 +118,24 @@ def test_library_stdout_does_not_corrupt_reports(child, script):
 
 def test_request_failure_does_not_affect_other_requests(child, script):
     child.make_ready(script("token ok\nrequest 1:\nrepeat 6 token x\nraise at token seven"))
-    child.ask("t-1")
-    child.ask("t-2")
-    child.ask("t-3")
-    first = child.until_done("t-1")
+    child.submit("t-1")
+    child.submit("t-2")
+    child.submit("t-3")
+    first = child.wait_for_done("t-1")
     assert (first.reason, first.code, first.error) == ("error", "generation_failed", "RuntimeError: at token seven")
-    assert child.text_of("t-1") == "xxxxxx"
-    assert child.until_done("t-2").reason == "stop"
-    assert child.until_done("t-3").reason == "stop"
-    child.until_status("RunnerReady")
+    assert child.generated_text("t-1") == "xxxxxx"
+    assert child.wait_for_done("t-2").reason == "stop"
+    assert child.wait_for_done("t-3").reason == "stop"
+    child.wait_for_status("RunnerReady")
     assert child.alive()
 
 
 def test_request_error_reaches_client_but_is_redacted_in_log(child, script):
     child.make_ready(script("raise the secret words"))
-    child.ask("t-1")
-    assert child.until_done("t-1").error == "RuntimeError: the secret words"
+    child.submit("t-1")
+    assert child.wait_for_done("t-1").error == "RuntimeError: the secret words"
     child.send(Stop())
-    child.rest()
+    child.read_to_eof()
     child.close()
     assert b"RuntimeError, message redacted" in child.errors
     assert b"in _generate" in child.errors
@@ -143,79 +143,79 @@ def test_request_error_reaches_client_but_is_redacted_in_log(child, script):
 
 
 def test_cancel_stops_request_during_decode(child, script):
-    child.make_ready(script(ENDLESS))
-    child.ask("t-1")
-    child.until_tokens(5)
+    child.make_ready(script(ENDLESS_SCRIPT))
+    child.submit("t-1")
+    child.wait_for_tokens(5)
     child.send(Cancel(task_id="t-1"))
-    done = child.until_done("t-1", 2)
+    done = child.wait_for_done("t-1", 2)
     assert done.reason == "cancelled"
     assert done.usage.tokens >= 5
-    child.until_status("RunnerReady", 2)
+    child.wait_for_status("RunnerReady", 2)
 
 
 def test_cancel_stops_blocked_request(child, script):
     child.make_ready(script("repeat 6 token x\nblock"))
-    child.ask("t-1")
-    child.until_tokens(6)
+    child.submit("t-1")
+    child.wait_for_tokens(6)
     child.send(Cancel(task_id="t-1"))
-    assert child.until_done("t-1", 2).reason == "cancelled"
+    assert child.wait_for_done("t-1", 2).reason == "cancelled"
 
 
 def test_cancel_removes_queued_request_and_ignores_unknown_id(child, script):
     child.make_ready(script("token ok\nrequest 1:\nrepeat 3 token x\nblock"))
-    child.ask("t-1")
-    child.ask("t-2")
-    child.ask("t-3")
+    child.submit("t-1")
+    child.submit("t-2")
+    child.submit("t-3")
     child.send(Cancel(task_id="t-2"), Cancel(task_id="unknown"))
-    child.until_tokens(3)
+    child.wait_for_tokens(3)
     child.send(Cancel(task_id="t-1"))
-    child.until_done("t-3")
-    assert dones(child) == [("t-2", "cancelled", None), ("t-1", "cancelled", None), ("t-3", "stop", None)]
+    child.wait_for_done("t-3")
+    assert task_results(child) == [("t-2", "cancelled", None), ("t-1", "cancelled", None), ("t-3", "stop", None)]
     # Cancelling an unknown ID does not affect a later request with that ID.
-    child.ask("unknown")
-    assert child.until_done("unknown").reason == "stop"
+    child.submit("unknown")
+    assert child.wait_for_done("unknown").reason == "stop"
 
 
 def test_full_queue_rejects_requests_as_busy(child, script):
     child.make_ready(script("token ok\nrequest 1:\ntoken x\nblock"))
-    child.ask("t-0")
-    child.until_tokens(1)
+    child.submit("t-0")
+    child.wait_for_tokens(1)
     for number in range(1, MAX_WAITING_TASKS + 4):
-        child.ask(f"t-{number}")
-    child.until_done(f"t-{MAX_WAITING_TASKS + 3}")
-    assert dones(child) == [(f"t-{MAX_WAITING_TASKS + excess}", "error", "busy") for excess in (1, 2, 3)]
+        child.submit(f"t-{number}")
+    child.wait_for_done(f"t-{MAX_WAITING_TASKS + 3}")
+    assert task_results(child) == [(f"t-{MAX_WAITING_TASKS + excess}", "error", "busy") for excess in (1, 2, 3)]
     child.send(Cancel(task_id="t-0"))
-    child.until_done(f"t-{MAX_WAITING_TASKS}")
-    assert [done[0] for done in dones(child)[3:]] == [f"t-{number}" for number in range(MAX_WAITING_TASKS + 1)]
-    child.until_status("RunnerReady")
-    child.ask("t-again")
-    assert child.until_done("t-again").reason == "stop"
+    child.wait_for_done(f"t-{MAX_WAITING_TASKS}")
+    assert [done[0] for done in task_results(child)[3:]] == [f"t-{number}" for number in range(MAX_WAITING_TASKS + 1)]
+    child.wait_for_status("RunnerReady")
+    child.submit("t-again")
+    assert child.wait_for_done("t-again").reason == "stop"
 
 
 def test_invalid_request_does_not_affect_other_requests(child, script):
     child.make_ready(script("token ok"))
     child.send_bytes(b'{"type":"Generate","task_id":"t-1","params":{"messages":[]}}\n')
-    child.ask("t-2")
-    bad = child.until_done("t-1")
+    child.submit("t-2")
+    bad = child.wait_for_done("t-1")
     assert (bad.reason, bad.code) == ("error", "bad_request")
     assert "messages" in (bad.error or "")
-    assert child.until_done("t-2").reason == "stop"
+    assert child.wait_for_done("t-2").reason == "stop"
 
 
 @pytest.mark.long
 def test_runner_accepts_request_larger_than_rpc_line_limit(child, script):
     child.make_ready(script("token x"))
     # Requests grow in transit because serialization adds default fields to each message.
-    child.ask("t-1", "x" * 2 * LINE_LIMIT_BYTES)
-    assert child.until_done("t-1").reason == "stop"
+    child.submit("t-1", "x" * 2 * LINE_LIMIT_BYTES)
+    assert child.wait_for_done("t-1").reason == "stop"
 
 
 def test_request_before_ready_is_rejected(child, script):
-    child.send(Assign(instance=an_instance(script("token ok")), runner_id="i-1-0", threads=1))
-    child.ask("t-1")
-    assert child.until_done("t-1").code == "not_ready"
+    child.send(Assign(instance=make_instance(script("token ok")), runner_id="i-1-0", threads=1))
+    child.submit("t-1")
+    assert child.wait_for_done("t-1").code == "not_ready"
     child.send(Load(model_path="/none"), Warmup())
-    child.until_status("RunnerReady")
+    child.wait_for_status("RunnerReady")
 
 
 @pytest.mark.parametrize(
@@ -230,12 +230,12 @@ def test_request_before_ready_is_rejected(child, script):
 def test_invalid_command_fails_runner(child, script, commands, message):
     for command in commands:
         if command == "assign":
-            child.send(Assign(instance=an_instance(script("token ok")), runner_id="i-1-0", threads=1))
+            child.send(Assign(instance=make_instance(script("token ok")), runner_id="i-1-0", threads=1))
         elif isinstance(command, bytes):
             child.send_bytes(command)
         else:
             child.send(command)
-    failed = child.until_status("RunnerFailed")
+    failed = child.wait_for_status("RunnerFailed")
     assert message in (failed.error_message or "")
     assert child.wait() == 1
 
@@ -249,16 +249,16 @@ def test_invalid_command_fails_runner(child, script, commands, message):
     ],
 )
 def test_startup_failure_reports_phase(child, script, text, phase):
-    child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
+    child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Connect(ring=("127.0.0.1:1",)), Load(model_path="/none"), Warmup())
-    failed = child.until_status("RunnerFailed")
+    failed = child.wait_for_status("RunnerFailed")
     assert (failed.error_message, failed.phase) == ("RuntimeError: no", phase)
     assert child.wait() == 1
 
 
 def test_script_error_fails_runner_with_line_number(child, script):
-    child.send(Assign(instance=an_instance(script("token a\n\nsleep long")), runner_id="i-1-0", threads=1))
-    failed = child.until_status("RunnerFailed")
+    child.send(Assign(instance=make_instance(script("token a\n\nsleep long")), runner_id="i-1-0", threads=1))
+    failed = child.wait_for_status("RunnerFailed")
     assert failed.error_message == "script line 3: sleep needs a number, got 'long'"
     assert failed.phase == "RunnerIdle"
 
@@ -267,46 +267,46 @@ def test_script_error_fails_runner_with_line_number(child, script):
     ("text", "code"), [("on load abort", -signal.SIGABRT), ("on warmup exit 3", 3), ("token a\nabort", -signal.SIGABRT)]
 )
 def test_scripted_crash_terminates_process(child, script, text, code):
-    child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
+    child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
-    child.ask("t-1")
-    child.rest()
+    child.submit("t-1")
+    child.read_to_eof()
     assert child.wait() == code
-    assert not dones(child)
+    assert not task_results(child)
 
 
 def test_once_directive_is_skipped_after_restart(script, tmp_path):
     engine = script(f"token a\non load once {tmp_path / 'mark'} exit 9")
-    with Child() as first:
-        first.send(Assign(instance=an_instance(engine), runner_id="i-1-0", threads=1), Load(model_path="/none"))
+    with RunnerProcess() as first:
+        first.send(Assign(instance=make_instance(engine), runner_id="i-1-0", threads=1), Load(model_path="/none"))
         assert first.wait() == 9, first.errors
-    with Child() as second:
+    with RunnerProcess() as second:
         second.make_ready(engine)
 
 
 @pytest.mark.parametrize(
     "text",
-    ["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS],
+    ["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS_SCRIPT],
 )
 def test_runner_exits_within_one_second_of_stdin_eof(child, script, text):
-    child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
+    child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
-    child.ask("t-1")
-    child.until_status("RunnerLoading")
+    child.submit("t-1")
+    child.wait_for_status("RunnerLoading")
     if "on" not in text:
-        child.until_tokens(1)
+        child.wait_for_tokens(1)
     start = time.monotonic()
-    child.end_of_file()
+    child.close_stdin()
     assert child.wait(5) == 0
     assert time.monotonic() - start < 1
 
 
 def test_runner_exits_when_report_pipe_closes(script):
     commands = (
-        Assign(instance=an_instance(script(ENDLESS)), runner_id="i-1-0", threads=1),
+        Assign(instance=make_instance(script(ENDLESS_SCRIPT)), runner_id="i-1-0", threads=1),
         Load(model_path="/none"),
         Warmup(),
-        Generate(task_id="t-1", params=a_chat()),
+        Generate(task_id="t-1", params=make_chat_params()),
     )
     process = subprocess.Popen(
         [sys.executable, "-P", "-m", "exo_cli.engine.runner.child"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -324,59 +324,59 @@ def test_runner_exits_when_report_pipe_closes(script):
         process.stdin.close()
 
 
-@pytest.mark.parametrize("text", ["on load sleep 60", "on warmup block", "token a\nblock", ENDLESS])
+@pytest.mark.parametrize("text", ["on load sleep 60", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
 def test_stop_cancels_work_in_any_phase(child, script, text):
-    child.send(Assign(instance=an_instance(script(text)), runner_id="i-1-0", threads=1))
+    child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
-    child.until_status("RunnerLoading")
+    child.wait_for_status("RunnerLoading")
     if not text.startswith("on"):
-        child.until_status("RunnerReady")
-        child.ask("t-1")
-        child.ask("t-2")
-        child.until_tokens(1)
+        child.wait_for_status("RunnerReady")
+        child.submit("t-1")
+        child.submit("t-2")
+        child.wait_for_tokens(1)
     child.send(Stop())
-    child.rest(5)
+    child.read_to_eof(5)
     assert child.wait(5) == 0
     assert child.statuses()[-2:] == ["RunnerShuttingDown", "RunnerShutdown"]
     expected = [] if text.startswith("on") else [("t-1", "cancelled", None), ("t-2", "cancelled", None)]
-    assert dones(child) == expected
+    assert task_results(child) == expected
 
 
 def test_script_can_block_shutdown(child, script):
     child.make_ready(script("token a\non stop block hard"))
     child.send(Stop())
-    child.until_status("RunnerShuttingDown", 5)
+    child.wait_for_status("RunnerShuttingDown", 5)
     child.signal(signal.SIGTERM)
     assert child.wait(2) == -signal.SIGTERM
 
 
 def test_runner_ignores_sigint(child, script):
     child.make_ready(script("token a\nrequest 1:\ntoken x\nblock"))
-    child.ask("t-1")
-    child.until_tokens(1)
+    child.submit("t-1")
+    child.wait_for_tokens(1)
     child.signal(signal.SIGINT)
     child.send(Cancel(task_id="t-1"))
-    assert child.until_done("t-1").reason == "cancelled"
-    child.ask("t-2")
-    assert child.until_done("t-2").reason == "stop"
+    assert child.wait_for_done("t-1").reason == "cancelled"
+    child.submit("t-2")
+    assert child.wait_for_done("t-2").reason == "stop"
 
 
 def test_scripted_engine_honors_max_tokens_and_stop_strings(child, script):
     child.make_ready(script("repeat forever token ab"))
-    child.ask("t-1", max_tokens=3)
-    done = child.until_done("t-1")
-    assert (done.reason, done.usage.tokens, child.text_of("t-1")) == ("length", 3, "ababab")
-    child.send(Generate(task_id="t-2", params=a_chat(stop=("baba",))))
-    done = child.until_done("t-2")
-    assert (done.reason, child.text_of("t-2")) == ("stop", "a")
+    child.submit("t-1", max_tokens=3)
+    done = child.wait_for_done("t-1")
+    assert (done.reason, done.usage.tokens, child.generated_text("t-1")) == ("length", 3, "ababab")
+    child.send(Generate(task_id="t-2", params=make_chat_params(stop=("baba",))))
+    done = child.wait_for_done("t-2")
+    assert (done.reason, child.generated_text("t-2")) == ("stop", "a")
 
 
 def test_each_token_emits_step_even_when_text_is_buffered(child, script):
     child.make_ready(script("token e\ntoken n\ntoken d\ntoken !"))
-    child.send(Generate(task_id="t-1", params=a_chat(stop=("end?",))))
-    child.until_done("t-1")
+    child.send(Generate(task_id="t-1", params=make_chat_params(stop=("end?",))))
+    child.wait_for_done("t-1")
     steps = [report for report in child.reports if isinstance(report, Step)]
-    assert [(tokens_of(step), "".join(part.text for part in step.texts)) for step in steps] == [
+    assert [(count_tokens(step), "".join(part.text for part in step.texts)) for step in steps] == [
         (1, ""),
         (1, ""),
         (1, ""),
@@ -388,14 +388,14 @@ def test_script_serves_both_text_and_image_requests(child, script):
     child.make_ready(
         script("token a\npartial YQ==\nrepeat forever image Yg==\nrequest 1:\ntoken a\nimage Yg==\ntoken b")
     )
-    child.ask("text")
-    child.until_done("text")
-    assert (child.text_of("text"), child.images_of("text")) == ("ab", [])
+    child.submit("text")
+    child.wait_for_done("text")
+    assert (child.generated_text("text"), child.generated_images("text")) == ("ab", [])
     child.send(Generate(task_id="images", params=ImageParams(prompt="a cat", n=2, seed=7)))
-    done = child.until_done("images")
+    done = child.wait_for_done("images")
     assert (done.reason, done.seed, done.usage.prompt_tokens, done.usage.tokens) == ("stop", 7, 2, 0)
-    assert child.text_of("images") == ""
-    assert child.images_of("images") == [
+    assert child.generated_text("images") == ""
+    assert child.generated_images("images") == [
         Image(number=0, data="YQ==", partial=True),
         Image(number=0, data="Yg=="),
         Image(number=1, data="Yg=="),
@@ -406,8 +406,8 @@ def test_maximum_size_image_round_trips_through_edit(child, script):
     child.make_ready(script("echo"))
     data = "A" * MAX_IMAGE_CHARS
     child.send(Generate(task_id="t-1", params=ImageParams(prompt="a cat", image=data)))
-    assert child.until_done("t-1").reason == "stop"
-    assert child.images_of("t-1") == [Image(number=0, data=data)]
+    assert child.wait_for_done("t-1").reason == "stop"
+    assert child.generated_images("t-1") == [Image(number=0, data=data)]
 
 
 def test_runner_imports_heavy_modules_lazily():
@@ -421,11 +421,11 @@ def test_runner_imports_heavy_modules_lazily():
 def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
     (tmp_path / "mlx").mkdir()
     (tmp_path / "mlx" / "__init__.py").write_text("raise ImportError('not here')")
-    with Child(env={"PYTHONPATH": str(tmp_path)}) as child:
+    with RunnerProcess(env={"PYTHONPATH": str(tmp_path)}) as child:
         child.make_ready(script("echo"))
-        child.ask("t-1", "three small words")
-        child.until_done("t-1")
-        assert child.text_of("t-1") == "three small words"
+        child.submit("t-1", "three small words")
+        child.wait_for_done("t-1")
+        assert child.generated_text("t-1") == "three small words"
 
 
 @pytest.mark.parametrize(
@@ -437,5 +437,5 @@ def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
     ],
 )
 def test_invalid_engine_spec_fails_runner(child, engine, message):
-    child.send(Assign(instance=an_instance(engine), runner_id="i-1-0", threads=1))
-    assert message in (child.until_status("RunnerFailed").error_message or "")
+    child.send(Assign(instance=make_instance(engine), runner_id="i-1-0", threads=1))
+    assert message in (child.wait_for_status("RunnerFailed").error_message or "")

@@ -29,10 +29,10 @@ from exo_cli.engine.runner.supervisor import (
 )
 from exo_cli.engine.runner.watchdog import StallTimeouts
 
-STAND_IN = str(Path(__file__).with_name("fake_child.py"))
-QUICK = ShutdownTimeouts(stop_seconds=0.3, terminate_seconds=0.3)
+FAKE_CHILD = str(Path(__file__).with_name("fake_child.py"))
+SHORT_SHUTDOWN = ShutdownTimeouts(stop_seconds=0.3, terminate_seconds=0.3)
 # A healthy child can take up to a second on a loaded machine.
-SHORT = StallTimeouts(decoding=1.0, prefill=1.0, loading=1.0)
+SHORT_STALL = StallTimeouts(decoding=1.0, prefill=1.0, loading=1.0)
 
 
 def make_assign(runner_id="i-1-0", threads=1):
@@ -45,15 +45,19 @@ def make_assign(runner_id="i-1-0", threads=1):
     return Assign(instance=instance, runner_id=runner_id, threads=threads)
 
 
-def a_chat(task_id, text):
+def make_request(task_id, text):
     return Generate(task_id=task_id, params=ChatParams(messages=(ChatMessage(role="user", content=text),)))
 
 
-def a_host(tmp_path, mode, ladder=QUICK, patience=None):
-    command = (sys.executable, "-S", "-E", STAND_IN, mode)
+def make_host(tmp_path, mode, shutdown_timeouts=SHORT_SHUTDOWN, stall_timeouts=None):
+    command = (sys.executable, "-S", "-E", FAKE_CHILD, mode)
     environment = {"OPENBLAS_NUM_THREADS": "64", "CUSTOM": "yes"}
     return ProcessHost(
-        tmp_path / "logs", environment=environment, command=command, shutdown_timeouts=ladder, stall_timeouts=patience
+        tmp_path / "logs",
+        environment=environment,
+        command=command,
+        shutdown_timeouts=shutdown_timeouts,
+        stall_timeouts=stall_timeouts,
     )
 
 
@@ -83,7 +87,9 @@ class Recorder:
     @property
     def final_status(self):
         terminal_indexes = [
-            index for index, r in enumerate(self.reports) if isinstance(r, StatusReport) and r.status.type in ENDS
+            index
+            for index, r in enumerate(self.reports)
+            if isinstance(r, StatusReport) and r.status.type in TERMINAL_STATUSES
         ]
         assert terminal_indexes == [len(self.reports) - 1], "expected exactly one terminal status, as the last report"
         return self.reports[-1].status
@@ -94,19 +100,19 @@ class Recorder:
                 await self.changed.wait()
 
 
-ENDS = ("RunnerFailed", "RunnerShutdown")
+TERMINAL_STATUSES = ("RunnerFailed", "RunnerShutdown")
 
 
 def status_is(name):
     return lambda report: isinstance(report, StatusReport) and report.status.type == name
 
 
-def a_step(report):
+def is_step(report):
     return isinstance(report, Step)
 
 
 @asynccontextmanager
-async def running(host, assign=None):
+async def supervise(host, assign=None):
     recorder = Recorder()
 
     async def run():
@@ -120,41 +126,41 @@ async def running(host, assign=None):
             yield recorder
 
 
-def gone(pid):
+def is_reaped(pid):
     return not psutil.pid_exists(pid)
 
 
-def open_fds():
+def count_open_fds():
     return sum(1 for _ in Path("/dev/fd").iterdir())
 
 
-def used_seconds(pid):
+def cpu_seconds(pid):
     return psutil.Process(pid).cpu_times()[:2]
 
 
 async def test_lifecycle_reports_arrive_in_order(tmp_path):
-    async with running(a_host(tmp_path, "healthy")) as recorder:
+    async with supervise(make_host(tmp_path, "healthy")) as recorder:
         await recorder.handle.send(Load(model_path="/m"))
-        await recorder.handle.send(a_chat("t1", "count 3"))
+        await recorder.handle.send(make_request("t1", "count 3"))
         await recorder.wait(lambda r: isinstance(r, Done))
         await recorder.handle.stop()
-        assert gone(recorder.handle.pid)
+        assert is_reaped(recorder.handle.pid)
     assert recorder.final_status == RunnerShutdown()
     assert recorder.statuses == ["RunnerIdle", "RunnerLoading", "RunnerLoaded", "RunnerShuttingDown", "RunnerShutdown"]
-    assert "".join(r.texts[0].text for r in recorder.reports if a_step(r)) == "0 1 2 "
+    assert "".join(r.texts[0].text for r in recorder.reports if is_step(r)) == "0 1 2 "
 
 
 async def test_kill_during_generation_is_reported_within_one_second(tmp_path):
-    async with running(a_host(tmp_path, "healthy")) as recorder:
-        await recorder.handle.send(a_chat("t1", "forever"))
-        await recorder.wait(a_step)
+    async with supervise(make_host(tmp_path, "healthy")) as recorder:
+        await recorder.handle.send(make_request("t1", "forever"))
+        await recorder.wait(is_step)
         os.kill(recorder.handle.pid, signal.SIGKILL)
         killed_at = trio.current_time()
     assert recorder.ended_at - killed_at < 1
     assert recorder.final_status == RunnerFailed(
         error_message="killed by signal 9 (SIGKILL)", phase="RunnerIdle", signal=9
     )
-    assert gone(recorder.handle.pid)
+    assert is_reaped(recorder.handle.pid)
     with pytest.raises(trio.BrokenResourceError):
         await recorder.handle.send(Cancel(task_id="t1"))
     await recorder.handle.stop()
@@ -165,20 +171,20 @@ async def test_kill_during_generation_is_reported_within_one_second(tmp_path):
     [("ignores_stop", 0.3, 0.6), ("ignores_sigterm", 0.6, 1.2), ("never_reads", 0.3, 0.6)],
 )
 async def test_shutdown_time_is_bounded(tmp_path, mode, at_least, at_most):
-    async with running(a_host(tmp_path, mode)) as recorder:
+    async with supervise(make_host(tmp_path, mode)) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         start = trio.current_time()
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(recorder.handle.stop)
         assert at_least <= trio.current_time() - start < at_most + 0.5
-        assert gone(recorder.handle.pid)
+        assert is_reaped(recorder.handle.pid)
         await recorder.handle.stop()
     assert recorder.final_status == RunnerShutdown()
 
 
 async def test_stop_terminates_suspended_process(tmp_path):
-    async with running(a_host(tmp_path, "healthy")) as recorder:
+    async with supervise(make_host(tmp_path, "healthy")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         os.kill(recorder.handle.pid, signal.SIGSTOP)
         await recorder.handle.stop()
@@ -186,29 +192,31 @@ async def test_stop_terminates_suspended_process(tmp_path):
 
 
 async def test_stall_during_decode_kills_runner_and_reports_phase(tmp_path):
-    async with running(a_host(tmp_path, "healthy", patience=SHORT)) as recorder:
+    async with supervise(make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL)) as recorder:
         await recorder.handle.send(Load(model_path="/m"))
-        await recorder.handle.send(a_chat("t1", "forever"))
-        await recorder.wait(a_step)
+        await recorder.handle.send(make_request("t1", "forever"))
+        await recorder.wait(is_step)
         os.kill(recorder.handle.pid, signal.SIGSTOP)
         stopped_at = trio.current_time()
     assert recorder.ended_at - stopped_at < 1.0 + 2 * WATCHDOG_INTERVAL_SECONDS + 0.5
     assert recorder.final_status == RunnerFailed(
         error_message="no progress for 1 s while decoding", phase="RunnerLoaded", exit_code=None, signal=9
     )
-    assert gone(recorder.handle.pid)
+    assert is_reaped(recorder.handle.pid)
 
 
-@pytest.mark.parametrize(("command", "phase"), [(Load(model_path="/m"), "loading"), (a_chat("t", "5"), "prefilling")])
+@pytest.mark.parametrize(
+    ("command", "phase"), [(Load(model_path="/m"), "loading"), (make_request("t", "5"), "prefilling")]
+)
 async def test_unresponsive_runner_times_out(tmp_path, command, phase):
-    async with running(a_host(tmp_path, "never_reads", patience=SHORT)) as recorder:
+    async with supervise(make_host(tmp_path, "never_reads", stall_timeouts=SHORT_STALL)) as recorder:
         await recorder.handle.send(command)
     assert recorder.final_status.error_message == f"no progress for 1 s while {phase}"
 
 
 @pytest.mark.long
 async def test_idle_runner_does_not_time_out(tmp_path):
-    async with running(a_host(tmp_path, "healthy", patience=SHORT)) as recorder:
+    async with supervise(make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL)) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         await trio.sleep(3 * WATCHDOG_INTERVAL_SECONDS + 0.6)
         await recorder.handle.stop()
@@ -219,8 +227,8 @@ async def test_idle_runner_does_not_time_out(tmp_path):
 async def test_slow_report_consumer_does_not_trigger_watchdog(tmp_path):
     recorder, blocked = Recorder(), trio.Event()
 
-    async def slowly(report):
-        if a_step(report) and not blocked.is_set():
+    async def report_slowly(report):
+        if is_step(report) and not blocked.is_set():
             blocked.set()
             await trio.sleep(2.1)
         await recorder.report(report)
@@ -228,11 +236,11 @@ async def test_slow_report_consumer_does_not_trigger_watchdog(tmp_path):
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                a_host(tmp_path, "healthy", patience=SHORT).run, make_assign(), recorder.started, slowly
+                make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL).run, make_assign(), recorder.started, report_slowly
             )  # fmt: skip
             await recorder.spawned.wait()
-            await recorder.handle.send(a_chat("t1", "forever"))
-            await recorder.wait(a_step)
+            await recorder.handle.send(make_request("t1", "forever"))
+            await recorder.wait(is_step)
             await recorder.handle.stop()
     assert recorder.final_status == RunnerShutdown()
 
@@ -242,11 +250,11 @@ async def test_system_sleep_does_not_trigger_watchdog(tmp_path, mock_clock):
     recorder = Recorder()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(
-            a_host(tmp_path, "healthy", patience=StallTimeouts()).run, make_assign(), recorder.started, recorder.report
+            make_host(tmp_path, "healthy", stall_timeouts=StallTimeouts()).run, make_assign(), recorder.started, recorder.report
         )  # fmt: skip
         await recorder.spawned.wait()
-        await recorder.handle.send(a_chat("t1", "forever"))
-        await recorder.wait(a_step)
+        await recorder.handle.send(make_request("t1", "forever"))
+        await recorder.wait(is_step)
         os.kill(recorder.handle.pid, signal.SIGSTOP)
         for _ in range(3):
             mock_clock.jump(7200)
@@ -262,33 +270,33 @@ async def test_system_sleep_does_not_trigger_watchdog(tmp_path, mock_clock):
 async def test_unkillable_runner_is_still_reported_as_failed(tmp_path, monkeypatch):
     monkeypatch.setattr(RunnerSupervisor, "_kill_process_group", lambda _: None)
     shutdown_timeouts = ShutdownTimeouts(stop_seconds=0.1, terminate_seconds=0.1, kill_seconds=0.2)
-    async with running(a_host(tmp_path, "ignores_sigterm", shutdown_timeouts, SHORT)) as recorder:
-        await recorder.handle.send(a_chat("t1", "forever"))
-        await recorder.wait(a_step)
+    async with supervise(make_host(tmp_path, "ignores_sigterm", shutdown_timeouts, SHORT_STALL)) as recorder:
+        await recorder.handle.send(make_request("t1", "forever"))
+        await recorder.wait(is_step)
         os.kill(recorder.handle.pid, signal.SIGSTOP)
     assert recorder.final_status.error_message == "no progress for 1 s while decoding"
-    assert not gone(recorder.handle.pid)
+    assert not is_reaped(recorder.handle.pid)
     os.kill(recorder.handle.pid, signal.SIGKILL)
     await recorder.handle._process.wait()
 
 
 async def test_shutdown_escalation_continues_after_stop_is_cancelled(tmp_path):
-    async with running(a_host(tmp_path, "ignores_stop")) as recorder:
+    async with supervise(make_host(tmp_path, "ignores_stop")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         with trio.move_on_after(0.05):
             await recorder.handle.stop()
-        assert not gone(recorder.handle.pid)
+        assert not is_reaped(recorder.handle.pid)
     assert recorder.final_status == RunnerShutdown()
 
 
 async def test_stop_command_starts_shutdown_escalation(tmp_path):
-    async with running(a_host(tmp_path, "ignores_stop")) as recorder:
+    async with supervise(make_host(tmp_path, "ignores_stop")) as recorder:
         await recorder.handle.send(Stop())
     assert recorder.final_status == RunnerShutdown()
 
 
 async def test_failure_includes_stderr_tail(tmp_path):
-    async with running(a_host(tmp_path, "crashes_with_stderr")) as recorder:
+    async with supervise(make_host(tmp_path, "crashes_with_stderr")) as recorder:
         pass
     assert (recorder.final_status.exit_code, recorder.final_status.signal, recorder.final_status.phase) == (
         3,
@@ -304,7 +312,7 @@ async def test_failure_includes_stderr_tail(tmp_path):
 
 
 async def test_the_log_is_rotated(tmp_path):
-    async with running(a_host(tmp_path, "floods_stderr")) as recorder:
+    async with supervise(make_host(tmp_path, "floods_stderr")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         await recorder.handle.stop()
     newer, older = (tmp_path / "logs" / name for name in ("i-1-0.log", "i-1-0.log.1"))
@@ -316,7 +324,7 @@ async def test_the_log_is_rotated(tmp_path):
 
 async def test_unwritable_log_does_not_fail_runner(tmp_path):
     (tmp_path / "logs").write_text("a file where the folder should be")
-    async with running(a_host(tmp_path, "floods_stderr")) as recorder:
+    async with supervise(make_host(tmp_path, "floods_stderr")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         await recorder.handle.stop()
     assert recorder.final_status == RunnerShutdown()
@@ -325,32 +333,32 @@ async def test_unwritable_log_does_not_fail_runner(tmp_path):
 async def test_slow_report_consumer_applies_backpressure(tmp_path):
     recorder, gate = Recorder(), trio.Event()
 
-    async def slowly(report):
+    async def report_slowly(report):
         await gate.wait()
         await recorder.report(report)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(a_host(tmp_path, "flood").run, make_assign(), recorder.started, slowly)
+        nursery.start_soon(make_host(tmp_path, "flood").run, make_assign(), recorder.started, report_slowly)
         await recorder.spawned.wait()
         await trio.sleep(0.3)
-        used = used_seconds(recorder.handle.pid)
+        used = cpu_seconds(recorder.handle.pid)
         await trio.sleep(0.2)
-        assert used_seconds(recorder.handle.pid) == used, "the runner should be blocked"
+        assert cpu_seconds(recorder.handle.pid) == used, "the runner should be blocked"
         # The node can stop the runner without consuming its reports.
         await recorder.handle.stop()
         gate.set()
     assert recorder.final_status == RunnerShutdown()
-    numbers = [int(r.texts[0].text) for r in recorder.reports if a_step(r)]
+    numbers = [int(r.texts[0].text) for r in recorder.reports if is_step(r)]
     assert numbers == list(range(len(numbers)))
     assert 0 < len(numbers) < 20000
 
 
 @pytest.mark.long
 async def test_report_flood_loses_no_reports(tmp_path):
-    async with running(a_host(tmp_path, "flood")) as recorder:
+    async with supervise(make_host(tmp_path, "flood")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
         await recorder.handle.stop()
-    assert sum(map(a_step, recorder.reports)) == 20000
+    assert sum(map(is_step, recorder.reports)) == 20000
 
 
 async def test_cancellation_kills_and_reaps_runner(tmp_path):
@@ -359,14 +367,14 @@ async def test_cancellation_kills_and_reaps_runner(tmp_path):
     with scope:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                a_host(tmp_path, "ignores_sigterm", ShutdownTimeouts()).run,
+                make_host(tmp_path, "ignores_sigterm", ShutdownTimeouts()).run,
                 make_assign(),
                 recorder.started,
                 recorder.report,
             )
             await recorder.wait(status_is("RunnerIdle"))
             scope.cancel()
-    assert gone(recorder.handle.pid)
+    assert is_reaped(recorder.handle.pid)
     assert time.monotonic() - start < 2
     await recorder.handle.stop()
 
@@ -374,12 +382,12 @@ async def test_cancellation_kills_and_reaps_runner(tmp_path):
 async def test_report_callback_error_reaps_runner(tmp_path):
     recorder = Recorder()
 
-    async def raises(report):
+    async def raise_error(report):
         raise ZeroDivisionError
 
     with pytest.RaisesGroup(ZeroDivisionError, flatten_subgroups=True):
-        await a_host(tmp_path, "healthy").run(make_assign(), recorder.started, raises)
-    assert gone(recorder.handle.pid)
+        await make_host(tmp_path, "healthy").run(make_assign(), recorder.started, raise_error)
+    assert is_reaped(recorder.handle.pid)
 
 
 @pytest.mark.parametrize(
@@ -397,11 +405,11 @@ async def test_report_callback_error_reaps_runner(tmp_path):
 )
 async def test_abnormal_exit_is_reported_with_cause(tmp_path, mode, message):
     start = trio.current_time()
-    async with running(a_host(tmp_path, mode)) as recorder:
+    async with supervise(make_host(tmp_path, mode)) as recorder:
         pass
     assert isinstance(recorder.final_status, RunnerFailed)
     assert recorder.final_status.error_message == message
-    assert gone(recorder.handle.pid)
+    assert is_reaped(recorder.handle.pid)
     assert trio.current_time() - start < 4
     if mode == "fails":
         assert (recorder.final_status.phase, recorder.final_status.exit_code) == ("RunnerIdle", 1)
@@ -412,18 +420,18 @@ async def test_abnormal_exit_is_reported_with_cause(tmp_path, mode, message):
 
 @pytest.mark.parametrize("command", [("/nowhere/python",), ("/",)])
 async def test_spawn_failure_is_reported_without_leaking_fds(tmp_path, command):
-    recorder, before = Recorder(), open_fds()
+    recorder, before = Recorder(), count_open_fds()
     await ProcessHost(tmp_path, command=command).run(make_assign(), recorder.started, recorder.report)
     assert recorder.final_status.error_message.startswith(f"cannot start {command[0]}: ")
     assert recorder.handle is None
-    assert open_fds() == before
+    assert count_open_fds() == before
 
 
 async def test_child_has_own_session_and_no_inherited_fds(tmp_path):
     inheritable = os.dup(0)
     os.set_inheritable(inheritable, True)
     try:
-        async with running(a_host(tmp_path, "reports_environment"), make_assign(threads=3)) as recorder:
+        async with supervise(make_host(tmp_path, "reports_environment"), make_assign(threads=3)) as recorder:
             await recorder.wait(lambda r: isinstance(r, Memory))
             await recorder.handle.stop()
     finally:
@@ -436,26 +444,26 @@ async def test_child_has_own_session_and_no_inherited_fds(tmp_path):
 
 @pytest.mark.long
 async def test_restarts_leak_no_fds_or_zombies(tmp_path):
-    host = a_host(tmp_path, "healthy")
+    host = make_host(tmp_path, "healthy")
 
-    async def once(how):
-        async with running(host) as recorder:
-            if how == "kill":
+    async def run_once(action):
+        async with supervise(host) as recorder:
+            if action == "kill":
                 os.kill(recorder.handle.pid, signal.SIGKILL)
             else:
                 await recorder.handle.stop()
 
-    await once("stop")
-    before = open_fds()
+    await run_once("stop")
+    before = count_open_fds()
     for index in range(25):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(once, "kill")
-            nursery.start_soon(once, "stop")
-        assert open_fds() == before, f"after {index}"
+            nursery.start_soon(run_once, "kill")
+            nursery.start_soon(run_once, "stop")
+        assert count_open_fds() == before, f"after {index}"
     assert not psutil.Process().children(), "no zombies"
 
 
-A_NODE = """
+NODE_SCRIPT = """
 import sys, trio
 sys.path.insert(0, {tests!r})
 from test_supervisor import Recorder, ProcessHost, make_assign, status_is
@@ -476,8 +484,8 @@ trio.run(main)
 
 def test_runners_exit_when_node_is_killed(tmp_path):
     """No runner inherits another's pipe, so each sees EOF on stdin."""
-    command = [sys.executable, "-S", "-E", STAND_IN, "healthy"]
-    script = A_NODE.format(tests=str(Path(__file__).parent), folder=str(tmp_path), command=command)
+    command = [sys.executable, "-S", "-E", FAKE_CHILD, "healthy"]
+    script = NODE_SCRIPT.format(tests=str(Path(__file__).parent), folder=str(tmp_path), command=command)
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as node:
         pids = [int(node.stdout.readline()) for _ in range(2)]
         node.kill()

@@ -26,28 +26,28 @@ from exo_cli.engine.runner.protocol import (
     Warmup,
 )
 from exo_cli.engine.runner.watchdog import StallTimeouts, Watchdog
-from tests.support.builders import an_instance
+from tests.support.builders import make_instance
 
 PARAMS = ChatParams(messages=(ChatMessage(role="user", content="hi"),))
-PATIENCE = StallTimeouts(1, 2, 3, 4, 5, 6, 7)
-ASSIGN = Assign(instance=an_instance(), runner_id="i-0", threads=1)
+TIMEOUTS = StallTimeouts(1, 2, 3, 4, 5, 6, 7)
+ASSIGN = Assign(instance=make_instance(), runner_id="i-0", threads=1)
 
 
-def wrote(task_id, tokens=1):
+def make_step(task_id, tokens=1):
     return Step(texts=(StepText(task_id=task_id, tokens=tokens),))
 
 
-def silence(watch, *, most=50):
+def tick_until_stall(watchdog, *, max_ticks=50):
     """Tick one second at a time. Return (seconds, error) on a stall, or None."""
-    for second in range(1, most + 1):
-        if (error := watch.tick(1.0)) is not None:
+    for second in range(1, max_ticks + 1):
+        if (error := watchdog.tick(1.0)) is not None:
             return second, error
     return None
 
 
 def test_suspended_rank_times_out_before_its_waiting_peer():
-    watchdog = Watchdog(PATIENCE)
-    watchdog.on_command(Assign(instance=an_instance(node_ids=("a", "b")), runner_id="i-1", threads=1))
+    watchdog = Watchdog(TIMEOUTS)
+    watchdog.on_command(Assign(instance=make_instance(node_ids=("a", "b")), runner_id="i-1", threads=1))
     watchdog.on_report(StatusReport(status=RunnerIdle()))
     watchdog.on_report(StatusReport(status=RunnerReady()))
     assert watchdog.tick(100, is_stopped=True) is None
@@ -68,60 +68,60 @@ def test_suspended_rank_times_out_before_its_waiting_peer():
     ],
 )
 def test_each_startup_phase_has_own_timeout(command, seconds, phase, progress, end):
-    watchdog = Watchdog(PATIENCE)
-    assert silence(watchdog) is None
+    watchdog = Watchdog(TIMEOUTS)
+    assert tick_until_stall(watchdog) is None
     watchdog.on_command(command)
-    assert silence(watchdog) == (seconds, f"no progress for {seconds} s while {phase}")
-    watchdog = Watchdog(PATIENCE)
+    assert tick_until_stall(watchdog) == (seconds, f"no progress for {seconds} s while {phase}")
+    watchdog = Watchdog(TIMEOUTS)
     watchdog.on_command(command)
     for _ in range(10):
-        assert silence(watchdog, most=seconds - 1) is None
+        assert tick_until_stall(watchdog, max_ticks=seconds - 1) is None
         if progress is None:
             break
         watchdog.on_report(StatusReport(status=progress))
     watchdog.on_report(StatusReport(status=end))
-    assert silence(watchdog) is None
+    assert tick_until_stall(watchdog) is None
 
 
 def test_prefill_and_decode_have_separate_timeouts():
-    watchdog = Watchdog(PATIENCE)
+    watchdog = Watchdog(TIMEOUTS)
     watchdog.on_command(Generate(task_id="t", params=PARAMS))
-    assert silence(watchdog) == (5, "no progress for 5 s while prefilling")
-    watchdog.on_report(wrote("t", 0))
-    assert silence(watchdog, most=4) is None
-    watchdog.on_report(wrote("t"))
-    assert silence(watchdog) == (6, "no progress for 6 s while decoding")
+    assert tick_until_stall(watchdog) == (5, "no progress for 5 s while prefilling")
+    watchdog.on_report(make_step("t", 0))
+    assert tick_until_stall(watchdog, max_ticks=4) is None
+    watchdog.on_report(make_step("t"))
+    assert tick_until_stall(watchdog) == (6, "no progress for 6 s while decoding")
     watchdog.on_report(Done(task_id="t", reason="stop"))
-    assert silence(watchdog) is None
+    assert tick_until_stall(watchdog) is None
 
 
 def test_prefill_timeout_applies_while_any_request_is_prefilling():
-    watchdog = Watchdog(PATIENCE)
+    watchdog = Watchdog(TIMEOUTS)
     watchdog.on_command(Generate(task_id="t", params=PARAMS))
-    watchdog.on_report(wrote("t"))
+    watchdog.on_report(make_step("t"))
     watchdog.on_command(Generate(task_id="u", params=PARAMS))
-    watchdog.on_report(wrote("t"))
-    assert silence(watchdog) == (5, "no progress for 5 s while prefilling")
-    watchdog.on_report(wrote("u"))
-    assert silence(watchdog) == (6, "no progress for 6 s while decoding")
+    watchdog.on_report(make_step("t"))
+    assert tick_until_stall(watchdog) == (5, "no progress for 5 s while prefilling")
+    watchdog.on_report(make_step("u"))
+    assert tick_until_stall(watchdog) == (6, "no progress for 6 s while decoding")
     watchdog.on_report(Done(task_id="t", reason="stop"))
-    assert silence(watchdog) == (6, "no progress for 6 s while decoding")
+    assert tick_until_stall(watchdog) == (6, "no progress for 6 s while decoding")
 
 
 def test_queued_request_does_not_reset_timer():
-    watchdog = Watchdog(PATIENCE)
+    watchdog = Watchdog(TIMEOUTS)
     watchdog.on_command(Generate(task_id="t", params=PARAMS))
-    assert silence(watchdog, most=4) is None
+    assert tick_until_stall(watchdog, max_ticks=4) is None
     watchdog.on_command(Generate(task_id="u", params=PARAMS))
-    assert silence(watchdog) == (1, "no progress for 5 s while prefilling")
+    assert tick_until_stall(watchdog) == (1, "no progress for 5 s while prefilling")
     watchdog.on_report(Done(task_id="t", reason="stop"))
-    assert silence(watchdog) == (5, "no progress for 5 s while prefilling")
+    assert tick_until_stall(watchdog) == (5, "no progress for 5 s while prefilling")
 
 
 def test_rejected_request_does_not_count_as_progress():
-    watchdog = Watchdog(PATIENCE)
+    watchdog = Watchdog(TIMEOUTS)
     watchdog.on_command(Generate(task_id="t", params=PARAMS))
-    watchdog.on_report(wrote("t"))
+    watchdog.on_report(make_step("t"))
     for number in range(5):
         watchdog.on_command(Generate(task_id=f"u{number}", params=PARAMS))
         watchdog.on_report(Done(task_id=f"u{number}", reason="error", code="busy"))
@@ -131,37 +131,37 @@ def test_rejected_request_does_not_count_as_progress():
 
 @pytest.mark.parametrize(("runner_id", "expected"), [("i-0", 5), ("i-1", None)])
 def test_only_rank0_must_report_generation_progress(runner_id, expected):
-    watchdog = Watchdog(PATIENCE)
-    watchdog.on_command(Assign(instance=an_instance("i", ("a", "b")), runner_id=runner_id, threads=1))
+    watchdog = Watchdog(TIMEOUTS)
+    watchdog.on_command(Assign(instance=make_instance("i", ("a", "b")), runner_id=runner_id, threads=1))
     watchdog.on_report(StatusReport(status=RunnerIdle()))
     watchdog.on_command(Generate(task_id="t", params=None))
-    assert (silence(watchdog) or (None,))[0] == expected
+    assert (tick_until_stall(watchdog) or (None,))[0] == expected
 
 
 @pytest.mark.parametrize(("runner_id", "phase"), [("i-0", "prefilling"), ("i-1", None)])
 def test_accept_timeout_applies_to_every_rank(runner_id, phase):
-    watchdog = Watchdog(PATIENCE)
-    watchdog.on_command(Assign(instance=an_instance("i", ("a", "b")), runner_id=runner_id, threads=1))
+    watchdog = Watchdog(TIMEOUTS)
+    watchdog.on_command(Assign(instance=make_instance("i", ("a", "b")), runner_id=runner_id, threads=1))
     watchdog.on_report(StatusReport(status=RunnerIdle()))
     watchdog.on_report(StatusReport(status=RunnerReady()))
-    assert silence(watchdog) is None
+    assert tick_until_stall(watchdog) is None
     watchdog.on_command(Generate(task_id="t", params=PARAMS))
     watchdog.on_report(Memory(resident_bytes=1))
-    assert silence(watchdog, most=4) is None
+    assert tick_until_stall(watchdog, max_ticks=4) is None
     watchdog.on_command(Generate(task_id="u", params=PARAMS))
-    assert silence(watchdog) == (3, "no progress for 7 s while accepting a request")
+    assert tick_until_stall(watchdog) == (3, "no progress for 7 s while accepting a request")
     watchdog.on_report(StatusReport(status=RunnerRunning()))
-    assert (silence(watchdog) or (0, ""))[1].partition("while ")[2] == (phase or "")
+    assert (tick_until_stall(watchdog) or (0, ""))[1].partition("while ")[2] == (phase or "")
 
 
 def test_queued_request_starts_without_new_status_report():
-    watchdog = Watchdog(PATIENCE)
+    watchdog = Watchdog(TIMEOUTS)
     watchdog.on_report(StatusReport(status=RunnerReady()))
     watchdog.on_command(Generate(task_id="t", params=PARAMS))
     watchdog.on_report(StatusReport(status=RunnerRunning()))
     watchdog.on_command(Generate(task_id="u", params=PARAMS))
     watchdog.on_report(Done(task_id="t", reason="stop"))
-    assert silence(watchdog) == (5, "no progress for 5 s while prefilling")
+    assert tick_until_stall(watchdog) == (5, "no progress for 5 s while prefilling")
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from exo_cli.engine.runner.protocol import REPORT_ADAPTER, Done, Generate, encod
 from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worker
 
 
-class Steps:
+class FakeEngine:
     """An engine that yields predefined outputs at each step."""
 
     seats = 4
@@ -38,7 +38,7 @@ def test_error_after_completion_sends_no_second_done(pipe):
     read_fd, write_fd = pipe
     done, late = ("a", GenerationResult("stop")), ("a", MemoryError("out of memory"))
     worker = Worker(
-        Steps([("a", TextDelta("x", 1)), done, late], [("b", GenerationResult("stop"))]),
+        FakeEngine([("a", TextDelta("x", 1)), done, late], [("b", GenerationResult("stop"))]),
         0,
         Inbox(read_fd, print),
         ReportWriter(write_fd),

@@ -8,26 +8,26 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
-from tests.engine.store.test_locations import a_model
+from tests.engine.store.test_locations import write_model
 
 # Fields that mlx-lm requires but that do not affect size.
-_REST = {"rms_norm_eps": 1e-5, "rope_theta": 10000.0}
+_CONFIG_DEFAULTS = {"rms_norm_eps": 1e-5, "rope_theta": 10000.0}
 
 
 def tensor_bytes(config):
     """Return the weight size in mlx-lm, extrapolated from one- and two-layer models."""
-    one_layer, two_layers = (_laid_out(config | {"num_hidden_layers": count}) for count in (1, 2))
+    one_layer, two_layers = (_parameter_bytes(config | {"num_hidden_layers": count}) for count in (1, 2))
     return one_layer + (config["num_hidden_layers"] - 1) * (two_layers - one_layer)
 
 
-def _laid_out(config):
+def _parameter_bytes(config):
     """Sum the parameter sizes without evaluating the lazy arrays."""
     from mlx import core, nn
     from mlx.utils import tree_flatten
 
     architecture = str(config["model_type"])
     module = import_model_module({"mistral": "llama"}.get(architecture, architecture))
-    model = module.Model(module.ModelArgs.from_dict(_REST | config))
+    model = module.Model(module.ModelArgs.from_dict(_CONFIG_DEFAULTS | config))
     model.set_dtype(core.bfloat16)
     if "quantization" in config:
         nn.quantize(model, group_size=64, bits=config["quantization"]["bits"])
@@ -69,7 +69,7 @@ def test_short_name_resolves_to_repository(name, repository):
 
 async def test_local_copy_takes_precedence_over_catalog_card(tmp_path):
     """The card uses the repository name because other nodes may have a different catalog."""
-    folder = a_model(tmp_path / "models/mlx-community--Qwen3-4B-4bit")
+    folder = write_model(tmp_path / "models/mlx-community--Qwen3-4B-4bit")
     store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "EXO_OFFLINE": "1"})
     card = await store.resolve("qwen3-4b")
     assert (card.model_id, card.n_layers) == ("mlx-community/Qwen3-4B-4bit", 2)

@@ -4,54 +4,54 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.store import files as store_files
-from tests.engine.store.test_locations import a_model, in_the_hub_s_cache
-from tests.support.fake_hub import LARGE, NEEDED
+from tests.engine.store.test_locations import write_hub_snapshot, write_model
+from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE
 
 
-def nobody(_here, _total):
+def ignore_progress(_done, _total):
     pass
 
 
-def files(folder):
+def read_files(folder):
     return {file.name: file.read_bytes() for file in folder.iterdir()}
 
 
 @pytest.fixture
 def source(tmp_path):
-    return a_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
+    return write_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
 
 
 def test_import_hard_links_required_files(tmp_path, source):
-    store_files.import_model_files(source, tmp_path / "models/tiny", nobody)
-    assert files(tmp_path / "models/tiny") == NEEDED
-    assert (tmp_path / "models/tiny" / LARGE).samefile(source / LARGE)
+    store_files.import_model_files(source, tmp_path / "models/tiny", ignore_progress)
+    assert read_files(tmp_path / "models/tiny") == REQUIRED_FILES
+    assert (tmp_path / "models/tiny" / WEIGHTS_FILE).samefile(source / WEIGHTS_FILE)
 
 
 def test_import_resolves_symlinks(tmp_path):
-    store_files.import_model_files(in_the_hub_s_cache(tmp_path), tmp_path / "models/tiny", nobody)
-    assert files(tmp_path / "models/tiny") == NEEDED
+    store_files.import_model_files(write_hub_snapshot(tmp_path), tmp_path / "models/tiny", ignore_progress)
+    assert read_files(tmp_path / "models/tiny") == REQUIRED_FILES
     assert not any(file.is_symlink() for file in (tmp_path / "models/tiny").iterdir())
 
 
 def test_copy_fallback_works_in_chunks(tmp_path, source, monkeypatch):
     monkeypatch.setattr(store_files, "_CHUNK_BYTES", 1 << 19)
-    assert len(list(store_files._copy_chunks(source / LARGE, tmp_path / "copy"))) == 3
-    assert (tmp_path / "copy").read_bytes() == NEEDED[LARGE]
+    assert len(list(store_files._copy_chunks(source / WEIGHTS_FILE, tmp_path / "copy"))) == 3
+    assert (tmp_path / "copy").read_bytes() == REQUIRED_FILES[WEIGHTS_FILE]
 
 
 def test_interrupted_import_leaves_no_files(tmp_path, source):
-    def gone(_here, _total):
+    def interrupt(_done, _total):
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        store_files.import_model_files(source, tmp_path / "models/tiny", gone)
+        store_files.import_model_files(source, tmp_path / "models/tiny", interrupt)
     assert list((tmp_path / "models").iterdir()) == []
 
 
 def test_import_fails_if_source_changes(tmp_path, source):
-    def change(_here, _total):
-        (source / LARGE).write_bytes(b"x" * 100)
+    def modify_source(_done, _total):
+        (source / WEIGHTS_FILE).write_bytes(b"x" * 100)
 
-    with pytest.raises(BadDataError, match=LARGE):
-        store_files.import_model_files(source, tmp_path / "models/tiny", change)
+    with pytest.raises(BadDataError, match=WEIGHTS_FILE):
+        store_files.import_model_files(source, tmp_path / "models/tiny", modify_source)
     assert not (tmp_path / "models/tiny").exists()

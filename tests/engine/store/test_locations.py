@@ -11,29 +11,29 @@ from exo_cli.engine.core import errors
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store import locations as store_places
 from tests.engine.inference import smollm
-from tests.support.builders import NO_MODEL_NAMES
-from tests.support.fake_hub import COMMIT, LARGE, NEEDED, WEIGHTS, git_blob, sha256
+from tests.support.builders import INVALID_MODEL_NAMES
+from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS, WEIGHTS_FILE, git_blob_id, sha256
 
-OTHER = "d" * 40
+OTHER_COMMIT = "d" * 40
 
 
-def a_model(folder, **overrides):
+def write_model(folder, **overrides):
     """Write a complete model directory without a manifest."""
     folder.mkdir(parents=True)
-    for name, text in (NEEDED | overrides).items():
+    for name, text in (REQUIRED_FILES | overrides).items():
         (folder / name).write_bytes(text)
     return folder
 
 
-def in_the_hub_s_cache(home, commit=COMMIT, ref="main"):
+def write_hub_snapshot(home, commit=COMMIT, ref="main"):
     repo = home / ".cache/huggingface/hub/models--org--tiny"
     (repo / "blobs").mkdir(parents=True, exist_ok=True)
     (repo / "refs").mkdir(exist_ok=True)
     (repo / "refs" / ref).write_text(commit)
     snapshot = repo / "snapshots" / commit
     snapshot.mkdir(parents=True)
-    for name, text in NEEDED.items():
-        blob = sha256(text) if name == LARGE else git_blob(text)
+    for name, text in REQUIRED_FILES.items():
+        blob = sha256(text) if name == WEIGHTS_FILE else git_blob_id(text)
         (repo / "blobs" / blob).write_bytes(text)
         (snapshot / name).symlink_to(f"../../blobs/{blob}")
     return snapshot
@@ -44,35 +44,35 @@ def home(tmp_path):
     return tmp_path
 
 
-def a_store(home, **environment):
+def make_store(home, **environment):
     return ModelStore(home / "models", {"HOME": str(home), "EXO_OFFLINE": "1"} | environment)
 
 
-def all_under(home):
+def snapshot_mtimes(home):
     return {path: path.stat().st_mtime_ns for path in home.rglob("*")}
 
 
-PLACES = {
-    "default": (lambda home: a_model(home / "models/org--tiny"), None),
-    "extra": (lambda home: a_model(home / "b/org--tiny"), None),
-    "read-only": (lambda home: a_model(home / "r/org--tiny"), None),
-    "hub cache": (in_the_hub_s_cache, COMMIT),
-    "upstream exo": (lambda home: a_model(home / "public/org--tiny"), None),
-    "LM Studio": (lambda home: a_model(home / ".lmstudio/models/org/tiny"), None),
+LOCATIONS = {
+    "default": (lambda home: write_model(home / "models/org--tiny"), None),
+    "extra": (lambda home: write_model(home / "b/org--tiny"), None),
+    "read-only": (lambda home: write_model(home / "r/org--tiny"), None),
+    "hub cache": (write_hub_snapshot, COMMIT),
+    "upstream exo": (lambda home: write_model(home / "public/org--tiny"), None),
+    "LM Studio": (lambda home: write_model(home / ".lmstudio/models/org/tiny"), None),
 }
 
 
-@pytest.mark.parametrize("location", PLACES)
+@pytest.mark.parametrize("location", LOCATIONS)
 async def test_model_resolves_to_same_card_in_every_location(home, location):
-    make, commit = PLACES[location]
+    make, commit = LOCATIONS[location]
     folder = make(home)
-    store = a_store(
+    store = make_store(
         home,
         EXO_MODELS_DIRS=f"{home}/a:{home}/b",
         EXO_MODELS_READ_ONLY_DIRS=f"{home}/r",
         EXO_DEFAULT_MODELS_DIR=f"{home}/public",
     )
-    before = all_under(home)
+    before = snapshot_mtimes(home)
     card = await store.resolve("org/tiny")
     assert (card.model_id, card.source, card.path, card.commit) == ("org/tiny", "hub", None, commit)
     assert card.storage_bytes == len(WEIGHTS)
@@ -80,12 +80,12 @@ async def test_model_resolves_to_same_card_in_every_location(home, location):
     assert await store.fetch(card, lambda *_: None) == folder
     [model] = store.models()
     assert (model.name, model.folder, model.is_complete, model.commit) == ("org/tiny", folder, True, commit)
-    assert model.present_bytes == model.total_bytes == sum(map(len, NEEDED.values()))
-    assert all_under(home) == before
+    assert model.present_bytes == model.total_bytes == sum(map(len, REQUIRED_FILES.values()))
+    assert snapshot_mtimes(home) == before
     if not model.location.is_writable:
         with pytest.raises(errors.NotFoundError, match="which another program manages"):
             store.remove("org/tiny")
-        assert all_under(home) == before
+        assert snapshot_mtimes(home) == before
 
 
 async def test_gguf_in_search_path_resolves_by_file_stem(home):
@@ -93,9 +93,9 @@ async def test_gguf_in_search_path_resolves_by_file_stem(home):
     file.parent.mkdir()
     for name in ("smollm2", "mine"):
         file.with_stem(name).symlink_to(smollm.gguf_file())
-    a_model(home / "models/HuggingFaceTB--SmolLM2-135M-Instruct")
-    store = a_store(home, EXO_MODELS_READ_ONLY_DIRS=f"{home}/r")
-    before = all_under(home)
+    write_model(home / "models/HuggingFaceTB--SmolLM2-135M-Instruct")
+    store = make_store(home, EXO_MODELS_READ_ONLY_DIRS=f"{home}/r")
+    before = snapshot_mtimes(home)
     card = await store.resolve("smollm2")
     assert (card.model_id, card.source, card.path, card.n_layers, card.bits) == ("smollm2", "gguf", str(file), 30, 4)
     assert store.model_path(card) == file
@@ -109,38 +109,38 @@ async def test_gguf_in_search_path_resolves_by_file_stem(home):
     assert [model.name for model in store.models()][-2:] == ["mine", "smollm2"]
     with pytest.raises(errors.ConflictError, match="mine already exists"):
         store.check_name_available("mine")
-    assert all_under(home) == before
+    assert snapshot_mtimes(home) == before
 
 
 def test_upstream_exo_default_directories_are_searched(home, monkeypatch):
     monkeypatch.setattr("sys.platform", "linux")
-    a_model(home / ".local/share/exo/models/org--tiny")
+    write_model(home / ".local/share/exo/models/org--tiny")
     (home / ".local/share/exo/models/caches").mkdir()
-    assert [model.name for model in a_store(home).models()] == ["org/tiny"]
+    assert [model.name for model in make_store(home).models()] == ["org/tiny"]
     monkeypatch.setattr("sys.platform", "darwin")
-    assert not a_store(home).models()
-    a_model(home / ".exo/models/org--tiny")
-    assert [model.location.kind for model in a_store(home).models()] == ["exo"]
+    assert not make_store(home).models()
+    write_model(home / ".exo/models/org--tiny")
+    assert [model.location.kind for model in make_store(home).models()] == ["exo"]
 
 
 def test_hub_cache_revisions_resolve_to_snapshots(home):
-    in_the_hub_s_cache(home)
-    in_the_hub_s_cache(home, OTHER, "v2")
-    store = a_store(home)
-    assert [model.name for model in store.models()] == ["org/tiny", f"org/tiny@{OTHER}"]
+    write_hub_snapshot(home)
+    write_hub_snapshot(home, OTHER_COMMIT, "v2")
+    store = make_store(home)
+    assert [model.name for model in store.models()] == ["org/tiny", f"org/tiny@{OTHER_COMMIT}"]
     folders = {name: next(store._find_folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
-    assert [folder and folder.name for folder in folders.values()] == [COMMIT, OTHER, None]
+    assert [folder and folder.name for folder in folders.values()] == [COMMIT, OTHER_COMMIT, None]
 
 
 @pytest.mark.parametrize(
     "damage",
     [
-        lambda folder: (folder / LARGE).write_bytes(WEIGHTS[:-1]),
-        lambda folder: (folder / LARGE).write_bytes(WEIGHTS + b"x"),
-        lambda folder: (folder / LARGE).write_bytes(b""),
-        lambda folder: (folder / LARGE).write_bytes(b"\xff" * 100),
-        lambda folder: (folder / LARGE).write_bytes((20).to_bytes(8, "little") + b'{"w":{"data_offsets":[]}}'),
-        lambda folder: (folder / LARGE).unlink(),
+        lambda folder: (folder / WEIGHTS_FILE).write_bytes(WEIGHTS[:-1]),
+        lambda folder: (folder / WEIGHTS_FILE).write_bytes(WEIGHTS + b"x"),
+        lambda folder: (folder / WEIGHTS_FILE).write_bytes(b""),
+        lambda folder: (folder / WEIGHTS_FILE).write_bytes(b"\xff" * 100),
+        lambda folder: (folder / WEIGHTS_FILE).write_bytes((20).to_bytes(8, "little") + b'{"w":{"data_offsets":[]}}'),
+        lambda folder: (folder / WEIGHTS_FILE).unlink(),
         lambda folder: (folder / "config.json").unlink(),
         lambda folder: (folder / "tokenizer.json").unlink(),
         lambda folder: (folder / "model.safetensors.index.json").write_text(
@@ -150,8 +150,8 @@ def test_hub_cache_revisions_resolve_to_snapshots(home):
     ],
 )
 async def test_incomplete_model_does_not_resolve(home, damage):
-    folder = a_model(home / ".lmstudio/models/org/tiny")
-    store = a_store(home)
+    folder = write_model(home / ".lmstudio/models/org/tiny")
+    store = make_store(home)
     card = await store.resolve("org/tiny")
     damage(folder)
     assert store.find(card) is None
@@ -161,8 +161,8 @@ async def test_incomplete_model_does_not_resolve(home, damage):
 
 
 async def test_weights_of_different_size_do_not_match_card(home):
-    a_model(home / ".lmstudio/models/org/tiny")
-    store = a_store(home)
+    write_model(home / ".lmstudio/models/org/tiny")
+    store = make_store(home)
     card = await store.resolve("org/tiny")
     assert store.find(card.model_copy(update={"commit": COMMIT})) is not None
     assert store.find(card.model_copy(update={"storage_bytes": 1})) is None
@@ -189,50 +189,52 @@ def test_download_directory_prefers_partial_download_then_free_space(home, monke
 @pytest.mark.parametrize("variable", ["EXO_MODELS_DIRS", "EXO_MODELS_READ_ONLY_DIRS"])
 def test_search_paths_must_be_absolute(home, variable):
     with pytest.raises(errors.UsageError, match=f"{variable} must contain absolute paths, got 'models'") as caught:
-        a_store(home, **{variable: "/a::models"})
+        make_store(home, **{variable: "/a::models"})
     assert caught.value.hints[0].startswith(f"export {variable}=/")
 
 
-def manifest(folder, commit=COMMIT):
+def write_manifest(folder, commit=COMMIT):
     """Write the manifest that a download would leave."""
-    hashes = {name: sha256(text) if name == LARGE else git_blob(text) for name, text in NEEDED.items()}
-    files = {name: len(text) for name, text in NEEDED.items()}
+    hashes = {
+        name: sha256(text) if name == WEIGHTS_FILE else git_blob_id(text) for name, text in REQUIRED_FILES.items()
+    }
+    files = {name: len(text) for name, text in REQUIRED_FILES.items()}
     document = {"repository": "org/tiny", "commit": commit, "files": files, "hashes": hashes}
     (folder / ".exo-files.json").write_text(json.dumps(document))
 
 
 def test_listing_reports_partial_download_progress(home):
-    folder = a_model(home / "models/org--tiny")
-    manifest(folder)
-    (folder / LARGE).unlink()
-    (folder / f".{LARGE}.partial").write_bytes(b"x" * 1000)
-    [model] = a_store(home).models()
-    assert (model.missing, model.commit) == ((LARGE,), COMMIT)
-    total = sum(map(len, NEEDED.values()))
+    folder = write_model(home / "models/org--tiny")
+    write_manifest(folder)
+    (folder / WEIGHTS_FILE).unlink()
+    (folder / f".{WEIGHTS_FILE}.partial").write_bytes(b"x" * 1000)
+    [model] = make_store(home).models()
+    assert (model.missing, model.commit) == ((WEIGHTS_FILE,), COMMIT)
+    total = sum(map(len, REQUIRED_FILES.values()))
     assert (model.present_bytes, model.total_bytes) == (total - len(WEIGHTS) + 1000, total)
 
 
 @pytest.mark.parametrize("location", ["default", "hub cache", "LM Studio"])
 def test_verify_checks_file_hashes(home, location):
-    folder = PLACES[location][0](home)
+    folder = LOCATIONS[location][0](home)
     if location == "default":
-        manifest(folder)
+        write_manifest(folder)
     progress = []
-    store = a_store(home)
+    store = make_store(home)
     result = store.verify("org/tiny", lambda *update: progress.append(update))
-    assert progress[-1] == (sum(map(len, NEEDED.values())),) * 2
+    assert progress[-1] == (sum(map(len, REQUIRED_FILES.values())),) * 2
     if location == "LM Studio":
-        assert (result.intact, result.unknown) == ((), tuple(sorted(NEEDED)))
+        assert (result.intact, result.unknown) == ((), tuple(sorted(REQUIRED_FILES)))
         return
-    assert (result.intact, result.damaged, result.unknown) == (tuple(sorted(NEEDED)), (), ())
-    (folder / LARGE).write_bytes(WEIGHTS[:-1] + b"x")
-    assert store.verify("org/tiny", lambda *_: None).damaged == (LARGE,)
+    assert (result.intact, result.damaged, result.unknown) == (tuple(sorted(REQUIRED_FILES)), (), ())
+    (folder / WEIGHTS_FILE).write_bytes(WEIGHTS[:-1] + b"x")
+    assert store.verify("org/tiny", lambda *_: None).damaged == (WEIGHTS_FILE,)
 
 
 def test_remove_deletes_all_copies_unless_downloading(home):
-    store = a_store(home, EXO_MODELS_DIRS=str(home / "b"))
-    folders = [a_model(home / "models/org--tiny"), a_model(home / "b/org--tiny")]
-    unrelated = a_model(home / "models/org--other")
+    store = make_store(home, EXO_MODELS_DIRS=str(home / "b"))
+    folders = [write_model(home / "models/org--tiny"), write_model(home / "b/org--tiny")]
+    unrelated = write_model(home / "models/org--other")
     with (folders[0] / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(errors.ConflictError, match="org/tiny is being downloaded"):
@@ -246,24 +248,24 @@ def test_remove_deletes_all_copies_unless_downloading(home):
 
 
 def test_remove_deletes_symlinks_but_not_targets(home):
-    precious = a_model(home / "precious")
+    precious = write_model(home / "precious")
     (home / "models").mkdir()
     (home / "models/org--tiny").symlink_to(precious)
-    inner = a_model(home / "models/org--b")
+    inner = write_model(home / "models/org--b")
     (inner / "more").symlink_to(precious)
-    store = a_store(home)
+    store = make_store(home)
     assert store.remove("org/tiny") == [home / "models/org--tiny"]
     store.remove("org/b")
-    assert {path.name for path in precious.iterdir()} == set(NEEDED)
+    assert {path.name for path in precious.iterdir()} == set(REQUIRED_FILES)
     assert list((home / "models").iterdir()) == []
 
 
-@pytest.mark.parametrize("name", NO_MODEL_NAMES)
+@pytest.mark.parametrize("name", INVALID_MODEL_NAMES)
 def test_invalid_model_name_removes_nothing(home, name):
-    a_model(home / "models/org--tiny")
-    before = all_under(home)
-    for operation in (a_store(home).remove, lambda name: a_store(home).verify(name, print)):
+    write_model(home / "models/org--tiny")
+    before = snapshot_mtimes(home)
+    for operation in (make_store(home).remove, lambda name: make_store(home).verify(name, print)):
         with pytest.raises(errors.UsageError, match="model name"):
             operation(name)
-    assert all_under(home) == before
+    assert snapshot_mtimes(home) == before
     assert Path("/etc").is_dir()

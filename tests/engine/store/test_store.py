@@ -11,13 +11,23 @@ import trio
 from exo_cli.engine.core import errors
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.hub.client import monotonic_progress
-from tests.support.builders import NO_MODEL_NAMES
-from tests.support.fake_hub import CARD, COMMIT, CONFIG, LARGE, NEEDED, WEIGHTS, Hub, running, safetensors
+from tests.support.builders import INVALID_MODEL_NAMES
+from tests.support.fake_hub import (
+    CARD,
+    COMMIT,
+    CONFIG,
+    REQUIRED_FILES,
+    WEIGHTS,
+    WEIGHTS_FILE,
+    FakeHub,
+    make_safetensors,
+    serve_hub,
+)
 
 
 @pytest.fixture
 def hub():
-    with running(Hub()) as hub:
+    with serve_hub(FakeHub()) as hub:
         yield hub
 
 
@@ -27,34 +37,34 @@ def home(tmp_path):
     return tmp_path / "home"
 
 
-def a_store(home, hub=None, **environment):
+def make_store(home, hub=None, **environment):
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("HF_", "EXO_"))}
     address = hub.url if hub else "http://127.0.0.1:1"
     return ModelStore(home / "models", clean | {"HOME": str(home), "HF_ENDPOINT": address} | environment)
 
 
-def a_folder(path, config=CONFIG):
+def write_model(path, config=CONFIG):
     path.mkdir(parents=True)
     (path / "config.json").write_text(json.dumps(config))
     (path / "tokenizer.json").write_text("{}")
-    (path / LARGE).write_bytes(safetensors(5000))
+    (path / WEIGHTS_FILE).write_bytes(make_safetensors(5000))
     return path
 
 
-def written(home):
+def list_files(home):
     """Return the relative paths of all files under `home`."""
     return sorted(str(path.relative_to(home)) for path in home.rglob("*") if path.is_file())
 
 
 @contextmanager
-def refused(kind, *, permanent, match):
+def expect_error(error_type, *, permanent, match):
     with pytest.raises(errors.ExoError, match=match) as raised:
         yield raised
-    assert type(raised.value) is kind
+    assert type(raised.value) is error_type
     assert raised.value.details["permanent"] is permanent
 
 
-def no_progress(_here, _total):
+def fail_on_progress(_done, _total):
     raise AssertionError
 
 
@@ -62,8 +72,8 @@ def no_progress(_here, _total):
 
 
 async def test_short_name_resolves_to_hub_repository(home):
-    folder = a_folder(home / "models" / "HuggingFaceTB--SmolLM2-135M-Instruct")
-    store = a_store(home, EXO_OFFLINE="1")
+    folder = write_model(home / "models" / "HuggingFaceTB--SmolLM2-135M-Instruct")
+    store = make_store(home, EXO_OFFLINE="1")
     card = await store.resolve("smollm2")
     assert (card.model_id, card.source) == ("HuggingFaceTB/SmolLM2-135M-Instruct", "hub")
     assert store.model_path(card) == folder
@@ -71,14 +81,14 @@ async def test_short_name_resolves_to_hub_repository(home):
 
 async def test_unknown_short_name_fails_without_hub_request(home):
     for name, hint in (("smolm2", "exo place smollm2"), ("zzz", "exo models search zzz")):
-        with refused(errors.NotFoundError, permanent=True, match=f"unknown model '{name}'") as raised:
-            await a_store(home).resolve(name)
+        with expect_error(errors.NotFoundError, permanent=True, match=f"unknown model '{name}'") as raised:
+            await make_store(home).resolve(name)
         assert raised.value.hints[0] == hint
 
 
 async def test_model_directory_resolves_by_path(home, monkeypatch):
-    folder = a_folder(home / "My Model (v2)")
-    store = a_store(home, EXO_OFFLINE="1")
+    folder = write_model(home / "My Model (v2)")
+    store = make_store(home, EXO_OFFLINE="1")
     card = await store.resolve(str(folder))
     assert (card.model_id, card.source, card.path, card.storage_bytes) == ("My-Model-v2", "folder", str(folder), 5074)
     assert store.find(card) == folder
@@ -86,17 +96,17 @@ async def test_model_directory_resolves_by_path(home, monkeypatch):
     assert await store.resolve("./My Model (v2)") == card
     (folder / "model.safetensors").unlink()
     assert store.find(card) is None
-    with refused(errors.NotFoundError, permanent=True, match="My-Model-v2 is not in"):
-        await store.fetch(card, no_progress)
+    with expect_error(errors.NotFoundError, permanent=True, match="My-Model-v2 is not in"):
+        await store.fetch(card, fail_on_progress)
 
 
 @pytest.mark.parametrize(
-    "name", [*(name for name in NO_MODEL_NAMES if not name.startswith("/")), "/a\x00b", "/a\nb", "/" + 5000 * "x"]
+    "name", [*(name for name in INVALID_MODEL_NAMES if not name.startswith("/")), "/a\x00b", "/a\nb", "/" + 5000 * "x"]
 )
 async def test_invalid_model_name_is_rejected(home, name):
-    with refused(errors.UsageError, permanent=True, match="model name"):
-        await a_store(home).resolve(name)
-    assert written(home) == []
+    with expect_error(errors.UsageError, permanent=True, match="model name"):
+        await make_store(home).resolve(name)
+    assert list_files(home) == []
 
 
 @pytest.mark.parametrize(
@@ -112,8 +122,8 @@ async def test_invalid_model_name_is_rejected(home, name):
     ],
 )
 async def test_non_model_path_is_rejected(home, path, error_type, message):
-    with refused(error_type, permanent=True, match=message):
-        await a_store(home).resolve(path)
+    with expect_error(error_type, permanent=True, match=message):
+        await make_store(home).resolve(path)
 
 
 @pytest.mark.parametrize(
@@ -128,56 +138,56 @@ async def test_non_model_path_is_rejected(home, path, error_type, message):
 )
 async def test_path_like_name_error_suggests_correct_syntax(home, name, message, hint):
     with pytest.raises(errors.UsageError, match=message) as caught:
-        await a_store(home).resolve(name)
+        await make_store(home).resolve(name)
     assert caught.value.hints[0].startswith(hint)
 
 
 async def test_directory_without_weights_is_incomplete(home):
-    folder = a_folder(home / "m")
+    folder = write_model(home / "m")
     (folder / "model.safetensors").unlink()
-    with refused(errors.BadDataError, permanent=True, match=r"m is incomplete: missing \*.safetensors"):
-        await a_store(home).resolve(str(folder))
+    with expect_error(errors.BadDataError, permanent=True, match=r"m is incomplete: missing \*.safetensors"):
+        await make_store(home).resolve(str(folder))
 
 
 async def test_corrupt_gguf_or_config_is_rejected(home):
-    store = a_store(home)
+    store = make_store(home)
     (home / "x.gguf").write_bytes(b"GGUF nonsense")
-    with refused(errors.BadDataError, permanent=True, match=r"x\.gguf: "):
+    with expect_error(errors.BadDataError, permanent=True, match=r"x\.gguf: "):
         await store.resolve(str(home / "x.gguf"))
     for index, text in enumerate(["", "[]", "{}", "[" * 100_000, '{"num_hidden_layers": -1}']):
-        folder = a_folder(home / f"m{index}")
+        folder = write_model(home / f"m{index}")
         (folder / "config.json").write_text(text)
-        with refused(errors.BadDataError, permanent=True, match=f"m{index}: "):
+        with expect_error(errors.BadDataError, permanent=True, match=f"m{index}: "):
             await store.resolve(str(folder))
 
 
 async def test_remote_code_requires_trust(home):
-    folder = a_folder(home / "evil", CONFIG | {"model_file": "evil.py"})
-    with refused(errors.UsageError, permanent=True, match="--trust-remote-code"):
-        await a_store(home).resolve(str(folder))
+    folder = write_model(home / "evil", CONFIG | {"model_file": "evil.py"})
+    with expect_error(errors.UsageError, permanent=True, match="--trust-remote-code"):
+        await make_store(home).resolve(str(folder))
     trusting = ModelStore(home / "models", {"HOME": str(home)}, trusts_code=True)
     card = await trusting.resolve(str(folder))
     assert card.own_code
-    with refused(errors.UsageError, permanent=True, match="--trust-remote-code"):
-        await a_store(home).fetch(card, lambda *_: None)
+    with expect_error(errors.UsageError, permanent=True, match="--trust-remote-code"):
+        await make_store(home).fetch(card, lambda *_: None)
 
 
 async def test_hub_model_requires_trust_only_if_config_references_code(home, hub):
-    assert (await a_store(home, hub).resolve("org/tiny")).own_code is None, "no config references the code"
+    assert (await make_store(home, hub).resolve("org/tiny")).own_code is None, "no config references the code"
     hub.files["tokenizer_config.json"] = b'{"auto_map": {"AutoTokenizer": ["modeling_evil.T", null]}}'
-    with refused(errors.UsageError, permanent=True, match="--trust-remote-code"):
-        await a_store(home, hub).resolve("org/tiny")
+    with expect_error(errors.UsageError, permanent=True, match="--trust-remote-code"):
+        await make_store(home, hub).resolve("org/tiny")
 
 
 async def test_missing_weight_files_are_detected_from_index(home):
-    folder = a_folder(home / "split")
+    folder = write_model(home / "split")
     index = folder / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}))
-    with refused(errors.BadDataError, permanent=True, match=r"missing model-2\.safetensors"):
-        await a_store(home).resolve(str(folder))
+    with expect_error(errors.BadDataError, permanent=True, match=r"missing model-2\.safetensors"):
+        await make_store(home).resolve(str(folder))
     index.write_text(json.dumps({"weight_map": {"a": "../model.safetensors"}}))
-    with refused(errors.BadDataError, permanent=True, match="missing"):
-        await a_store(home).resolve(str(folder))
+    with expect_error(errors.BadDataError, permanent=True, match="missing"):
+        await make_store(home).resolve(str(folder))
 
 
 def test_progress_is_monotonic():
@@ -192,25 +202,27 @@ def test_progress_is_monotonic():
 
 
 async def test_resolve_fetches_metadata_and_fetch_downloads_files(home, hub):
-    store = a_store(home, hub, HF_TOKEN="hf_secret")
+    store = make_store(home, hub, HF_TOKEN="hf_secret")
     card = await store.resolve("org/tiny")
     assert card == CARD
-    assert hub.spans() == []
+    assert hub.requested_ranges() == []
     assert store.find(card) is None
-    assert written(home) == []
+    assert list_files(home) == []
     progress = []
     folder = await store.fetch(card, lambda *update: progress.append(update))
     assert folder == home / "models" / "org--tiny" == store.model_path(card)
-    assert written(home) == sorted(f"models/org--tiny/{name}" for name in (".exo-files.json", ".lock", *NEEDED))
-    assert {name: (folder / name).read_bytes() for name in NEEDED} == NEEDED
+    assert list_files(home) == sorted(
+        f"models/org--tiny/{name}" for name in (".exo-files.json", ".lock", *REQUIRED_FILES)
+    )
+    assert {name: (folder / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
     assert progress == sorted(set(progress))
-    total = sum(map(len, NEEDED.values()))
+    total = sum(map(len, REQUIRED_FILES.values()))
     assert progress[-1] == (total, total)
-    assert {request.token for request in hub.asked} == {"Bearer hf_secret"}
-    assert all(request.path.startswith(("/api/models/org/tiny/", "/org/tiny/resolve/")) for request in hub.asked)
+    assert {request.token for request in hub.requests} == {"Bearer hf_secret"}
+    assert all(request.path.startswith(("/api/models/org/tiny/", "/org/tiny/resolve/")) for request in hub.requests)
     assert "hf_secret" not in "".join(path.read_text("latin-1") for path in home.rglob("*") if path.is_file())
     # From here on no network is needed.
-    offline = a_store(home, HF_HUB_OFFLINE="1")
+    offline = make_store(home, HF_HUB_OFFLINE="1")
     assert await offline.resolve("org/tiny") == card
     assert await offline.fetch(card, lambda *_: None) == folder
 
@@ -219,16 +231,16 @@ async def test_saved_token_is_used_unless_disabled(home, hub):
     saved = home / ".cache/huggingface/token"
     saved.parent.mkdir(parents=True)
     saved.write_text("hf_saved\n")
-    await a_store(home, hub).resolve("org/tiny")
-    await a_store(home, hub, HF_HUB_DISABLE_IMPLICIT_TOKEN="1").resolve("org/tiny")
-    assert [request.token for request in hub.asked if "/api/" in request.path] == ["Bearer hf_saved", None]
+    await make_store(home, hub).resolve("org/tiny")
+    await make_store(home, hub, HF_HUB_DISABLE_IMPLICIT_TOKEN="1").resolve("org/tiny")
+    assert [request.token for request in hub.requests if "/api/" in request.path] == ["Bearer hf_saved", None]
 
 
 async def test_fetch_uses_commit_pinned_in_card(home, hub):
-    store = a_store(home, hub)
+    store = make_store(home, hub)
     card = await store.resolve("org/tiny")
     await store.fetch(card, lambda *_: None)
-    assert {request.path.split("/")[-1].partition("?")[0] for request in hub.asked if "/api/" in request.path} == {
+    assert {request.path.split("/")[-1].partition("?")[0] for request in hub.requests if "/api/" in request.path} == {
         "main",
         COMMIT,
     }
@@ -241,38 +253,38 @@ async def test_fetch_uses_commit_pinned_in_card(home, hub):
 
 async def test_fetch_fails_if_hub_weights_differ_from_placed_copy(home, hub):
     card = CARD.model_copy(update={"commit": None, "storage_bytes": 1})
-    with refused(errors.BadDataError, permanent=True, match="the hub's weights for org/tiny differ from the copy"):
-        await a_store(home, hub).fetch(card, lambda *_: None)
+    with expect_error(errors.BadDataError, permanent=True, match="the hub's weights for org/tiny differ from the copy"):
+        await make_store(home, hub).fetch(card, lambda *_: None)
 
 
 async def test_unreachable_hub_is_transient_error(home):
-    with refused(
+    with expect_error(
         errors.UnavailableError, permanent=False, match=r"org/tiny: 127.0.0.1:1 cannot be reached .Connection"
     ):
-        await a_store(home).resolve("org/tiny")
+        await make_store(home).resolve("org/tiny")
 
 
 @pytest.mark.parametrize("variable", ["EXO_OFFLINE", "HF_HUB_OFFLINE"])
 async def test_offline_mode_makes_no_requests(home, hub, variable):
     (home / ".cache/huggingface/hub").mkdir(parents=True)
-    store = a_store(home, hub, **{variable: "1"})
-    with refused(
+    store = make_store(home, hub, **{variable: "1"})
+    with expect_error(
         errors.UnavailableError,
         permanent=True,
         match=r"offline, and org/tiny is not in /.*/models, /.*/huggingface/hub$",
     ):
         await store.resolve("org/tiny")
     (home / "models" / "org--tiny").mkdir(parents=True)
-    with refused(errors.UnavailableError, permanent=True, match=r"org--tiny is missing config\.json"):
+    with expect_error(errors.UnavailableError, permanent=True, match=r"org--tiny is missing config\.json"):
         await store.resolve("org/tiny")
-    with refused(errors.UnavailableError, permanent=True, match=r"offline"):
-        await store.fetch(CARD, no_progress)
-    assert hub.asked == []
+    with expect_error(errors.UnavailableError, permanent=True, match=r"offline"):
+        await store.fetch(CARD, fail_on_progress)
+    assert hub.requests == []
 
 
 async def test_cancelled_fetch_kills_subprocess_and_can_resume(home, hub):
-    hub.stalls = 1000
-    store = a_store(home, hub)
+    hub.stall_at = 1000
+    store = make_store(home, hub)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(store.fetch, CARD, lambda *_: None)
         while hub.served_bytes < 1000:  # noqa: ASYNC110 - updated by another thread
@@ -280,15 +292,15 @@ async def test_cancelled_fetch_kills_subprocess_and_can_resume(home, hub):
         assert psutil.Process().children()
         nursery.cancel_scope.cancel()
     assert not psutil.Process().children()
-    hub.asked.clear()
+    hub.requests.clear()
     # The killed process's lock does not block the next fetch.
     await store.fetch(CARD, lambda *_: None)
-    assert hub.spans() in (["bytes=1000-"], [None])
+    assert hub.requested_ranges() in (["bytes=1000-"], [None])
 
 
 async def test_concurrent_fetches_download_model_once(home, hub):
-    store, progress = a_store(home, hub), ([], [])
-    hub.slowness_seconds = 0.02
+    store, progress = make_store(home, hub), ([], [])
+    hub.chunk_delay_seconds = 0.02
     async with trio.open_nursery() as nursery:
         for updates in progress:
             nursery.start_soon(store.fetch, CARD, lambda *update, updates=updates: updates.append(update))
@@ -296,15 +308,15 @@ async def test_concurrent_fetches_download_model_once(home, hub):
     assert progress[0][-1] == progress[1][-1]
 
 
-SHARDS = {f"model-0000{i}-of-00002.safetensors": safetensors(100, i) for i in (1, 2)}
+SHARDS = {f"model-0000{i}-of-00002.safetensors": make_safetensors(100, i) for i in (1, 2)}
 
 
-@pytest.mark.parametrize("weights", [{LARGE: WEIGHTS}, SHARDS], ids=["single", "sharded"])
+@pytest.mark.parametrize("weights", [{WEIGHTS_FILE: WEIGHTS}, SHARDS], ids=["single", "sharded"])
 async def test_stale_index_is_ignored(home, hub, weights):
     stale = {f"model.layers.{i}.w": f"model-0000{i + 1}-of-00005.safetensors" for i in range(2)}
-    del hub.files[LARGE]
+    del hub.files[WEIGHTS_FILE]
     hub.files |= weights | {"model.safetensors.index.json": json.dumps({"weight_map": stale}).encode()}
-    store = a_store(home, hub)
+    store = make_store(home, hub)
     card = await store.resolve("org/tiny")
     folder = await store.fetch(card, lambda *_: None, range(1, 2))
     assert {file.name for file in folder.glob("*.safetensors")} == set(weights)
@@ -312,5 +324,5 @@ async def test_stale_index_is_ignored(home, hub, weights):
     (folder / ".exo-files.json").unlink()
     assert (await store.resolve(str(folder))).storage_bytes == sum(map(len, weights.values()))
     (folder / max(weights)).unlink()
-    with refused(errors.BadDataError, permanent=True, match="missing"):
+    with expect_error(errors.BadDataError, permanent=True, match="missing"):
         await store.resolve(str(folder))

@@ -11,9 +11,9 @@ from exo_cli.engine.system.files import _lock_target, atomic_write, clean_up_par
 def test_create_once_runs_once_and_removes_lock(tmp_path):
     created = []
 
-    def make(draft):
-        created.append(draft)
-        draft.mkdir()
+    def make(temporary):
+        created.append(temporary)
+        temporary.mkdir()
 
     with ThreadPoolExecutor(4) as pool:
         assert set(pool.map(lambda _: create_once(tmp_path / "m", make), range(8))) == {tmp_path / "m"}
@@ -24,7 +24,7 @@ def test_create_once_runs_once_and_removes_lock(tmp_path):
 def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
     holders, max_holders = 0, 0
 
-    def work(_number):
+    def contend(_number):
         nonlocal holders, max_holders
         for _ in range(30):
             with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
@@ -34,7 +34,7 @@ def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
                 holders -= 1
 
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(work, range(8)))
+        list(pool.map(contend, range(8)))
     assert max_holders == 1
     assert not (tmp_path / ".m.lock").exists()
 

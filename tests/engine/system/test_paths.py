@@ -17,12 +17,12 @@ from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, E
 from exo_cli.engine.system.paths import HomeLock, Paths, PidLock, ensure_private_dir, find_paths, load_or_create_node_id
 
 
-def at_home(home: Path, temporary: Path = Path("/tmp")) -> Paths:
+def make_paths(home: Path, temporary: Path = Path("/tmp")) -> Paths:
     return find_paths({"EXO_HOME": str(home), "TMPDIR": str(temporary)})
 
 
 def test_exo_home_contains_every_directory(tmp_path):
-    paths = at_home(tmp_path / "home")
+    paths = make_paths(tmp_path / "home")
     folders = [getattr(paths, name) for name in ("data", "cache", "state", "models", "runtime")]
     assert len(set(folders)) == 5
     for path in (
@@ -82,7 +82,7 @@ def test_linux_directories_match_platformdirs(configured, monkeypatch):
 
 
 def test_short_socket_path_stays_under_home(tmp_path):
-    assert at_home(Path("/h")).control_socket == Path("/h/run/control.sock")
+    assert make_paths(Path("/h")).control_socket == Path("/h/run/control.sock")
 
 
 @pytest.mark.parametrize("temporary", ["/tmp", "/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T", "/tmp/" + "t" * 120])
@@ -90,15 +90,15 @@ def test_long_home_gets_short_unique_socket_path(tmp_path, temporary):
     home = Path(str(tmp_path) + "/" + "h" * 149)
     home = Path(str(home)[:150])
     assert len(str(home)) == 150
-    path = at_home(home, Path(temporary)).control_socket
+    path = make_paths(home, Path(temporary)).control_socket
     assert len(os.fsencode(path)) <= 100
     assert path.parent.name == f"exo-cli-{os.getuid()}"
-    assert path == at_home(home, Path(temporary)).control_socket
-    assert path != at_home(home.with_name("i" * 80), Path(temporary)).control_socket
+    assert path == make_paths(home, Path(temporary)).control_socket
+    assert path != make_paths(home.with_name("i" * 80), Path(temporary)).control_socket
 
 
 def test_fallback_socket_path_can_be_bound(tmp_path):
-    paths = at_home(tmp_path / ("h" * 150), tmp_path)
+    paths = make_paths(tmp_path / ("h" * 150), tmp_path)
     folder = ensure_private_dir(paths.control_socket.parent)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     with socket.socket(socket.AF_UNIX) as listener:
@@ -139,17 +139,17 @@ def test_directory_owned_by_another_user_is_rejected(tmp_path):
 
 
 def test_node_id_persists(tmp_path):
-    paths = at_home(tmp_path)
+    paths = make_paths(tmp_path)
     first = load_or_create_node_id(paths)
     assert re.fullmatch(r"n-[a-z2-7]{12}", first)
     assert load_or_create_node_id(paths) == first
-    assert load_or_create_node_id(at_home(tmp_path / "other")) != first
+    assert load_or_create_node_id(make_paths(tmp_path / "other")) != first
     assert [path.name for path in paths.data.iterdir()] == ["node-id"]
 
 
 @pytest.mark.parametrize("text", ["", "n-short\n", "../../etc/passwd\n", "n-ABCDEFGHIJKL\n"])
 def test_invalid_node_id_file_is_not_overwritten(tmp_path, text):
-    paths = at_home(tmp_path)
+    paths = make_paths(tmp_path)
     paths.data.mkdir()
     paths.node_id.write_text(text)
     with pytest.raises(BadDataError) as caught:
@@ -162,7 +162,7 @@ def test_non_directory_home_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     for configured in (tmp_path / "file", "/dev/null"):
         with pytest.raises(UsageError, match="is not a directory") as caught:
-            at_home(Path(configured))
+            make_paths(Path(configured))
         assert caught.value.hints == ("unset EXO_HOME",)
 
 
@@ -170,10 +170,10 @@ def test_non_directory_home_is_rejected(tmp_path):
 def test_file_in_place_of_subdirectory_is_rejected(tmp_path, subdirectory):
     (tmp_path / subdirectory).write_text("a file")
     with pytest.raises(UsageError, match=f"{subdirectory}: File exists"):
-        HomeLock(at_home(tmp_path))
+        HomeLock(make_paths(tmp_path))
     if subdirectory == "data":
         with pytest.raises(UsageError):
-            load_or_create_node_id(at_home(tmp_path))
+            load_or_create_node_id(make_paths(tmp_path))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
@@ -181,7 +181,7 @@ def test_uncreatable_home_hints_at_existing_ancestor(tmp_path):
     for home in ("/proc/x", "/proc/x/y"):
         for operation in (HomeLock, load_or_create_node_id):
             with pytest.raises(AuthError) as caught:
-                operation(at_home(Path(home)))
+                operation(make_paths(Path(home)))
             assert caught.value.hints[0] == "ls -ld /proc"
 
 
@@ -250,7 +250,7 @@ def test_concurrent_processes_agree_on_node_id(tmp_path):
 
 
 def test_home_lock_rejects_second_holder(tmp_path):
-    paths = at_home(tmp_path)
+    paths = make_paths(tmp_path)
     with HomeLock(paths), pytest.raises(ConflictError) as caught:
         HomeLock(paths)
     error = caught.value
@@ -269,10 +269,10 @@ def test_home_lock_is_released_when_holder_is_killed(tmp_path):
     ) as process:
         process.stdout.readline()
         with pytest.raises(ConflictError, match=f"pid {process.pid}"):
-            HomeLock(at_home(tmp_path))
+            HomeLock(make_paths(tmp_path))
         process.send_signal(signal.SIGKILL)
-    lock = HomeLock(at_home(tmp_path))
-    assert at_home(tmp_path).lock.read_text() == f"{os.getpid()}\n"
+    lock = HomeLock(make_paths(tmp_path))
+    assert make_paths(tmp_path).lock.read_text() == f"{os.getpid()}\n"
     lock.release()
 
 

@@ -24,7 +24,7 @@ def eight_cores(monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 8)
 
 
-def a_root(tmp_path, groups="", **files):
+def make_fake_root(tmp_path, groups="", **files):
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/meminfo").write_text(MEMINFO)
     if groups:
@@ -37,13 +37,13 @@ def a_root(tmp_path, groups="", **files):
 
 
 def test_page_cache_counts_as_available_memory(tmp_path):
-    root = a_root(tmp_path)
+    root = make_fake_root(tmp_path)
     assert memory_bytes(root) == (64 * GB, 32 * GB)
     assert usable_cpu_count(root) == 8
 
 
 def test_cgroup_v2_ancestor_limits_apply(tmp_path):
-    root = a_root(
+    root = make_fake_root(
         tmp_path,
         "0::/a/b",
         a__b__memory_DOT_max="max",
@@ -58,7 +58,7 @@ def test_cgroup_v2_ancestor_limits_apply(tmp_path):
 
 
 def test_cgroup_v1_limits_apply(tmp_path):
-    root = a_root(
+    root = make_fake_root(
         tmp_path,
         "5:memory:/x\n4:cpu,cpuacct:/x\n0::/",
         memory__x__memory_DOT_limit_in_bytes=4 * GB,
@@ -72,13 +72,15 @@ def test_cgroup_v1_limits_apply(tmp_path):
 
 
 def test_unmounted_cgroup_path_uses_root_limits(tmp_path):
-    root = a_root(tmp_path, "0::/../../kubepods/x", memory_DOT_max=GB, memory_DOT_current=0, cpu_DOT_max="-1 0")
+    root = make_fake_root(tmp_path, "0::/../../kubepods/x", memory_DOT_max=GB, memory_DOT_current=0, cpu_DOT_max="-1 0")
     assert memory_bytes(root) == (GB, GB)
     assert usable_cpu_count(root) == 8
 
 
 def test_limits_above_hardware_capacity_are_ignored(tmp_path):
-    root = a_root(tmp_path, "0::/", memory_DOT_max=128 * GB, memory_DOT_current=GB, cpu_DOT_max="6400000 100000")
+    root = make_fake_root(
+        tmp_path, "0::/", memory_DOT_max=128 * GB, memory_DOT_current=GB, cpu_DOT_max="6400000 100000"
+    )
     assert memory_bytes(root) == (64 * GB, 32 * GB)
     assert usable_cpu_count(root) == 8
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.serve.client import events_in
-from tests.support.fake_rpc_server import ANSWER, STARTED, answers, chunks, script
+from tests.serve.client import parse_sse
+from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_chat, reply_with_events
 
 PATH = "/v1/completions"
-LIKELY = [
+LOGPROBS = [
     {"token": "ab", "logprob": -0.5, "bytes": [97, 98], "top_logprobs": [{"token": "x", "logprob": -1.0}]},
     {"token": "c", "logprob": -0.1, "bytes": [99], "top_logprobs": []},
 ]
@@ -18,7 +18,7 @@ async def complete(api, **fields):
 
 
 async def test_completion_forwards_raw_prompt_and_returns_choices(node, api):
-    fake = node(chat=answers(" upon", " a time"))
+    fake = node(chat=reply_with_chat(" upon", " a time"))
     response = await complete(api, n=2, seed=5, stop=["."], temperature=0, logit_bias={"7": 1})
     body = response.body
     assert body.pop("id") == response.headers["x-request-id"]
@@ -26,7 +26,7 @@ async def test_completion_forwards_raw_prompt_and_returns_choices(node, api):
     text = {"text": " upon a time", "logprobs": None, "finish_reason": "stop"}
     assert (body["object"], body["choices"]) == ("text_completion", [{"index": 0, **text}, {"index": 1, **text}])
     assert body["usage"]["completion_tokens"] == 6
-    params = [item["params"] for item in fake.asked]
+    params = [item["params"] for item in fake.requests]
     assert sorted(item["sampling"]["seed"] for item in params) == [5, 6]
     assert params[0] == {
         "client": "exo serve",
@@ -40,8 +40,8 @@ async def test_completion_forwards_raw_prompt_and_returns_choices(node, api):
 
 
 async def test_completion_streams_text_and_usage(node, api):
-    node(chat=answers(" upon", " a time"))
-    *deltas, end, usage_event = events_in(
+    node(chat=reply_with_chat(" upon", " a time"))
+    *deltas, end, usage_event = parse_sse(
         (await complete(api, prompt=["once"], stream=True, stream_options={"include_usage": True})).data
     )
     assert [event["choices"][0]["text"] for event in deltas] == [" upon", " a time"]
@@ -50,8 +50,10 @@ async def test_completion_streams_text_and_usage(node, api):
 
 
 async def test_completion_logprobs_are_parallel_arrays(node, api):
-    texts = [{**chunk, "logprobs": [entry]} for chunk, entry in zip(chunks("ab", "c"), LIKELY, strict=True)]
-    fake = node(chat=script(STARTED, *texts, ends={"item": ANSWER}))
+    texts = [
+        {**chunk, "logprobs": [entry]} for chunk, entry in zip(make_chunk_events("ab", "c"), LOGPROBS, strict=True)
+    ]
+    fake = node(chat=reply_with_events(STARTED, *texts, outcome={"item": CHAT_RESULT}))
     logprobs = (await complete(api, logprobs=1)).body["choices"][0]["logprobs"]
     assert logprobs == {
         "tokens": ["ab", "c"],
@@ -59,8 +61,8 @@ async def test_completion_logprobs_are_parallel_arrays(node, api):
         "top_logprobs": [{"x": -1.0}, {}],
         "text_offset": [0, 2],
     }
-    assert fake.asked[0]["params"]["top_logprobs"] == 1
-    streamed = [event["choices"][0]["logprobs"] for event in events_in((await complete(api, stream=True)).data)]
+    assert fake.requests[0]["params"]["top_logprobs"] == 1
+    streamed = [event["choices"][0]["logprobs"] for event in parse_sse((await complete(api, stream=True)).data)]
     assert [item["text_offset"] for item in streamed[:2]] == [[0], [2]]
 
 
@@ -82,9 +84,9 @@ async def test_unsupported_field_is_rejected_by_name(api, fields, message):
 
 
 async def test_ollama_raw_mode_is_forwarded_and_rejects_system_prompt(node, api):
-    fake = node(chat=answers("x"))
+    fake = node(chat=reply_with_chat("x"))
     params = {"model": "m", "prompt": "once", "raw": True, "stream": False}
     assert (await api.request("POST", "/api/generate", params)).body["response"] == "x"
-    assert fake.asked[0]["params"]["raw"] is True
+    assert fake.requests[0]["params"]["raw"] is True
     rejected = await api.request("POST", "/api/generate", {**params, "system": "be brief"})
     assert rejected.body == {"error": "raw: cannot be combined with system"}

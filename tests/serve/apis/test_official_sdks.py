@@ -10,23 +10,31 @@ import pytest
 from pydantic import BaseModel
 
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
-from tests.serve.client import HI, MODELS, in_thread
-from tests.support.fake_rpc_server import ANSWER, STARTED, answers, chunks, error, result, script
+from tests.serve.client import MESSAGES, MODELS, serve_in_thread
+from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
+    STARTED,
+    fail_with,
+    make_chunk_events,
+    reply_with,
+    reply_with_chat,
+    reply_with_events,
+)
 
 pytestmark = pytest.mark.long
 DELETED = BadStateError("instance deleted", code="instance_deleted")
-CUT = {"item": {**ANSWER, "finish_reason": "length"}}
+TRUNCATED = {"item": {**CHAT_RESULT, "finish_reason": "length"}}
 
 
 @pytest.fixture
 def url(context):
     """Start a server and yield its base URL."""
-    with in_thread(context) as url:
+    with serve_in_thread(context) as url:
         yield url.removesuffix("/v1")
 
 
 @pytest.fixture
-def claude(url):
+def anthropic_client(url):
     import anthropic
 
     with anthropic.Anthropic(base_url=url, api_key="any", max_retries=0, timeout=10) as client:
@@ -34,7 +42,7 @@ def claude(url):
 
 
 @pytest.fixture
-def gpt(url):
+def openai_client(url):
     import openai
 
     with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=10) as client:
@@ -42,32 +50,34 @@ def gpt(url):
 
 
 @pytest.fixture
-def llama(url):
+def ollama_client(url):
     import ollama
 
     with ollama.Client(host=url, timeout=10) as client:
         yield client
 
 
-def test_anthropic_message_returns_text_and_usage(node, claude):
-    fake = node(chat=answers("Hel", "lo"))
+def test_anthropic_message_returns_text_and_usage(node, anthropic_client):
+    fake = node(chat=reply_with_chat("Hel", "lo"))
     text = [{"type": "text", "text": "be brief", "cache_control": {"type": "ephemeral"}}]
-    response = claude.messages.create(model="m", max_tokens=9, messages=HI, system=text, stop_sequences=["x"])
+    response = anthropic_client.messages.create(
+        model="m", max_tokens=9, messages=MESSAGES, system=text, stop_sequences=["x"]
+    )
     assert ([block.text for block in response.content], response.stop_reason) == (["Hello"], "end_turn")
     usage = response.usage
     assert (usage.input_tokens, usage.cache_read_input_tokens, usage.output_tokens) == (5, 4, 3)
-    assert fake.asked[0]["params"] == {
+    assert fake.requests[0]["params"] == {
         "client": "exo serve",
         "model": "m",
-        "messages": [{"role": "system", "content": "be brief"}, *HI],
+        "messages": [{"role": "system", "content": "be brief"}, *MESSAGES],
         "sampling": {"max_tokens": 9},
         "stop": ["x"],
     }
 
 
-def test_anthropic_message_streams_text(node, claude):
-    node(chat=script(STARTED, *chunks("Hel", "lo"), ends=CUT))
-    with claude.messages.stream(model="m", max_tokens=9, messages=HI) as stream:
+def test_anthropic_message_streams_text(node, anthropic_client):
+    node(chat=reply_with_events(STARTED, *make_chunk_events("Hel", "lo"), outcome=TRUNCATED))
+    with anthropic_client.messages.stream(model="m", max_tokens=9, messages=MESSAGES) as stream:
         assert "".join(stream.text_stream) == "Hello"
         response = stream.get_final_message()
     assert (response.content[0].text, response.stop_reason, response.usage.output_tokens) == ("Hello", "max_tokens", 3)
@@ -82,57 +92,62 @@ def test_anthropic_message_streams_text(node, claude):
         (DELETED, "InternalServerError"),
     ],
 )
-def test_node_errors_map_to_anthropic_exceptions(node, claude, node_error, error_type):
+def test_node_errors_map_to_anthropic_exceptions(node, anthropic_client, node_error, error_type):
     import anthropic
 
-    node(chat=error(node_error))
+    node(chat=fail_with(node_error))
     with pytest.raises(getattr(anthropic, error_type), match=node_error.message):
-        claude.messages.create(model="m", max_tokens=9, messages=HI)
+        anthropic_client.messages.create(model="m", max_tokens=9, messages=MESSAGES)
 
 
-def test_anthropic_client_lists_models(node, claude):
-    node(instances=result(MODELS))
-    assert [model.id for model in claude.models.list()] == ["org/m", "m"]
+def test_anthropic_client_lists_models(node, anthropic_client):
+    node(instances=reply_with(MODELS))
+    assert [model.id for model in anthropic_client.models.list()] == ["org/m", "m"]
 
 
-def test_interrupted_anthropic_stream_raises(node, claude):
+def test_interrupted_anthropic_stream_raises(node, anthropic_client):
     import anthropic
 
-    node(chat=script(STARTED, *chunks("a"), ends=DELETED))
+    node(chat=reply_with_events(STARTED, *make_chunk_events("a"), outcome=DELETED))
     with pytest.raises(anthropic.APIStatusError, match="instance deleted"):
-        list(claude.messages.create(model="m", max_tokens=9, messages=HI, stream=True))
+        list(anthropic_client.messages.create(model="m", max_tokens=9, messages=MESSAGES, stream=True))
 
 
-def test_ollama_chat_and_generate_return_text(node, llama):
-    fake = node(chat=answers("Hel", "lo"), instances=result(MODELS))
-    response = llama.chat("m", HI, options={"num_predict": 9, "num_ctx": 4096, "seed": 3})
+def test_ollama_chat_and_generate_return_text(node, ollama_client):
+    fake = node(chat=reply_with_chat("Hel", "lo"), instances=reply_with(MODELS))
+    response = ollama_client.chat("m", MESSAGES, options={"num_predict": 9, "num_ctx": 4096, "seed": 3})
     assert (response.message.content, response.done_reason, response.eval_count) == ("Hello", "stop", 3)
     assert (response.total_duration, response.prompt_eval_duration) == (1_500_000_000, 500_000_000)
-    assert fake.asked[0]["params"]["sampling"] == {"seed": 3, "max_tokens": 9}
-    parts = list(llama.chat("m", HI, stream=True))
+    assert fake.requests[0]["params"]["sampling"] == {"seed": 3, "max_tokens": 9}
+    parts = list(ollama_client.chat("m", MESSAGES, stream=True))
     assert [part.message.content for part in parts] == ["Hel", "lo", ""]
     assert [part.done for part in parts] == [False, False, True]
-    assert llama.generate("m", "hi", system="be brief").response == "Hello"
-    assert fake.asked[-1]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *HI]
+    assert ollama_client.generate("m", "hi", system="be brief").response == "Hello"
+    assert fake.requests[-1]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *MESSAGES]
 
 
-def test_ollama_client_lists_and_shows_models(node, llama):
+def test_ollama_client_lists_and_shows_models(node, ollama_client):
     import ollama
 
-    node(instances=result(MODELS))
-    assert [model.model for model in llama.list().models] == ["org/m", "m"]
-    assert [(model.model, model.context_length) for model in llama.ps().models] == [("org/m", 4096), ("m", 4096)]
-    model_info = llama.show("m:latest").modelinfo
+    node(instances=reply_with(MODELS))
+    assert [model.model for model in ollama_client.list().models] == ["org/m", "m"]
+    assert [(model.model, model.context_length) for model in ollama_client.ps().models] == [
+        ("org/m", 4096),
+        ("m", 4096),
+    ]
+    model_info = ollama_client.show("m:latest").modelinfo
     assert model_info[f"{model_info['general.architecture']}.context_length"] == 4096
     with pytest.raises(ollama.ResponseError, match="model 'n' is not placed"):
-        llama.show("n")
+        ollama_client.show("n")
 
 
-def test_ollama_format_and_penalties_are_forwarded(node, llama):
-    fake = node(chat=answers("x"))
-    llama.chat("m", HI, format="json", options={"repeat_penalty": 1.1, "repeat_last_n": -1, "presence_penalty": 1})
-    llama.generate("m", "hi", format={"type": "integer"}, options={"repeat_penalty": 1.1, "repeat_last_n": 0})
-    first, second = (request["params"] for request in fake.asked)
+def test_ollama_format_and_penalties_are_forwarded(node, ollama_client):
+    fake = node(chat=reply_with_chat("x"))
+    ollama_client.chat(
+        "m", MESSAGES, format="json", options={"repeat_penalty": 1.1, "repeat_last_n": -1, "presence_penalty": 1}
+    )
+    ollama_client.generate("m", "hi", format={"type": "integer"}, options={"repeat_penalty": 1.1, "repeat_last_n": 0})
+    first, second = (request["params"] for request in fake.requests)
     assert first["sampling"].pop("repetition_context") > 1 << 20
     assert first["sampling"] == {"repetition_penalty": 1.1, "presence_penalty": 1}
     assert second["sampling"] == {}
@@ -142,34 +157,34 @@ def test_ollama_format_and_penalties_are_forwarded(node, llama):
     ]
 
 
-def test_missing_instance_raises_ollama_404(node, llama):
+def test_missing_instance_raises_ollama_404(node, ollama_client):
     import ollama
 
-    node(chat=error(NotFoundError("no instance", code="no_instance")))
+    node(chat=fail_with(NotFoundError("no instance", code="no_instance")))
     with pytest.raises(ollama.ResponseError, match="no instance") as caught:
-        llama.chat("m", HI)
+        ollama_client.chat("m", MESSAGES)
     assert caught.value.status_code == 404
 
 
-def test_interrupted_ollama_stream_raises(node, llama):
+def test_interrupted_ollama_stream_raises(node, ollama_client):
     import ollama
 
-    node(chat=script(STARTED, *chunks("a"), ends=DELETED))
+    node(chat=reply_with_events(STARTED, *make_chunk_events("a"), outcome=DELETED))
     with pytest.raises(ollama.ResponseError, match="instance deleted"):
-        list(llama.chat("m", HI, stream=True))
+        list(ollama_client.chat("m", MESSAGES, stream=True))
 
 
-def test_responses_api_supports_streaming_and_history(node, gpt):
-    fake = node(chat=answers("Hel", "lo"))
-    response = gpt.responses.create(model="m", input="hi", instructions="be brief", max_output_tokens=9)
+def test_responses_api_supports_streaming_and_history(node, openai_client):
+    fake = node(chat=reply_with_chat("Hel", "lo"))
+    response = openai_client.responses.create(model="m", input="hi", instructions="be brief", max_output_tokens=9)
     assert (response.output_text, response.status, response.usage.total_tokens) == ("Hello", "completed", 12)
     assert response.usage.input_tokens_details.cached_tokens == 4
-    assert fake.asked[0]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *HI]
-    history = [*HI, *(item.to_dict() for item in response.output), {"role": "user", "content": "and?"}]
-    with gpt.responses.stream(model="m", input=history) as stream:
+    assert fake.requests[0]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *MESSAGES]
+    history = [*MESSAGES, *(item.to_dict() for item in response.output), {"role": "user", "content": "and?"}]
+    with openai_client.responses.stream(model="m", input=history) as stream:
         assert "".join(event.delta for event in stream if event.type == "response.output_text.delta") == "Hello"
         assert stream.get_final_response().output_text == "Hello"
-    assert [turn["content"] for turn in fake.asked[-1]["params"]["messages"]] == ["hi", "Hello", "and?"]
+    assert [turn["content"] for turn in fake.requests[-1]["params"]["messages"]] == ["hi", "Hello", "and?"]
 
 
 class Person(BaseModel):
@@ -178,73 +193,79 @@ class Person(BaseModel):
     name: str
 
 
-def test_structured_output_parses_into_pydantic_model(node, gpt):
-    fake = node(chat=answers('{"name": ', '"Ann"}'))
-    assert gpt.responses.parse(model="m", input="who?", text_format=Person).output_parsed == Person(name="Ann")
-    response = gpt.chat.completions.parse(model="m", messages=HI, response_format=Person)
+def test_structured_output_parses_into_pydantic_model(node, openai_client):
+    fake = node(chat=reply_with_chat('{"name": ', '"Ann"}'))
+    assert openai_client.responses.parse(model="m", input="who?", text_format=Person).output_parsed == Person(
+        name="Ann"
+    )
+    response = openai_client.chat.completions.parse(model="m", messages=MESSAGES, response_format=Person)
     assert response.choices[0].message.parsed == Person(name="Ann")
-    for request in fake.asked:
+    for request in fake.requests:
         schema = json.loads(request["params"]["json_schema"])
         assert (schema["required"], schema["additionalProperties"]) == (["name"], False)
 
 
-def test_truncated_response_has_incomplete_status(node, gpt):
-    node(chat=script(STARTED, *chunks("a"), ends=CUT))
-    response = gpt.responses.create(model="m", input="hi")
+def test_truncated_response_has_incomplete_status(node, openai_client):
+    node(chat=reply_with_events(STARTED, *make_chunk_events("a"), outcome=TRUNCATED))
+    response = openai_client.responses.create(model="m", input="hi")
     assert (response.status, response.incomplete_details.reason) == ("incomplete", "max_output_tokens")
 
 
-def test_interrupted_responses_stream_ends_with_error_event(node, gpt):
-    node(chat=script(STARTED, *chunks("a"), ends=DELETED))
-    *_, last = gpt.responses.create(model="m", input="hi", stream=True)
+def test_interrupted_responses_stream_ends_with_error_event(node, openai_client):
+    node(chat=reply_with_events(STARTED, *make_chunk_events("a"), outcome=DELETED))
+    *_, last = openai_client.responses.create(model="m", input="hi", stream=True)
     assert (last.type, last.message, last.code) == ("error", "instance deleted", "instance_deleted")
 
 
-def picture(number: int, data: bytes, *, partial: bool = False) -> dict:
+def make_image_event(number: int, data: bytes, *, partial: bool = False) -> dict:
     text = base64.b64encode(data).decode()
     return {"type": "image", "sequence": number, "number": number, "data": text, "partial": partial}
 
 
-PICTURES = (picture(0, b"half", partial=True), picture(1, b"second"), picture(0, b"first"))
+IMAGE_EVENTS = (
+    make_image_event(0, b"half", partial=True),
+    make_image_event(1, b"second"),
+    make_image_event(0, b"first"),
+)
 
 
-def test_image_generation_returns_ordered_images_and_streams_partials(node, gpt):
-    fake = node(image=script(STARTED, *PICTURES, ends={"item": ANSWER}))
-    response = gpt.images.generate(model="m", prompt="a cat", n=2, size="256x256")
+def test_image_generation_returns_ordered_images_and_streams_partials(node, openai_client):
+    fake = node(image=reply_with_events(STARTED, *IMAGE_EVENTS, outcome={"item": CHAT_RESULT}))
+    response = openai_client.images.generate(model="m", prompt="a cat", n=2, size="256x256")
     assert [base64.b64decode(image.b64_json) for image in response.data] == [b"first", b"second"]
-    assert fake.asked[0]["params"] == {
+    assert fake.requests[0]["params"] == {
         "client": "exo serve",
         "model": "m",
         "prompt": "a cat",
         "n": 2,
         "size": "256x256",
     }
-    types = [event.type for event in gpt.images.generate(model="m", prompt="a cat", stream=True)]
+    types = [event.type for event in openai_client.images.generate(model="m", prompt="a cat", stream=True)]
     assert types == ["image_generation.partial_image", "image_generation.completed", "image_generation.completed"]
 
 
-def test_image_edit_preserves_binary_upload(node, gpt):
-    fake = node(image=script(STARTED, *PICTURES, ends={"item": ANSWER}))
+def test_image_edit_preserves_binary_upload(node, openai_client):
+    fake = node(image=reply_with_events(STARTED, *IMAGE_EVENTS, outcome={"item": CHAT_RESULT}))
     data = b"\x89PNG\r\n\x1a\n\r\r\n--\r\n" + bytes(range(256)) + b"\r\n"
-    gpt.images.edit(model="m", image=data, prompt="more hats", n=1)
-    params = fake.asked[0]["params"]
+    openai_client.images.edit(model="m", image=data, prompt="more hats", n=1)
+    params = fake.requests[0]["params"]
     assert (base64.b64decode(params["image"]), params["prompt"], params["n"]) == (data, "more hats", 1)
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_missing_image_engine_raises_not_found(node, gpt, stream):
+def test_missing_image_engine_raises_not_found(node, openai_client, stream):
     import openai
 
-    node(image=error(NotFoundError("no image engine on this cluster", code="no_image_engine")))
+    node(image=fail_with(NotFoundError("no image engine on this cluster", code="no_image_engine")))
     with pytest.raises(openai.NotFoundError, match="no image engine on this cluster"):
-        gpt.images.generate(model="m", prompt="a cat", stream=stream)
+        openai_client.images.generate(model="m", prompt="a cat", stream=stream)
 
 
-def test_image_stream_raises_when_instance_is_deleted(node, gpt):
+def test_image_stream_raises_when_instance_is_deleted(node, openai_client):
     import openai
 
-    node(image=script(STARTED, PICTURES[0], ends=DELETED))
-    stream = gpt.images.generate(model="m", prompt="a cat", stream=True)
+    node(image=reply_with_events(STARTED, IMAGE_EVENTS[0], outcome=DELETED))
+    stream = openai_client.images.generate(model="m", prompt="a cat", stream=True)
     assert next(stream).type == "image_generation.partial_image"
     with pytest.raises(openai.APIError, match="instance deleted"):
         next(stream)

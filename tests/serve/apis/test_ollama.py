@@ -3,19 +3,19 @@
 import pytest
 
 from tests.serve.client import MODELS
-from tests.support.fake_rpc_server import result
+from tests.support.fake_rpc_server import reply_with
 
 # As `ollama run` sends it.
-SHOW = {"model": "", "system": "", "template": "", "verbose": False, "options": None, "name": "m:latest"}
+SHOW_REQUEST = {"model": "", "system": "", "template": "", "verbose": False, "options": None, "name": "m:latest"}
 
 
 @pytest.fixture(autouse=True)
 def _node(node):
-    node(instances=result(MODELS))
+    node(instances=reply_with(MODELS))
 
 
 async def test_a_model_is_shown_and_listed(api):
-    model_info = (await api.request("POST", "/api/show", SHOW)).body["model_info"]
+    model_info = (await api.request("POST", "/api/show", SHOW_REQUEST)).body["model_info"]
     assert model_info[f"{model_info['general.architecture']}.context_length"] == 4096
     for path in ("/api/tags", "/api/ps"):
         models = (await api.request("GET", path)).body["models"]
@@ -32,7 +32,7 @@ async def test_load_and_pull_succeed_for_placed_model(api):
 @pytest.mark.parametrize(
     ("path", "body", "status", "message"),
     [
-        ("/api/show", {**SHOW, "name": "n"}, 404, "model 'n' is not placed"),
+        ("/api/show", {**SHOW_REQUEST, "name": "n"}, 404, "model 'n' is not placed"),
         ("/api/pull", {"name": "n"}, 404, "model 'n' is not placed"),
         ("/api/generate", {"model": "m", "keep_alive": "0s"}, 400, "cannot unload m: it stays loaded until deleted"),
         ("/api/copy", {}, 404, "unknown path '/api/copy'"),

@@ -2,4 +2,4 @@
 
 from exo_cli.engine.core.strategies import StrategyModules
 
-ROW = StrategyModules("tests.support.even_split_strategy.rules", "tests.support.even_split_strategy.ranks")
+STRATEGY_MODULES = StrategyModules("tests.support.even_split_strategy.rules", "tests.support.even_split_strategy.ranks")

@@ -8,39 +8,41 @@ from exo_cli.engine.core.consensus.effects import PeersDiscovered
 from exo_cli.engine.core.consensus.identity import MERGE_TIMEOUT_SECONDS
 from exo_cli.engine.core.protocol.commands import CordonNode
 from exo_cli.engine.core.protocol.messages import GetSnapshot, Hello, Welcome
-from tests.engine.core.consensus.scenarios.harness import Actor, Stage
-from tests.support.builders import a_node
-from tests.support.replica_harness import Node
+from tests.engine.core.consensus.scenarios.harness import ScenarioCluster, ScenarioNode
+from tests.support.builders import make_node_facts
+from tests.support.replica_harness import ReplicaHarness
 
 
-def a_stage(*lines: str) -> Stage:
-    scenario = Stage()
+def run_commands(*lines: str) -> ScenarioCluster:
+    scenario = ScenarioCluster()
     for line in lines:
-        scenario.do(line)
+        scenario.execute(line)
     return scenario
 
 
-def masters(stage: Stage) -> dict[str, str]:
+def get_masters(scenario: ScenarioCluster) -> dict[str, str]:
     """Map each running node to the master it follows."""
-    return {name: node.replica.state.master for name, node in stage.actors.items() if node.replica}
+    return {name: node.replica.state.master for name, node in scenario.nodes.items() if node.replica}
 
 
 @pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
 @pytest.mark.parametrize("discoveries", [("a b c", "b a c", "c a b"), ("a b", "b c", "c"), ("a", "b a", "c b")])
 def test_standalone_nodes_merge_in_any_start_and_discovery_order(order, discoveries):
-    scenario = a_stage(*(f"start {args}" for args in order), *(f"discover {args}" for args in discoveries), "tick 40")
-    assert len(set(masters(scenario).values())) == 1
-    assert all(set(node.replica.state.nodes) == set("abc") for node in scenario.actors.values())
+    scenario = run_commands(
+        *(f"start {args}" for args in order), *(f"discover {args}" for args in discoveries), "tick 40"
+    )
+    assert len(set(get_masters(scenario).values())) == 1
+    assert all(set(node.replica.state.nodes) == set("abc") for node in scenario.nodes.values())
 
 
 def test_empty_cluster_joins_cluster_with_instances():
-    scenario = a_stage("start a", "start b", "place b tiny", "discover a b", "discover b a", "tick 10")
-    assert masters(scenario) == {"a": "b", "b": "b"}
-    assert len(scenario.actors["a"].replica.state.instances) == 1
+    scenario = run_commands("start a", "start b", "place b tiny", "discover a b", "discover b a", "tick 10")
+    assert get_masters(scenario) == {"a": "b", "b": "b"}
+    assert len(scenario.nodes["a"].replica.state.instances) == 1
 
 
 def test_instance_placed_after_discovery_survives_merge():
-    scenario = a_stage(
+    scenario = run_commands(
         "start a",
         "start b",
         "discover a",
@@ -51,52 +53,54 @@ def test_instance_placed_after_discovery_survives_merge():
         "place b tiny",
         "heal b",
     )
-    scenario.do("tick 20")
-    assert masters(scenario) == {"a": "b", "b": "b"}
+    scenario.execute("tick 20")
+    assert get_masters(scenario) == {"a": "b", "b": "b"}
 
 
 def test_clusters_with_instances_stay_separate_and_log_merge_hint():
-    scenario = a_stage("start a", "start b", "place a tiny", "place b tiny", "discover a b", "discover b a")
-    journal_lines = [line for line in scenario.do("tick 20") if "journal" in line]
-    assert masters(scenario) == {"a": "a", "b": "b"}
+    scenario = run_commands("start a", "start b", "place a tiny", "place b tiny", "discover a b", "discover b a")
+    journal_lines = [line for line in scenario.execute("tick 20") if "journal" in line]
+    assert get_masters(scenario) == {"a": "a", "b": "b"}
     assert len(journal_lines) == 2
     assert all("restart one cluster's nodes with --peer" in line for line in journal_lines)
 
 
 def test_clusters_do_not_merge_without_discovery():
     """Without a shared secret, knowing a peer's address does not trigger a merge."""
-    scenario = a_stage("start a", "start x a", "start b", "tick 5", "restore_peers b a", "tick 10")
-    assert masters(scenario) == {"a": "a", "x": "a", "b": "b"}
+    scenario = run_commands("start a", "start x a", "start b", "tick 5", "restore_peers b a", "tick 10")
+    assert get_masters(scenario) == {"a": "a", "x": "a", "b": "b"}
 
 
 def test_follower_does_not_switch_clusters_when_master_is_down():
-    scenario = a_stage("start a", "start b a", "tick 5", "start c", "place c tiny", "discover b c", "kill a", "tick 8")
-    assert masters(scenario)["b"] == "a"
+    scenario = run_commands(
+        "start a", "start b a", "tick 5", "start c", "place c tiny", "discover b c", "kill a", "tick 8"
+    )
+    assert get_masters(scenario)["b"] == "a"
 
 
 @pytest.mark.parametrize("setting", ["nothing", "strict", "cordon"])
 def test_strict_or_cordoned_cluster_is_not_abandoned(setting):
-    peer, node = Node("a").start(), Node("b")
-    node.replica.context.facts = a_node("b", founds_strict=setting == "strict" or None)
+    peer, node = ReplicaHarness("a").start(), ReplicaHarness("b")
+    node.replica.context.facts = make_node_facts("b", founds_strict=setting == "strict" or None)
     node.start()
     if setting == "cordon":
-        node.wish(CordonNode(node_id="b"))
+        node.submit(CordonNode(node_id="b"))
     node.step(PeersDiscovered(("a:7101",)))
     node.tick()
     welcome = Welcome(cluster_id=peer.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
-    node.answer(Hello, welcome, peer)
+    node.deliver_response(Hello, welcome, peer)
     assert node.replica.is_master == (setting != "nothing")
 
 
 def test_node_resumes_own_cluster_after_merge_timeout():
-    peer, node = Node("a").start(), Node("b").start()
+    peer, node = ReplicaHarness("a").start(), ReplicaHarness("b").start()
     cluster_id = node.replica.state.cluster_id
     node.step(PeersDiscovered(("a:7101",)))
     node.tick()
     welcome = Welcome(cluster_id=peer.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
-    node.answer(Hello, welcome, peer)
+    node.deliver_response(Hello, welcome, peer)
     assert not node.replica.is_master
-    node.answer(GetSnapshot, None, peer)
+    node.deliver_response(GetSnapshot, None, peer)
     while node.seconds < MERGE_TIMEOUT_SECONDS:
         node.tick()
         assert not node.replica.is_master
@@ -108,28 +112,28 @@ def test_node_resumes_own_cluster_after_merge_timeout():
 @pytest.mark.parametrize("join_commands", ["start b a", "start b a|kill b|start b a"], ids=["first-start", "restarted"])
 def test_follower_ignores_other_cluster_at_lost_master_address(join_commands):
     """Regression: the follower joined whichever cluster answered at its `--peer` address."""
-    scenario = a_stage("start a", *join_commands.split("|"), "tick 5", "kill a")
-    cluster_id = scenario.actors["b"].replica.state.cluster_id
-    scenario.actors["a"] = Actor("a", (), node_id="c")
-    scenario.do("start a")
-    scenario.do("tick 40")
-    assert scenario.actors["b"].replica.state.cluster_id == cluster_id
+    scenario = run_commands("start a", *join_commands.split("|"), "tick 5", "kill a")
+    cluster_id = scenario.nodes["b"].replica.state.cluster_id
+    scenario.nodes["a"] = ScenarioNode("a", (), node_id="c")
+    scenario.execute("start a")
+    scenario.execute("tick 40")
+    assert scenario.nodes["b"].replica.state.cluster_id == cluster_id
 
 
 def test_node_rejoined_via_saved_peers_ignores_other_cluster_at_seed_address():
-    scenario = a_stage("start a", "start b a", "start d a", "start e a", "tick 5", "kill a", "tick 40", "kill b")
-    cluster_id = scenario.actors["d"].replica.state.cluster_id
+    scenario = run_commands("start a", "start b a", "start d a", "start e a", "tick 5", "kill a", "tick 40", "kill b")
+    cluster_id = scenario.nodes["d"].replica.state.cluster_id
     for line in ("start b", "restore_peers b a d e", "tick 30"):
-        scenario.do(line)
-    scenario.actors["a"] = Actor("a", (), node_id="z")
-    for line in ("start a", "tick 20", f"kill {masters(scenario)['d']}", "tick 30"):
-        scenario.do(line)
-    assert scenario.actors["b"].replica.state.cluster_id == cluster_id
+        scenario.execute(line)
+    scenario.nodes["a"] = ScenarioNode("a", (), node_id="z")
+    for line in ("start a", "tick 20", f"kill {get_masters(scenario)['d']}", "tick 30"):
+        scenario.execute(line)
+    assert scenario.nodes["b"].replica.state.cluster_id == cluster_id
 
 
 def test_restarted_node_joins_cluster_of_new_seed():
-    scenario = a_stage("start a", "start b a", "tick 5", "start c", "place c tiny", "tick 2", "kill b")
-    scenario.actors["b"].seeds = ("c:7101",)
-    scenario.do("start b")
-    scenario.do("tick 20")
-    assert masters(scenario) == {"a": "a", "b": "c", "c": "c"}
+    scenario = run_commands("start a", "start b a", "tick 5", "start c", "place c tiny", "tick 2", "kill b")
+    scenario.nodes["b"].seeds = ("c:7101",)
+    scenario.execute("start b")
+    scenario.execute("tick 20")
+    assert get_masters(scenario) == {"a": "a", "b": "c", "c": "c"}

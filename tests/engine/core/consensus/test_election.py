@@ -21,19 +21,20 @@ from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Node as Member
 from exo_cli.engine.core.state import State
-from tests.support.builders import a_node, a_record, a_wish
-from tests.support.replica_harness import LATER, Node, a_log, a_voter
+from tests.support.builders import make_node_facts, make_place_command, make_record
+from tests.support.replica_harness import PAST_SUSPECT_SECONDS, ReplicaHarness, make_voter, make_voter_state
 
 
-def ask(node: Node, *, term=4, last_term=3, last_index=20, trial=False, source="b") -> bool:
+def request_vote(node: ReplicaHarness, *, term=4, last_term=3, last_index=20, pre_vote=False, source="b") -> bool:
     """Return whether `node` grants the vote, asserting that only a granted real vote is persisted."""
-    request = VoteRequest(term=term, last_term=last_term, last_index=last_index, trial=trial)
+    request = VoteRequest(term=term, last_term=last_term, last_index=last_index, trial=pre_vote)
     effects = node.replica.step(
-        RequestReceived(Node(source, (), a_log()).replica.build_envelope(request), "q"), node._now()
+        RequestReceived(ReplicaHarness(source, (), make_voter_state()).replica.build_envelope(request), "q"),
+        node._now(),
     )
     (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
     assert isinstance(response, VoteResponse)
-    assert (effects.vote is not None) == (response.granted and not trial)
+    assert (effects.vote is not None) == (response.granted and not pre_vote)
     return response.granted
 
 
@@ -51,31 +52,31 @@ def ask(node: Node, *, term=4, last_term=3, last_index=20, trial=False, source="
 )
 def test_vote_requires_up_to_date_log_and_higher_term(overrides, granted):
     for pre_vote in (True, False):
-        assert ask(a_voter(), trial=pre_vote, **overrides) == granted
+        assert request_vote(make_voter(), pre_vote=pre_vote, **overrides) == granted
 
 
 def test_node_votes_once_per_term_across_restarts():
-    node = a_voter()
-    assert ask(node, trial=True, source="c")
-    assert ask(node, source="b")
-    assert ask(node, source="b"), "a retry must succeed in case the response was lost"
-    assert not ask(node, source="c")
-    restarted = Node("a", (), a_log(), life=2)
+    node = make_voter()
+    assert request_vote(node, pre_vote=True, source="c")
+    assert request_vote(node, source="b")
+    assert request_vote(node, source="b"), "a retry must succeed in case the response was lost"
+    assert not request_vote(node, source="c")
+    restarted = ReplicaHarness("a", (), make_voter_state(), incarnation=2)
     restarted.replica.election.last_vote = node.replica.election.last_vote
     restarted.start()
-    restarted.seconds = LATER
-    assert not ask(restarted, source="c")
-    assert ask(restarted, source="c", term=5)
+    restarted.seconds = PAST_SUSPECT_SECONDS
+    assert not request_vote(restarted, source="c")
+    assert request_vote(restarted, source="c", term=5)
 
 
 def test_node_with_live_master_denies_votes():
-    node = a_voter()
+    node = make_voter()
     node.replica.context.record_master_contact(node.seconds)
-    assert not ask(node, trial=True)
-    assert not ask(node)
+    assert not request_vote(node, pre_vote=True)
+    assert not request_vote(node)
 
 
-def votes(effects: Effects) -> list[VoteRequest]:
+def get_vote_requests(effects: Effects) -> list[VoteRequest]:
     return [
         send.message
         for send in effects.messages
@@ -83,45 +84,55 @@ def votes(effects: Effects) -> list[VoteRequest]:
     ]
 
 
-def grant(node: Node, source: str) -> Effects:
+def grant_vote(node: ReplicaHarness, source: str) -> Effects:
     """Deliver a granting response from `source` to the node's latest vote request."""
     (last_request,) = [
-        send for send in node.all.messages if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
+        send
+        for send in node.effects.messages
+        if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
     ][-1:]
     assert isinstance(last_request.message, VoteRequest)
     response = VoteResponse(term=last_request.message.term, trial=last_request.message.trial, granted=True)
     return node.step(
-        ResponseReceived(last_request.request_id, Node(source, (), a_log()).replica.build_envelope(response))
+        ResponseReceived(
+            last_request.request_id, ReplicaHarness(source, (), make_voter_state()).replica.build_envelope(response)
+        )
     )
 
 
 def test_lost_master_is_replaced_after_pre_vote_and_vote():
-    node = a_voter()
-    assert [request.trial for request in votes(node.tick())] == [True, True]
+    node = make_voter()
+    assert [request.trial for request in get_vote_requests(node.tick())] == [True, True]
     assert node.replica.election.last_vote == Vote(), "a pre-vote is not persisted"
-    assert [request.trial for request in votes(grant(node, "b"))] == [False, False]
+    assert [request.trial for request in get_vote_requests(grant_vote(node, "b"))] == [False, False]
     assert node.replica.election.last_vote == Vote(term=4, candidate="a")
     assert not node.replica.is_master
-    grant(node, "b")
+    grant_vote(node, "b")
     assert node.replica.is_master
     assert (node.replica.state.term, node.replica.state.master) == (4, "a")
     assert node.replica.state.voters == ("a", "b", "c"), "the election must not change the voters"
 
 
 def test_late_pre_vote_response_does_not_count_as_vote():
-    node = a_voter()
+    node = make_voter()
     node.tick()
     (stale_request,) = [
-        send for send in node.all.messages if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
+        send
+        for send in node.effects.messages
+        if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
     ][-1:]
-    grant(node, "b")
+    grant_vote(node, "b")
     response = VoteResponse(term=4, trial=True, granted=True)
-    node.step(ResponseReceived(stale_request.request_id, Node("c", (), a_log()).replica.build_envelope(response)))
+    node.step(
+        ResponseReceived(
+            stale_request.request_id, ReplicaHarness("c", (), make_voter_state()).replica.build_envelope(response)
+        )
+    )
     assert not node.replica.is_master
 
 
 def test_isolated_node_becomes_master_in_new_epoch():
-    node = a_voter()
+    node = make_voter()
     while not node.replica.is_master and node.seconds < 60:
         node.tick()
     assert LOST_SECONDS < node.seconds < LOST_SECONDS + 2
@@ -129,30 +140,32 @@ def test_isolated_node_becomes_master_in_new_epoch():
     assert node.replica.state.voters == ("a",)
 
 
-def pulse(term: int, *, leads: int = 0, source: str = "b", head: int = 20, since: int | None = None) -> MessageReceived:
+def make_peer_heartbeat(
+    term: int, *, leads: int = 0, source: str = "b", head: int = 20, since: int | None = None
+) -> MessageReceived:
     body = PeerHeartbeat(
         address=f"{source}:7101", term=term, head=head, leads=leads, since=term if since is None else since
     )
-    return MessageReceived(Node(source, (), a_log()).replica.build_envelope(body))
+    return MessageReceived(ReplicaHarness(source, (), make_voter_state()).replica.build_envelope(body))
 
 
 def test_survivor_with_longer_log_takes_over():
     for head, takes_over in ((19, True), (21, False)):
-        node = a_voter(voters=("c",))
+        node = make_voter(voters=("c",))
         while node.seconds < LOST_SECONDS + 2:
-            node.step(pulse(3, head=head))
+            node.step(make_peer_heartbeat(3, head=head))
             node.tick()
         assert node.replica.is_master == takes_over
 
 
-def a_master(*, followers: tuple[str, ...]) -> Node:
+def elect_master(*, followers: tuple[str, ...]) -> ReplicaHarness:
     """Return a master elected in term 4 that has received a heartbeat from each follower."""
-    node = a_voter()
+    node = make_voter()
     node.tick()
-    grant(node, "b")
-    grant(node, "b")
+    grant_vote(node, "b")
+    grant_vote(node, "b")
     for name in followers:
-        node.step(pulse(4, source=name, head=node.replica.state.index))
+        node.step(make_peer_heartbeat(4, source=name, head=node.replica.state.index))
     return node
 
 
@@ -168,8 +181,8 @@ def a_master(*, followers: tuple[str, ...]) -> Node:
     ],
 )
 def test_split_brain_winner_keeps_highest_term(followers, term, leads, stays_master):
-    node = a_master(followers=followers)
-    node.step(pulse(term, leads=leads, source="c" if "c" not in followers else "b"))
+    node = elect_master(followers=followers)
+    node.step(make_peer_heartbeat(term, leads=leads, source="c" if "c" not in followers else "b"))
     assert node.replica.is_master == stays_master
     if stays_master:
         assert node.replica.context.log.term >= max(4, term)
@@ -178,18 +191,18 @@ def test_split_brain_winner_keeps_highest_term(followers, term, leads, stays_mas
 def test_split_brain_tie_break_uses_initial_term():
     """Comparing current terms would let both masters outbid each other forever."""
     for since, stays_master in ((3, False), (5, True)):
-        node = a_master(followers=())
-        node.step(pulse(next_epoch_term(4, "c"), leads=1, source="c", since=since))
+        node = elect_master(followers=())
+        node.step(make_peer_heartbeat(next_epoch_term(4, "c"), leads=1, source="c", since=since))
         assert node.replica.is_master == stays_master
 
 
 def test_master_steps_down_after_long_suspend():
     """Another master may have taken over during the suspend, and its records must survive."""
-    node = a_master(followers=("b", "c"))
+    node = elect_master(followers=("b", "c"))
     node.tick(0.2)
     effects = node.tick(LOST_SECONDS + 1)
     assert not node.replica.is_master
-    assert votes(effects) == [], "the node must not campaign immediately"
+    assert get_vote_requests(effects) == [], "the node must not campaign immediately"
 
 
 def test_terms_are_formatted_and_ordered_by_epoch():
@@ -205,43 +218,43 @@ def test_terms_are_formatted_and_ordered_by_epoch():
 # Leadership transfer
 
 
-def a_named(name="b", **overrides) -> State:
-    state = a_log(**overrides)
+def make_state_with_successor(name="b", **overrides) -> State:
+    state = make_voter_state(**overrides)
     state.successor = name
     return state
 
 
 def test_successor_campaigns_immediately_despite_live_master():
-    node = Node("b", (), a_named(voters=("a",), master="a")).start()
+    node = ReplicaHarness("b", (), make_state_with_successor(voters=("a",), master="a")).start()
     node.replica.follower.link.phase = "following"
     node.replica.context.record_master_contact(node.seconds)
-    assert [request.trial for request in votes(node.tick())] == [True]
-    assert [request.trial for request in votes(grant(node, "a"))] == [False]
-    grant(node, "a")
+    assert [request.trial for request in get_vote_requests(node.tick())] == [True]
+    assert [request.trial for request in get_vote_requests(grant_vote(node, "a"))] == [False]
+    grant_vote(node, "a")
     assert node.replica.is_master, "the only voter's vote is a quorum"
     assert (node.replica.state.master, node.replica.state.successor) == ("b", "")
 
 
 @pytest.mark.parametrize(("candidate", "granted"), [("b", True), ("c", False)])
 def test_master_votes_and_steps_down_only_for_successor(candidate, granted):
-    node = a_master(followers=("b", "c"))
-    node.wish(PromoteNode(node_id="b"))
+    node = elect_master(followers=("b", "c"))
+    node.submit(PromoteNode(node_id="b"))
     state = node.replica.state
     request = {"term": 5, "last_term": state.term, "last_index": state.index, "source": candidate}
-    assert ask(node, trial=True, **request) == granted
+    assert request_vote(node, pre_vote=True, **request) == granted
     assert node.replica.is_master
-    assert ask(node, **request) == granted
+    assert request_vote(node, **request) == granted
     assert node.replica.is_master != granted
 
 
 def test_transfer_blocks_other_candidates_until_timeout_or_successor_loss():
-    node = Node("a", (), a_named(voters=("a",), master="a")).start()
+    node = ReplicaHarness("a", (), make_state_with_successor(voters=("a",), master="a")).start()
     for _ in range(int(TRANSFER_TIMEOUT_SECONDS / 0.5)):
         node.tick()
         assert not node.replica.is_master
     node.tick()
     assert node.replica.is_master
-    state = apply_to_copy(a_named(), a_record(NodeTimedOut(node_id="b"), 21))
+    state = apply_to_copy(make_state_with_successor(), make_record(NodeTimedOut(node_id="b"), 21))
     assert state.successor == ""
 
 
@@ -249,16 +262,16 @@ def test_campaigns_are_staggered_after_transfer_timeout():
     """Simultaneous campaigns would split the vote repeatedly."""
     campaign_times = []
     for name in ("a", "b"):
-        node = Node(name, (), a_named("c", master="c")).start()
-        while not votes(node.tick(0.1)):
+        node = ReplicaHarness(name, (), make_state_with_successor("c", master="c")).start()
+        while not get_vote_requests(node.tick(0.1)):
             assert node.seconds < LOST_SECONDS
         campaign_times.append(node.seconds)
     assert TRANSFER_TIMEOUT_SECONDS < campaign_times[0] < campaign_times[1] - ELECTION_STAGGER_SECONDS / 2
 
 
 def test_promote_requires_known_node_eligible_to_vote():
-    state = a_log(master="a")
-    state.nodes["c"] = Member(facts=a_node("c", votes=False))
+    state = make_voter_state(master="a")
+    state.nodes["c"] = Member(facts=make_node_facts("c", votes=False))
     assert decide(state, PromoteNode(node_id="b"), "c") == (SuccessorNamed(node_id="b"),)
     assert decide(state, PromoteNode(node_id="a"), "c") == ()
     for name, code in (("x", ExitCode.NOT_FOUND), ("c", ExitCode.CONFLICT)):
@@ -270,32 +283,32 @@ def test_promote_requires_known_node_eligible_to_vote():
 # Strict mode
 
 
-def a_strict_one(**overrides) -> State:
-    state = a_log(**overrides)
+def make_strict_state(**overrides) -> State:
+    state = make_voter_state(**overrides)
     state.is_strict = True
     return state
 
 
 def test_strict_node_waits_for_quorum():
-    node = Node("a", (), a_strict_one()).start()
+    node = ReplicaHarness("a", (), make_strict_state()).start()
     while node.seconds < 4 * LOST_SECONDS:
         node.tick()
     assert not node.replica.is_master
     assert node.replica.blocking_voters(node.seconds) == ["b", "c"]
-    node.step(pulse(3))
+    node.step(make_peer_heartbeat(3))
     assert node.replica.blocking_voters(node.seconds) == [], "two of three voters are a quorum"
 
 
 def test_strict_master_without_quorum_rejects_commands_and_steps_down():
-    node = a_master(followers=("b", "c"))
+    node = elect_master(followers=("b", "c"))
     for state in (node.replica.state, node.replica.context.tentative):
         state.is_strict = True
-    node.step(pulse(4, head=node.replica.state.index))
+    node.step(make_peer_heartbeat(4, head=node.replica.state.index))
     node.tick()
-    responses = node.wish(a_wish(), "c2").responses
+    responses = node.submit(make_place_command(), "c2").responses
     while node.seconds < 12 and node.replica.is_master:
         responses += node.tick().responses
-        responses += node.wish(a_wish(), f"c{node.seconds}").responses if node.replica.is_master else []
+        responses += node.submit(make_place_command(), f"c{node.seconds}").responses if node.replica.is_master else []
     assert not node.replica.is_master
     assert responses
     assert {response.result.refusal.code for response in responses} == {"unavailable"}
@@ -303,14 +316,14 @@ def test_strict_master_without_quorum_rejects_commands_and_steps_down():
 
 
 def test_strict_mode_is_fixed_at_cluster_creation():
-    node = Node("a")
-    node.replica.context.facts = a_node("a", founds_strict=True)
+    node = ReplicaHarness("a")
+    node.replica.context.facts = make_node_facts("a", founds_strict=True)
     node.start()
     assert node.replica.state.is_strict
-    restarted = Node("a", (), node.replica.state.copy(), life=2).start()
+    restarted = ReplicaHarness("a", (), node.replica.state.copy(), incarnation=2).start()
     assert restarted.replica.state.is_strict, "strict mode persists without the flag"
-    existing_member = Node("a", (), a_log(voters=("a",), master="a"))
-    existing_member.replica.context.facts = a_node("a", founds_strict=True)
+    existing_member = ReplicaHarness("a", (), make_voter_state(voters=("a",), master="a"))
+    existing_member.replica.context.facts = make_node_facts("a", founds_strict=True)
     existing_member.start()
     journal_kinds = [entry.kind for _ in range(6) for entry in existing_member.tick().journal]
     assert existing_member.replica.is_master

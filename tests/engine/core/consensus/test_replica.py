@@ -38,20 +38,29 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.support.builders import MIB, a_card, a_download, a_node, a_state, a_status, a_task, a_wish
-from tests.support.replica_harness import Node, a_pair, a_snapshot
+from tests.support.builders import (
+    MIB,
+    make_card,
+    make_download,
+    make_node_facts,
+    make_place_command,
+    make_state,
+    make_status,
+    make_task,
+)
+from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot
 
 
-def said(effects: Effects) -> list[str]:
+def format_responses(effects: Effects) -> list[str]:
     return [f"{response.reply_to} {response.result.status} {response.result.changed}" for response in effects.responses]
 
 
-def events(records: list[Record]) -> list[str]:
+def get_event_types(records: list[Record]) -> list[str]:
     return [record.event.type for record in records]
 
 
-def a_tail(master: Node, first: int) -> LogTail:
-    lines = tuple(encode_record(record).decode().rstrip("\n") for record in master.log if record.index >= first)
+def make_log_tail(master: ReplicaHarness, first_index: int) -> LogTail:
+    lines = tuple(encode_record(record).decode().rstrip("\n") for record in master.log if record.index >= first_index)
     return LogTail(lines=lines, head=master.replica.state.index, term=master.replica.context.log.term)
 
 
@@ -59,53 +68,55 @@ def a_tail(master: Node, first: int) -> LogTail:
 
 
 def test_joining_node_requests_snapshot_with_cluster_id_from_welcome():
-    master, follower = Node("a").start(), Node("b", ("a:7101",)).start()
+    master, follower = ReplicaHarness("a").start(), ReplicaHarness("b", ("a:7101",)).start()
     follower.tick()
     cluster_id = master.replica.state.cluster_id
-    follower.answer(Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master)
+    follower.deliver_response(
+        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master
+    )
     assert follower.replica.build_envelope(GetSnapshot()).cluster == cluster_id
     reply = master.step(RequestReceived(follower.replica.build_envelope(GetSnapshot()), "q"))
     assert [type(send.message) for send in reply.messages if isinstance(send, SendResponse)] == [Snapshot]
 
 
 def test_follower_joins_by_submitting_node_report():
-    _, follower = a_pair()
-    (submit,) = follower.asks()
+    _, follower = make_master_and_follower()
+    (submit,) = follower.sent_requests()
     assert isinstance(submit, SubmitRequest)
     assert isinstance(submit.submissions[0].command, ReportNode)
 
 
 def test_log_gap_triggers_single_tail_request():
-    master, follower = a_pair()
-    master.wish(a_wish())
-    assert follower.asks(follower.beat(3, master)) == [GetLogTail(first_index=3, previous_term=1)]
-    assert follower.asks(follower.beat(3, master)) == []
-    follower.beat(3, master)
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command())
+    assert follower.sent_requests(follower.deliver_heartbeat(3, master)) == [GetLogTail(first_index=3, previous_term=1)]
+    assert follower.sent_requests(follower.deliver_heartbeat(3, master)) == []
+    follower.deliver_heartbeat(3, master)
     assert follower.replica.follower.link.phase == "following"
 
 
 def test_follower_catches_up_when_snapshot_overtakes_tail_response():
     """Regression (sim seed 4212): the follower never resubmitted its reports."""
-    master, follower = a_pair()
-    master.wish(a_wish())
-    follower.beat(3, master)
-    tail_effects = follower.all
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command())
+    follower.deliver_heartbeat(3, master)
+    tail_effects = follower.effects
     follower.replica.follower.request_snapshot(effects := Effects())
     (request,) = [send for send in effects.messages if isinstance(send, SendRequest)]
-    follower.step(ResponseReceived(request.request_id, master.replica.build_envelope(a_snapshot(master))))
+    follower.step(ResponseReceived(request.request_id, master.replica.build_envelope(make_snapshot(master))))
     (tail_request,) = [send for send in tail_effects.messages if isinstance(send, SendRequest)]
-    follower.step(ResponseReceived(tail_request.request_id, master.replica.build_envelope(a_tail(master, 3))))
-    follower.beat(3, master)
+    follower.step(ResponseReceived(tail_request.request_id, master.replica.build_envelope(make_log_tail(master, 3))))
+    follower.deliver_heartbeat(3, master)
     assert follower.replica.follower.link.phase == "following"
     assert follower.replica.state.index == 3
 
 
 def test_snapshot_older_than_log_is_ignored():
-    master, follower = a_pair()
-    old_snapshot = a_snapshot(master)
-    master.wish(a_wish())
-    follower.beat(3, master)
-    follower.answer(GetLogTail, a_tail(master, 3), master)
+    master, follower = make_master_and_follower()
+    old_snapshot = make_snapshot(master)
+    master.submit(make_place_command())
+    follower.deliver_heartbeat(3, master)
+    follower.deliver_response(GetLogTail, make_log_tail(master, 3), master)
     follower.replica.follower.request_snapshot(effects := Effects())
     (request,) = [send for send in effects.messages if isinstance(send, SendRequest)]
     follower.replica.follower.link.phase = "following"  # a Welcome led to catch-up by log tail in the meantime
@@ -118,32 +129,36 @@ def test_snapshot_older_than_log_is_ignored():
 
 def test_batch_from_new_term_requires_log_match_check():
     """A master that lost its log tail may publish different events at the same indexes."""
-    master, follower = a_pair()
-    master.wish(a_wish(), "c1")
-    follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=1, lines=a_tail(master, 3).lines))))
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command(), "c1")
+    follower.step(
+        MessageReceived(master.replica.build_envelope(LogBatch(term=1, lines=make_log_tail(master, 3).lines)))
+    )
     assert follower.replica.state.index == 3
     effects = follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=2, lines=("never decoded",)))))
     assert effects.records == []
-    assert follower.asks(effects) == [GetLogTail(first_index=4, previous_term=1)]
+    assert follower.sent_requests(effects) == [GetLogTail(first_index=4, previous_term=1)]
     assert follower.replica.follower.link.phase == "catching"
 
 
 def test_snapshot_with_wrong_hash_is_rejected():
-    master, follower = Node("a").start(), Node("b", ("a:7101",)).start()
+    master, follower = ReplicaHarness("a").start(), ReplicaHarness("b", ("a:7101",)).start()
     follower.tick()
     cluster_id = master.replica.state.cluster_id
-    follower.answer(Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master)
-    forged = a_snapshot(master).model_copy(update={"state_hash": "0" * 64})
-    effects = follower.answer(GetSnapshot, forged, master)
+    follower.deliver_response(
+        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master
+    )
+    forged = make_snapshot(master).model_copy(update={"state_hash": "0" * 64})
+    effects = follower.deliver_response(GetSnapshot, forged, master)
     assert effects.reset_log is None
     assert follower.replica.state.index == -1
     assert follower.replica.follower.link.phase == "seeking"
 
 
 def test_published_records_are_deduplicated_and_ordered():
-    master, follower = a_pair()
-    master.wish(a_wish(), "c1")
-    master.wish(a_wish(new=True), "c2")
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command(), "c1")
+    master.submit(make_place_command(new=True), "c2")
     lines = [encode_record(record).decode().rstrip("\n") for record in master.log[3:]]
     for order in ([1], [1, 0], [0]):
         batch = LogBatch(term=1, lines=tuple(lines[index] for index in order))
@@ -153,8 +168,8 @@ def test_published_records_are_deduplicated_and_ordered():
 
 
 def test_messages_from_other_cluster_are_dropped_or_rejected():
-    master, follower = a_pair()
-    peer = Node("x").start()
+    master, follower = make_master_and_follower()
+    peer = ReplicaHarness("x").start()
     effects = follower.step(MessageReceived(peer.replica.build_envelope(Heartbeat(term=9, master="x", head=99))))
     assert effects.messages == []
     assert effects.journal[0].kind == "dropped"
@@ -165,9 +180,9 @@ def test_messages_from_other_cluster_are_dropped_or_rejected():
 
 
 def test_hello_with_duplicate_node_id_is_rejected():
-    master, _ = a_pair()
-    for address, source in (("z:1", Node("b")), ("z:2", Node("b"))):
-        hello = Hello(address=address, facts=a_node("b"))
+    master, _ = make_master_and_follower()
+    for address, source in (("z:1", ReplicaHarness("b")), ("z:2", ReplicaHarness("b"))):
+        hello = Hello(address=address, facts=make_node_facts("b"))
         effects = master.step(RequestReceived(source.replica.build_envelope(hello), "q"))
         response = next(send.message for send in effects.messages if isinstance(send, SendResponse))
     assert isinstance(response, ErrorResponse)
@@ -178,63 +193,67 @@ def test_hello_with_duplicate_node_id_is_rejected():
 # Bootstrap
 
 
-def refused(node: Node, *, seeks: bool, fresh: bool, other: Node) -> bool:
+def bootstraps_after_no_master_error(node: ReplicaHarness, *, seeks: bool, fresh: bool, peer: ReplicaHarness) -> bool:
     """Return whether `node` becomes master after `peer` responds that it has no master."""
     node.tick(20.0)
     details: dict[str, object] = {"seeks": seeks, "fresh": fresh}
-    node.answer(Hello, ErrorResponse(code="no_master", reason="none", details=details), other)
+    node.deliver_response(Hello, ErrorResponse(code="no_master", reason="none", details=details), peer)
     return node.replica.is_master
 
 
 def test_fresh_node_with_lowest_id_bootstraps_cluster():
-    a, b = Node("a", ("b:7101",)).start(), Node("b", ("a:7101",)).start()
-    assert refused(a, seeks=True, fresh=True, other=b)
-    assert not refused(b, seeks=True, fresh=True, other=a)
+    a, b = ReplicaHarness("a", ("b:7101",)).start(), ReplicaHarness("b", ("a:7101",)).start()
+    assert bootstraps_after_no_master_error(a, seeks=True, fresh=True, peer=b)
+    assert not bootstraps_after_no_master_error(b, seeks=True, fresh=True, peer=a)
 
 
 def test_nodes_do_not_bootstrap_while_existing_master_is_unreachable():
     """Regression (sim seed 5): two followers contacted each other and one took over the cluster."""
-    _, b = a_pair()
-    restarted = Node("b", ("c:7101",), b.replica.state, life=2).start()
-    assert not refused(restarted, seeks=True, fresh=False, other=Node("c"))
-    assert not refused(Node("a", ("b:7101",)).start(), seeks=False, fresh=False, other=b)
+    _, b = make_master_and_follower()
+    restarted = ReplicaHarness("b", ("c:7101",), b.replica.state, incarnation=2).start()
+    assert not bootstraps_after_no_master_error(restarted, seeks=True, fresh=False, peer=ReplicaHarness("c"))
+    assert not bootstraps_after_no_master_error(
+        ReplicaHarness("a", ("b:7101",)).start(), seeks=False, fresh=False, peer=b
+    )
 
 
 def test_node_with_log_bootstraps_before_fresh_node():
-    original = Node("z").start()
-    restarted = Node("z", ("a:7101",), original.replica.state, life=2).start()
+    original = ReplicaHarness("z").start()
+    restarted = ReplicaHarness("z", ("a:7101",), original.replica.state, incarnation=2).start()
     assert not restarted.replica.is_master
-    assert refused(restarted, seeks=True, fresh=True, other=Node("a"))
-    assert not refused(Node("a", ("z:7101",)).start(), seeks=True, fresh=False, other=restarted)
+    assert bootstraps_after_no_master_error(restarted, seeks=True, fresh=True, peer=ReplicaHarness("a"))
+    assert not bootstraps_after_no_master_error(
+        ReplicaHarness("a", ("z:7101",)).start(), seeks=True, fresh=False, peer=restarted
+    )
 
 
 # Disk
 
 
 def test_term_start_is_retried_after_failed_append():
-    node = Node("a")
-    node.is_full = True
+    node = ReplicaHarness("a")
+    node.is_disk_full = True
     node.start()
-    assert said(node.wish(a_wish())) == ["me refused unchanged"]
-    hello = Hello(address="b:7101", facts=a_node("b"))
-    hello_effects = node.step(RequestReceived(Node("b").replica.build_envelope(hello), "q"))
+    assert format_responses(node.submit(make_place_command())) == ["me refused unchanged"]
+    hello = Hello(address="b:7101", facts=make_node_facts("b"))
+    hello_effects = node.step(RequestReceived(ReplicaHarness("b").replica.build_envelope(hello), "q"))
     assert [send.message.code for send in hello_effects.messages if isinstance(send, SendResponse)] == ["no_master"]  # type: ignore[union-attr]
     assert [send for send in node.tick(2.0).messages if isinstance(send, Publish) and send.topic == "events"] == []
-    node.is_full = False
+    node.is_disk_full = False
     node.tick(2.0)
-    assert events(node.log) == ["TermStarted", "VotersChanged", "NodeJoined"]
+    assert get_event_types(node.log) == ["TermStarted", "VotersChanged", "NodeJoined"]
     assert node.replica.is_member
 
 
 def test_reports_stay_queued_in_order_while_disk_is_full():
-    node = Node("a").start()
-    node.wish(a_wish())
+    node = ReplicaHarness("a").start()
+    node.submit(make_place_command())
     (runner_id,) = node.replica.reconciler.local.runners
-    node.is_full = True
+    node.is_disk_full = True
     for status in ("Idle", "Loading", "Loaded"):
-        node.step(RunnerChanged(runner_id, 3, a_status(status)))
-    assert said(node.wish(a_wish(new=True), "c2")) == ["me refused unchanged"]
-    node.is_full = False
+        node.step(RunnerChanged(runner_id, 3, make_status(status)))
+    assert format_responses(node.submit(make_place_command(new=True), "c2")) == ["me refused unchanged"]
+    node.is_disk_full = False
     node.tick(0.1)
     assert len(node.log) == 4, "the append is retried only after a delay"
     node.tick(2.0)
@@ -247,8 +266,10 @@ def test_reports_stay_queued_in_order_while_disk_is_full():
 
 def test_second_placement_in_batch_is_rejected_when_memory_is_reserved():
     """Each placement fits by itself, and the first is not yet durable when the second is decided."""
-    master, follower = a_pair()
-    commands = [a_wish(a_card(name, layer_bytes=500 * MIB), nodes=("a",)) for name in ("first", "second")]
+    master, follower = make_master_and_follower()
+    commands = [
+        make_place_command(make_card(name, layer_bytes=500 * MIB), nodes=("a",)) for name in ("first", "second")
+    ]
     submissions = tuple(
         Submission(command_id=command.model_card.model_id, by=By(node="b"), command=command) for command in commands
     )
@@ -268,24 +289,26 @@ def test_second_placement_in_batch_is_rejected_when_memory_is_reserved():
 def test_oversized_rejection_hint_is_omitted():
     """The hint contains the model path. A rejection that cannot be encoded would crash the master."""
     for length, has_hint in ((3000, True), (9000, False)):
-        card = a_card("m", source="folder", path="/" * length + "m")
-        (response,) = Node("a").start().wish(a_wish(card, min_nodes=2)).responses
+        card = make_card("m", source="folder", path="/" * length + "m")
+        (response,) = ReplicaHarness("a").start().submit(make_place_command(card, min_nodes=2)).responses
         assert response.result.refusal is not None
         assert (response.result.refusal.hint is not None) == has_hint
 
 
 def test_unchanged_result_waits_for_preceding_records_to_be_durable():
     """Regression (sim seed 392): two commands arrived in one batch and the first append failed."""
-    master, follower = a_pair()
-    submissions = [Submission(command_id=f"c{number}", by=By(node="b"), command=a_wish()) for number in (1, 2)]
-    master.is_full = True
+    master, follower = make_master_and_follower()
+    submissions = [
+        Submission(command_id=f"c{number}", by=By(node="b"), command=make_place_command()) for number in (1, 2)
+    ]
+    master.is_disk_full = True
     effects = master.step(
         RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(submissions))), "q")
     )
     (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
     assert isinstance(response, SubmitResponse)
     assert [result.status for result in response.answers] == ["refused", "refused"]
-    master.is_full = False
+    master.is_disk_full = False
     effects = master.step(
         RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(submissions))), "q")
     )
@@ -297,55 +320,65 @@ def test_unchanged_result_waits_for_preceding_records_to_be_durable():
 
 def test_retry_completes_command_after_torn_write():
     """A power failure may persist only the first records of a command."""
-    node = Node("a").start()
-    node.wish(a_wish())
+    node = ReplicaHarness("a").start()
+    node.submit(make_place_command())
     instance_id = next(iter(node.replica.state.instances))
     log_length = len(node.log)
-    node.step(CommandSubmitted(Submission(command_id="t1", by=By(node="a"), command=_begun(instance_id)), "me"))
-    node.wish(DeleteInstance(instance_id=instance_id), "delete")
+    node.step(
+        CommandSubmitted(
+            Submission(command_id="t1", by=By(node="a"), command=_make_task_start_report(instance_id)), "me"
+        )
+    )
+    node.submit(DeleteInstance(instance_id=instance_id), "delete")
     torn = State()
     for record in node.log[: log_length + 2]:
         apply(torn, record)
-    assert events(node.log)[log_length : log_length + 3] == ["TaskCreated", "TaskStatusUpdated", "InstanceDeleted"]
-    restarted = Node("a", (), torn, life=2).start()
-    assert said(restarted.wish(DeleteInstance(instance_id=instance_id), "delete")) == ["me committed deleted"]
+    assert get_event_types(node.log)[log_length : log_length + 3] == [
+        "TaskCreated",
+        "TaskStatusUpdated",
+        "InstanceDeleted",
+    ]
+    restarted = ReplicaHarness("a", (), torn, incarnation=2).start()
+    assert format_responses(restarted.submit(DeleteInstance(instance_id=instance_id), "delete")) == [
+        "me committed deleted"
+    ]
     assert instance_id not in restarted.replica.state.instances
 
 
-def _begun(instance_id: str) -> Command:
-    return ReportTask(task=a_task("t", instance_id, TaskStatus.RUNNING), ends=False)
+def _make_task_start_report(instance_id: str) -> Command:
+    return ReportTask(task=make_task("t", instance_id, TaskStatus.RUNNING), ends=False)
 
 
 # Responses
 
 
 def test_retried_command_returns_same_result_without_new_records():
-    node = Node("a").start()
-    first, retry = node.wish(a_wish()), node.wish(a_wish(), reply_to="again")
-    assert said(first) == ["me committed created"]
-    assert said(retry) == ["again committed created"]
+    node = ReplicaHarness("a").start()
+    first, retry = node.submit(make_place_command()), node.submit(make_place_command(), reply_to="again")
+    assert format_responses(first) == ["me committed created"]
+    assert format_responses(retry) == ["again committed created"]
     assert first.responses[0].result == retry.responses[0].result
     assert retry.records == []
 
 
 def test_follower_deduplicates_retried_commands():
-    _, follower = a_pair()
-    follower.wish(a_wish())
-    follower.wish(a_wish(), reply_to="again")
+    _, follower = make_master_and_follower()
+    follower.submit(make_place_command())
+    follower.submit(make_place_command(), reply_to="again")
     assert [submission.command_id for submission in follower.replica.follower.outbox].count("c1") == 1
 
 
 def test_command_result_is_unknown_after_timeout():
-    _, follower = a_pair()
-    follower.wish(a_wish())
-    assert said(follower.tick(9.9)) == []
-    assert said(follower.tick(0.2)) == ["me unknown unchanged"]
+    _, follower = make_master_and_follower()
+    follower.submit(make_place_command())
+    assert format_responses(follower.tick(9.9)) == []
+    assert format_responses(follower.tick(0.2)) == ["me unknown unchanged"]
 
 
 def test_delayed_duplicate_report_does_not_revert_newer_status():
     """Regression (sim seed 1013): Running, Ready, then a duplicate of Running."""
-    master, follower = a_pair()
-    master.wish(a_wish())
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command())
     (instance,) = master.replica.state.instances.values()
     runner_id = instance.runner_ids[0]
 
@@ -354,7 +387,7 @@ def test_delayed_duplicate_report_does_not_revert_newer_status():
             Submission(
                 command_id=f"r-{status}",
                 by=By(node="a"),
-                command=ReportRunner(node_id="a", runner_id=runner_id, attempt=9, status=a_status(status)),
+                command=ReportRunner(node_id="a", runner_id=runner_id, attempt=9, status=make_status(status)),
             )
             for status in statuses
         ]
@@ -369,18 +402,18 @@ def test_delayed_duplicate_report_does_not_revert_newer_status():
 
 def test_report_settles_only_after_follower_applies_its_record():
     """Regression (sim seed 82): a follower shut down its runner before learning that the failure was terminal."""
-    master, follower = a_pair()
-    master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
+    master, follower = make_master_and_follower()
+    master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
     (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
-    follower.answer(SubmitRequest, reply, master)
+    follower.deliver_response(SubmitRequest, reply, master)
     follower.replica.reconciler.local.downloading.add("tiny")
-    follower.step(DownloadChanged(a_download("b")))
-    master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
+    follower.step(DownloadChanged(make_download("b")))
+    master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
     (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
-    follower.answer(SubmitRequest, reply, master)
+    follower.deliver_response(SubmitRequest, reply, master)
     assert follower.replica.reconciler.local.downloading == {"tiny"}
-    follower.beat(4, master)
-    follower.answer(GetLogTail, a_tail(master, 3), master)
+    follower.deliver_heartbeat(4, master)
+    follower.deliver_response(GetLogTail, make_log_tail(master, 3), master)
     assert follower.replica.reconciler.local.downloading == set()
 
 
@@ -388,8 +421,8 @@ def test_report_settles_only_after_follower_applies_its_record():
 
 
 def test_member_without_heartbeats_times_out():
-    master, follower = a_pair()
-    master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
+    master, follower = make_master_and_follower()
+    master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
     assert "b" in master.replica.state.nodes
     for _ in range(30):
         master.tick()
@@ -397,8 +430,8 @@ def test_member_without_heartbeats_times_out():
 
 
 def test_suspended_master_does_not_remove_members():
-    master, follower = a_pair()
-    master.step(RequestReceived(follower.replica.build_envelope(follower.asks()[0]), "q"))
+    master, follower = make_master_and_follower()
+    master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
     master.tick()
     master.tick(120.0)
     assert "b" in master.replica.state.nodes
@@ -406,11 +439,11 @@ def test_suspended_master_does_not_remove_members():
 
 def test_restarted_master_places_only_on_reachable_nodes():
     """Queued commands are decided right after the election, before absent nodes have timed out."""
-    nodes = {"a": a_node("a"), "b": a_node("b", memory_bytes=16384 * MIB)}
-    state = a_state(nodes=nodes)
+    nodes = {"a": make_node_facts("a"), "b": make_node_facts("b", memory_bytes=16384 * MIB)}
+    state = make_state(nodes=nodes)
     state.term, state.index, state.voters, state.master = 3, 20, ("a",), "a"
-    node = Node("a", (), state, life=2).start()
-    node.wish(a_wish())
+    node = ReplicaHarness("a", (), state, incarnation=2).start()
+    node.submit(make_place_command())
     for _ in range(8):
         node.tick()
     assert node.replica.is_master

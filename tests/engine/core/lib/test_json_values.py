@@ -4,14 +4,14 @@ import pytest
 
 from exo_cli.engine.core.lib.json_values import get_json_path
 
-THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7}
+DOCUMENT = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7}
 
 
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
-        ("", THING),
-        (".", THING),
+        ("", DOCUMENT),
+        (".", DOCUMENT),
         ("a.b.0.c", 1),
         (".a.b.1.c", False),
         ("a.b.c", [1, False]),
@@ -23,4 +23,4 @@ THING = {"a": {"b": [{"c": 1}, {"c": False}]}, "org/m-0.5b": {"x.y": "z"}, "": 7
     ],
 )
 def test_get_json_path_resolves_keys_and_indexes(path, expected):
-    assert get_json_path(THING, path) == expected
+    assert get_json_path(DOCUMENT, path) == expected

@@ -7,27 +7,29 @@ from exo_cli.engine.core.placement import choose_plan, list_plan_options, sugges
 from exo_cli.engine.core.placement.engines import PLUGIN_PROFILE, engine_profile, runs_on
 from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
 from exo_cli.engine.core.scheduler.instances import select_engine
-from tests.support.builders import MIB, a_card, a_node, a_state, a_wish, an_instance
+from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_place_command, make_state
 
-CARD = a_card(source="gguf", path="/m.gguf")
-BOTH = ("llamacpp", "mlx", "scripted")
+CARD = make_card(source="gguf", path="/m.gguf")
+ALL_ENGINES = ("llamacpp", "mlx", "scripted")
 
 
-def a_cluster(**backends):
+def make_nodes(**backends):
     """Build node facts from name=backend pairs, with all engines installed."""
-    return {name: a_node(name, backends=(backend,), engines=BOTH) for name, backend in backends.items()}
+    return {name: make_node_facts(name, backends=(backend,), engines=ALL_ENGINES) for name, backend in backends.items()}
 
 
-def chosen(nodes, wish, *instances):
-    return select_engine(a_state(nodes=nodes, instances=instances), wish).engine
+def choose_engine(nodes, request, *instances):
+    return select_engine(make_state(nodes=nodes, instances=instances), request).engine
 
 
 def test_unsharded_gguf_uses_llamacpp_on_cpu_nodes():
-    assert chosen(a_cluster(a="mlx_cpu"), a_wish(CARD)) == "llamacpp"
-    assert chosen({"a": a_node(engines=("mlx", "scripted"))}, a_wish(CARD)) == "mlx", "llamacpp is missing"
-    assert chosen(a_cluster(a="mlx_cpu"), a_wish(a_card())) == "mlx", "no GGUF file"
-    assert chosen(a_cluster(a="mlx_cpu", b="mlx_cuda"), a_wish(CARD)) == "mlx"
-    assert chosen(a_cluster(a="mlx_cpu", b="mlx_cuda"), a_wish(CARD, nodes=("a",))) == "llamacpp"
+    assert choose_engine(make_nodes(a="mlx_cpu"), make_place_command(CARD)) == "llamacpp"
+    assert choose_engine({"a": make_node_facts(engines=("mlx", "scripted"))}, make_place_command(CARD)) == "mlx", (
+        "llamacpp is missing"
+    )
+    assert choose_engine(make_nodes(a="mlx_cpu"), make_place_command(make_card())) == "mlx", "no GGUF file"
+    assert choose_engine(make_nodes(a="mlx_cpu", b="mlx_cuda"), make_place_command(CARD)) == "mlx"
+    assert choose_engine(make_nodes(a="mlx_cpu", b="mlx_cuda"), make_place_command(CARD, nodes=("a",))) == "llamacpp"
 
 
 @pytest.mark.parametrize(
@@ -40,57 +42,68 @@ def test_unsharded_gguf_uses_llamacpp_on_cpu_nodes():
     ],
 )
 def test_llamacpp_is_preferred_where_it_can_use_the_hardware(backends, engine):
-    state = a_state(nodes={"a": a_node(backends=backends, engines=BOTH)})
-    assert select_engine(state, a_wish(CARD)).engine == engine
-    assert select_engine(state, a_wish(CARD), mlx_supported=False).engine == "llamacpp"
+    state = make_state(nodes={"a": make_node_facts(backends=backends, engines=ALL_ENGINES)})
+    assert select_engine(state, make_place_command(CARD)).engine == engine
+    assert select_engine(state, make_place_command(CARD), mlx_supported=False).engine == "llamacpp"
 
 
 @pytest.mark.parametrize(("build", "uses_vram"), [("llamacpp_cpu", False), ("llamacpp_gpu", True)])
 def test_only_a_gpu_build_of_llamacpp_is_charged_against_vram(build, uses_vram):
     vram, ram = 2048 * MIB, 4096 * MIB
     nodes = {
-        "a": a_node(backends=("mlx_cuda", build), engines=BOTH, model_memory_bytes=vram, memory_available_bytes=ram)
+        "a": make_node_facts(
+            backends=("mlx_cuda", build), engines=ALL_ENGINES, model_memory_bytes=vram, memory_available_bytes=ram
+        )
     }
-    plan = choose_plan(a_state(nodes=nodes), a_wish(CARD, engine="llamacpp"))
+    plan = choose_plan(make_state(nodes=nodes), make_place_command(CARD, engine="llamacpp"))
     assert plan.problem.memory["a"].free_bytes == (vram if uses_vram else ram)
-    state, size = a_state(nodes=nodes, instances=[plan.to_instance("x")]), plan.shards[0].memory_bytes
+    state, size = make_state(nodes=nodes, instances=[plan.to_instance("x")]), plan.shards[0].memory_bytes
     assert node_memory(state, "llamacpp")["a"].reserved_bytes == size
     assert node_memory(state, "mlx")["a"].reserved_bytes == (size if uses_vram else 0)
 
 
 @pytest.mark.parametrize("split", [{"min_nodes": 2}, {"strategy": "tensor"}, {"nodes": ("a", "b"), "layers": (6, 6)}])
 def test_sharded_request_uses_mlx(split):
-    assert chosen(a_cluster(a="mlx_cpu", b="mlx_cpu"), a_wish(CARD, **split)) == "mlx"
+    assert choose_engine(make_nodes(a="mlx_cpu", b="mlx_cpu"), make_place_command(CARD, **split)) == "mlx"
 
 
 def test_model_too_large_for_one_node_uses_mlx():
-    nodes = {name: a_node(name, engines=BOTH, memory_bytes=0, memory_available_bytes=170 * MIB) for name in ("a", "b")}
-    large = a_card(source="gguf", path="/m.gguf", n_layers=20, layer_bytes=9 * MIB)
-    assert chosen(nodes, a_wish(large)) == "mlx"
+    nodes = {
+        name: make_node_facts(name, engines=ALL_ENGINES, memory_bytes=0, memory_available_bytes=170 * MIB)
+        for name in ("a", "b")
+    }
+    large = make_card(source="gguf", path="/m.gguf", n_layers=20, layer_bytes=9 * MIB)
+    assert choose_engine(nodes, make_place_command(large)) == "mlx"
 
 
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_placed_model_keeps_its_engine(engine):
-    assert chosen(a_cluster(a="mlx_cpu"), a_wish(CARD), an_instance(card=CARD, engine=engine)) == engine
+    assert (
+        choose_engine(make_nodes(a="mlx_cpu"), make_place_command(CARD), make_instance(card=CARD, engine=engine))
+        == engine
+    )
 
 
-def reason(wish, **facts):
-    rejection = choose_plan(a_state(nodes={"a": a_node(**facts)}), wish)
+def get_reason_and_hint(request, **facts):
+    rejection = choose_plan(make_state(nodes={"a": make_node_facts(**facts)}), request)
     assert isinstance(rejection, Rejection)
     return rejection.reason, rejection.hint
 
 
 def test_node_without_engine_is_ineligible():
-    request = a_wish(CARD, engine="llamacpp")
-    assert reason(request, engines=("mlx",)) == ("no node has the llamacpp engine", "pip install 'exo-cli[llamacpp]'")
-    nodes = {"a": a_node("a"), **a_cluster(b="mlx_cpu")}
-    plan = choose_plan(a_state(nodes=nodes), request)
+    request = make_place_command(CARD, engine="llamacpp")
+    assert get_reason_and_hint(request, engines=("mlx",)) == (
+        "no node has the llamacpp engine",
+        "pip install 'exo-cli[llamacpp]'",
+    )
+    nodes = {"a": make_node_facts("a"), **make_nodes(b="mlx_cpu")}
+    plan = choose_plan(make_state(nodes=nodes), request)
     assert [shard.node_id for shard in plan.shards] == ["b"]
 
 
 def test_engine_without_sharding_is_limited_to_one_node():
-    request = a_wish(CARD, engine="llamacpp")
-    state = a_state(nodes=a_cluster(a="mlx_cpu", b="mlx_cpu"))
+    request = make_place_command(CARD, engine="llamacpp")
+    state = make_state(nodes=make_nodes(a="mlx_cpu", b="mlx_cpu"))
     assert "cannot split" in choose_plan(state, request.model_copy(update={"min_nodes": 2})).reason
     reasons = {(option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, request)}
     assert reasons["pipeline", 1] is None
@@ -98,11 +111,11 @@ def test_engine_without_sharding_is_limited_to_one_node():
 
 
 def test_plugin_engine_is_placed_on_nodes_that_advertise_it():
-    request = a_wish(CARD, engine="theirs:x")
+    request = make_place_command(CARD, engine="theirs:x")
     assert engine_profile("theirs:x") is PLUGIN_PROFILE
-    assert reason(request)[0] == "unknown engine 'theirs': no node has it"
-    assert runs_on("theirs:x", a_node(engines=("theirs",)))
-    assert len(choose_plan(a_state(nodes={"a": a_node(engines=("theirs",))}), request).shards) == 1
+    assert get_reason_and_hint(request)[0] == "unknown engine 'theirs': no node has it"
+    assert runs_on("theirs:x", make_node_facts(engines=("theirs",)))
+    assert len(choose_plan(make_state(nodes={"a": make_node_facts(engines=("theirs",))}), request).shards) == 1
 
 
 def test_llamacpp_kv_cache_estimate_covers_three_contexts():
@@ -111,12 +124,12 @@ def test_llamacpp_kv_cache_estimate_covers_three_contexts():
 
 
 def test_suggested_alternative_keeps_engine():
-    request = a_wish(CARD, engine="llamacpp", min_nodes=2)
-    alternative = suggest_alternative(a_state(nodes=a_cluster(a="mlx_cpu")), request)
+    request = make_place_command(CARD, engine="llamacpp", min_nodes=2)
+    alternative = suggest_alternative(make_state(nodes=make_nodes(a="mlx_cpu")), request)
     assert alternative.command == "exo place tiny --engine llamacpp"
 
 
 def test_cpu_working_memory_has_a_floor_for_short_contexts():
-    card = a_card(context_length=8192)
+    card = make_card(context_length=8192)
     short, medium, long = (estimate_memory(card, "mlx", tokens).runner_bytes for tokens in (256, 4096, 8192))
     assert short == medium < long

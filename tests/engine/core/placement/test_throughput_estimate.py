@@ -3,37 +3,37 @@
 import pytest
 
 from exo_cli.engine.core.placement import choose_plan, estimate_tokens_per_second
-from tests.support.builders import MIB, a_card, a_node, a_state, a_wish
+from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 
 # 16-bit weights: ten 10 MiB layers and a 4 MiB LM head.
-CARD = a_card(
+CARD = make_card(
     n_layers=10, layer_bytes=10 * MIB, vocab_size=2 * MIB // 64, hidden_size=64, embedding_bytes=4 * MIB,
     storage_bytes=104 * MIB,
 )  # fmt: skip
 
 
-def plan(*speeds, backend="mlx_metal", card=CARD):
+def make_plan(*speeds, backend="mlx_metal", card=CARD):
     nodes = {
-        name: a_node(name, backends=(backend,), bytes_per_second=speed)
+        name: make_node_facts(name, backends=(backend,), bytes_per_second=speed)
         for name, speed in zip("abc", speeds, strict=False)
     }
-    return choose_plan(a_state(nodes=nodes), a_wish(card, min_nodes=len(speeds)))
+    return choose_plan(make_state(nodes=nodes), make_place_command(card, min_nodes=len(speeds)))
 
 
 def test_estimate_reads_active_weights_once_per_token():
-    assert estimate_tokens_per_second(plan(1040 * MIB)) == pytest.approx(10)
-    assert estimate_tokens_per_second(plan(1040 * MIB), active_fraction=0.48) == pytest.approx(20)
+    assert estimate_tokens_per_second(make_plan(1040 * MIB)) == pytest.approx(10)
+    assert estimate_tokens_per_second(make_plan(1040 * MIB), active_fraction=0.48) == pytest.approx(20)
 
 
 def test_pipeline_stages_are_estimated_sequentially():
-    assert estimate_tokens_per_second(plan(1040 * MIB, 1040 * MIB)) == pytest.approx(10)
-    assert estimate_tokens_per_second(plan(1040 * MIB, None)) is None
+    assert estimate_tokens_per_second(make_plan(1040 * MIB, 1040 * MIB)) == pytest.approx(10)
+    assert estimate_tokens_per_second(make_plan(1040 * MIB, None)) is None
 
 
 def test_quantization_gives_no_estimated_cpu_speedup():
     card = CARD.model_copy(update={"bits": 4})
     quantized, quantized_on_cpu, on_cpu = (
-        estimate_tokens_per_second(plan(1040 * MIB, backend=backend, card=card))
+        estimate_tokens_per_second(make_plan(1040 * MIB, backend=backend, card=card))
         for backend, card in (("mlx_metal", card), ("mlx_cpu", card), ("mlx_cpu", CARD))
     )
     assert on_cpu == pytest.approx(10)

@@ -14,7 +14,7 @@ from exo_cli.engine.core.protocol.beacon import (
 from exo_cli.engine.core.protocol.messages import InvalidMessageError
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 
-KEY, OTHER = derive_beacon_key(Secret(b"a" * SECRET_BYTES)), derive_beacon_key(Secret(b"b" * SECRET_BYTES))
+KEY, OTHER_KEY = derive_beacon_key(Secret(b"a" * SECRET_BYTES)), derive_beacon_key(Secret(b"b" * SECRET_BYTES))
 NOW = 1_800_000_000.0
 
 
@@ -29,7 +29,7 @@ def test_beacon_is_valid_only_within_clock_skew():
 def test_wrong_key_or_tampering_is_rejected():
     datagram = encode_beacon(KEY, "a:1", NOW)
     with pytest.raises(InvalidMessageError, match="beacon_other_cluster"):
-        decode_beacon(OTHER, datagram, NOW)
+        decode_beacon(OTHER_KEY, datagram, NOW)
     for offset in range(len(datagram)):
         tampered = datagram[:offset] + bytes([datagram[offset] ^ 1]) + datagram[offset + 1 :]
         with pytest.raises(InvalidMessageError):

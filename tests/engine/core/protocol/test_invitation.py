@@ -15,7 +15,7 @@ from exo_cli.engine.core.protocol.invitation import (
 FIRST, SECOND = JoinCode("k7mr3xwt"), JoinCode("bcdfghjk")
 
 
-def drawn(*codes):
+def make_code_generator(*codes):
     remaining = iter(codes)
     return lambda: next(remaining)
 
@@ -36,12 +36,12 @@ def test_invalid_join_code_is_rejected_without_echo(text):
 
 def test_repr_hides_join_code():
     assert "3xwt" not in repr(FIRST)
-    assert "3xwt" not in repr(InvitationManager().invite(drawn(FIRST), 0.0))
+    assert "3xwt" not in repr(InvitationManager().invite(make_code_generator(FIRST), 0.0))
 
 
 def test_join_code_is_single_use():
     invitations = InvitationManager()
-    invitation = invitations.invite(drawn(FIRST), 0.0)
+    invitation = invitations.invite(make_code_generator(FIRST), 0.0)
     assert invitations.begin_attempt(FIRST.invitation_id, 1.0) is invitation
     assert invitations.finish_attempt(invitation, 2.0, is_verified=True) is None
     assert invitations.get_active(2.0) is None
@@ -50,7 +50,7 @@ def test_join_code_is_single_use():
 
 def test_only_first_concurrent_valid_attempt_succeeds():
     invitations = InvitationManager()
-    invitation = invitations.invite(drawn(FIRST), 0.0)
+    invitation = invitations.invite(make_code_generator(FIRST), 0.0)
     assert [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(2)] == [invitation, invitation]
     assert invitations.finish_attempt(invitation, 2.0, is_verified=True) is None
     assert invitations.finish_attempt(invitation, 2.0, is_verified=True) == PairingRejection(closed="used")
@@ -58,7 +58,7 @@ def test_only_first_concurrent_valid_attempt_succeeds():
 
 def test_three_failed_attempts_close_invitation():
     invitations = InvitationManager()
-    invitation = invitations.invite(drawn(FIRST), 0.0)
+    invitation = invitations.invite(make_code_generator(FIRST), 0.0)
     for remaining in reversed(range(MAX_PAIRING_ATTEMPTS)):
         assert invitations.begin_attempt(FIRST.invitation_id, 1.0) is invitation
         assert invitations.finish_attempt(invitation, 1.0, is_verified=False) == PairingRejection(
@@ -70,7 +70,7 @@ def test_three_failed_attempts_close_invitation():
 
 def test_attempt_limit_applies_to_concurrent_attempts():
     invitations = InvitationManager()
-    invitation = invitations.invite(drawn(FIRST), 0.0)
+    invitation = invitations.invite(make_code_generator(FIRST), 0.0)
     results = [invitations.begin_attempt(FIRST.invitation_id, 1.0) for _ in range(MAX_PAIRING_ATTEMPTS + 2)]
     assert results == [invitation] * MAX_PAIRING_ATTEMPTS + [PairingRejection(closed="closed")] * 2
     assert [
@@ -81,27 +81,27 @@ def test_attempt_limit_applies_to_concurrent_attempts():
 
 def test_invitation_expires_or_is_superseded():
     invitations = InvitationManager()
-    first = invitations.invite(drawn(FIRST), 0.0)
+    first = invitations.invite(make_code_generator(FIRST), 0.0)
     assert invitations.get_active(INVITATION_TTL_SECONDS - 0.1) is first
     assert invitations.get_active(INVITATION_TTL_SECONDS) is None
     assert invitations.begin_attempt(FIRST.invitation_id, INVITATION_TTL_SECONDS) == PairingRejection(closed="old")
     # Recent invitation IDs are not reused, so that an ID is unambiguous.
-    second = invitations.invite(drawn(FIRST, SECOND), INVITATION_TTL_SECONDS)
+    second = invitations.invite(make_code_generator(FIRST, SECOND), INVITATION_TTL_SECONDS)
     assert second.code == SECOND
-    invitations.invite(drawn(FIRST, JoinCode("zzzzzzzz")), INVITATION_TTL_SECONDS)
+    invitations.invite(make_code_generator(FIRST, JoinCode("zzzzzzzz")), INVITATION_TTL_SECONDS)
     assert invitations.begin_attempt(SECOND.invitation_id, INVITATION_TTL_SECONDS) == PairingRejection(closed="old")
 
 
 def test_unknown_invitation_id_consumes_no_attempt():
     invitations = InvitationManager()
-    invitation = invitations.invite(drawn(FIRST), 0.0)
+    invitation = invitations.invite(make_code_generator(FIRST), 0.0)
     assert invitations.begin_attempt(SECOND.invitation_id, 0.0) == PairingRejection(closed="wrong")
     assert invitation.attempts_left == MAX_PAIRING_ATTEMPTS
 
 
 def test_attempt_finishing_after_expiry_is_rejected():
     invitations = InvitationManager()
-    invitation = invitations.invite(drawn(FIRST), 0.0)
+    invitation = invitations.invite(make_code_generator(FIRST), 0.0)
     assert invitations.begin_attempt(FIRST.invitation_id, INVITATION_TTL_SECONDS - 1) is invitation
     assert invitations.finish_attempt(invitation, INVITATION_TTL_SECONDS, is_verified=True) == PairingRejection(
         closed="old"

@@ -6,21 +6,21 @@ import pytest
 
 from exo_cli.engine.core.protocol.model_sharing import PEER_STALL_SECONDS, DownloadCoordinator, PeerInventory
 
-NOTHING, WAITS, FETCHES = (PeerInventory(status, {}) for status in ("nothing", "waiting", "fetching"))
+IDLE, WAITING, FETCHING = (PeerInventory(status, {}) for status in ("nothing", "waiting", "fetching"))
 
 
 @pytest.mark.parametrize(
     ("inventories", "requesters", "should_fetch"),
     [
         ({}, [], True),
-        ({"a": NOTHING, "z": NOTHING}, [], True),
-        ({"a": WAITS}, [], False),
-        ({"z": WAITS}, [], True),
-        ({"a": FETCHES}, [], False),
-        ({"z": FETCHES}, [], False),
-        ({"a": NOTHING}, ["a"], False),
-        ({"z": NOTHING}, ["z"], True),
-        ({"z": WAITS, "a": FETCHES}, [], False),
+        ({"a": IDLE, "z": IDLE}, [], True),
+        ({"a": WAITING}, [], False),
+        ({"z": WAITING}, [], True),
+        ({"a": FETCHING}, [], False),
+        ({"z": FETCHING}, [], False),
+        ({"a": IDLE}, ["a"], False),
+        ({"z": IDLE}, ["z"], True),
+        ({"z": WAITING, "a": FETCHING}, [], False),
     ],
 )
 def test_hub_fetch_defers_to_fetching_or_lower_id_peer(inventories, requesters, should_fetch):
@@ -47,7 +47,9 @@ def test_peer_needing_other_files_does_not_block_fetch(status, peer_needs, missi
 
 
 @pytest.mark.parametrize(
-    ("inventory", "seconds"), [(FETCHES, PEER_STALL_SECONDS), (WAITS, 2 * PEER_STALL_SECONDS)], ids=["fetches", "waits"]
+    ("inventory", "seconds"),
+    [(FETCHING, PEER_STALL_SECONDS), (WAITING, 2 * PEER_STALL_SECONDS)],
+    ids=["fetches", "waits"],
 )
 def test_stalled_peer_stops_blocking_fetch(inventory, seconds):
     coordinator = DownloadCoordinator("m", 0.0, is_offline=False)
@@ -64,10 +66,10 @@ def test_offline_node_gives_peers_a_grace_period():
     coordinator = DownloadCoordinator("a", 0.0, is_offline=True)
     assert coordinator.status == "nothing"
     for now, inventory, should_fetch in (
-        (0, NOTHING, False),
-        (4, WAITS, False),
-        (8, NOTHING, False),
-        (9, NOTHING, True),
+        (0, IDLE, False),
+        (4, WAITING, False),
+        (8, IDLE, False),
+        (9, IDLE, True),
     ):
         coordinator.update_inventories({"b": inventory}, now)
         assert coordinator.should_fetch_from_hub(now) is should_fetch
@@ -76,7 +78,7 @@ def test_offline_node_gives_peers_a_grace_period():
 def test_source_is_peer_with_most_bytes_until_it_fails_twice():
     coordinator = DownloadCoordinator("m", 0.0, is_offline=False)
     coordinator.update_inventories(
-        {"a": PeerInventory("nothing", {"f": 10, "g": 5}), "b": PeerInventory("fetching", {"f": 7}), "c": NOTHING}, 0.0
+        {"a": PeerInventory("nothing", {"f": 10, "g": 5}), "b": PeerInventory("fetching", {"f": 7}), "c": IDLE}, 0.0
     )
     assert [coordinator.select_source("f", local_bytes) for local_bytes in (0, 9, 10)] == [("a", 10), ("a", 10), None]
     coordinator.record_failure("a", "f")
@@ -96,7 +98,7 @@ def test_downloads_are_spread_across_peers():
     assert sources == set("abcd")
 
 
-class Asking:
+class SimulatedNode:
     """A node in its first round: it queries each peer in turn, then decides whether to fetch from the hub."""
 
     def __init__(self, node_id):
@@ -126,7 +128,7 @@ def test_at_most_one_concurrent_node_fetches_from_hub():
     ]
     assert len(orders) == 1680
     for order in orders:
-        nodes = [Asking(node_id) for node_id in "abc"]
+        nodes = [SimulatedNode(node_id) for node_id in "abc"]
         unqueried = {number: [node for node in nodes if node is not nodes[number]] for number in range(3)}
         for number in order:
             if unqueried[number]:

@@ -41,12 +41,12 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.shards import validate_strategy
 from exo_cli.engine.core.strategies import STRATEGIES
-from tests.support.builders import NO_MODEL_NAMES, a_download, a_wish, an_instance
+from tests.support.builders import INVALID_MODEL_NAMES, make_download, make_instance, make_place_command
 
 IDS = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,20}", fullmatch=True)
 MODEL_NAMES = st.sampled_from(["smollm2", "org/name", "org/name@main"])
 STRATEGY_NAMES = st.sampled_from([*STRATEGIES])
-PLAIN = st.recursive(
+JSON_VALUES = st.recursive(
     st.none()
     | st.booleans()
     | st.integers(-(2**53), 2**53)
@@ -60,31 +60,33 @@ TIMES = st.datetimes(datetime(1970, 1, 1), datetime(2200, 1, 1)).map(
 )
 
 
-def values_of(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]:
+def build_type_strategy(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]:
     """Build a Hypothesis strategy from a type annotation, so new events and messages are covered automatically."""
     origin, args = get_origin(kind), get_args(kind)
     if origin is Annotated:
-        return values_of(args[0], (*args[1:], *metadata))
+        return build_type_strategy(args[0], (*args[1:], *metadata))
     if origin in {Union, types.UnionType}:
-        return st.one_of([values_of(member, metadata) for member in args])
+        return st.one_of([build_type_strategy(member, metadata) for member in args])
     if origin is Literal:
         return st.sampled_from(args)
     if origin is tuple and args[-1] is not Ellipsis:
-        return st.tuples(*map(values_of, args))
+        return st.tuples(*map(build_type_strategy, args))
     if origin is tuple:
-        return st.lists(values_of(args[0]), min_size=limits(metadata)["min_length"], max_size=3).map(tuple)
+        return st.lists(
+            build_type_strategy(args[0]), min_size=extract_constraints(metadata)["min_length"], max_size=3
+        ).map(tuple)
     if origin is dict:
-        values = PLAIN if args[1] is object else values_of(args[1])
-        return st.dictionaries(values_of(args[0]), values, max_size=3)
+        values = JSON_VALUES if args[1] is object else build_type_strategy(args[1])
+        return st.dictionaries(build_type_strategy(args[0]), values, max_size=3)
     if isinstance(kind, type) and issubclass(kind, BaseModel):
-        return models_of(kind)
+        return build_model_strategy(kind)
     if isinstance(kind, type) and issubclass(kind, StrEnum):
         return st.sampled_from(list(kind))
-    return scalars_of(kind, metadata)
+    return build_scalar_strategy(kind, metadata)
 
 
-def scalars_of(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
-    bounds = limits(metadata)
+def build_scalar_strategy(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
+    bounds = extract_constraints(metadata)
     if validators := [annotation.func for annotation in metadata if isinstance(annotation, AfterValidator)]:
         return STRATEGY_NAMES if validate_strategy in validators else MODEL_NAMES
     if kind is str:
@@ -108,7 +110,7 @@ def scalars_of(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
     raise AssertionError(f"no values for {kind}")
 
 
-def limits(metadata: tuple[Any, ...]) -> dict[str, Any]:
+def extract_constraints(metadata: tuple[Any, ...]) -> dict[str, Any]:
     """Collect the bounds from pydantic and annotated_types metadata."""
     constraints: dict[str, Any] = {
         "ge": -(2**53), "le": 2**53, "exclusive": False, "min_length": 0, "max_length": 40, "pattern": None,
@@ -136,17 +138,19 @@ def limits(metadata: tuple[Any, ...]) -> dict[str, Any]:
 
 
 @cache
-def models_of(model: type[BaseModel]) -> st.SearchStrategy[Any]:
-    fields = {name: values_of(field.annotation, tuple(field.metadata)) for name, field in model.model_fields.items()}
+def build_model_strategy(model: type[BaseModel]) -> st.SearchStrategy[Any]:
+    fields = {
+        name: build_type_strategy(field.annotation, tuple(field.metadata)) for name, field in model.model_fields.items()
+    }
     return st.fixed_dictionaries(fields).map(lambda data: model(**data))
 
 
 EVENTS = get_args(get_args(Event)[0])
 MESSAGES = get_args(get_args(Message)[0])
-JUNK = st.binary(max_size=80) | PLAIN.map(lambda data: json.dumps(data).encode())
+JUNK = st.binary(max_size=80) | JSON_VALUES.map(lambda data: json.dumps(data).encode())
 
 
-def a_record() -> Record:
+def make_record() -> Record:
     event = TaskDeleted(task_id="t-1")
     return Record(index=3, term=1, at=datetime(2026, 1, 2, tzinfo=UTC), by=By(node="n-1"), event=event)
 
@@ -154,8 +158,14 @@ def a_record() -> Record:
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
 def test_record_round_trips(event):
     @settings(max_examples=25, deadline=None, database=None)
-    @given(models_of(event), models_of(By), TIMES, st.integers(0, 2**53), st.none() | st.integers(0, 9))
-    def law(event, by, at, index, cause):
+    @given(
+        build_model_strategy(event),
+        build_model_strategy(By),
+        TIMES,
+        st.integers(0, 2**53),
+        st.none() | st.integers(0, 9),
+    )
+    def check(event, by, at, index, cause):
         record = Record(index=index, term=7, at=at, by=by, cause=cause, event=event)
         line = encode_record(record)
         assert line.endswith(b"\n")
@@ -164,20 +174,18 @@ def test_record_round_trips(event):
         assert decode_line(line) == record
         assert decode_line(line.rstrip(b"\n")) == record
 
-    law()
+    check()
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: message.__name__)
 def test_message_round_trips(message):
     @settings(max_examples=15, deadline=None, database=None)
-    @given(models_of(message), IDS, st.text(max_size=9))
-    def law(body, source, cluster):
+    @given(build_model_strategy(message), IDS, st.text(max_size=9))
+    def check(body, source, cluster):
         envelope = Envelope(cluster=cluster, source=source, body=body)
-        assert without_none(decode_envelope(encode_envelope(envelope)).model_dump()) == without_none(
-            envelope.model_dump()
-        )
+        assert drop_none(decode_envelope(encode_envelope(envelope)).model_dump()) == drop_none(envelope.model_dump())
 
-    law()
+    check()
 
 
 @pytest.mark.parametrize("content", [b"", b"\0", b"{}\0\xff" * 3])
@@ -192,15 +200,15 @@ def test_binary_payload_round_trips(content):
             decode_envelope(invalid)
 
 
-def without_none(value: Any) -> Any:
+def drop_none(value: Any) -> Any:
     """Recursively drop None values from mappings, as the encoder does."""
     if isinstance(value, dict):
-        return {key: without_none(inner) for key, inner in value.items() if inner is not None}
-    return [without_none(inner) for inner in value] if isinstance(value, list | tuple) else value
+        return {key: drop_none(inner) for key, inner in value.items() if inner is not None}
+    return [drop_none(inner) for inner in value] if isinstance(value, list | tuple) else value
 
 
 @settings(max_examples=50, deadline=None, database=None)
-@given(models_of(SegmentHeader), models_of(SegmentFooter))
+@given(build_model_strategy(SegmentHeader), build_model_strategy(SegmentFooter))
 def test_header_and_footer_round_trip(header, footer):
     header = header.model_copy(update={"format": LOG_FORMAT_VERSION})
     assert decode_line(encode_header(header)) == header
@@ -208,7 +216,7 @@ def test_header_and_footer_round_trip(header, footer):
 
 
 def test_checksum_is_crc32_of_preceding_bytes():
-    line = encode_record(a_record())
+    line = encode_record(make_record())
     head, _, tail = line.partition(b',"crc":"')
     assert tail == b'%08x"}\n' % zlib.crc32(head)
     assert list(json.loads(line))[:3] == ["index", "term", "at"]
@@ -216,7 +224,7 @@ def test_checksum_is_crc32_of_preceding_bytes():
 
 @pytest.mark.parametrize("bit", [0, 5, 7])
 def test_bit_flip_is_detected_at_any_offset(bit):
-    line = encode_record(a_record()).rstrip(b"\n")
+    line = encode_record(make_record()).rstrip(b"\n")
     for offset in range(len(line)):
         corrupt = line[:offset] + bytes([line[offset] ^ 1 << bit]) + line[offset + 1 :]
         with pytest.raises(BadLineError):
@@ -224,14 +232,14 @@ def test_bit_flip_is_detected_at_any_offset(bit):
 
 
 def test_truncation_is_detected_at_any_offset():
-    line = encode_record(a_record()).rstrip(b"\n")
+    line = encode_record(make_record()).rstrip(b"\n")
     for end in range(len(line)):
         with pytest.raises(BadLineError):
             decode_line(line[:end])
 
 
 def test_unknown_event_is_distinguished_from_corruption():
-    body = json.loads(encode_record(a_record()))
+    body = json.loads(encode_record(make_record()))
     del body["crc"]
     body["event"] = {"type": "CoffeeMade", "cups": 2}
     with pytest.raises(UnknownEventError, match="CoffeeMade"):
@@ -242,19 +250,19 @@ def test_unknown_event_is_distinguished_from_corruption():
     assert not isinstance(caught.value, UnknownEventError)
 
 
-@pytest.mark.parametrize("name", NO_MODEL_NAMES)
+@pytest.mark.parametrize("name", INVALID_MODEL_NAMES)
 def test_invalid_model_name_is_rejected_in_logs_and_messages(name):
     invalid_name = json.dumps(name).encode()
     for event in (
-        InstanceCreated(instance=an_instance()),
-        NodeDownloadProgress(download_progress=a_download("a")),
+        InstanceCreated(instance=make_instance()),
+        NodeDownloadProgress(download_progress=make_download("a")),
     ):
-        line = encode_record(a_record().model_copy(update={"event": event}))
+        line = encode_record(make_record().model_copy(update={"event": event}))
         body = line.partition(b',"crc":')[0] + b"}"
         assert decode_line(append_crc(body)) == decode_line(line)
         with pytest.raises(BadLineError, match="model name"):
             decode_line(append_crc(body.replace(b'"tiny"', invalid_name)))
-    submission = Submission(command_id="c", by=By(node="n-1"), command=a_wish())
+    submission = Submission(command_id="c", by=By(node="n-1"), command=make_place_command())
     encoded = encode_envelope(Envelope(source="n-1", body=SubmitRequest(term=1, submissions=(submission,))))
     assert b'"tiny"' in encoded
     with pytest.raises(InvalidMessageError, match="model name"):

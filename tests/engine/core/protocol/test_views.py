@@ -6,9 +6,9 @@ from exo_cli.engine.core.protocol.views import deleting_instance_items, instance
 from exo_cli.engine.core.scheduler.explain import explain_runner
 from exo_cli.engine.core.state import Failures
 from exo_cli.ui.views import format_runner_status
-from tests.support.builders import a_download, a_state, a_status, an_instance
+from tests.support.builders import make_download, make_instance, make_state, make_status
 
-PAIR = an_instance("i", ("a", "b"))
+TWO_NODE_INSTANCE = make_instance("i", ("a", "b"))
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ PAIR = an_instance("i", ("a", "b"))
 )
 def test_serving_runner_reports_past_failure_only_as_last_error(status, error):
     fields = {"error_message": "now"} if status == "Failed" else {}
-    state = a_state(instances=[PAIR], runners={"i-1": a_status(status, **fields)} if status else {})
+    state = make_state(instances=[TWO_NODE_INSTANCE], runners={"i-1": make_status(status, **fields)} if status else {})
     state.failures["i"] = Failures(count=2, last_index=3, last_error="died", runner_id="i-1")
     first, second = runner_items(state)
     assert (first["error"], first["last_error"], first["failures"]) == (None, None, 2)
@@ -25,7 +25,7 @@ def test_serving_runner_reports_past_failure_only_as_last_error(status, error):
 
 
 def test_sibling_rank_reports_terminal_failure():
-    state = a_state(instances=[PAIR], runners={"i-1": a_status("Failed")})
+    state = make_state(instances=[TWO_NODE_INSTANCE], runners={"i-1": make_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=3, last_error="died", runner_id="i-1", terminal=True)
     assert [format_runner_status(item) for item in runner_items(state)] == ["(given up)", "RunnerFailed"]
     assert "i-1 failed 5 times in a row" in next(
@@ -34,8 +34,8 @@ def test_sibling_rank_reports_terminal_failure():
 
 
 def test_progress_describes_each_rank():
-    state = a_state(instances=[PAIR], runners={"i-0": "WarmingUp", "i-1": "Idle"})
-    item = instance_item(state, PAIR)
+    state = make_state(instances=[TWO_NODE_INSTANCE], runners={"i-0": "WarmingUp", "i-1": "Idle"})
+    item = instance_item(state, TWO_NODE_INSTANCE)
     assert (item["status"], item["progress"]) == ("loading", "rank 0 is warming up, rank 1 has started")
 
 
@@ -48,18 +48,18 @@ def test_progress_describes_each_rank():
     ],
 )
 def test_permanent_download_failure_overrides_other_progress(download_fields, status, progress):
-    ongoing = a_download("a", kind="Ongoing", downloaded_bytes=3, total_bytes=10)
-    state = a_state(
-        instances=[PAIR],
+    ongoing = make_download("a", kind="Ongoing", downloaded_bytes=3, total_bytes=10)
+    state = make_state(
+        instances=[TWO_NODE_INSTANCE],
         runners={"i-0": "Idle", "i-1": "Idle"},
-        downloads=[ongoing, a_download("b", **download_fields)],
+        downloads=[ongoing, make_download("b", **download_fields)],
     )
-    item, [first, second] = instance_item(state, PAIR), runner_items(state)
+    item, [first, second] = instance_item(state, TWO_NODE_INSTANCE), runner_items(state)
     assert (item["status"], item["progress"]) == (status, progress)
     error = "download on b failed: no" if download_fields["kind"] == "Failed" else None
     assert (first["error"], second["error"], item["error"]) == (None, error, error)
 
 
 def test_deleted_instance_is_listed_while_runners_remain():
-    state = a_state(instances=[PAIR], runners={"i-0": "Ready", "i-1": "Ready", "j-0": "ShuttingDown"})
+    state = make_state(instances=[TWO_NODE_INSTANCE], runners={"i-0": "Ready", "i-1": "Ready", "j-0": "ShuttingDown"})
     assert [(item["instance_id"], item["status"]) for item in deleting_instance_items(state)] == [("j", "deleting")]

@@ -17,7 +17,7 @@ from exo_cli.engine.core.protocol.messages import CommandResult, ErrorResponse, 
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
 from exo_cli.engine.core.replay.recording import ReplyHandleIds, serialize_effects, serialize_exception
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.support.builders import at
+from tests.support.builders import wall_time
 
 
 def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", task_id="t", reason="left", digest="0"):
@@ -29,7 +29,7 @@ def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", ta
         NodeTimedOut(node_id="b", reason=reason),
     ]
     records = [
-        Record(index=index, term=1, at=at(0), by=By(node="a"), event=event) for index, event in enumerate(events)
+        Record(index=index, term=1, at=wall_time(0), by=By(node="a"), event=event) for index, event in enumerate(events)
     ]
     effects = Effects(
         journal=[

@@ -10,20 +10,20 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import CreateRunner, TaskStatus
-from tests.support.builders import a_node, a_record, a_status, a_task, an_instance
+from tests.support.builders import make_instance, make_node_facts, make_record, make_status, make_task
 from tests.support.hypothesis_strategies import LOGS
 
 EVENTS = [
-    NodeJoined(node_id="a", facts=a_node("a"), incarnation=1),
-    InstanceCreated(instance=an_instance("i")),
+    NodeJoined(node_id="a", facts=make_node_facts("a"), incarnation=1),
+    InstanceCreated(instance=make_instance("i")),
     *(
-        RunnerStatusUpdated(runner_id="i-0", runner_status=a_status(name), attempt=1)
+        RunnerStatusUpdated(runner_id="i-0", runner_status=make_status(name), attempt=1)
         for name in ("Idle", "Loading", "Ready")
     ),
     InstanceDeleted(instance_id="i"),
-    RunnerStatusUpdated(runner_id="i-0", runner_status=a_status("Shutdown"), attempt=1),
+    RunnerStatusUpdated(runner_id="i-0", runner_status=make_status("Shutdown"), attempt=1),
 ]
-RECORDS = [a_record(event, index, seconds=index) for index, event in enumerate(EVENTS)]
+RECORDS = [make_record(event, index, seconds=index) for index, event in enumerate(EVENTS)]
 
 
 def state_at(index, records=RECORDS):
@@ -33,7 +33,7 @@ def state_at(index, records=RECORDS):
     return state
 
 
-def a_header(state=None, /, **overrides):
+def make_header(state=None, /, **overrides):
     state = state or State()
     fields = {
         "version": "1",
@@ -47,25 +47,25 @@ def a_header(state=None, /, **overrides):
     return SegmentHeader.model_validate(fields | overrides)
 
 
-def a_closing(state, /, **overrides):
+def make_footer(state, /, **overrides):
     return SegmentFooter.model_validate(
         {"index": state.index, "term": state.term, "state_hash": state.hash()} | overrides
     )
 
 
-def folded(*lines, check=True):
+def fold_lines(*lines, check=True):
     fold = LogFold(check=check)
     for line in lines:
         fold.feed(line)
     return fold
 
 
-def kinds(fold):
+def summarize_findings(fold):
     return [(finding["kind"], finding["since_index"]) for finding in fold.result()["findings"]]
 
 
 def test_fold_reconstructs_state():
-    fold = folded(a_header(), *RECORDS, a_closing(state_at(6)))
+    fold = fold_lines(make_header(), *RECORDS, make_footer(state_at(6)))
     assert fold.result() == {
         "format": "exo-log/1",
         "events": 7,
@@ -81,7 +81,7 @@ def test_fold_reconstructs_state():
 
 
 def test_empty_log_yields_header_state():
-    result = folded(a_header(state_at(4))).result()
+    result = fold_lines(make_header(state_at(4))).result()
     assert (result["events"], result["first_index"], result["last_index"]) == (0, None, 4)
     assert load(result["state"]) == state_at(4)
 
@@ -90,13 +90,13 @@ def test_empty_log_yields_header_state():
 @given(st.integers(-1, 6), st.integers(-1, 6))
 def test_state_is_independent_of_segment_boundaries(cut_a, cut_b):
     first, second = sorted([cut_a, cut_b])
-    lines = [a_header(), *RECORDS[: first + 1]]
-    lines += [a_header(state_at(first)), *RECORDS[first + 1 : second + 1], a_closing(state_at(second))]
-    lines += [a_header(state_at(second)), *RECORDS[second + 1 :]]
-    fold = folded(*lines)
+    lines = [make_header(), *RECORDS[: first + 1]]
+    lines += [make_header(state_at(first)), *RECORDS[first + 1 : second + 1], make_footer(state_at(second))]
+    lines += [make_header(state_at(second)), *RECORDS[second + 1 :]]
+    fold = fold_lines(*lines)
     assert fold.state == state_at(6)
-    assert (kinds(fold), fold.diverged) == ([], False)
-    suffix = folded(*lines[lines.index(a_header(state_at(second))) :])
+    assert (summarize_findings(fold), fold.diverged) == ([], False)
+    suffix = fold_lines(*lines[lines.index(make_header(state_at(second))) :])
     assert suffix.state == state_at(6), "any suffix of segments replays alone"
 
 
@@ -105,7 +105,7 @@ def test_state_is_independent_of_segment_boundaries(cut_a, cut_b):
 def test_fold_stops_at_requested_index(index, check):
     fold = LogFold(check=check)
     fold.stop_at(index)
-    for line in [a_header(), *RECORDS[:3], a_header(state_at(2)), *RECORDS[3:], a_closing(state_at(6))]:
+    for line in [make_header(), *RECORDS[:3], make_header(state_at(2)), *RECORDS[3:], make_footer(state_at(6))]:
         fold.feed(line)
     assert fold.is_done
     assert fold.state == state_at(index)
@@ -115,7 +115,7 @@ def test_fold_stops_at_requested_index(index, check):
 def test_gap_does_not_overshoot_stop_index():
     fold = LogFold()
     fold.stop_at(3)
-    for line in [a_header(), *RECORDS[:3], RECORDS[5]]:
+    for line in [make_header(), *RECORDS[:3], RECORDS[5]]:
         fold.feed(line)
     assert fold.is_done
     assert fold.state == state_at(2)
@@ -123,65 +123,67 @@ def test_gap_does_not_overshoot_stop_index():
 
 # Record ordering
 
-ORDER = {
-    "a record is missing": ([a_header(), *RECORDS[:3], *RECORDS[4:]], [("index_gap", 4)]),
-    "duplicate record": ([a_header(), *RECORDS[:3], *RECORDS[2:]], [("index_gap", 2)]),
+ORDERING_CASES = {
+    "a record is missing": ([make_header(), *RECORDS[:3], *RECORDS[4:]], [("index_gap", 4)]),
+    "duplicate record": ([make_header(), *RECORDS[:3], *RECORDS[2:]], [("index_gap", 2)]),
     "the beginning is missing": (RECORDS[2:], [("index_gap", 2)]),
     "huge index": (
-        [a_header(), *RECORDS[:3], RECORDS[3].model_copy(update={"index": 1 << 70})],
+        [make_header(), *RECORDS[:3], RECORDS[3].model_copy(update={"index": 1 << 70})],
         [("index_gap", 1 << 70)],
     ),
-    "a segment is missing": ([a_header(), *RECORDS[:2], a_header(state_at(3)), *RECORDS[4:]], [("index_gap", 4)]),
-    "a segment is older": ([a_header(), *RECORDS[:4], a_header(state_at(1)), *RECORDS[2:]], [("index_gap", 2)]),
-    "the end is missing": ([a_header(), *RECORDS[:4], a_closing(state_at(5))], [("index_gap", 6)]),
+    "a segment is missing": ([make_header(), *RECORDS[:2], make_header(state_at(3)), *RECORDS[4:]], [("index_gap", 4)]),
+    "a segment is older": ([make_header(), *RECORDS[:4], make_header(state_at(1)), *RECORDS[2:]], [("index_gap", 2)]),
+    "the end is missing": ([make_header(), *RECORDS[:4], make_footer(state_at(5))], [("index_gap", 6)]),
     "an older term": (
-        [a_header(), RECORDS[0], a_record(EVENTS[1], 1, term=0), *RECORDS[2:]],
+        [make_header(), RECORDS[0], make_record(EVENTS[1], 1, term=0), *RECORDS[2:]],
         [("term_regression", 1)],
     ),
 }
 
 
-@pytest.mark.parametrize(("lines", "expected"), ORDER.values(), ids=ORDER)
+@pytest.mark.parametrize(("lines", "expected"), ORDERING_CASES.values(), ids=ORDERING_CASES)
 @pytest.mark.parametrize("check", [True, False])
 def test_ordering_errors_are_reported_even_without_check(lines, expected, check):
-    fold = folded(*lines, check=check)
-    actual = [finding for finding in kinds(fold) if finding[0] in {"index_gap", "term_regression"}]
+    fold = fold_lines(*lines, check=check)
+    actual = [finding for finding in summarize_findings(fold) if finding[0] in {"index_gap", "term_regression"}]
     assert actual == expected
     assert fold.findings.fails_check
     assert not fold.diverged, "a gap must not also be reported as divergence"
 
 
 def test_gap_finding_names_missing_records():
-    (finding,) = folded(a_header(), *RECORDS[:3], *RECORDS[5:]).result()["findings"]
+    (finding,) = fold_lines(make_header(), *RECORDS[:3], *RECORDS[5:]).result()["findings"]
     assert finding["why"] == "record 5 appears after record 2: records 3 to 4 are missing"
     assert finding["remedy"].startswith("replay another node's log")
 
 
 def test_header_restores_state_after_gap():
-    fold = folded(a_header(), RECORDS[0], *RECORDS[2:4], a_header(state_at(3)), *RECORDS[4:], a_closing(state_at(6)))
+    fold = fold_lines(
+        make_header(), RECORDS[0], *RECORDS[2:4], make_header(state_at(3)), *RECORDS[4:], make_footer(state_at(6))
+    )
     assert fold.state == state_at(6)
-    assert ("index_gap", 2) in kinds(fold)
+    assert ("index_gap", 2) in summarize_findings(fold)
 
 
 def test_adopted_snapshot_is_not_a_gap():
-    header = a_header(state_at(4), adopted_from={"term": 1, "index": 6})
-    fold = folded(a_header(), *RECORDS[:2], header, *RECORDS[5:])
-    assert kinds(fold) == []
+    header = make_header(state_at(4), adopted_from={"term": 1, "index": 6})
+    fold = fold_lines(make_header(), *RECORDS[:2], header, *RECORDS[5:])
+    assert summarize_findings(fold) == []
     assert fold.state == state_at(6)
 
 
 # Recorded hashes
 
-DIVERGED = {
-    "a footer": [a_header(), *RECORDS, a_closing(state_at(6), state_hash="0" * 64)],
-    "a later header": [a_header(), *RECORDS[:3], a_header(state_at(2), state_hash="0" * 64), *RECORDS[3:]],
-    "the first header": [a_header(state_hash="0" * 64), *RECORDS],
+HASH_MISMATCH_CASES = {
+    "a footer": [make_header(), *RECORDS, make_footer(state_at(6), state_hash="0" * 64)],
+    "a later header": [make_header(), *RECORDS[:3], make_header(state_at(2), state_hash="0" * 64), *RECORDS[3:]],
+    "the first header": [make_header(state_hash="0" * 64), *RECORDS],
 }
 
 
-@pytest.mark.parametrize("lines", DIVERGED.values(), ids=DIVERGED)
+@pytest.mark.parametrize("lines", HASH_MISMATCH_CASES.values(), ids=HASH_MISMATCH_CASES)
 def test_hash_mismatch_is_reported_once(lines):
-    fold = folded(*lines, a_closing(state_at(6), state_hash="1" * 64), check=False)
+    fold = fold_lines(*lines, make_footer(state_at(6), state_hash="1" * 64), check=False)
     assert fold.diverged
     assert [finding["kind"] for finding in fold.result()["findings"]] == ["diverged"]
     assert fold.state == state_at(6)
@@ -189,7 +191,7 @@ def test_hash_mismatch_is_reported_once(lines):
 
 def test_state_hash_ignores_timestamps():
     later = [record.model_copy(update={"at": record.at.replace(year=2030)}) for record in RECORDS]
-    assert not folded(a_header(), *later, a_closing(state_at(6))).diverged
+    assert not fold_lines(make_header(), *later, make_footer(state_at(6))).diverged
 
 
 @pytest.mark.parametrize(
@@ -198,55 +200,55 @@ def test_state_hash_ignores_timestamps():
 )
 def test_header_with_invalid_state_is_rejected(overrides, message):
     with pytest.raises(BadLineError, match=message):
-        folded(a_header(**overrides))
+        fold_lines(make_header(**overrides))
 
 
 # Skipped lines
 
 
 def test_skipped_unknown_event_consumes_its_index():
-    fold = folded(a_header(), *RECORDS[:3])
+    fold = fold_lines(make_header(), *RECORDS[:3])
     fold.skip_line(unknown=True)
-    for line in [*RECORDS[4:], a_closing(state_at(6))]:
+    for line in [*RECORDS[4:], make_footer(state_at(6))]:
         fold.feed(line)
-    assert kinds(fold) == [("unknown_event", 3)]
+    assert summarize_findings(fold) == [("unknown_event", 3)]
     assert fold.result()["notes"] == {"unknown_events": 1}
     assert not fold.diverged
 
 
 def test_skipped_corrupt_line_leaves_gap():
-    fold = folded(a_header(), *RECORDS[:3])
+    fold = fold_lines(make_header(), *RECORDS[:3])
     fold.skip_line(unknown=False)
     for line in RECORDS[4:]:
         fold.feed(line)
-    assert kinds(fold) == [("index_gap", 4)]
+    assert summarize_findings(fold) == [("index_gap", 4)]
     assert fold.result()["notes"] == {"damaged_lines": 1}
 
 
 def test_harmless_leftover_tasks_are_counted_in_notes():
     tasks = [
-        TaskCreated(task_id="t", task=a_task("t", status=TaskStatus.CANCELLED)),
-        TaskCreated(task_id="u", task=a_task("u", status=TaskStatus.COMPLETE)),
+        TaskCreated(task_id="t", task=make_task("t", status=TaskStatus.CANCELLED)),
+        TaskCreated(task_id="u", task=make_task("u", status=TaskStatus.COMPLETE)),
         TaskCreated(task_id="w", task=CreateRunner(instance_id="i", task_status=TaskStatus.COMPLETE)),
     ]
-    records = [a_record(event, 2 + number, seconds=2) for number, event in enumerate(tasks)]
-    fold = folded(a_header(), *RECORDS[:2], *records)
-    assert kinds(fold) == []
+    records = [make_record(event, 2 + number, seconds=2) for number, event in enumerate(tasks)]
+    fold = fold_lines(make_header(), *RECORDS[:2], *records)
+    assert summarize_findings(fold) == []
     assert fold.result()["notes"] == {"worker_tasks": 1, "cancelled_tasks": 1, "finished_tasks": 1}
 
 
 def test_findings_are_sorted_by_start_index():
     records = [
-        a_record(event, index, seconds=40 * index)
+        make_record(event, index, seconds=40 * index)
         for index, event in enumerate([*EVENTS[:5], EVENTS[5], EVENTS[0], EVENTS[1], EVENTS[0], EVENTS[1]])
     ]
-    assert kinds(folded(a_header(), *records)) == [("stale_runner", 5), ("overwritten_instance", 9)]
+    assert summarize_findings(fold_lines(make_header(), *records)) == [("stale_runner", 5), ("overwritten_instance", 9)]
 
 
 # Properties
 
 
-def whole(*lines):
+def fold_to_result(*lines):
     fold = LogFold(check=True)
     for line in lines:
         fold.feed(line)
@@ -257,20 +259,20 @@ def whole(*lines):
 @given(LOGS, st.integers(0, 25))
 def test_inserted_snapshot_does_not_change_result(records, cut):
     middle = state_at(cut - 1, records)
-    segmented = [*records[:cut], a_closing(middle), a_header(middle), *records[cut:]]
-    assert whole(a_header(), *segmented) == whole(a_header(), *records)
+    segmented = [*records[:cut], make_footer(middle), make_header(middle), *records[cut:]]
+    assert fold_to_result(make_header(), *segmented) == fold_to_result(make_header(), *records)
 
 
 @settings(max_examples=100, deadline=None, database=None)
 @given(LOGS, st.integers(0, 25))
 def test_resumed_fold_matches_full_fold(records, cut):
     first, second, full = LogFold(), LogFold(), LogFold()
-    for line in (a_header(), *records[:cut]):
+    for line in (make_header(), *records[:cut]):
         first.feed(line)
     second.resume(load(first.state.dump()), first.checkpoint())
     for line in records[cut:]:
         second.feed(line)
-    for line in (a_header(), *records):
+    for line in (make_header(), *records):
         full.feed(line)
     assert second.result() == full.result()
 
@@ -281,6 +283,6 @@ def test_stop_at_matches_fold_of_prefix(records):
     for index in range(len(records)):
         fold = LogFold(check=True)
         fold.stop_at(index)
-        for line in (a_header(), *records):
+        for line in (make_header(), *records):
             fold.feed(line)
-        assert fold.result() == whole(a_header(), *records[: index + 1])
+        assert fold.result() == fold_to_result(make_header(), *records[: index + 1])

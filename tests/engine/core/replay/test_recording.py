@@ -54,41 +54,41 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
 from exo_cli.engine.core.tools import ToolCall
 from tests.engine.core.protocol.test_serialization import (
+    JSON_VALUES,
     JUNK,
     MESSAGES,
-    PLAIN,
     TIMES,
-    models_of,
-    values_of,
-    without_none,
+    build_model_strategy,
+    build_type_strategy,
+    drop_none,
 )
-from tests.support.builders import a_node, at
+from tests.support.builders import make_node_facts, wall_time
 
 CANARY = "xylophone-canary-4711"
-NOW = Now(1.5, at(2.0))
+NOW = Now(1.5, wall_time(2.0))
 
 
-class Waits:
+class ReplyHandle:
     """An opaque stand-in for a caller awaiting a response."""
 
 
-def dataclasses_of(kind: type) -> st.SearchStrategy[Any]:
+def build_dataclass_strategy(kind: type) -> st.SearchStrategy[Any]:
     """Build a Hypothesis strategy for a dataclass, so new inputs and effects are covered automatically."""
     if not is_dataclass(kind):
-        return models_of(kind)
+        return build_model_strategy(kind)
     hints = get_type_hints(kind)
-    return st.builds(kind, **{field.name: _field(hints[field.name]) for field in fields(kind)})
+    return st.builds(kind, **{field.name: _build_field_strategy(hints[field.name]) for field in fields(kind)})
 
 
-def _field(hint: Any) -> st.SearchStrategy[Any]:
+def _build_field_strategy(hint: Any) -> st.SearchStrategy[Any]:
     if hint is object:
-        return st.builds(Waits)
+        return st.builds(ReplyHandle)
     if get_origin(hint) is dict:
-        return st.dictionaries(st.text(max_size=5), PLAIN, max_size=3)
-    return values_of(hint)
+        return st.dictionaries(st.text(max_size=5), JSON_VALUES, max_size=3)
+    return build_type_strategy(hint)
 
 
-def effect_types() -> list[type]:
+def list_effect_types() -> list[type]:
     """Return every class used by a field of Effects, directly or inside a list or union."""
     types: dict[type, None] = {}
 
@@ -103,27 +103,27 @@ def effect_types() -> list[type]:
     return list(types)
 
 
-def alike(one: object, other: object) -> bool:
+def is_equivalent(left: object, right: object) -> bool:
     """Compare two values, ignoring None entries in mappings, which the encoder omits."""
-    if isinstance(one, BaseModel) and isinstance(other, BaseModel):
-        return type(one) is type(other) and without_none(one.model_dump()) == without_none(other.model_dump())
-    return one == other
+    if isinstance(left, BaseModel) and isinstance(right, BaseModel):
+        return type(left) is type(right) and drop_none(left.model_dump()) == drop_none(right.model_dump())
+    return left == right
 
 
 @pytest.mark.parametrize("kind", [Start, *get_args(Input)], ids=lambda kind: kind.__name__)
 def test_input_round_trips(kind):
     @settings(max_examples=40, deadline=None, database=None)
-    @given(dataclasses_of(kind), TIMES, st.floats(0, 1e9), st.none() | st.integers(0, 99))
-    def law(told, when, seconds, streams):
-        line = encode_step(told, Now(seconds, when), streams, {}, ReplyHandleIds())
+    @given(build_dataclass_strategy(kind), TIMES, st.floats(0, 1e9), st.none() | st.integers(0, 99))
+    def check(step_input, timestamp, seconds, streams):
+        line = encode_step(step_input, Now(seconds, timestamp), streams, {}, ReplyHandleIds())
         assert line.endswith(b"}\n")
         assert line.count(b"\n") == 1
         step, decoded = decode_step(line)
-        assert (step.now, step.open_streams, step.effects) == (Now(seconds, when), streams, {})
+        assert (step.now, step.open_streams, step.effects) == (Now(seconds, timestamp), streams, {})
         assert type(decoded) is kind
         assert encode_step(decoded, step.now, streams, {}, ReplyHandleIds()) == line
         for field in fields(kind):
-            before, after = getattr(told, field.name), getattr(decoded, field.name)
+            before, after = getattr(step_input, field.name), getattr(decoded, field.name)
             if field.name == "reply_to":
                 assert after == 0
             elif not isinstance(before, Envelope) or type(before.body) not in {
@@ -132,53 +132,57 @@ def test_input_round_trips(kind):
                 StartGeneration,
                 PollResponse,
             }:
-                assert alike(before, after)
+                assert is_equivalent(before, after)
 
-    law()
+    check()
 
 
-@pytest.mark.parametrize("kind", effect_types(), ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", list_effect_types(), ids=lambda kind: kind.__name__)
 def test_effects_serialize_to_equal_json_only_if_equal(kind):
     @settings(max_examples=25, deadline=None, database=None)
-    @given(dataclasses_of(kind), dataclasses_of(kind))
-    def law(one, other):
+    @given(build_dataclass_strategy(kind), build_dataclass_strategy(kind))
+    def check(left, right):
         handle_ids = ReplyHandleIds()
-        serialized = [to_json_value(effect, handle_ids) for effect in (one, other)]
+        serialized = [to_json_value(effect, handle_ids) for effect in (left, right)]
         assert json.loads(json.dumps(serialized)) == serialized
         assert not is_dataclass(kind) or serialized[0]["type"] == ENCODINGS[kind].tag
         is_same = list(diff_json(*serialized)) == []
-        assert is_same == (without_none(_shown(one)) == without_none(_shown(other)))
+        assert is_same == (drop_none(_dump(left)) == drop_none(_dump(right)))
 
-    law()
+    check()
 
 
-def _shown(value: Any) -> object:
+def _dump(value: Any) -> object:
     if isinstance(value, BaseModel):
         return value.model_dump()
-    return {field.name: _shown(getattr(value, field.name)) for field in fields(value)} if is_dataclass(value) else value
+    return {field.name: _dump(getattr(value, field.name)) for field in fields(value)} if is_dataclass(value) else value
 
 
 def test_effects_round_trip():
     @settings(max_examples=25, deadline=None, database=None)
-    @given(st.builds(Effects, **{name: _part(hint) for name, hint in get_type_hints(Effects).items()}))
-    def law(effects):
+    @given(
+        st.builds(
+            Effects, **{name: _build_effect_field_strategy(hint) for name, hint in get_type_hints(Effects).items()}
+        )
+    )
+    def check(effects):
         handle_ids = ReplyHandleIds()
         serialized = serialize_effects(effects, handle_ids)
         step, _ = decode_step(encode_step(Tick(), NOW, None, serialized, handle_ids))
         assert list(diff_json(step.effects, serialized)) == []
 
-    law()
+    check()
 
 
-def _part(hint: Any) -> st.SearchStrategy[Any]:
+def _build_effect_field_strategy(hint: Any) -> st.SearchStrategy[Any]:
     if get_origin(hint) is list:
         inner = get_args(get_args(hint)[0]) or get_args(hint)
-        return st.lists(st.one_of([dataclasses_of(member) for member in inner]), max_size=2)
-    return st.none() | dataclasses_of(next(member for member in get_args(hint) if member is not type(None)))
+        return st.lists(st.one_of([build_dataclass_strategy(member) for member in inner]), max_size=2)
+    return st.none() | build_dataclass_strategy(next(member for member in get_args(hint) if member is not type(None)))
 
 
 def test_reply_handle_has_same_id_in_input_and_effects():
-    handle_ids, first, second = ReplyHandleIds(), Waits(), Waits()
+    handle_ids, first, second = ReplyHandleIds(), ReplyHandle(), ReplyHandle()
     envelope = Envelope(source="n", body=GetSnapshot())
     for handle, handle_id in ((first, 0), (second, 1), (first, 0)):
         effects = serialize_effects(
@@ -200,7 +204,13 @@ def test_header_holds_all_replica_arguments():
     arguments = {"last_vote" if name == "voted" else name for name in RecordingHeader.model_fields}
     assert arguments - {"kind", "format"} == signature(Replica).parameters.keys()
     header = RecordingHeader(
-        version="1", node_id="n", incarnation=3, address="n:1", facts=a_node("n"), seeds=("m:1",), state=State().dump()
+        version="1",
+        node_id="n",
+        incarnation=3,
+        address="n:1",
+        facts=make_node_facts("n"),
+        seeds=("m:1",),
+        state=State().dump(),
     )
     assert decode_recording_header(encode_recording_header(header)) == (header, State())
 
@@ -221,7 +231,7 @@ def test_chat_content_is_stripped_from_misrouted_messages():
         envelope = Envelope(source="n", body=message)
         for step_input in (
             MessageReceived(envelope),
-            RequestReceived(envelope, Waits()),
+            RequestReceived(envelope, ReplyHandle()),
             ResponseReceived(1, envelope),
         ):
             line = encode_step(step_input, NOW, None, {}, ReplyHandleIds())
@@ -230,13 +240,13 @@ def test_chat_content_is_stripped_from_misrouted_messages():
             assert type(decoded.envelope.body) is type(message)
     # No other message type can carry chat content.
     content_types = {ChatParams, ImageParams, TokenChunk, CallChunk, ImageChunk, Finish}
-    assert {kind for kind in MESSAGES if reaches(kind, content_types)} == {StartGeneration, PollResponse}
+    assert {kind for kind in MESSAGES if contains_type(kind, content_types)} == {StartGeneration, PollResponse}
 
 
-def reaches(hint: Any, wanted: set[type]) -> bool:
+def contains_type(hint: Any, targets: set[type]) -> bool:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
-        return hint in wanted or any(reaches(child.annotation, wanted) for child in hint.model_fields.values())
-    return any(reaches(child, wanted) for child in get_args(hint))
+        return hint in targets or any(contains_type(child.annotation, targets) for child in hint.model_fields.values())
+    return any(contains_type(child, targets) for child in get_args(hint))
 
 
 @pytest.mark.parametrize(

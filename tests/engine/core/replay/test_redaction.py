@@ -18,29 +18,29 @@ from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import Task
-from tests.support.builders import a_record, an_instance
+from tests.support.builders import make_instance, make_record
 from tests.support.hypothesis_strategies import LOGS
 
 SECRET = "Secret"
 
 
-def members(union):
+def get_union_members(union):
     return typing.get_args(typing.get_args(union)[0])
 
 
-def filled(kind, secrets):
+def fill_with_secrets(kind, secrets):
     """Build a value of type `kind` with a unique secret in every free-form string."""
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Annotated:
-        return filled(arguments[0], secrets)
+        return fill_with_secrets(arguments[0], secrets)
     if origin is typing.Literal:
         return arguments[0]
     if origin is tuple:
-        return tuple(filled(child, secrets) for child in arguments if child is not Ellipsis)
+        return tuple(fill_with_secrets(child, secrets) for child in arguments if child is not Ellipsis)
     if arguments:
-        return filled(arguments[0], secrets)
+        return fill_with_secrets(arguments[0], secrets)
     if isinstance(kind, type) and issubclass(kind, BaseModel):
-        fields = {name: filled(child.annotation, secrets) for name, child in kind.model_fields.items()}
+        fields = {name: fill_with_secrets(child.annotation, secrets) for name, child in kind.model_fields.items()}
         return kind.model_validate(fields | ({"strategy": "pipeline"} if "strategy" in fields else {}))
     if isinstance(kind, type) and issubclass(kind, Enum):
         return next(iter(kind))
@@ -51,28 +51,28 @@ def filled(kind, secrets):
     return factories.get(kind, lambda: kind(1))()
 
 
-def examples():
+def generate_examples():
     """Yield an example of every event type, and of every runner status and task type."""
     secrets = count()
-    for kind in members(Event):
-        event = filled(kind, secrets)
+    for kind in get_union_members(Event):
+        event = fill_with_secrets(kind, secrets)
         unions = {"runner_status": RunnerStatus, "task": Task}
         union_field = next((name for name in unions if name in kind.model_fields), None)
         if union_field is None:
             yield event
         else:
             yield from (
-                event.model_copy(update={union_field: filled(member, secrets)})
-                for member in members(unions[union_field])
+                event.model_copy(update={union_field: fill_with_secrets(member, secrets)})
+                for member in get_union_members(unions[union_field])
             )
 
 
-EXAMPLES = list(examples())
+EXAMPLES = list(generate_examples())
 
 
 @pytest.mark.parametrize("event", EXAMPLES, ids=lambda event: event.type)
 def test_no_free_form_string_survives_redaction(event):
-    record = filled(Record, count(1000)).model_copy(update={"event": event, "index": 0})
+    record = fill_with_secrets(Record, count(1000)).model_copy(update={"event": event, "index": 0})
     state = apply_to_copy(State(), record)
     redactor = Redactor()
     header = SegmentHeader(
@@ -84,7 +84,7 @@ def test_no_free_form_string_survives_redaction(event):
 
 
 def test_examples_cover_every_event_type():
-    assert {type(event) for event in EXAMPLES} == set(members(Event))
+    assert {type(event) for event in EXAMPLES} == set(get_union_members(Event))
 
 
 @settings(max_examples=100, deadline=None)
@@ -107,7 +107,7 @@ def test_redaction_preserves_findings_up_to_aliases(records):
         redacted.feed(redactor.redact_record(record))
     original_findings = sorted(
         fold.result()["findings"],
-        key=lambda finding: (finding["since_index"], finding["kind"], renamed(finding["id"], redactor.aliases)),
+        key=lambda finding: (finding["since_index"], finding["kind"], apply_aliases(finding["id"], redactor.aliases)),
     )
     redacted_findings = sorted(
         redacted.result()["findings"], key=lambda finding: (finding["since_index"], finding["kind"], finding["id"])
@@ -117,17 +117,17 @@ def test_redaction_preserves_findings_up_to_aliases(records):
         assert {**before, "id": "", "why": "", "remedy": ""} == {**after, "id": "", "why": "", "remedy": ""}
         for name in ("id", "why", "remedy"):
             token_pairs = zip(before[name].split(), after[name].split(), strict=True)
-            assert all(new in (old, renamed(old, redactor.aliases)) for old, new in token_pairs)
+            assert all(new in (old, apply_aliases(old, redactor.aliases)) for old, new in token_pairs)
 
 
-def renamed(text, names):
-    return re.sub(r"[A-Za-z0-9_.:-]+", lambda match: names.get(match[0], match[0]), text)
+def apply_aliases(text, aliases):
+    return re.sub(r"[A-Za-z0-9_.:-]+", lambda match: aliases.get(match[0], match[0]), text)
 
 
 def test_aliases_are_consistent_and_keep_runner_prefix():
     redactor = Redactor()
-    event = InstanceCreated(instance=an_instance("i-abc", ("a", "b")))
-    instance = redactor.redact_record(a_record(event, 0)).event.instance
+    event = InstanceCreated(instance=make_instance("i-abc", ("a", "b")))
+    instance = redactor.redact_record(make_record(event, 0)).event.instance
     assert [shard.runner_id for shard in instance.shards] == [f"{instance.instance_id}-0", f"{instance.instance_id}-1"]
     assert [shard.node_id for shard in instance.shards] == [redactor.aliases["a"], redactor.aliases["b"]]
 

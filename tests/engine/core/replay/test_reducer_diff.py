@@ -8,11 +8,11 @@ from exo_cli.engine.core.reducer import apply, apply_to_copy
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.reducer_diff import MAX_DIFF_PATHS, ReducerDiff
 from exo_cli.engine.core.state import State
-from tests.support.builders import a_node, a_record, a_status, an_instance
+from tests.support.builders import make_instance, make_node_facts, make_record, make_status
 from tests.support.hypothesis_strategies import LOGS
 
 
-def parted(reducer, records):
+def diff_reducer(reducer, records):
     fold, diff = LogFold(), ReducerDiff(reducer)
     fold.add_observer(diff.observe)
     for record in records:
@@ -20,15 +20,15 @@ def parted(reducer, records):
     return diff.to_dict(fold.state)
 
 
-def log(*events):
-    return [a_record(event, index) for index, event in enumerate(events)]
+def make_records(*events):
+    return [make_record(event, index) for index, event in enumerate(events)]
 
 
-def status(name):
-    return RunnerStatusUpdated(runner_id="i-0", runner_status=a_status(name), attempt=1)
+def status_event(name):
+    return RunnerStatusUpdated(runner_id="i-0", runner_status=make_status(name), attempt=1)
 
 
-def tidy(state, record):
+def apply_and_drop_orphans(state, record):
     """Apply the record, removing an instance's runners when it is deleted."""
     apply(state, record)
     if isinstance(record.event, InstanceDeleted):
@@ -36,7 +36,7 @@ def tidy(state, record):
             del state.runners[runner_id]
 
 
-def forgetful(state, record):
+def apply_and_clear_attempts(state, record):
     """Apply the record, mutating runners in place when an instance is deleted."""
     apply(state, record)
     if isinstance(record.event, InstanceDeleted):
@@ -44,20 +44,20 @@ def forgetful(state, record):
             runner.attempt = None
 
 
-PLACED, DELETED = InstanceCreated(instance=an_instance("i")), InstanceDeleted(instance_id="i")
-STALE = log(PLACED, status("Idle"), status("Ready"), DELETED)
+PLACED, DELETED = InstanceCreated(instance=make_instance("i")), InstanceDeleted(instance_id="i")
+STALE = make_records(PLACED, status_event("Idle"), status_event("Ready"), DELETED)
 
 
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
 def test_builtin_reducer_never_diverges_in_place_or_on_copy(records):
     for reducer in (apply, apply_to_copy):
-        result = parted(reducer, records)
+        result = diff_reducer(reducer, records)
         assert (result["parts_at"], result["there"], result["at_end"]) == (None, [], [])
 
 
 def test_diff_reports_first_divergence_and_final_state():
-    result = parted(tidy, STALE)
+    result = diff_reducer(apply_and_drop_orphans, STALE)
     assert (result["parts_at"]["index"], result["parts_at"]["type"]) == (3, "InstanceDeleted")
     assert [change["path"] for change in result["there"]] == ["runners.i-0"]
     assert result["there"][0]["theirs"] is None
@@ -65,31 +65,36 @@ def test_diff_reports_first_divergence_and_final_state():
 
 
 def test_in_place_runner_mutation_is_detected():
-    result = parted(forgetful, [*STALE, a_record(PLACED, 4)])
+    result = diff_reducer(apply_and_clear_attempts, [*STALE, make_record(PLACED, 4)])
     assert result["parts_at"]["index"] == 3
     assert result["at_end"] == result["there"] == [{"path": "runners.i-0.attempt", "ours": 1, "theirs": None}]
 
 
 def test_divergence_is_reported_after_states_reconverge():
-    result = parted(tidy, [*STALE, *(a_record(event, 4) for event in [status("Shutdown")])])
+    result = diff_reducer(
+        apply_and_drop_orphans, [*STALE, *(make_record(event, 4) for event in [status_event("Shutdown")])]
+    )
     assert result["parts_at"]["index"] == 3
     assert result["at_end"] == []
 
 
 def test_diff_ignores_timestamps():
-    def later(state, record):
+    def apply_shifted(state, record):
         apply(state, record.model_copy(update={"at": record.at.replace(year=2031)}))
 
-    assert parted(later, STALE)["parts_at"] is None
+    assert diff_reducer(apply_shifted, STALE)["parts_at"] is None
 
 
 def test_diff_paths_are_capped():
-    joins = [NodeJoined(node_id=f"n{index}", facts=a_node("a"), incarnation=1) for index in range(MAX_DIFF_PATHS * 2)]
-    result = parted(lambda _state, record: State(index=record.index, term=record.term), log(*joins))
+    joins = [
+        NodeJoined(node_id=f"n{index}", facts=make_node_facts("a"), incarnation=1)
+        for index in range(MAX_DIFF_PATHS * 2)
+    ]
+    result = diff_reducer(lambda _state, record: State(index=record.index, term=record.term), make_records(*joins))
     assert result["parts_at"]["index"] == 0
     assert len(result["at_end"]) == MAX_DIFF_PATHS
 
 
 def test_invalid_reducer_return_type_is_rejected():
     with pytest.raises(TypeError, match="expected a State or None"):
-        parted(lambda _state, _record: 3, STALE)
+        diff_reducer(lambda _state, _record: 3, STALE)

@@ -6,28 +6,28 @@ from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoi
 from exo_cli.engine.core.replay import timeline
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
-from tests.support.builders import a_node, a_record, a_status, an_instance
+from tests.support.builders import make_instance, make_node_facts, make_record, make_status
 
 
-def status(name, runner_id="i-0", **fields):
-    return RunnerStatusUpdated(runner_id=runner_id, runner_status=a_status(name, **fields), attempt=1)
+def status_event(name, runner_id="i-0", **fields):
+    return RunnerStatusUpdated(runner_id=runner_id, runner_status=make_status(name, **fields), attempt=1)
 
 
-JOINED = NodeJoined(node_id="a", facts=a_node("a"), incarnation=1)
-PLACED = InstanceCreated(instance=an_instance("i"))
+JOINED = NodeJoined(node_id="a", facts=make_node_facts("a"), incarnation=1)
+PLACED = InstanceCreated(instance=make_instance("i"))
 
 
-def seen(events, *window):
+def build_timeline(events, *window):
     fold, builder = LogFold(), TimelineBuilder(*window)
     fold.add_observer(lambda state, indexed_event, _size: builder.observe(state, indexed_event))
     for index, event in enumerate(events):
-        fold.feed(a_record(event, index, seconds=index))
+        fold.feed(make_record(event, index, seconds=index))
     return builder, fold.state
 
 
-def drawn(events, findings=(), refused=(), window=()):
-    builder, state = seen(events, *window)
-    return {lane["id"]: lane for lane in builder.to_dict(findings, refused, state)["lanes"]}
+def build_lanes(events, findings=(), rejections=(), window=()):
+    builder, state = build_timeline(events, *window)
+    return {lane["id"]: lane for lane in builder.to_dict(findings, rejections, state)["lanes"]}
 
 
 @pytest.mark.parametrize(
@@ -36,22 +36,30 @@ def drawn(events, findings=(), refused=(), window=()):
         ([JOINED], "a", [("Present", 0, None)]),
         ([JOINED, NodeTimedOut(node_id="a")], "a", [("Present", 0, 1)]),
         ([PLACED, InstanceDeleted(instance_id="i")], "i", [("Placed", 0, 1)]),
-        ([PLACED, status("Idle"), status("Ready")], "i-0", [("Idle", 1, 2), ("Ready", 2, None)]),
-        ([PLACED, status("Loading"), status("Loading"), status("Shutdown")], "i-0", [("Loading", 1, 3)]),
+        ([PLACED, status_event("Idle"), status_event("Ready")], "i-0", [("Idle", 1, 2), ("Ready", 2, None)]),
+        (
+            [PLACED, status_event("Loading"), status_event("Loading"), status_event("Shutdown")],
+            "i-0",
+            [("Loading", 1, 3)],
+        ),
     ],
 )
 def test_spans_follow_status_changes(events, name, spans):
-    assert [(span["status"], span["from_index"], span["to_index"]) for span in drawn(events)[name]["spans"]] == spans
+    assert [
+        (span["status"], span["from_index"], span["to_index"]) for span in build_lanes(events)[name]["spans"]
+    ] == spans
 
 
 def test_lanes_are_ordered_by_node_instance_runner():
-    assert list(drawn([PLACED, status("Idle"), JOINED])) == ["a", "i", "i-0"]
+    assert list(build_lanes([PLACED, status_event("Idle"), JOINED])) == ["a", "i", "i-0"]
 
 
 def test_findings_mark_spans_and_rejections_default_to_last_index():
     finding = {"kind": "stale_runner", "id": "i-0", "since_index": 2, "until_index": None}
     rejection = {"reason": "RunnerIdle report for runner i-0 was rejected: x"}
-    lane = drawn([PLACED, status("Idle"), status("Failed", error_message="oom")], [finding], [rejection])["i-0"]
+    lane = build_lanes(
+        [PLACED, status_event("Idle"), status_event("Failed", error_message="oom")], [finding], [rejection]
+    )["i-0"]
     assert [bool(entry["findings"]) for entry in lane["spans"]] == [False, True]
     assert lane["spans"][1]["error"] == "oom"
     assert [entry["index"] for entry in lane["refused"]] == [2]
@@ -59,14 +67,23 @@ def test_findings_mark_spans_and_rejections_default_to_last_index():
 
 def test_memory_does_not_grow_with_the_log(monkeypatch):
     monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
-    builder, state = seen([PLACED, *(status(name) for _ in range(500) for name in ("Ready", "Running"))])
+    builder, state = build_timeline(
+        [PLACED, *(status_event(name) for _ in range(500) for name in ("Ready", "Running"))]
+    )
     item = builder.to_dict((), (), state)
     n_spans = sum(len(lane["spans"]) for lane in item["lanes"])
     assert n_spans <= 42
     assert n_spans + item["left_out"] == 1001
 
 
-STORY = [PLACED, status("Idle"), status("Failed", error_message="oom"), status("Idle"), JOINED, status("Ready")]
+EVENTS = [
+    PLACED,
+    status_event("Idle"),
+    status_event("Failed", error_message="oom"),
+    status_event("Idle"),
+    JOINED,
+    status_event("Ready"),
+]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +97,7 @@ STORY = [PLACED, status("Idle"), status("Failed", error_message="oom"), status("
     ],
 )
 def test_window_starts_with_already_open_spans(window, bounds, spans):
-    builder, state = seen(STORY, *window)
+    builder, state = build_timeline(EVENTS, *window)
     item = builder.to_dict((), (), state)
     assert (item["first_index"], item["last_index"]) == bounds
     assert item["first_at"] == f"2026-01-01T00:00:0{bounds[0]}.000Z"
@@ -89,15 +106,15 @@ def test_window_starts_with_already_open_spans(window, bounds, spans):
 
 
 def test_span_opened_before_window_keeps_error_and_attempt():
-    spans = drawn([PLACED, status("Failed", error_message="oom"), JOINED, status("Failed")], window=(2,))["i-0"][
-        "spans"
-    ]
+    spans = build_lanes(
+        [PLACED, status_event("Failed", error_message="oom"), JOINED, status_event("Failed")], window=(2,)
+    )["i-0"]["spans"]
     assert [(span["from_index"], span["error"]) for span in spans] == [(1, "oom")]
 
 
 def test_empty_window_shows_current_state():
     fold, builder = LogFold(), TimelineBuilder(7)
-    fold.feed(a_record(JOINED, 0))
+    fold.feed(make_record(JOINED, 0))
     assert [lane["id"] for lane in builder.to_dict((), (), fold.state)["lanes"]] == ["a"]
 
 
@@ -106,19 +123,23 @@ def test_rejections_outside_window_are_omitted():
         {"reason": "report for runner i-0 was rejected"},
         {"reason": "report for runner i-0 was rejected", "index": 1},
     ]
-    assert [len(drawn(STORY, (), rejections, window)["i-0"]["refused"]) for window in ((), (0, 3), (2,))] == [2, 1, 1]
+    assert [len(build_lanes(EVENTS, (), rejections, window)["i-0"]["refused"]) for window in ((), (0, 3), (2,))] == [
+        2,
+        1,
+        1,
+    ]
 
 
 def test_instance_lane_is_kept_while_a_runner_lane_remains(monkeypatch):
     monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
-    events = [PLACED, *(status(name) for _ in range(30) for name in ("Ready", "Running"))]
+    events = [PLACED, *(status_event(name) for _ in range(30) for name in ("Ready", "Running"))]
     events[5:5] = [InstanceDeleted(instance_id="i")]
-    assert {name: lane["of"] for name, lane in drawn(events).items()} == {"i": None, "i-0": "i"}
+    assert {name: lane["of"] for name, lane in build_lanes(events).items()} == {"i": None, "i-0": "i"}
 
 
 def test_instance_lane_is_evicted_with_last_runner_lane(monkeypatch):
     monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
-    events = [PLACED, status("Ready"), InstanceDeleted(instance_id="i"), status("Shutdown")]
-    later = InstanceCreated(instance=an_instance("k"))
-    events += [later, *(status(name, "k-0") for _ in range(25) for name in ("Ready", "Running"))]
-    assert list(drawn(events)) == ["k", "k-0"]
+    events = [PLACED, status_event("Ready"), InstanceDeleted(instance_id="i"), status_event("Shutdown")]
+    later = InstanceCreated(instance=make_instance("k"))
+    events += [later, *(status_event(name, "k-0") for _ in range(25) for name in ("Ready", "Running"))]
+    assert list(build_lanes(events)) == ["k", "k-0"]

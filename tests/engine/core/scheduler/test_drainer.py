@@ -21,26 +21,37 @@ from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS, Migration
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.state import Cordon, Failures, State
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.engine.core.consensus.test_progress import hear
-from tests.support.builders import MIB, a_card, a_node, a_record, a_state, a_status, a_task, a_wish, an_instance, at
-from tests.support.replica_harness import Node
+from tests.engine.core.consensus.test_progress import deliver_heartbeats
+from tests.support.builders import (
+    MIB,
+    make_card,
+    make_instance,
+    make_node_facts,
+    make_place_command,
+    make_record,
+    make_state,
+    make_status,
+    make_task,
+    wall_time,
+)
+from tests.support.replica_harness import ReplicaHarness
 
-HERE = an_instance("i", ("a",), keep_alive_seconds=600)
-THERE = an_instance("j", ("b",), replaces="i")
-MOVE = MigrateInstance(instance_id="i", at=at(0))
+ORIGINAL = make_instance("i", ("a",), keep_alive_seconds=600)
+REPLACEMENT = make_instance("j", ("b",), replaces="i")
+MIGRATE = MigrateInstance(instance_id="i", at=wall_time(0))
 
 
-def a_cluster(*instances, cordoned=("a",), ends_after_seconds=None, **overrides) -> State:
-    state = a_state(instances=instances, **overrides)
-    state.cordons = {node_id: Cordon(since=at(0), ends_after_seconds=ends_after_seconds) for node_id in cordoned}
+def make_cordoned_state(*instances, cordoned=("a",), ends_after_seconds=None, **overrides) -> State:
+    state = make_state(instances=instances, **overrides)
+    state.cordons = {node_id: Cordon(since=wall_time(0), ends_after_seconds=ends_after_seconds) for node_id in cordoned}
     return state
 
 
-def grown(state, command, command_id="c", busy=()) -> State:
+def apply_command(state, command, command_id="c", busy=()) -> State:
     decision = decide(state, command, command_id, busy)
     assert not isinstance(decision, Rejection), decision
     for event in decision:
-        state = apply_to_copy(state, a_record(event, state.index + 1))
+        state = apply_to_copy(state, make_record(event, state.index + 1))
     return state
 
 
@@ -48,28 +59,28 @@ def grown(state, command, command_id="c", busy=()) -> State:
 
 
 def test_cordon_is_idempotent_and_survives_node_timeout():
-    state = grown(a_state(), CordonNode(node_id="a"))
+    state = apply_command(make_state(), CordonNode(node_id="a"))
     assert decide(state, CordonNode(node_id="a"), "c") == ()
     assert decide(state, CordonNode(node_id="a", ends_after_seconds=5), "c") == (
         NodeCordoned(node_id="a", ends_after_seconds=5),
     )
-    state = apply_to_copy(state, a_record(NodeTimedOut(node_id="a"), state.index + 1))
+    state = apply_to_copy(state, make_record(NodeTimedOut(node_id="a"), state.index + 1))
     assert list(state.cordons) == ["a"]
     assert decide(state, UncordonNode(node_id="a"), "c") == (NodeUncordoned(node_id="a"),)
-    assert decide(a_state(), UncordonNode(node_id="a"), "c") == ()
+    assert decide(make_state(), UncordonNode(node_id="a"), "c") == ()
     for command in (CordonNode(node_id="x"), UncordonNode(node_id="x")):
-        rejection = decide(a_state(), command, "c")
+        rejection = decide(make_state(), command, "c")
         assert isinstance(rejection, Rejection)
         assert rejection.exit_code == ExitCode.NOT_FOUND
 
 
 def test_uncordon_restores_state_hash():
-    state = a_state(instances=[HERE])
+    state = make_state(instances=[ORIGINAL])
     original_hash = state.hash()
-    cordoned = grown(state, CordonNode(node_id="a"))
+    cordoned = apply_command(state, CordonNode(node_id="a"))
     cordoned.index = state.index
     assert cordoned.hash() != original_hash
-    uncordoned = grown(cordoned, UncordonNode(node_id="a"))
+    uncordoned = apply_command(cordoned, UncordonNode(node_id="a"))
     uncordoned.index = state.index
     assert uncordoned.hash() == original_hash
 
@@ -78,33 +89,35 @@ def test_uncordon_restores_state_hash():
 
 
 def test_placement_skips_cordoned_nodes_and_reports_reason():
-    state = a_cluster(cordoned=("b", "c"))
-    (event,) = decide(state, a_wish(), "c")
+    state = make_cordoned_state(cordoned=("b", "c"))
+    (event,) = decide(state, make_place_command(), "c")
     assert event.instance.node_ids == ("a",)
-    rejection = decide(state, a_wish(min_nodes=2), "c")
+    rejection = decide(state, make_place_command(min_nodes=2), "c")
     assert "nodes b, c are cordoned" in rejection.reason
-    rejection = decide(state, a_wish(nodes=("b",)), "c")
+    rejection = decide(state, make_place_command(nodes=("b",)), "c")
     assert (rejection.reason, rejection.hint) == ("node b is cordoned", "exo node uncordon b")
-    rejection = decide(state, a_wish(a_card(layer_bytes=1000 * MIB)), "c")
+    rejection = decide(state, make_place_command(make_card(layer_bytes=1000 * MIB)), "c")
     assert "nodes b, c are cordoned" in rejection.reason.splitlines()[0]
-    reasons = {(option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, a_wish())}
+    reasons = {
+        (option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, make_place_command())
+    }
     assert reasons["pipeline", 1] is None
     assert reasons["pipeline", 2] == "2 nodes required, but nodes b, c are cordoned"
     assert ("pipeline", 4) not in reasons
 
 
 def test_existing_instance_lookup_prefers_replacement():
-    state = a_cluster(HERE, THERE)
-    assert find_existing_instance(state, a_wish()) == THERE
-    assert find_existing_instance(a_cluster(HERE), a_wish()) == HERE
+    state = make_cordoned_state(ORIGINAL, REPLACEMENT)
+    assert find_existing_instance(state, make_place_command()) == REPLACEMENT
+    assert find_existing_instance(make_cordoned_state(ORIGINAL), make_place_command()) == ORIGINAL
 
 
 # Migration
 
 
 def test_replacement_inherits_original_settings():
-    state = a_cluster(HERE, runners={"i-0": "Ready"})
-    (event,) = decide(state, MOVE, "c")
+    state = make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
+    (event,) = decide(state, MIGRATE, "c")
     assert isinstance(event, InstanceCreated)
     replacement = event.instance
     assert (replacement.replaces, replacement.node_ids, replacement.keep_alive_seconds, replacement.context_tokens) == (
@@ -116,8 +129,8 @@ def test_replacement_inherits_original_settings():
 
 
 def test_replacement_may_use_fewer_nodes():
-    state = a_cluster(an_instance("i", ("a", "b")), nodes="ab")
-    (event,) = decide(state, MOVE, "c")
+    state = make_cordoned_state(make_instance("i", ("a", "b")), nodes="ab")
+    (event,) = decide(state, MIGRATE, "c")
     assert event.instance.node_ids == ("b",)
 
 
@@ -127,98 +140,100 @@ def test_replacement_may_use_fewer_nodes():
         ("Loading", (), (), False),
         ("Ready", (), (), True),
         ("Ready", {"i"}, (), False),
-        ("Ready", (), [a_task("t", "i", TaskStatus.RUNNING)], False),
-        ("Ready", {"j"}, [a_task("t", "j", TaskStatus.RUNNING)], True),
+        ("Ready", (), [make_task("t", "i", TaskStatus.RUNNING)], False),
+        ("Ready", {"j"}, [make_task("t", "j", TaskStatus.RUNNING)], True),
     ],
 )
 def test_original_is_deleted_once_idle_and_replacement_is_ready(replacement_status, busy, tasks, is_deleted):
-    state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": replacement_status}, tasks=tasks)
+    state = make_cordoned_state(ORIGINAL, REPLACEMENT, runners={"i-0": "Ready", "j-0": replacement_status}, tasks=tasks)
     deletion = InstanceDeleted(instance_id="i", reason=DeleteReason.MOVED)
-    assert decide(state, MOVE, "c", busy) == ((deletion,) if is_deleted else ())
+    assert decide(state, MIGRATE, "c", busy) == ((deletion,) if is_deleted else ())
 
 
 def test_drain_is_blocked_without_capacity_on_other_nodes():
-    card = a_card(layer_bytes=500 * MIB)
-    nodes = {"a": a_node("a"), "b": a_node("b", memory_bytes=1024 * MIB)}
-    state = a_cluster(an_instance("i", ("a",), card), nodes=nodes, runners={"i-0": "Ready"})
-    assert isinstance(decide(state, MOVE, "c"), Rejection)
+    card = make_card(layer_bytes=500 * MIB)
+    nodes = {"a": make_node_facts("a"), "b": make_node_facts("b", memory_bytes=1024 * MIB)}
+    state = make_cordoned_state(make_instance("i", ("a",), card), nodes=nodes, runners={"i-0": "Ready"})
+    assert isinstance(decide(state, MIGRATE, "c"), Rejection)
     (blocker,) = find_drain_blockers(state, "a")
     assert blocker.is_permanent
     assert "no capacity on other nodes" in blocker.reason
-    assert list(MigrationTracker().due_commands(state, tuple, 0.0, at(0))) == []
+    assert list(MigrationTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
 
 
 def test_busy_instance_is_evicted_at_drain_deadline():
-    state = a_cluster(HERE, runners={"i-0": "Ready"}, ends_after_seconds=30)
-    at_deadline = MigrateInstance(instance_id="i", at=at(30))
-    assert isinstance(decide(state, MOVE, "c", {"i"})[0], InstanceCreated)
+    state = make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"}, ends_after_seconds=30)
+    at_deadline = MigrateInstance(instance_id="i", at=wall_time(30))
+    assert isinstance(decide(state, MIGRATE, "c", {"i"})[0], InstanceCreated)
     assert decide(state, at_deadline, "c", {"i"}) == (InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED),)
 
 
 def test_terminally_failed_instance_does_not_block_drain():
-    state = a_cluster(HERE, runners={"i-0": a_status("Failed")})
+    state = make_cordoned_state(ORIGINAL, runners={"i-0": make_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=0, runner_id="i-0", terminal=True)
     assert find_drain_blockers(state, "a") == []
-    assert list(MigrationTracker().due_commands(state, tuple, 0.0, at(0))) == []
+    assert list(MigrationTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
 
 
 @pytest.mark.parametrize(("replacement_status", "remaining"), [("Loading", ["i"]), ("Ready", ["i", "j"])])
 def test_uncordon_cancels_migration_unless_replacement_is_ready(replacement_status, remaining):
-    state = a_cluster(HERE, THERE, runners={"i-0": "Ready", "j-0": replacement_status})
-    state = grown(state, UncordonNode(node_id="a"))
+    state = make_cordoned_state(ORIGINAL, REPLACEMENT, runners={"i-0": "Ready", "j-0": replacement_status})
+    state = apply_command(state, UncordonNode(node_id="a"))
     assert list(state.instances) == remaining
-    assert is_draining(state, HERE) == (len(remaining) == 2)
+    assert is_draining(state, ORIGINAL) == (len(remaining) == 2)
 
 
 def test_migration_tracker_waits_for_replacement_and_idle_grace_period():
-    tracker, state = MigrationTracker(), a_cluster(HERE, runners={"i-0": "Ready"})
+    tracker, state = MigrationTracker(), make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
 
-    def due(seconds, busy=()):
-        return [command.instance_id for command in tracker.due_commands(state, lambda: busy, seconds, at(seconds))]
+    def poll_due_instances(seconds, busy=()):
+        return [
+            command.instance_id for command in tracker.due_commands(state, lambda: busy, seconds, wall_time(seconds))
+        ]
 
-    assert due(0) == ["i"]
-    assert due(1) == [], "no retry while the state is unchanged"
-    state = grown(state, MOVE)
+    assert poll_due_instances(0) == ["i"]
+    assert poll_due_instances(1) == [], "no retry while the state is unchanged"
+    state = apply_command(state, MIGRATE)
     replacement = find_replacement(state, "i")
-    assert due(2) == []
-    state.runners[replacement.runner_ids[0]] = a_state(runners={"x": "Ready"}).runners["x"]
-    assert due(3, {"i"}) == []
-    assert due(4) == []
-    assert due(4.5, {"i"}) == [], "a late request reached the original instance"
-    assert due(5) == []
-    assert due(5 + DRAIN_GRACE_SECONDS) == ["i"]
+    assert poll_due_instances(2) == []
+    state.runners[replacement.runner_ids[0]] = make_state(runners={"x": "Ready"}).runners["x"]
+    assert poll_due_instances(3, {"i"}) == []
+    assert poll_due_instances(4) == []
+    assert poll_due_instances(4.5, {"i"}) == [], "a late request reached the original instance"
+    assert poll_due_instances(5) == []
+    assert poll_due_instances(5 + DRAIN_GRACE_SECONDS) == ["i"]
 
 
 # Failover
 
 
 def test_migration_continues_after_master_restart():
-    state = a_state(nodes=("a", "b"))
+    state = make_state(nodes=("a", "b"))
     state.voters, state.master = ("a",), "a"
-    state.instances = {"i": an_instance("i", ("b",))}
-    state.runners = a_state(runners={"i-0": "Ready"}).runners
-    node = Node("a", (), state).start()
+    state.instances = {"i": make_instance("i", ("b",))}
+    state.runners = make_state(runners={"i-0": "Ready"}).runners
+    node = ReplicaHarness("a", (), state).start()
     for _ in range(4):
         node.tick()
-    node.wish(CordonNode(node_id="b"))
+    node.submit(CordonNode(node_id="b"))
     node.tick()
     replacement = find_replacement(node.replica.state, "i")
     assert replacement is not None
     assert replacement.node_ids == ("a",)
-    restarted = Node("a", (), node.replica.state.copy(), life=2).start()
+    restarted = ReplicaHarness("a", (), node.replica.state.copy(), incarnation=2).start()
     for _ in range(4):
         restarted.tick()
     attempt = restarted.replica.reconciler.local.runners[replacement.runner_ids[0]].attempt
     for name in ("Idle", "Loading", "Loaded", "WarmingUp", "Ready"):
-        restarted.step(RunnerChanged(replacement.runner_ids[0], attempt, a_status(name)))
+        restarted.step(RunnerChanged(replacement.runner_ids[0], attempt, make_status(name)))
     assert "i" in restarted.replica.state.instances
     while restarted.seconds < 10 and "i" in restarted.replica.state.instances:
-        hear(restarted, "b")
+        deliver_heartbeats(restarted, "b")
         restarted.tick()
     assert list(restarted.replica.state.instances) == [replacement.instance_id]
 
 
 def test_deleting_migrating_instance_keeps_replacement():
-    state = grown(a_cluster(HERE, THERE), DeleteInstance(instance_id="i"))
+    state = apply_command(make_cordoned_state(ORIGINAL, REPLACEMENT), DeleteInstance(instance_id="i"))
     assert list(state.instances) == ["j"]
-    assert not is_draining(state, THERE)
+    assert not is_draining(state, REPLACEMENT)

@@ -12,64 +12,77 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.support.builders import MIB, a_card, a_node, a_record, a_state, a_status, a_task, a_wish, an_instance, at
-from tests.support.replica_harness import Node
+from tests.support.builders import (
+    MIB,
+    make_card,
+    make_instance,
+    make_node_facts,
+    make_place_command,
+    make_record,
+    make_state,
+    make_status,
+    make_task,
+    wall_time,
+)
+from tests.support.replica_harness import ReplicaHarness
 
-KEPT = an_instance("i", ("a",), keep_alive_seconds=600)
+KEEP_ALIVE_INSTANCE = make_instance("i", ("a",), keep_alive_seconds=600)
 UNLOAD = InstanceDeleted(instance_id="i", reason=DeleteReason.IDLE)
 
 
-def unload(state, seconds, busy=()):
-    return decide(state, UnloadInstance(instance_id="i", at=at(seconds)), "c", busy)
+def decide_unload(state, seconds, busy=()):
+    return decide(state, UnloadInstance(instance_id="i", at=wall_time(seconds)), "c", busy)
 
 
 # Keep-alive
 
 
 def test_instance_unloads_exactly_when_keep_alive_expires():
-    state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
-    assert unload(state, 599) == ()
-    assert unload(state, 600) == (UNLOAD,)
-    state.used_at["i"] = at(100)
-    assert unload(state, 699) == ()
-    assert unload(state, 700) == (UNLOAD,)
+    state = make_state(instances=[KEEP_ALIVE_INSTANCE], runners={"i-0": "Ready"})
+    assert decide_unload(state, 599) == ()
+    assert decide_unload(state, 600) == (UNLOAD,)
+    state.used_at["i"] = wall_time(100)
+    assert decide_unload(state, 699) == ()
+    assert decide_unload(state, 700) == (UNLOAD,)
 
 
 @pytest.mark.parametrize(
     "state",
     [
-        a_state(instances=[KEPT], runners={"i-0": "Loading"}),
-        a_state(instances=[KEPT]),
-        a_state(instances=[an_instance("i", ("a",))], runners={"i-0": "Ready"}),
-        a_state(instances=[KEPT], runners={"i-0": "Ready"}, tasks=[a_task(status=TaskStatus.RUNNING)]),
-        a_state(),
+        make_state(instances=[KEEP_ALIVE_INSTANCE], runners={"i-0": "Loading"}),
+        make_state(instances=[KEEP_ALIVE_INSTANCE]),
+        make_state(instances=[make_instance("i", ("a",))], runners={"i-0": "Ready"}),
+        make_state(
+            instances=[KEEP_ALIVE_INSTANCE], runners={"i-0": "Ready"}, tasks=[make_task(status=TaskStatus.RUNNING)]
+        ),
+        make_state(),
     ],
     ids=["loading", "no-runner", "no-keep-alive", "in-use", "deleted"],
 )
 def test_unload_skips_ineligible_instances(state):
-    assert unload(state, 1e6) == ()
+    assert decide_unload(state, 1e6) == ()
 
 
 def test_busy_instance_is_not_unloaded_before_task_is_logged():
-    state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
-    assert unload(state, 1e6, busy={"i"}) == ()
+    state = make_state(instances=[KEEP_ALIVE_INSTANCE], runners={"i-0": "Ready"})
+    assert decide_unload(state, 1e6, busy={"i"}) == ()
 
 
 def test_keep_alive_can_be_changed():
-    state = a_state(instances=[KEPT], runners={"i-0": "Ready"})
+    state = make_state(instances=[KEEP_ALIVE_INSTANCE], runners={"i-0": "Ready"})
     assert decide(state, SetKeepAlive(instance_id="i", keep_alive_seconds=600), "c") == ()
     [event] = decide(state, SetKeepAlive(instance_id="i"), "c")
-    apply(state, a_record(event, 101))
-    assert unload(state, 1e6) == ()
+    apply(state, make_record(event, 101))
+    assert decide_unload(state, 1e6) == ()
     assert decide(state, SetKeepAlive(instance_id="j"), "c").exit_code == ExitCode.NOT_FOUND
 
 
 def test_last_use_time_and_unset_keep_alive_do_not_affect_state_hash():
     """Logs written before these fields existed must keep their state hash."""
     state = State()
-    apply(state, a_record(InstanceCreated(instance=an_instance("i", ("a",))), seconds=5))
+    apply(state, make_record(InstanceCreated(instance=make_instance("i", ("a",))), seconds=5))
     original_hash = state.hash()
-    assert state.used_at == {"i": at(5)}
+    assert state.used_at == {"i": wall_time(5)}
     assert load(state.dump()).used_at == state.used_at
     state.used_at.clear()
     assert state.hash() == original_hash
@@ -79,76 +92,78 @@ def test_last_use_time_and_unset_keep_alive_do_not_affect_state_hash():
 # The master's clock
 
 
-def a_master():
+def start_master_with_instance():
     """Return a master and the ID of its ready instance, which has a 60 s keep-alive."""
-    node = Node("a").start()
-    node.wish(a_wish(a_card(), keep_alive_seconds=60))
+    node = ReplicaHarness("a").start()
+    node.submit(make_place_command(make_card(), keep_alive_seconds=60))
     [instance] = node.replica.state.instances.values()
-    bring_up(node, instance)
+    advance_runner_to_ready(node, instance)
     return node, instance.instance_id
 
 
-def bring_up(node, instance):
+def advance_runner_to_ready(node, instance):
     [runner_id] = instance.runner_ids
     attempt = node.replica.reconciler.local.runners[runner_id].attempt
     for name in ("Idle", "Loading", "Loaded", "WarmingUp", "Ready"):
-        node.step(RunnerChanged(runner_id, attempt, a_status(name)))
+        node.step(RunnerChanged(runner_id, attempt, make_status(name)))
 
 
-def pass_time(node, seconds):
+def advance_clock(node, seconds):
     for _ in range(int(seconds)):
         node.tick(1.0)
 
 
-def reasons(node):
+def get_delete_reasons(node):
     return [record.event.reason for record in node.log if isinstance(record.event, InstanceDeleted)]
 
 
 def test_master_unloads_idle_instance_once():
-    node, instance_id = a_master()
-    pass_time(node, 59)
+    node, instance_id = start_master_with_instance()
+    advance_clock(node, 59)
     assert instance_id in node.replica.state.instances
-    pass_time(node, 1)
-    assert reasons(node) == ["idle"]
-    pass_time(node, 5)
-    assert reasons(node) == ["idle"]
+    advance_clock(node, 1)
+    assert get_delete_reasons(node) == ["idle"]
+    advance_clock(node, 5)
+    assert get_delete_reasons(node) == ["idle"]
 
 
 def test_keep_alive_restarts_when_task_ends():
-    node, instance_id = a_master()
-    pass_time(node, 59)
-    task = a_task("t", instance_id)
+    node, instance_id = start_master_with_instance()
+    advance_clock(node, 59)
+    task = make_task("t", instance_id)
     node.step(TaskAdmitted(task, is_owner=True))
-    pass_time(node, 300)
+    advance_clock(node, 300)
     node.step(TaskEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
-    pass_time(node, 59)
-    assert reasons(node) == []
-    pass_time(node, 2)
-    assert reasons(node) == ["idle"]
+    advance_clock(node, 59)
+    assert get_delete_reasons(node) == []
+    advance_clock(node, 2)
+    assert get_delete_reasons(node) == ["idle"]
 
 
 def test_replayed_state_yields_same_expiry_time():
-    node, instance_id = a_master()
-    pass_time(node, 30)
-    task = a_task("t", instance_id)
+    node, instance_id = start_master_with_instance()
+    advance_clock(node, 30)
+    task = make_task("t", instance_id)
     node.step(TaskAdmitted(task, is_owner=True))
     node.step(TaskEnded(task.model_copy(update={"task_status": TaskStatus.COMPLETE})))
     replayed = State()
     for record in node.log:
         apply(replayed, record)
     assert replayed.used_at == node.replica.state.used_at
-    command = UnloadInstance(instance_id=instance_id, at=at(89))
+    command = UnloadInstance(instance_id=instance_id, at=wall_time(89))
     assert decide(replayed, command, "c") == decide(node.replica.state, command, "c") == ()
-    command = UnloadInstance(instance_id=instance_id, at=at(90))
+    command = UnloadInstance(instance_id=instance_id, at=wall_time(90))
     assert decide(replayed, command, "c") == decide(node.replica.state, command, "c") != ()
 
 
 def test_remote_instance_is_assumed_busy_until_heartbeat_reports_idle():
-    state = a_state(nodes="ab", instances=[an_instance("i", ("b",), keep_alive_seconds=60)], runners={"i-0": "Ready"})
-    node = Node("a", state=state).start()
+    state = make_state(
+        nodes="ab", instances=[make_instance("i", ("b",), keep_alive_seconds=60)], runners={"i-0": "Ready"}
+    )
+    node = ReplicaHarness("a", state=state).start()
     node.seconds = 1000.0
 
-    def hear(*busy):
+    def deliver_heartbeat(*busy):
         heartbeat = PeerHeartbeat(address="b:7101", term=1, head=1, busy=busy or None)
         node.step(
             MessageReceived(node.replica.build_envelope(heartbeat).model_copy(update={"source": "b", "incarnation": 1}))
@@ -156,47 +171,51 @@ def test_remote_instance_is_assumed_busy_until_heartbeat_reports_idle():
         node.tick()
 
     node.tick()
-    assert reasons(node) == []
-    hear("i")
-    assert reasons(node) == []
-    hear()
-    assert reasons(node) == ["idle"]
+    assert get_delete_reasons(node) == []
+    deliver_heartbeat("i")
+    assert get_delete_reasons(node) == []
+    deliver_heartbeat()
+    assert get_delete_reasons(node) == ["idle"]
 
 
 def test_node_publishes_busy_instances_on_task_start_and_end():
-    node = Node("b", ("a:7101",), a_state(instances=[an_instance("i", ("b",))], runners={"i-0": "Ready"})).start()
+    node = ReplicaHarness(
+        "b", ("a:7101",), make_state(instances=[make_instance("i", ("b",))], runners={"i-0": "Ready"})
+    ).start()
 
-    def told(given):
-        effects = node.step(given)
+    def step_and_get_busy(replica_input):
+        effects = node.step(replica_input)
         return [send.message.busy for send in effects.messages if isinstance(send, Publish)]
 
-    task = a_task("t", "i")
-    assert told(TaskAdmitted(task, is_owner=True)) == [("i",)]
-    assert told(TaskEnded(task)) == [None]
+    task = make_task("t", "i")
+    assert step_and_get_busy(TaskAdmitted(task, is_owner=True)) == [("i",)]
+    assert step_and_get_busy(TaskEnded(task)) == [None]
 
 
 # Memory
 
 
-def a_full_node(**idle_seconds):
+def make_state_with_idle_instances(**idle_seconds):
     """Return a 1 GiB node's state with a 320 MiB instance per keyword, idle for the given seconds."""
-    card = a_card("old", layer_bytes=20 * MIB)
-    instances = [an_instance(name, ("a",), card, context_tokens=512) for name in idle_seconds]
+    card = make_card("old", layer_bytes=20 * MIB)
+    instances = [make_instance(name, ("a",), card, context_tokens=512) for name in idle_seconds]
     sized = [
         instance.model_copy(update={"shards": (instance.shards[0].model_copy(update={"memory_bytes": 320 * MIB}),)})
         for instance in instances
     ]
-    state = a_state(
-        nodes={"a": a_node("a", memory_bytes=1024 * MIB)},
+    state = make_state(
+        nodes={"a": make_node_facts("a", memory_bytes=1024 * MIB)},
         instances=sized,
         runners={f"{name}-0": "Ready" for name in idle_seconds},
     )
-    state.used_at = {name: at(1000 - age) for name, age in idle_seconds.items()}
+    state.used_at = {name: wall_time(1000 - age) for name, age in idle_seconds.items()}
     return state
 
 
-def evicting(state, layer_bytes=10 * MIB, busy=(), **overrides):
-    decision = decide(state, a_wish(a_card("new", layer_bytes=layer_bytes), evict=True, **overrides), "c", busy)
+def plan_evictions(state, layer_bytes=10 * MIB, busy=(), **overrides):
+    decision = decide(
+        state, make_place_command(make_card("new", layer_bytes=layer_bytes), evict=True, **overrides), "c", busy
+    )
     if isinstance(decision, Rejection):
         return decision
     assert isinstance(decision[-1], InstanceCreated)
@@ -205,38 +224,40 @@ def evicting(state, layer_bytes=10 * MIB, busy=(), **overrides):
 
 
 def test_no_eviction_when_model_fits():
-    assert evicting(a_full_node(x=1)) == []
+    assert plan_evictions(make_state_with_idle_instances(x=1)) == []
 
 
 def test_eviction_takes_least_recently_used_instances_until_model_fits():
-    state = a_full_node(x=1, y=3, z=2)
-    assert isinstance(decide(state, a_wish(a_card("new")), "c"), Rejection)
-    assert evicting(state) == ["y"]
-    assert evicting(state, layer_bytes=30 * MIB) == ["y", "z"]
+    state = make_state_with_idle_instances(x=1, y=3, z=2)
+    assert isinstance(decide(state, make_place_command(make_card("new")), "c"), Rejection)
+    assert plan_evictions(state) == ["y"]
+    assert plan_evictions(state, layer_bytes=30 * MIB) == ["y", "z"]
 
 
 def test_eviction_spares_instance_whose_memory_is_not_needed():
-    state = a_full_node(x=3, y=2, z=1)
+    state = make_state_with_idle_instances(x=3, y=2, z=1)
     small = state.instances["x"]
     state.instances["x"] = small.model_copy(
         update={"shards": (small.shards[0].model_copy(update={"memory_bytes": MIB}),)}
     )
-    state.instances["w"] = an_instance("w", ("a",), a_card("w", layer_bytes=12 * MIB))
-    assert evicting(state, layer_bytes=10 * MIB) == ["y"]
+    state.instances["w"] = make_instance("w", ("a",), make_card("w", layer_bytes=12 * MIB))
+    assert plan_evictions(state, layer_bytes=10 * MIB) == ["y"]
 
 
 def test_busy_instances_are_not_evicted_and_are_named_in_rejection():
-    state = a_full_node(x=1, y=3, z=2)
-    assert evicting(state, busy={"y"}) == ["z"]
-    state.runners["z-0"] = a_state(runners={"z-0": "Loading"}).runners["z-0"]
-    rejection = evicting(state, busy={"y", "x"})
+    state = make_state_with_idle_instances(x=1, y=3, z=2)
+    assert plan_evictions(state, busy={"y"}) == ["z"]
+    state.runners["z-0"] = make_state(runners={"z-0": "Loading"}).runners["z-0"]
+    rejection = plan_evictions(state, busy={"y", "x"})
     assert (rejection.exit_code, rejection.details["in_use"]) == (ExitCode.INFEASIBLE, ["x"])
     assert rejection.reason.splitlines()[-1] == "blocked by instances in use: x (old)"
     assert state.instances.keys() == {"x", "y", "z"}
 
 
 def test_rejection_hint_preserves_keep_alive_and_evict_flags():
-    rejection = evicting(a_full_node(x=1), busy={"x"}, layer_bytes=10 * MIB, min_nodes=2, keep_alive_seconds=5400)
+    rejection = plan_evictions(
+        make_state_with_idle_instances(x=1), busy={"x"}, layer_bytes=10 * MIB, min_nodes=2, keep_alive_seconds=5400
+    )
     assert rejection.hint == "exo place new --keep-alive 90m --evict"
 
 
@@ -246,11 +267,11 @@ def test_duration_format_round_trips(seconds, text):
 
 
 def test_no_eviction_when_model_can_never_fit():
-    rejection = evicting(a_full_node(x=1), layer_bytes=1 << 30)
+    rejection = plan_evictions(make_state_with_idle_instances(x=1), layer_bytes=1 << 30)
     assert rejection.exit_code == ExitCode.INFEASIBLE
     assert "in_use" not in rejection.details
 
 
 def test_keep_alive_beyond_timedelta_range_never_expires():
-    state = a_state(instances=[an_instance("i", ("a",), keep_alive_seconds=2**63)], runners={"i-0": "Ready"})
-    assert unload(state, 1e6) == ()
+    state = make_state(instances=[make_instance("i", ("a",), keep_alive_seconds=2**63)], runners={"i-0": "Ready"})
+    assert decide_unload(state, 1e6) == ()

@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from exo_cli.engine.core.strategies import pipeline, tensor
-from tests.support.builders import a_card
+from tests.support.builders import make_card
 
 
-def split(n_layers, weights, most=None):
-    ranges = pipeline.split(n_layers, weights, most or [n_layers] * len(weights))
+def split(n_layers, weights, max_layers=None):
+    ranges = pipeline.split(n_layers, weights, max_layers or [n_layers] * len(weights))
     return None if ranges is None else [len(layers) for layers in ranges]
 
 
@@ -59,8 +59,8 @@ def test_pipeline_split_covers_each_layer_once_within_limits(n_layers, nodes):
 
 
 def test_pipeline_rejects_more_ranks_than_layers():
-    assert pipeline.validate(a_card(n_layers=3), 4)
-    assert pipeline.validate(a_card(n_layers=3), 3) is None
+    assert pipeline.validate(make_card(n_layers=3), 4)
+    assert pipeline.validate(make_card(n_layers=3), 3) is None
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_pipeline_rejects_more_ranks_than_layers():
     ],
 )
 def test_tensor_requires_evenly_divisible_dimensions(n_nodes, message):
-    error = tensor.validate(a_card(n_kv_heads=2), n_nodes)
+    error = tensor.validate(make_card(n_kv_heads=2), n_nodes)
     assert error is None if message is None else message in error
 
 
@@ -89,7 +89,7 @@ def test_tensor_requires_evenly_divisible_dimensions(n_nodes, message):
     ],
 )
 def test_tensor_split_aligns_with_quantization_groups(n_nodes, inner, group, message):
-    error = tensor.validate(a_card(inner_size=inner, group_size=group), n_nodes)
+    error = tensor.validate(make_card(inner_size=inner, group_size=group), n_nodes)
     assert error is None if message is None else message in error
 
 

@@ -16,9 +16,9 @@ from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Generate, Load, Memory, Step, Warmup
 from tests.engine.inference import smollm
-from tests.engine.inference.rank_groups import Group
+from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
-from tests.engine.runner.child_harness import Child, a_chat, an_instance, tokens_of
+from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
 
 SMALL_CONTEXT = 256
 PROMPTS = (
@@ -36,76 +36,76 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def tiny(folder):
-    with Child() as child:
+def shared_runner(folder):
+    with RunnerProcess() as child:
         child.make_ready(model=folder, layers=LAYERS, context=SMALL_CONTEXT)
         yield child
 
 
 @pytest.fixture
-def child(tiny):
+def child(shared_runner):
     """The runner shared by this module. Every test must leave it usable."""
-    assert tiny.alive()
-    tiny.reports.clear()
-    return tiny
+    assert shared_runner.alive()
+    shared_runner.reports.clear()
+    return shared_runner
 
 
-def room_for(child, extra=0):
+def make_prompt(child, extra=0):
     """Return a prompt that leaves exactly `extra` tokens of context. Each character is one token."""
     template_tokens = len("[user]") + len("[assistant]")
     return "x" * (SMALL_CONTEXT - template_tokens - extra)
 
 
 def test_context_limit_covers_prompt_and_output(child):
-    child.ask("fits", room_for(child, 1), temperature=0)
-    done = child.until_done("fits")
+    child.submit("fits", make_prompt(child, 1), temperature=0)
+    done = child.wait_for_done("fits")
     assert done.reason in ("length", "stop")
     assert done.usage.prompt_tokens == SMALL_CONTEXT - 1
     for name, extra, tokens in (("full", 0, SMALL_CONTEXT), ("over", -5000, SMALL_CONTEXT + 5000)):
-        child.ask(name, room_for(child, extra))
-        done = child.until_done(name)
+        child.submit(name, make_prompt(child, extra))
+        done = child.wait_for_done(name)
         assert (done.reason, done.code) == ("error", "context_overflow")
         assert f"has {tokens} tokens" in done.error
         assert f"context length is {SMALL_CONTEXT}" in done.error
-    child.ask("grows", "a", temperature=2, seed=3, max_tokens=10_000)
-    done = child.until_done("grows")
+    child.submit("grows", "a", temperature=2, seed=3, max_tokens=10_000)
+    done = child.wait_for_done("grows")
     if done.reason == "length":
         assert done.usage.prompt_tokens + done.usage.tokens == SMALL_CONTEXT
 
 
 def test_seeded_output_is_reproducible_in_batch(child):
     for name, seed in (("a", 7), ("b", 8), ("c", 7)):
-        child.ask(name, temperature=1.5, seed=seed, max_tokens=40)
-    child.ask("long", "word " * 40, temperature=1.5, seed=7, max_tokens=10)
-    child.ask("d", temperature=1.5, seed=7, max_tokens=40)
-    results = [child.until_done(name) for name in "abcd"]
-    texts = {name: child.text_of(name) for name in "abcd"}
+        child.submit(name, temperature=1.5, seed=seed, max_tokens=40)
+    child.submit("long", "word " * 40, temperature=1.5, seed=7, max_tokens=10)
+    child.submit("d", temperature=1.5, seed=7, max_tokens=40)
+    results = [child.wait_for_done(name) for name in "abcd"]
+    texts = {name: child.generated_text(name) for name in "abcd"}
     assert texts["a"] == texts["c"] == texts["d"] != texts["b"]
     assert results[-1].seed == 7
 
 
 def test_unseeded_request_reports_reusable_random_seed(child):
-    child.ask("a", temperature=1.5, max_tokens=40)
-    child.ask("b", temperature=1.5, max_tokens=40)
-    seeds = [child.until_done(name).seed for name in "ab"]
+    child.submit("a", temperature=1.5, max_tokens=40)
+    child.submit("b", temperature=1.5, max_tokens=40)
+    seeds = [child.wait_for_done(name).seed for name in "ab"]
     assert seeds[0] != seeds[1]
-    child.ask("again", temperature=1.5, max_tokens=40, seed=seeds[0])
-    child.until_done("again")
-    assert child.text_of("again") == child.text_of("a") != child.text_of("b")
+    child.submit("again", temperature=1.5, max_tokens=40, seed=seeds[0])
+    child.wait_for_done("again")
+    assert child.generated_text("again") == child.generated_text("a") != child.generated_text("b")
 
 
 def test_sampling_defaults_come_from_generation_config(tmp_path, folder):
     model_dir = tmp_path / "m"
     shutil.copytree(folder, model_dir)
     (model_dir / "generation_config.json").write_text('{"temperature": 0.0}')
-    with Child() as child:
+    with RunnerProcess() as child:
         child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
-        child.ask("greedy", temperature=0, max_tokens=20)
-        child.ask("default", max_tokens=20)
-        child.ask("explicit", temperature=3, max_tokens=20)
+        child.submit("greedy", temperature=0, max_tokens=20)
+        child.submit("default", max_tokens=20)
+        child.submit("explicit", temperature=3, max_tokens=20)
         for name in ("greedy", "default", "explicit"):
-            child.until_done(name)
-        assert child.text_of("greedy") == child.text_of("default") != child.text_of("explicit")
+            child.wait_for_done(name)
+        assert child.generated_text("greedy") == child.generated_text("default") != child.generated_text("explicit")
 
 
 def test_nan_logits_fail_only_affected_request(tmp_path, folder):
@@ -117,40 +117,40 @@ def test_nan_logits_fail_only_affected_request(tmp_path, folder):
     embedding = weights["model.embed_tokens.weight"]
     embedding[token_id] = mx.nan
     mx.save_safetensors(str(broken / "model.safetensors"), {**weights, "model.embed_tokens.weight": embedding})
-    with Child() as child:
+    with RunnerProcess() as child:
         child.make_ready(model=broken, layers=LAYERS, context=CONTEXT)
-        child.ask("bad", "Z", temperature=0)
-        done = child.until_done("bad")
+        child.submit("bad", "Z", temperature=0)
+        done = child.wait_for_done("bad")
         assert (done.reason, done.code) == ("error", "generation_failed")
         assert "NaN" in done.error
-        assert child.text_of("bad") == ""
-        child.ask("good", temperature=0, max_tokens=3)
-        assert child.until_done("good").reason in ("length", "stop")
+        assert child.generated_text("bad") == ""
+        child.submit("good", temperature=0, max_tokens=3)
+        assert child.wait_for_done("good").reason in ("length", "stop")
 
 
 def test_each_prefill_chunk_reports_progress(child):
-    child.ask("t", "new to it " * 20, temperature=0, max_tokens=2)
-    child.until_done("t")
-    steps = [tokens_of(report) for report in child.reports if isinstance(report, Step)]
+    child.submit("t", "new to it " * 20, temperature=0, max_tokens=2)
+    child.wait_for_done("t")
+    steps = [count_tokens(report) for report in child.reports if isinstance(report, Step)]
     assert steps[:3] == [0, 0, 0]
     assert sum(steps) <= 2
 
 
 def test_request_can_be_cancelled_during_prefill(child):
-    child.ask("t", "word " * 40, temperature=0)
+    child.submit("t", "word " * 40, temperature=0)
     child.send(Cancel(task_id="t"))
-    assert child.until_done("t").reason == "cancelled"
+    assert child.wait_for_done("t").reason == "cancelled"
 
 
 def test_output_is_truncated_before_stop_string(child):
-    child.ask("whole", temperature=1.5, seed=11, max_tokens=60)
-    child.until_done("whole")
-    text = child.text_of("whole")
+    child.submit("whole", temperature=1.5, seed=11, max_tokens=60)
+    child.wait_for_done("whole")
+    text = child.generated_text("whole")
     stop = text[20:23]
-    child.send(Generate(task_id="cut", params=a_chat(temperature=1.5, seed=11, max_tokens=60, stop=(stop,))))
-    done = child.until_done("cut")
+    child.send(Generate(task_id="cut", params=make_chat_params(temperature=1.5, seed=11, max_tokens=60, stop=(stop,))))
+    done = child.wait_for_done("cut")
     assert done.reason == "stop"
-    assert child.text_of("cut") == text[: text.index(stop)]
+    assert child.generated_text("cut") == text[: text.index(stop)]
 
 
 def test_chat_template_exception_is_bad_request(tmp_path, folder):
@@ -159,11 +159,11 @@ def test_chat_template_exception_is_bad_request(tmp_path, folder):
     (model_dir / "chat_template.jinja").write_text(
         "{% if messages[0].role == 'assistant' %}{{ raise_exception('first role must be user') }}{% endif %}hi"
     )
-    with Child() as child:
+    with RunnerProcess() as child:
         child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
         params = ChatParams(messages=(ChatMessage(role="assistant", content="me first"),))
         child.send(Generate(task_id="t", params=params))
-        done = child.until_done("t")
+        done = child.wait_for_done("t")
         assert (done.reason, done.code) == ("error", "bad_request")
         assert "first role must be user" in done.error
 
@@ -173,13 +173,13 @@ def test_unlisted_architecture_falls_back_to_mlx_lm(tmp_path):
     unlisted = write_model(tmp_path / "m", "llama")
     config = json.loads((unlisted / "config.json").read_text())
     (unlisted / "config.json").write_text(json.dumps({**config, "model_type": "iquestcoder"}))
-    with Child() as native, Child() as child:
+    with RunnerProcess() as native, RunnerProcess() as child:
         native.make_ready(model=write_model(tmp_path / "native", "llama"), layers=LAYERS, context=CONTEXT)
         child.make_ready(model=unlisted, layers=LAYERS, context=CONTEXT)
         for runner in (native, child):
-            runner.ask("t", "word " * 30, temperature=0, max_tokens=12)
-            runner.until_done("t")
-        assert child.text_of("t") == native.text_of("t") != ""
+            runner.submit("t", "word " * 30, temperature=0, max_tokens=12)
+            runner.wait_for_done("t")
+        assert child.generated_text("t") == native.generated_text("t") != ""
 
 
 def test_nan_weights_fail_warmup(tmp_path, folder):
@@ -189,20 +189,20 @@ def test_nan_weights_fail_warmup(tmp_path, folder):
     weights = {name: value * mx.nan if "norm" in name else value for name, value in weights.items()}
     mx.eval(weights)
     mx.save_safetensors(str(broken / "model.safetensors"), weights)
-    with Child() as child:
-        child.send(Assign(instance=an_instance("mlx", layers=LAYERS), runner_id="i-1-0", threads=1))
+    with RunnerProcess() as child:
+        child.send(Assign(instance=make_instance("mlx", layers=LAYERS), runner_id="i-1-0", threads=1))
         child.send(Load(model_path=str(broken)), Warmup())
-        failed = child.until_status("RunnerFailed")
+        failed = child.wait_for_status("RunnerFailed")
         assert failed.phase == "RunnerWarmingUp"
         assert "NaN" in failed.error_message
         assert child.wait() == 1
 
 
 def test_layer_count_mismatch_fails_runner(folder):
-    with Child() as child:
-        child.send(Assign(instance=an_instance("mlx", layers=LAYERS + 1), runner_id="i-1-0", threads=1))
+    with RunnerProcess() as child:
+        child.send(Assign(instance=make_instance("mlx", layers=LAYERS + 1), runner_id="i-1-0", threads=1))
         child.send(Load(model_path=str(folder)))
-        assert "has 6 layers, but the instance expects 7" in child.until_status("RunnerFailed").error_message
+        assert "has 6 layers, but the instance expects 7" in child.wait_for_status("RunnerFailed").error_message
 
 
 @pytest.fixture(scope="module")
@@ -211,23 +211,23 @@ def cache(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def answer(cache):
+def baseline(cache):
     """The result, text and memory reports from running SmolLM2 on a single rank."""
-    with Child(cache=cache, env=blas_environment(cache, 1)) as child:
-        instance = an_instance("mlx", layers=smollm.LAYERS, context=2048)
+    with RunnerProcess(cache=cache, env=blas_environment(cache, 1)) as child:
+        instance = make_instance("mlx", layers=smollm.LAYERS, context=2048)
         child.send(Assign(instance=instance, runner_id="i-1-0", threads=1))
         child.send(Load(model_path=str(smollm.gguf_file())), Warmup())
-        child.until_status("RunnerReady", 60)
-        child.ask("t", smollm.QUESTION, temperature=0, max_tokens=40)
-        done = child.until_done("t", 60)
+        child.wait_for_status("RunnerReady", 60)
+        child.submit("t", smollm.QUESTION, temperature=0, max_tokens=40)
+        done = child.wait_for_done("t", 60)
         notes = [report for report in child.reports if isinstance(report, Memory) and report.note]
-        return done, child.text_of("t"), notes
+        return done, child.generated_text("t"), notes
 
 
 @pytest.mark.long
 @pytest.mark.model
-def test_smollm_answers_factual_question(answer):
-    done, text, notes = answer
+def test_smollm_answers_factual_question(baseline):
+    done, text, notes = baseline
     assert done.reason == "stop"
     assert "Paris" in text
     assert done.usage.prompt_tokens == 42
@@ -239,22 +239,22 @@ def test_smollm_answers_factual_question(answer):
 @pytest.mark.model
 @pytest.mark.long
 @pytest.mark.parametrize(("size", "split"), [(2, {"borders": [0, 14, 30]}), (3, {"strategy": "tensor"})])
-def test_sharded_smollm_matches_single_rank(answer, cache, size, split):
+def test_sharded_smollm_matches_single_rank(baseline, cache, size, split):
     with ExitStack() as stack:
-        group = small_group(stack, cache, size, **split)
-        group.ask("t", smollm.QUESTION, temperature=0, max_tokens=40)
+        group = start_smollm_group(stack, cache, size, **split)
+        group.submit("t", smollm.QUESTION, temperature=0, max_tokens=40)
         assert [done.reason for done in group.done("t")] == ["stop"] * size
-        assert group.text("t") == answer[1]
+        assert group.text("t") == baseline[1]
         weight_bytes = group.weight_bytes()
-        assert max(weight_bytes[1:]) < weight_bytes[0] < answer[2][0].model_bytes
+        assert max(weight_bytes[1:]) < weight_bytes[0] < baseline[2][0].model_bytes
         group.stop()
 
 
-def small_group(stack, cache, size, **split):
+def start_smollm_group(stack, cache, size, **split):
     def child():
-        return Child(cache=cache, env=blas_environment(cache, 1))
+        return RunnerProcess(cache=cache, env=blas_environment(cache, 1))
 
-    return Group(stack, smollm.gguf_file(), size, child=child, layers=smollm.LAYERS, context=2048, **split)
+    return RunnerGroup(stack, smollm.gguf_file(), size, child=child, layers=smollm.LAYERS, context=2048, **split)
 
 
 @pytest.mark.long
@@ -264,9 +264,9 @@ def test_quantized_concurrent_pipeline_output_matches_sequential_single_rank(cac
     outputs = []
     for size in (1, 2):
         with ExitStack() as stack:
-            group = small_group(stack, cache, size, precisions=("stored",) * size)
+            group = start_smollm_group(stack, cache, size, precisions=("stored",) * size)
             for index, prompt in enumerate(PROMPTS[:4]):
-                group.ask(f"t-{index}", prompt, temperature=0, max_tokens=12)
+                group.submit(f"t-{index}", prompt, temperature=0, max_tokens=12)
                 if size == 1:
                     group.done(f"t-{index}")
             [group.done(f"t-{index}") for index in range(4)]
@@ -287,9 +287,9 @@ def test_smollm_greedy_output_is_identical_across_shardings(cache):
     outputs = {}
     for name, (size, split) in splits.items():
         with ExitStack() as stack:
-            group = small_group(stack, cache, size, **split)
+            group = start_smollm_group(stack, cache, size, **split)
             for index, prompt in enumerate(PROMPTS):
-                group.ask(f"t-{index}", prompt, temperature=0, max_tokens=24)
+                group.submit(f"t-{index}", prompt, temperature=0, max_tokens=24)
             results = [group.done(f"t-{index}", 400)[0] for index in range(len(PROMPTS))]
             outputs[name] = [group.text(f"t-{index}") for index in range(len(PROMPTS))]
             assert max(done.usage.prompt_tokens for done in results) > 600

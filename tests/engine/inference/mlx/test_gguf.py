@@ -10,7 +10,7 @@ import pytest
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
-from tests.engine.inference.llamacpp_env import with_llamacpp
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
 
 
@@ -48,13 +48,17 @@ def test_invalid_or_missing_gguf_is_rejected(tmp_path):
         convert_gguf(tmp_path / "none.gguf", tmp_path / "m")
 
 
-def child(*arguments):
+def build_runner_argv(*arguments):
     return [sys.executable, "-P", "-m", "exo_cli.engine.runner.child", *map(str, arguments)]
 
 
 def test_convert_mode_prints_single_line_error(tmp_path):
     result = subprocess.run(
-        child("--convert", tmp_path / "none", tmp_path / "m"), capture_output=True, text=True, timeout=60, check=False
+        build_runner_argv("--convert", tmp_path / "none", tmp_path / "m"),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert result.returncode == 1
     assert result.stderr == f"{tmp_path / 'none'} is not a file\n"
@@ -62,7 +66,7 @@ def test_convert_mode_prints_single_line_error(tmp_path):
 
 
 def test_probe_reports_backends_engines_and_memory():
-    result = subprocess.run(child("--probe"), capture_output=True, text=True, timeout=60, check=True)
+    result = subprocess.run(build_runner_argv("--probe"), capture_output=True, text=True, timeout=60, check=True)
     capabilities = json.loads(result.stdout)
     assert result.stdout.count("\n") == 1
     assert set(capabilities) == {"backends", "engines", "memory"}
@@ -75,7 +79,7 @@ def test_probe_reports_mlx_import_failure(tmp_path):
     (tmp_path / "mlx").mkdir()
     (tmp_path / "mlx" / "__init__.py").write_text("raise ImportError('libmlx.so: cannot open shared object file')")
     result = subprocess.run(
-        child("--probe"), capture_output=True, text=True, timeout=60, check=False,
+        build_runner_argv("--probe"), capture_output=True, text=True, timeout=60, check=False,
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
     )  # fmt: skip
     assert result.returncode == 1
@@ -86,9 +90,9 @@ def test_probe_reports_mlx_import_failure(tmp_path):
 
 def test_probe_finds_llamacpp_without_mlx(tmp_path):
     (tmp_path / "mlx.py").write_text("raise ImportError('no mlx')")
-    env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{with_llamacpp()['PYTHONPATH']}"}
+    env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{require_llamacpp_env()['PYTHONPATH']}"}
     capabilities = json.loads(
-        subprocess.run(child("--probe"), capture_output=True, timeout=60, check=True, env=env).stdout
+        subprocess.run(build_runner_argv("--probe"), capture_output=True, timeout=60, check=True, env=env).stdout
     )
     assert sorted(capabilities["engines"]) == ["llamacpp", "scripted"]
     assert capabilities["backends"] in (["llamacpp_cpu"], ["llamacpp_gpu"])
@@ -98,7 +102,8 @@ def test_probe_finds_llamacpp_without_mlx(tmp_path):
 @pytest.mark.model
 def test_concurrent_conversions_produce_single_complete_directory(tmp_path):
     processes = [
-        subprocess.Popen(child("--convert", gguf_file(), tmp_path / "m"), stderr=subprocess.PIPE) for _ in range(2)
+        subprocess.Popen(build_runner_argv("--convert", gguf_file(), tmp_path / "m"), stderr=subprocess.PIPE)
+        for _ in range(2)
     ]
     assert [process.communicate(timeout=60)[1] for process in processes] == [b"", b""]
     assert [process.returncode for process in processes] == [0, 0]

@@ -18,7 +18,7 @@ from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from exo_cli.engine.rpc.handlers.instances import resolve_engine
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
-from tests.support.builders import a_card, a_node, a_state, a_wish
+from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 
 METADATA = {
     "llama.block_count": 1,
@@ -66,7 +66,9 @@ def random_blocks(kind, rows=600, columns=256):
 
 def resolve(file, engine, engines=("mlx", "llamacpp")):
     card, headers = read_gguf(file, "m")
-    return resolve_engine(a_state(nodes={"a": a_node(engines=engines)}), a_wish(card, engine=engine), headers)
+    return resolve_engine(
+        make_state(nodes={"a": make_node_facts(engines=engines)}), make_place_command(card, engine=engine), headers
+    )
 
 
 def test_type_table_matches_gguf_package():
@@ -219,4 +221,4 @@ def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metada
 
 def test_llamacpp_rejects_safetensors_before_placement():
     with pytest.raises(InfeasibleError, match="only GGUF"):
-        resolve_engine(a_state(), a_wish(a_card(), engine="llamacpp"), [])
+        resolve_engine(make_state(), make_place_command(make_card(), engine="llamacpp"), [])

@@ -19,14 +19,14 @@ from exo_cli.engine.inference.mlx.loader import (
 )
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from tests.engine.inference.tiny_models import CONFIGS, LAYERS, cut_weights, write_model
-from tests.engine.runner.child_harness import an_instance
+from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights, write_model
+from tests.engine.runner.child_harness import make_instance
 
-QUICK = ("gemma3", "llama", "qwen3_moe")
-STORED, WIDE = Precision(False, ""), Precision(True, "")
+FAST_ARCHITECTURES = ("gemma3", "llama", "qwen3_moe")
+STORED, FLOAT32 = Precision(False, ""), Precision(True, "")
 
 
-def load(folder, layers=range(LAYERS), precision=STORED, progress=None, cancelled=lambda: False):
+def load_shard(folder, layers=range(LAYERS), precision=STORED, progress=None, cancelled=lambda: False):
     return load_model(
         open_model_directory(folder, folder.parent),
         StageSpec(layers, is_first_rank=layers.start == 0),
@@ -36,7 +36,7 @@ def load(folder, layers=range(LAYERS), precision=STORED, progress=None, cancelle
     )
 
 
-def weights(model):
+def flatten_weights(model):
     return dict(tree_flatten(model.parameters()))
 
 
@@ -46,10 +46,10 @@ def test_every_architecture_has_tiny_model():
 
 def test_only_shard_layers_are_loaded(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
-    first, last = load(folder, range(2)), load(folder, range(4, LAYERS))
-    assert {name.split(".")[2] for name in weights(first) if ".layers." in name} == {"0", "1"}
-    assert {name.split(".")[2] for name in weights(last)} == {"4", "5"}
-    assert {name for name in weights(first) if ".layers." not in name} == {
+    first, last = load_shard(folder, range(2)), load_shard(folder, range(4, LAYERS))
+    assert {name.split(".")[2] for name in flatten_weights(first) if ".layers." in name} == {"0", "1"}
+    assert {name.split(".")[2] for name in flatten_weights(last)} == {"4", "5"}
+    assert {name for name in flatten_weights(first) if ".layers." not in name} == {
         "model.embed_tokens.weight",
         "model.norm.weight",
         "lm_head.weight",
@@ -58,28 +58,29 @@ def test_only_shard_layers_are_loaded(tmp_path):
 
 def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
     folder, updates = write_model(tmp_path / "m", "llama"), []
-    load(folder, range(1, 4), progress=lambda loaded, total: updates.append((loaded, total)))
+    load_shard(folder, range(1, 4), progress=lambda loaded, total: updates.append((loaded, total)))
     assert list(dict.fromkeys(updates)) == [(1, 3), (2, 3), (3, 3)]
     with pytest.raises(OperationCancelledError):
-        load(folder, progress=lambda loaded, _total: updates.append(loaded), cancelled=lambda: 2 in updates)
+        load_shard(folder, progress=lambda loaded, _total: updates.append(loaded), cancelled=lambda: 2 in updates)
 
 
 @pytest.mark.parametrize(
-    "architecture", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in ARCHITECTURES]
+    "architecture",
+    [pytest.param(name, marks=[] if name in FAST_ARCHITECTURES else pytest.mark.long) for name in ARCHITECTURES],
 )
 def test_shard_needs_only_its_own_files(tmp_path, architecture):
-    folder = cut_weights(write_model(tmp_path / "m", architecture), 2)
-    all_weights = weights(load(folder))
+    folder = split_weights(write_model(tmp_path / "m", architecture), 2)
+    all_weights = flatten_weights(load_shard(folder))
     files = dict(enumerate(sorted(folder.glob("*.safetensors")), 1))
     for layers, needed in ((range(2), {1, 4}), (range(2, 5), {2, 3}), (range(5, 6), {3})):
         for number, file in files.items():
             file.rename(file.with_suffix(".safetensors" if number in needed else ".elsewhere"))
         files = dict(enumerate(sorted(folder.glob("model-*")), 1))
-        shard_weights = weights(load(folder, layers))
+        shard_weights = flatten_weights(load_shard(folder, layers))
         assert shard_weights
         assert all(mx.array_equal(all_weights[name], value) for name, value in shard_weights.items())
     with pytest.raises(EngineError, match=r"is missing model-00001-of-00004\.safetensors, model-00002-of"):
-        load(folder)
+        load_shard(folder)
 
 
 @pytest.mark.parametrize(
@@ -113,15 +114,15 @@ def test_missing_weight_error_names_tensor(tmp_path):
     tensors.pop("model.layers.3.mlp.up_proj.weight")
     mx.save_safetensors(str(folder / "model.safetensors"), tensors)
     with pytest.raises(EngineError, match=r"layers\.3\.mlp\.up_proj"):
-        load(folder)
-    load(folder, range(3))
+        load_shard(folder)
+    load_shard(folder, range(3))
 
 
 @pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
 def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
-    folder = write_model(tmp_path / "m", architecture, packed=True)
-    quantized, dequantized = load(folder), load(folder, precision=WIDE)
-    assert {str(value.dtype) for value in weights(dequantized).values()} == {"mlx.core.float32"}
+    folder = write_model(tmp_path / "m", architecture, quantized=True)
+    quantized, dequantized = load_shard(folder), load_shard(folder, precision=FLOAT32)
+    assert {str(value.dtype) for value in flatten_weights(dequantized).values()} == {"mlx.core.float32"}
     assert 2 * model_bytes(quantized) < model_bytes(dequantized)
     prompt = mx.array([[1, 2, 3, 4]])
     assert mx.allclose(quantized(prompt), dequantized(prompt), atol=1e-3).item()
@@ -130,14 +131,14 @@ def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
 @pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
 def test_quantized_model_uses_float32_activations(tmp_path, architecture):
     """Most quantized models have 16-bit scales, and 16-bit CPU prefill is up to 35 times slower."""
-    folder = write_model(tmp_path / "m", architecture, packed=True)
+    folder = write_model(tmp_path / "m", architecture, quantized=True)
     bfloat16_weights = {
         name: value.astype(mx.bfloat16) if mx.issubdtype(value.dtype, mx.floating) else value
         for name, value in mx.load(str(folder / "model.safetensors")).items()
     }
     mx.save_safetensors(str(folder / "model.safetensors"), bfloat16_weights)
-    model = load(folder)
-    assert {str(value.dtype) for name, value in weights(model).items() if name.endswith("scales")} == {
+    model = load_shard(folder)
+    assert {str(value.dtype) for name, value in flatten_weights(model).items() if name.endswith("scales")} == {
         "mlx.core.bfloat16"
     }
     assert model(mx.array([[1, 2, 3, 4]])).dtype == mx.float32
@@ -147,7 +148,7 @@ def test_float16_weights_upcast_to_float32(tmp_path):
     folder = write_model(tmp_path / "m", "qwen3")
     half = {name: value.astype(mx.float16) for name, value in mx.load(str(folder / "model.safetensors")).items()}
     mx.save_safetensors(str(folder / "model.safetensors"), half)
-    model = load(folder, precision=WIDE)
+    model = load_shard(folder, precision=FLOAT32)
     assert model_bytes(model) == 2 * sum(value.nbytes for value in half.values())
 
 
@@ -155,13 +156,13 @@ def test_float16_weights_upcast_to_float32(tmp_path):
 def test_unlisted_architecture_loads_through_mlx_lm(tmp_path):
     folder = write_model(tmp_path / "m", "qwen2")
     config = json.loads((folder / "config.json").read_text())
-    native = load(folder)
+    native = load_shard(folder)
     config["model_type"] = "iquestcoder"  # mlx-lm maps this type to llama.
     (folder / "config.json").write_text(json.dumps(config))
     tensors = mx.load(str(folder / "model.safetensors"))
     mx.save_safetensors(str(folder / "model.safetensors"), {n: v for n, v in tensors.items() if ".bias" not in n})
-    model = load(folder)
-    assert len(weights(model)) < len(weights(native))
+    model = load_shard(folder)
+    assert len(flatten_weights(model)) < len(flatten_weights(native))
 
 
 @pytest.mark.long
@@ -178,7 +179,7 @@ def test_unloadable_model_is_rejected_with_reason(tmp_path, overrides, message):
     config = {**json.loads((folder / "config.json").read_text()), **overrides}
     (folder / "config.json").write_text(json.dumps(config))
     with pytest.raises(EngineError, match=message):
-        load(folder)
+        load_shard(folder)
 
 
 @pytest.mark.parametrize("text", [None, "{", "[]"])
@@ -188,7 +189,7 @@ def test_missing_or_invalid_config_is_rejected(tmp_path, text):
     if text is not None:
         (folder / "config.json").write_text(text)
     with pytest.raises(EngineError, match=r"config\.json"):
-        load(folder)
+        load_shard(folder)
 
 
 def test_tokenizer_with_remote_code_is_rejected(tmp_path):
@@ -203,7 +204,7 @@ def test_truncated_weight_file_is_rejected(tmp_path):
     file = folder / "model.safetensors"
     file.write_bytes(file.read_bytes()[:100])
     with pytest.raises(EngineError, match="cannot be read"):
-        load(folder)
+        load_shard(folder)
 
 
 def test_precision_selection_includes_reason():
@@ -220,7 +221,7 @@ def test_precision_selection_includes_reason():
 )
 def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_float32):
     """A placement that reserved memory only for the stored weights overrides the option."""
-    instance = an_instance("mlx")
+    instance = make_instance("mlx")
     options = RunnerOptions(tmp_path, cpu_dtype=cpu_dtype)
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, assigned, *options), "")
     assert engine._negotiate_precision().float32 == is_float32
@@ -228,8 +229,8 @@ def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_fl
 
 def test_stale_index_loads_the_same_weights(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
-    expected = weights(load(folder))
+    expected = flatten_weights(load_shard(folder))
     stale = dict.fromkeys(expected, "model-00001-of-00005.safetensors")
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": stale}))
-    actual = weights(load(folder))
+    actual = flatten_weights(load_shard(folder))
     assert all(mx.array_equal(actual[name], value) for name, value in expected.items())

@@ -10,7 +10,7 @@ from exo_cli.engine.inference.mlx.sampler import make_logits_processors
 LOGITS = [4.0, 2.0, 0.0, -2.0]
 
 
-def changed(prompt=(), generated=(), logit_bias=(), **sampling):
+def apply_processors(prompt=(), generated=(), logit_bias=(), **sampling):
     logits = original = mx.array([LOGITS])
     for processor in make_logits_processors(Sampling(**sampling), logit_bias, prompt, generated):
         logits = processor(logits)
@@ -41,7 +41,7 @@ def test_neutral_settings_create_no_processors():
     ],
 )
 def test_biases_and_penalties_adjust_logits(options, expected):
-    assert changed(**options) == expected
+    assert apply_processors(**options) == expected
 
 
 def test_penalty_includes_newly_generated_tokens():
@@ -54,5 +54,5 @@ def test_penalty_includes_newly_generated_tokens():
 
 def test_out_of_range_logit_bias_is_rejected():
     with pytest.raises(EngineError, match=r"token ID 4 is out of range \(vocabulary size 4\)") as raised:
-        changed(logit_bias=((4, 1.0),))
+        apply_processors(logit_bias=((4, 1.0),))
     assert raised.value.code == "bad_request"

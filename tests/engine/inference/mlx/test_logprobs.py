@@ -6,14 +6,14 @@ import pytest
 from exo_cli.engine.core.tasks import Sampling
 from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
 
-CHANCES = [0.5, 0.25, 0.15, 0.1]
-LOGITS = mx.log(mx.array([CHANCES])) + 3
+PROBS = [0.5, 0.25, 0.15, 0.1]
+LOGITS = mx.log(mx.array([PROBS])) + 3
 
 
-def told(odds, token, text):
-    odds.gather(mx.log(mx.array([CHANCES])), mx.array([token]))
-    odds.add_token(token, text)
-    return [(entry.token, entry.text) for entry in odds.pop_ready(0)]
+def add_and_pop(collector, token, text):
+    collector.gather(mx.log(mx.array([PROBS])), mx.array([token]))
+    collector.add_token(token, text)
+    return [(entry.token, entry.text) for entry in collector.pop_ready(0)]
 
 
 def test_logprobs_ignore_bias_and_sampling_settings():
@@ -38,8 +38,8 @@ def test_top_logprobs_clamp_to_vocabulary_size_and_finite_values():
 
 def test_logprobs_are_buffered_until_their_text_is_emitted():
     collector = LogprobCollector(0, "abcd".__getitem__)
-    assert told(collector, 0, "") == []  # A partial character.
-    assert told(collector, 1, "é") == [(0, "a"), (1, "b")]
+    assert add_and_pop(collector, 0, "") == []  # A partial character.
+    assert add_and_pop(collector, 1, "é") == [(0, "a"), (1, "b")]
     collector.gather(LOGITS, mx.array([2]))
     collector.add_token(2, "xyz")
     assert collector.pop_ready(1) == ()  # The last character could start a stop string.

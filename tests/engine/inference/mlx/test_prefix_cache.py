@@ -9,7 +9,7 @@ from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.runner.protocol import Stop
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
-from tests.engine.runner.child_harness import Child
+from tests.engine.runner.child_harness import RunnerProcess
 
 QUESTION = "a long and shared prefix " * 8
 
@@ -22,19 +22,19 @@ def model(tmp_path):
     return folder
 
 
-def a_cache(positions):
+def make_cache(positions):
     cache = import_model_module("cache").KVCache()
     cache.update_and_fetch(*(mx.full((1, 1, positions, 4), value) for value in (1.0, 2.0)))
     return [cache]
 
 
-def known(saved):
-    return [tokens for tokens, _ in saved.read()]
+def list_prefixes(disk_cache):
+    return [tokens for tokens, _ in disk_cache.read()]
 
 
 def test_entries_round_trip_in_lru_order(tmp_path, model):
     disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([1, 2], a_cache(2)), ([3, 4, 5], a_cache(3))])
+    disk_cache.write([([1, 2], make_cache(2)), ([3, 4, 5], make_cache(3))])
     entries = list(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).read())
     assert [tokens for tokens, _ in entries] == [[3, 4, 5], [1, 2]]
     (cache,) = entries[0][1]
@@ -44,7 +44,7 @@ def test_entries_round_trip_in_lru_order(tmp_path, model):
 
 def test_unused_cache_capacity_is_not_saved(tmp_path, model):
     disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([1, 2], a_cache(2))])
+    disk_cache.write([([1, 2], make_cache(2))])
     ((_, (cache,)),) = disk_cache.read()
     assert cache.state[0].shape == (1, 1, 2, 4)
     # The restored cache can still grow.
@@ -53,53 +53,53 @@ def test_unused_cache_capacity_is_not_saved(tmp_path, model):
 
 
 def test_cache_directory_is_private(tmp_path, model):
-    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
+    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], make_cache(1))])
     (folder,) = (tmp_path / "p").iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
 def test_cache_is_keyed_by_weights_and_precision(tmp_path, model):
-    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], a_cache(1))])
-    assert known(DiskPrefixCache(tmp_path / "p", model, "float32", 1 << 20)) == []
+    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], make_cache(1))])
+    assert list_prefixes(DiskPrefixCache(tmp_path / "p", model, "float32", 1 << 20)) == []
     os.utime(model / "model.safetensors", (1, 1))
-    assert known(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)) == []
+    assert list_prefixes(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)) == []
 
 
 def test_oldest_entries_are_evicted_across_models(tmp_path, model):
     folder = tmp_path / "p"
-    DiskPrefixCache(folder, model, "float32", 1 << 20).write([([9], a_cache(100))])
+    DiskPrefixCache(folder, model, "float32", 1 << 20).write([([9], make_cache(100))])
     (size,) = (file.stat().st_size for file in folder.rglob("*.safetensors"))
     disk_cache = DiskPrefixCache(folder, model, "stored", 2 * size + 99)
-    disk_cache.write([([2], a_cache(100)), ([1], a_cache(100))])
-    assert known(disk_cache) == [[1], [2]]
-    assert known(DiskPrefixCache(folder, model, "float32", 1)) == []
+    disk_cache.write([([2], make_cache(100)), ([1], make_cache(100))])
+    assert list_prefixes(disk_cache) == [[1], [2]]
+    assert list_prefixes(DiskPrefixCache(folder, model, "float32", 1)) == []
 
 
 def test_oversized_entry_does_not_evict_others(tmp_path, model):
     disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 12)
-    disk_cache.write([([1], a_cache(1000)), ([2], a_cache(1))])
-    assert known(disk_cache) == [[2]]
-    disk_cache.write([([3], a_cache(1000))])
-    assert known(disk_cache) == [[2]]
+    disk_cache.write([([1], make_cache(1000)), ([2], make_cache(1))])
+    assert list_prefixes(disk_cache) == [[2]]
+    disk_cache.write([([3], make_cache(1000))])
+    assert list_prefixes(disk_cache) == [[2]]
 
 
 def test_temp_file_of_another_runner_is_left_intact(tmp_path, model):
     disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([1], a_cache(1))])
+    disk_cache.write([([1], make_cache(1))])
     (folder,) = (tmp_path / "p").iterdir()
     temp_file = folder / "4711.draft.safetensors"
     temp_file.write_bytes(b"partial")
-    assert known(disk_cache) == [[1]]
+    assert list_prefixes(disk_cache) == [[1]]
     assert temp_file.exists()
 
 
 @pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"\xff" * 9], ids=["empty", "zeros", "short"])
 def test_corrupt_entry_is_skipped_and_deleted(tmp_path, model, content):
     disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([2], a_cache(1)), ([1], a_cache(1))])
+    disk_cache.write([([2], make_cache(1)), ([1], make_cache(1))])
     first = min((tmp_path / "p").rglob("*.safetensors"), key=lambda file: file.stat().st_mtime_ns)
     first.write_bytes(content)
-    assert known(disk_cache) == [[2]]
+    assert list_prefixes(disk_cache) == [[2]]
     assert not first.exists()
 
 
@@ -108,13 +108,13 @@ def test_restarted_runner_reuses_saved_prefix(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     results = []
     for _ in range(2):
-        with Child("--prefixes", str(tmp_path / "p"), "1000000000") as child:
+        with RunnerProcess("--prefixes", str(tmp_path / "p"), "1000000000") as child:
             child.make_ready(model=folder, layers=LAYERS, context=CONTEXT)
-            child.ask("t-1", QUESTION, temperature=0, max_tokens=12)
-            usage = child.until_done("t-1").usage
-            results.append((child.text_of("t-1"), usage.cached_tokens))
+            child.submit("t-1", QUESTION, temperature=0, max_tokens=12)
+            usage = child.wait_for_done("t-1").usage
+            results.append((child.generated_text("t-1"), usage.cached_tokens))
             child.send(Stop())
-            child.until_status("RunnerShutdown")
+            child.wait_for_status("RunnerShutdown")
     assert results[1][0] == results[0][0]
     assert results[0][1] == 0
     assert results[1][1] > len(QUESTION) // 2

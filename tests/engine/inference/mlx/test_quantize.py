@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.quantize import quantize_model
-from tests.engine.inference.mlx.test_loader import WIDE, load, weights
+from tests.engine.inference.mlx.test_loader import FLOAT32, flatten_weights, load_shard
 from tests.engine.inference.tiny_models import write_model
 
 SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 64}
@@ -22,7 +22,7 @@ def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, t
     assert json.loads((target / "config.json").read_text())["quantization"]["bits"] == bits
     assert (target / "tokenizer.json").read_bytes() == (source / "tokenizer.json").read_bytes()
     assert list(target.glob("*.py")) == []
-    before, after = (weights(load(folder, precision=WIDE)) for folder in (source, target))
+    before, after = (flatten_weights(load_shard(folder, precision=FLOAT32)) for folder in (source, target))
     assert before.keys() == after.keys()
     relative_errors = {name: mx.abs(before[name] - after[name]).max() / mx.abs(before[name]).max() for name in before}
     assert max(value.item() for value in relative_errors.values()) < tolerance
@@ -31,4 +31,4 @@ def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, t
 
 def test_quantized_model_cannot_be_requantized(tmp_path):
     with pytest.raises(EngineError, match="is already quantized"):
-        quantize_model(write_model(tmp_path / "m", "llama", packed=True), tmp_path / "quantized", 4)
+        quantize_model(write_model(tmp_path / "m", "llama", quantized=True), tmp_path / "quantized", 4)

@@ -25,8 +25,8 @@ TEMPLATE = """\
 {% endif %}"""
 HELLO = ChatMessage(role="user", content="hello <think>")
 WEATHER = Tool(name="weather", parameters={"type": "object"})
-OTHER = Tool(name="other")
-CALLED = '{"name": "weather", "arguments": {"city": "Rome"}}</tool_call>'
+OTHER_TOOL = Tool(name="other")
+CALL_BODY = '{"name": "weather", "arguments": {"city": "Rome"}}</tool_call>'
 
 
 @pytest.fixture
@@ -42,17 +42,17 @@ def folder(tmp_path):
 
 
 @pytest.fixture
-def vocabulary(folder):
+def model_tokenizer(folder):
     return load_tokenizer(folder, {**CONFIGS["qwen3"], "vocab_size": 260})
 
 
 @pytest.fixture
-def ask(vocabulary):
-    return lambda *args, **params: answered(vocabulary, *args, **params)
+def generate(model_tokenizer):
+    return lambda *args, **params: run_request(model_tokenizer, *args, **params)
 
 
 @pytest.fixture
-def ask_on_channels(folder):
+def generate_harmony(folder):
     """Like `generate`, for a model that uses gpt-oss's Harmony format."""
     settings = json.loads((folder / "tokenizer_config.json").read_text())
     template = "{% if tools %}tools{% endif %}{{ messages[0].content }}<|start|>assistant{# <|channel|> #}"
@@ -61,18 +61,18 @@ def ask_on_channels(folder):
     tokenizer.add_tokens(["<|channel|>"])
     tokenizer.save(str(folder / "tokenizer.json"))
     harmony_tokenizer = load_tokenizer(folder, {**CONFIGS["gpt_oss"], "vocab_size": 260})
-    return lambda *args, **params: answered(harmony_tokenizer, *args, **params)
+    return lambda *args, **params: run_request(harmony_tokenizer, *args, **params)
 
 
-def answered(vocabulary, text, *messages, max_tokens=None, **params):
+def run_request(tokenizer, text, *messages, max_tokens=None, **params):
     """Feed `text` to a request as model output. Return the prompt, text by kind, tool calls and result.
 
     If `text` is a list, each part is tokenized separately.
     """
     chat_params = ChatParams(messages=messages or (HELLO,), sampling=Sampling(max_tokens=max_tokens), **params)
-    request = Request("t-1", chat_params, lambda: False, vocabulary, 5000)
+    request = Request("t-1", chat_params, lambda: False, tokenizer, 5000)
     outputs, parts = [], [text] if isinstance(text, str) else text
-    for token in [*itertools.chain(*map(vocabulary.encode, parts)), *vocabulary.eos_token_ids]:
+    for token in [*itertools.chain(*map(tokenizer.encode, parts)), *tokenizer.eos_token_ids]:
         outputs += request.append_token(token)
         if request.finish_reason:
             break
@@ -84,58 +84,60 @@ def answered(vocabulary, text, *messages, max_tokens=None, **params):
     calls = [(output.name, json.loads(output.arguments)) for output in outputs if isinstance(output, ToolCall)]
     (result,) = (output for output in outputs if isinstance(output, GenerationResult))
     return (
-        vocabulary.decode(request.prompt),
+        tokenizer.decode(request.prompt),
         {kind: content for kind, content in texts.items() if content},
         calls,
         result,
     )
 
 
-def test_reasoning_is_enabled_by_default(ask):
-    prompt, texts, _, result = ask("hm</think>\n\nyes")
+def test_reasoning_is_enabled_by_default(generate):
+    prompt, texts, _, result = generate("hm</think>\n\nyes")
     assert prompt.endswith("[user]hello <think>[assistant]<think>\n")
     assert texts == {"reasoning": "hm", "text": "yes"}
     assert (result.reason, result.usage.tokens) == ("stop", 8)
 
 
-def test_think_false_disables_reasoning(ask):
-    prompt, texts, _, _ = ask("yes", think=False)
+def test_think_false_disables_reasoning(generate):
+    prompt, texts, _, _ = generate("yes", think=False)
     # A <think> tag in the user's message must not start a reasoning block.
     assert prompt.endswith("hello <think>[assistant]")
     assert texts == {"text": "yes"}
 
 
-def test_tools_are_rendered_and_calls_are_parsed(ask):
-    prompt, texts, calls, result = ask(f"so</think><tool_call>{CALLED}", tools=(WEATHER, OTHER))
+def test_tools_are_rendered_and_calls_are_parsed(generate):
+    prompt, texts, calls, result = generate(f"so</think><tool_call>{CALL_BODY}", tools=(WEATHER, OTHER_TOOL))
     assert prompt.startswith('<tools>weather: {"type": "object"}</tools><tools>other: {"type": "object", "prop')
     assert (texts, calls) == ({"reasoning": "so"}, [("weather", {"city": "Rome"})])
     assert result.reason == "stop"
 
 
-def test_truncated_tool_call_is_text(ask):
-    _, texts, calls, result = ask(f"<tool_call>{CALLED}", tools=(WEATHER,), think=False, max_tokens=20)
-    assert (texts, calls, result.reason) == ({"text": f"<tool_call>{CALLED}"[:20]}, [], "length")
+def test_truncated_tool_call_is_text(generate):
+    _, texts, calls, result = generate(f"<tool_call>{CALL_BODY}", tools=(WEATHER,), think=False, max_tokens=20)
+    assert (texts, calls, result.reason) == ({"text": f"<tool_call>{CALL_BODY}"[:20]}, [], "length")
 
 
-def test_tool_choice_forces_or_disables_calls(ask):
-    prompt, _, calls, _ = ask(CALLED, tools=(WEATHER, OTHER), tool_choice="weather")
+def test_tool_choice_forces_or_disables_calls(generate):
+    prompt, _, calls, _ = generate(CALL_BODY, tools=(WEATHER, OTHER_TOOL), tool_choice="weather")
     assert "other" not in prompt
     assert prompt.endswith("<think>\n\n</think>\n\n<tool_call>")
     assert calls == [("weather", {"city": "Rome"})]
-    prompt, texts, _, _ = ask(f"<tool_call>{CALLED}", tools=(WEATHER,), tool_choice="none", think=False)
+    prompt, texts, _, _ = generate(f"<tool_call>{CALL_BODY}", tools=(WEATHER,), tool_choice="none", think=False)
     assert "<tools>" not in prompt
-    assert texts == {"text": f"<tool_call>{CALLED}"}
+    assert texts == {"text": f"<tool_call>{CALL_BODY}"}
 
 
-def test_generation_stops_after_first_call_without_parallel_calls(ask):
-    _, _, calls, result = ask(f"<tool_call>{CALLED}" * 2, tools=(WEATHER,), several_calls=False, think=False)
+def test_generation_stops_after_first_call_without_parallel_calls(generate):
+    _, _, calls, result = generate(f"<tool_call>{CALL_BODY}" * 2, tools=(WEATHER,), several_calls=False, think=False)
     assert (len(calls), result.reason) == (1, "stop")
 
 
-def test_tool_results_are_rendered_with_matching_call_id(ask):
+def test_tool_results_are_rendered_with_matching_call_id(generate):
     call = ToolCall(id="toolu_1", name="weather", arguments='{"city": "Rome"}')
     turns = (HELLO, ChatMessage(role="assistant", content="", calls=(call,)))
-    prompt, *_ = ask("fine", *turns, ChatMessage(role="tool", content="sunny", call_id="toolu_1"), tools=(WEATHER,))
+    prompt, *_ = generate(
+        "fine", *turns, ChatMessage(role="tool", content="sunny", call_id="toolu_1"), tools=(WEATHER,)
+    )
     before, _, rest = prompt.partition("</tool_call>")
     # The ID is normalized to nine alphanumeric characters, which every template accepts.
     assert before.endswith('<tool_call>{"name": "weather", "arguments": {"city": "Rome"}}')
@@ -143,36 +145,36 @@ def test_tool_results_are_rendered_with_matching_call_id(ask):
     assert rest[9:].startswith(f"[tool of weather]sunny{rest[:9]}[assistant]")
 
 
-def test_harmony_prompt_selects_channel_for_request(ask_on_channels):
+def test_harmony_prompt_selects_channel_for_request(generate_harmony):
     analysis = "<|channel|>analysis<|message|>hm<|end|><|start|>assistant"
-    prompt, texts, _, _ = ask_on_channels(f"{analysis}<|channel|>final<|message|>yes")
+    prompt, texts, _, _ = generate_harmony(f"{analysis}<|channel|>final<|message|>yes")
     assert prompt.endswith("<|start|>assistant")
     assert texts == {"reasoning": "hm", "text": "yes"}
-    prompt, texts, _, _ = ask_on_channels("yes", think=False)
+    prompt, texts, _, _ = generate_harmony("yes", think=False)
     assert prompt.endswith("<|start|>assistant<|channel|>final<|message|>")
     assert texts == {"text": "yes"}
-    prompt, texts, _, _ = ask_on_channels([*'{"a":"<|end|>"}'], json_schema='{"type": "object"}')
+    prompt, texts, _, _ = generate_harmony([*'{"a":"<|end|>"}'], json_schema='{"type": "object"}')
     assert prompt.endswith("<|start|>assistant<|channel|>final<|message|>")
     assert texts == {"text": '{"a":"<|end|>"}'}
-    prompt, _, calls, _ = ask_on_channels('weather<|message|>{"a": 1}', tools=(WEATHER,), tool_choice="required")
+    prompt, _, calls, _ = generate_harmony('weather<|message|>{"a": 1}', tools=(WEATHER,), tool_choice="required")
     assert prompt.endswith("<|start|>assistant<|channel|>commentary to=functions.")
     assert calls == [("weather", {"a": 1})]
 
 
-def test_json_schema_disables_reasoning_and_stops_after_value(ask):
+def test_json_schema_disables_reasoning_and_stops_after_value(generate):
     content = '{"a":"<think>x</think>"}'
-    prompt, texts, _, result = ask([*content, "more"], json_schema='{"type": "object"}', think=True)
+    prompt, texts, _, result = generate([*content, "more"], json_schema='{"type": "object"}', think=True)
     assert prompt.endswith("hello <think>[assistant]")
     assert (texts, result.reason) == ({"text": content}, "stop")
 
 
 @pytest.fixture
-def watch(vocabulary):
-    def watch(text, **params):
+def collect_logprobs(model_tokenizer):
+    def collect(text, **params):
         """Return (kind, text, logprob tokens) for each non-empty delta."""
         params = ChatParams(messages=(HELLO,), top_logprobs=0, **params)
-        request, outputs = Request("t-1", params, lambda: False, vocabulary, 5000), []
-        for token in vocabulary.encode(text):
+        request, outputs = Request("t-1", params, lambda: False, model_tokenizer, 5000), []
+        for token in model_tokenizer.encode(text):
             request.sampler.sample(mx.zeros((1, 300)), 0)
             outputs += request.append_token(token)
             if request.finish_reason:
@@ -188,11 +190,11 @@ def watch(vocabulary):
             if content or logprobs
         ]
 
-    return watch
+    return collect
 
 
-def test_logprobs_are_emitted_with_their_text(watch):
-    assert watch("m</think>yes", stop=("es!",)) == [
+def test_logprobs_are_emitted_with_their_text(collect_logprobs):
+    assert collect_logprobs("m</think>yes", stop=("es!",)) == [
         ("reasoning", "m", ["m"]),
         ("text", "", ["</think>"]),
         ("text", "y", ["y"]),
@@ -205,12 +207,12 @@ def test_logprobs_are_emitted_with_their_text(watch):
     [
         ("m</think>\n\né yes", {}),
         ("m</think>it stops here", {"stop": ("stops",)}),
-        (f"m</think><tool_call>{CALLED} then", {"tools": (WEATHER,)}),
-        (f"m</think><tool_call>{CALLED}"[:40], {"tools": (WEATHER,)}),
+        (f"m</think><tool_call>{CALL_BODY} then", {"tools": (WEATHER,)}),
+        (f"m</think><tool_call>{CALL_BODY}"[:40], {"tools": (WEATHER,)}),
     ],
 )
-def test_each_logprob_is_emitted_exactly_once(watch, content, params):
-    assert watch(content, **params)[0] == ("reasoning", "m", ["m"])
+def test_each_logprob_is_emitted_exactly_once(collect_logprobs, content, params):
+    assert collect_logprobs(content, **params)[0] == ("reasoning", "m", ["m"])
 
 
 @pytest.mark.parametrize(
@@ -222,16 +224,16 @@ def test_each_logprob_is_emitted_exactly_once(watch, content, params):
          "not a JSON object"),
     ],
 )  # fmt: skip
-def test_invalid_tool_parameters_are_rejected(ask, params, message):
+def test_invalid_tool_parameters_are_rejected(generate, params, message):
     with pytest.raises(EngineError, match=message) as raised:
-        ask("", *params.pop("messages", ()), **params)
+        generate("", *params.pop("messages", ()), **params)
     assert raised.value.code == "bad_request"
 
 
-def test_prompt_token_outside_model_vocabulary_is_rejected(vocabulary):
+def test_prompt_token_outside_model_vocabulary_is_rejected(model_tokenizer):
     """The lookup would read past the end of the embedding table."""
     raw = ChatParams(messages=(HELLO,), raw=True)
-    small = replace(vocabulary, vocab_size=max(vocabulary.encode(HELLO.content)))
+    small = replace(model_tokenizer, vocab_size=max(model_tokenizer.encode(HELLO.content)))
     with pytest.raises(
         EngineError, match=rf"token ID {small.vocab_size} is out of range \(vocabulary size {small.vocab_size}\)"
     ) as raised:

@@ -6,41 +6,44 @@ import pytest
 from exo_cli.engine.core.tasks import Sampling
 from exo_cli.engine.inference.mlx.sampler import Sampler
 
-CHANCES = [0.5, 0.25, 0.15, 0.06, 0.04]
+PROBS = [0.5, 0.25, 0.15, 0.06, 0.04]
 
 
-def logits():
-    return mx.log(mx.array([CHANCES])) + 3
+def make_logits():
+    return mx.log(mx.array([PROBS])) + 3
 
 
-def drawn(seed=1, count=300, first=0, **sampling):
+def sample_tokens(seed=1, count=300, first=0, **sampling):
     sampler = Sampler(Sampling(**sampling), seed)
-    return [sampler.sample(logits(), first + position)[0].item() for position in range(count)]
+    return [sampler.sample(make_logits(), first + position)[0].item() for position in range(count)]
 
 
 def test_greedy_selects_most_likely_token():
-    assert set(drawn(temperature=0, count=5)) == {0}
+    assert set(sample_tokens(temperature=0, count=5)) == {0}
 
 
 def test_seed_determines_samples():
-    assert drawn(seed=7, temperature=1) == drawn(seed=7, temperature=1)
-    assert drawn(seed=7, temperature=1) != drawn(seed=8, temperature=1)
+    assert sample_tokens(seed=7, temperature=1) == sample_tokens(seed=7, temperature=1)
+    assert sample_tokens(seed=7, temperature=1) != sample_tokens(seed=8, temperature=1)
 
 
 def test_sample_is_independent_of_earlier_positions():
-    assert drawn(seed=7, temperature=1, first=100, count=50) == drawn(seed=7, temperature=1, count=150)[100:]
+    assert (
+        sample_tokens(seed=7, temperature=1, first=100, count=50)
+        == sample_tokens(seed=7, temperature=1, count=150)[100:]
+    )
 
 
 def test_sampling_ignores_global_rng():
-    before = drawn(seed=7, temperature=1, count=20)
+    before = sample_tokens(seed=7, temperature=1, count=20)
     mx.random.seed(99)
     mx.eval(mx.random.uniform(shape=(5,)))
-    assert drawn(seed=7, temperature=1, count=20) == before
+    assert sample_tokens(seed=7, temperature=1, count=20) == before
 
 
 def test_sample_frequencies_match_probabilities():
-    tokens = drawn(temperature=1, count=3000)
-    for token, prob in enumerate(CHANCES):
+    tokens = sample_tokens(temperature=1, count=3000)
+    for token, prob in enumerate(PROBS):
         assert tokens.count(token) / len(tokens) == pytest.approx(prob, abs=0.035)
 
 
@@ -56,11 +59,11 @@ def test_sample_frequencies_match_probabilities():
     ],
 )
 def test_top_k_top_p_and_min_p_restrict_candidates(sampling, expected):
-    assert set(drawn(temperature=1, count=600, **sampling)) == expected
+    assert set(sample_tokens(temperature=1, count=600, **sampling)) == expected
 
 
 def test_low_temperature_is_nearly_greedy():
-    assert set(drawn(temperature=0.05)) == {0}
+    assert set(sample_tokens(temperature=0.05)) == {0}
 
 
 @pytest.mark.parametrize("temperature", [1e-5, 1e-7, 1e-40, 5e-324])

@@ -14,33 +14,40 @@ from exo_cli.engine.inference.mlx.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from tests.engine.inference.fake_ring import Several
-from tests.engine.inference.rank_worker import load
+from tests.engine.inference.fake_ring import MicrobatchRunner
+from tests.engine.inference.rank_worker import load_stage
 from tests.engine.inference.tiny_models import CONTEXT, write_model
 
 MIB = 1 << 20
-TOGETHER = [name for name, architecture in ARCHITECTURES.items() if architecture.supports_batching]
+BATCHING_ARCHITECTURES = [name for name, architecture in ARCHITECTURES.items() if architecture.supports_batching]
 pytestmark = pytest.mark.long
-ASKED = {f"t-{number}": "word " * number + "?" for number in (1, 20, 3, 8)}
+PROMPTS = {f"t-{number}": "word " * number + "?" for number in (1, 20, 3, 8)}
 """Lengths differ so that prefill overlaps decode and no two requests are at the same position."""
-FORWARDS = {"lazy": LocalModelRunner, "eager": partial(LocalModelRunner, eager=True), "microbatched": Several}
-on_each_forward = pytest.mark.parametrize("runner_factory", FORWARDS.values(), ids=FORWARDS)
+MODEL_RUNNERS = {
+    "lazy": LocalModelRunner,
+    "eager": partial(LocalModelRunner, eager=True),
+    "microbatched": MicrobatchRunner,
+}
+parametrize_model_runner = pytest.mark.parametrize("runner_factory", MODEL_RUNNERS.values(), ids=MODEL_RUNNERS)
 
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
     root, cache = tmp_path_factory.mktemp("models"), {}
 
-    def model(family):
-        if family not in cache:
-            folder = write_model(root / family, family)
-            cache[family] = load(folder), load_tokenizer(folder, open_model_directory(folder, folder).config)
-        return cache[family]
+    def get_model(architecture):
+        if architecture not in cache:
+            folder = write_model(root / architecture, architecture)
+            cache[architecture] = (
+                load_stage(folder),
+                load_tokenizer(folder, open_model_directory(folder, folder).config),
+            )
+        return cache[architecture]
 
-    return model
+    return get_model
 
 
-class Table:
+class SchedulerHarness:
     """Drives a scheduler and records its outputs."""
 
     def __init__(
@@ -80,10 +87,10 @@ class Table:
         return result
 
 
-def alone(model, asked, **sampling):
+def generate_unbatched(model, prompts, **sampling):
     texts = {}
-    for task_id, text in asked.items():
-        harness = Table(model)
+    for task_id, text in prompts.items():
+        harness = SchedulerHarness(model)
         harness.add_request(task_id, text, **sampling)
         texts |= harness.finish()
     return texts
@@ -92,26 +99,26 @@ def alone(model, asked, **sampling):
 @pytest.mark.parametrize(
     ("architecture", "runner_factory"),
     [
-        *((name, LocalModelRunner) for name in TOGETHER),
-        *(("gemma3_text", runner) for runner in list(FORWARDS.values())[1:]),
+        *((name, LocalModelRunner) for name in BATCHING_ARCHITECTURES),
+        *(("gemma3_text", runner) for runner in list(MODEL_RUNNERS.values())[1:]),
     ],
 )
 def test_batched_output_equals_unbatched(models, architecture, runner_factory):
-    harness = Table(models(architecture), runner_factory=runner_factory)
-    for task_id, text in ASKED.items():
+    harness = SchedulerHarness(models(architecture), runner_factory=runner_factory)
+    for task_id, text in PROMPTS.items():
         harness.add_request(task_id, text)
     texts = harness.finish()
-    assert texts == alone(models(architecture), ASKED)
+    assert texts == generate_unbatched(models(architecture), PROMPTS)
     assert len(set(texts.values())) > 1
-    results = [harness.result(task_id) for task_id in ASKED]
-    assert [(result.reason, result.usage.tokens) for result in results] == [("length", 12)] * len(ASKED)
+    results = [harness.result(task_id) for task_id in PROMPTS]
+    assert [(result.reason, result.usage.tokens) for result in results] == [("length", 12)] * len(PROMPTS)
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_seeded_output_is_stable_as_batch_changes(models, runner_factory):
     model = models("qwen3")
-    expected = alone(model, {"sampled": "hello"}, temperature=1.5, seed=7)["sampled"]
-    harness = Table(model, runner_factory=runner_factory)
+    expected = generate_unbatched(model, {"sampled": "hello"}, temperature=1.5, seed=7)["sampled"]
+    harness = SchedulerHarness(model, runner_factory=runner_factory)
     harness.add_request("greedy", "x")
     harness.add_request("short", "y" * 40, temperature=1, max_tokens=3)
     for _ in range(5):
@@ -124,7 +131,7 @@ def test_seeded_output_is_stable_as_batch_changes(models, runner_factory):
 
 
 def test_decode_continues_during_chunked_prefill(models):
-    harness = Table(models("llama"))
+    harness = SchedulerHarness(models("llama"))
     harness.add_request("decoding", "x", max_tokens=100)
     for _ in range(4):
         harness.step()
@@ -139,19 +146,19 @@ def test_short_prompts_share_prefill_pass(models, monkeypatch):
     model = models("llama")
     prompts = {"t" * number: "words" + "!" * number for number in (3, 1, 4)}
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 8)
-    harness = Table(model)
+    harness = SchedulerHarness(model)
     harness.scheduler._config = replace(harness.scheduler._config, chunk_tokens=256)
     shapes, prefill = [], harness.runner.prefill
     monkeypatch.setattr(harness.runner, "prefill", lambda *args: [shapes.append(args[1].shape), prefill(*args)][1])
     for task_id, text in prompts.items():
         harness.add_request(task_id, text)
-    assert harness.finish() == alone(model, prompts)
+    assert harness.finish() == generate_unbatched(model, prompts)
     assert [rows for rows, _ in shapes] == [1, 2], "the first pass must prefill the shared prefix"
     prompts = {f"{task_id}-again": f"words!!!{task_id}" for task_id in prompts}
     harness.outputs.clear()
     for task_id, text in prompts.items():
         harness.add_request(task_id, text)
-    assert harness.finish() == alone(model, prompts)
+    assert harness.finish() == generate_unbatched(model, prompts)
     assert [rows for rows, _ in shapes[2:]] == [3]
     assert shapes[2][1] < min(len(harness.requests[task_id].prompt) for task_id in prompts)
 
@@ -160,19 +167,19 @@ def test_simultaneous_requests_prefill_shared_prefix_once(models, monkeypatch):
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 8)
     model = models("llama")
     questions = {name: "word " * 12 + name for name in ("ab", "c", "def")}
-    harness = Table(model)
+    harness = SchedulerHarness(model)
     prefill, token_counts = harness.runner.prefill, []
     monkeypatch.setattr(harness.runner, "prefill", lambda *args: [token_counts.append(args[1].size), prefill(*args)][1])
     for task_id, text in questions.items():
         harness.add_request(task_id, text)
-    assert harness.finish() == alone(model, questions)
+    assert harness.finish() == generate_unbatched(model, questions)
     prompt_lengths = [len(request.prompt) for request in harness.requests.values()]
     assert sum(token_counts) < 1.5 * max(prompt_lengths) < sum(prompt_lengths)
 
 
 def test_long_prompt_is_not_batched_with_short_prompts(models):
     """The short prompts would have to be padded to its length."""
-    harness = Table(models("llama"))
+    harness = SchedulerHarness(models("llama"))
     harness.scheduler._config = replace(harness.scheduler._config, chunk_tokens=256)
     for name, text in (("long", "word " * 25), ("a", "x"), ("b", "y")):
         harness.add_request(name, text)
@@ -183,7 +190,7 @@ def test_long_prompt_is_not_batched_with_short_prompts(models):
 
 
 def test_prefill_alternates_between_prompts(models):
-    harness = Table(models("llama"))
+    harness = SchedulerHarness(models("llama"))
     harness.add_request("long", "word " * 60)
     harness.add_request("short", "x")
     for _ in range(6):
@@ -195,14 +202,14 @@ def test_prefill_alternates_between_prompts(models):
 def test_cached_prefix_is_not_prefilled_again(models):
     model = models("llama")
     first, second = "same words " * 8, "same words " * 8 + "and more"
-    harness = Table(model)
+    harness = SchedulerHarness(model)
     harness.add_request("first", first)
     harness.finish()
     harness.add_request("second", second)
     texts = harness.finish()
     assert harness.result("first").usage.cached_tokens == 0
     assert harness.result("second").usage.cached_tokens == len("[user]" + first)
-    assert texts["second"] == alone(model, {"second": second})["second"]
+    assert texts["second"] == generate_unbatched(model, {"second": second})["second"]
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gemma3_text"])
@@ -210,7 +217,7 @@ def test_next_turn_reuses_kv_cache(models, architecture):
     """Includes sliding-window caches, which are reusable only if the entire earlier request is a prefix."""
     stage, tokenizer = models(architecture)
     prompt = tokenizer.apply_chat_template((ChatMessage(role="user", content="tell me something " * 4),))
-    harness = Table((stage, tokenizer.with_fixed_prompt(prompt)))
+    harness = SchedulerHarness((stage, tokenizer.with_fixed_prompt(prompt)))
     harness.add_request("first", "-")
     harness.finish()
     # Use the generated token IDs, because re-encoding the text may yield different tokens.
@@ -220,28 +227,28 @@ def test_next_turn_reuses_kv_cache(models, architecture):
     harness.add_request("second", "-")
     next_text = harness.finish()["second"]
     assert harness.result("second").usage.cached_tokens == len(next_prompt) - 4
-    assert next_text == alone((stage, tokenizer.with_fixed_prompt(next_prompt)), {"second": "-"})["second"]
+    assert next_text == generate_unbatched((stage, tokenizer.with_fixed_prompt(next_prompt)), {"second": "-"})["second"]
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_memory_pressure_evicts_prefixes_without_changing_output(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 4)
     model = models("llama")
-    expected = alone(model, ASKED)
+    expected = generate_unbatched(model, PROMPTS)
     for cache_bytes in (1, 200_000, 700_000):
-        harness = Table(model, cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
-        for task_id, text in ASKED.items():
+        harness = SchedulerHarness(model, cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
+        for task_id, text in PROMPTS.items():
             harness.add_request(task_id, text)
         assert harness.finish() == expected
         cached_bytes = sum(map(harness.runner.kv_caches.cache_bytes, harness.runner.kv_caches._detached))
         assert cached_bytes <= cache_bytes
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
-    harness = Table(models("llama"), runner_factory=runner_factory)
+    harness = SchedulerHarness(models("llama"), runner_factory=runner_factory)
     for task_id in ("first", "last"):
         harness.add_request(task_id, task_id, max_tokens=40)
         while not harness.requests[task_id].output_tokens:
@@ -250,7 +257,7 @@ def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_fac
     while len(harness.scheduler._decoding) > 1:
         harness.step()
     assert [request.task_id for request in harness.scheduler._decoding] == ["first"]
-    assert harness.finish() == alone(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
+    assert harness.finish() == generate_unbatched(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
 
 
 @pytest.mark.parametrize("seed", range(15))
@@ -258,8 +265,8 @@ def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, 
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 4)
     rng, lengths = random.Random(seed), {}
-    runner_factory, cache_bytes = list(FORWARDS.values())[seed % 3], rng.choice((1, 60_000, MIB))
-    harness = Table(models("llama"), cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
+    runner_factory, cache_bytes = list(MODEL_RUNNERS.values())[seed % 3], rng.choice((1, 60_000, MIB))
+    harness = SchedulerHarness(models("llama"), cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
     for index in range(8):
         lengths[f"t-{index}"] = rng.choice((1, 2, 5, 12, 20))
         harness.add_request(f"t-{index}", "word " * index, max_tokens=lengths[f"t-{index}"])
@@ -269,18 +276,20 @@ def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, 
             harness.cancelled.add(rng.choice(list(lengths)))
     texts = harness.finish()
     for task_id, tokens in lengths.items():
-        expected = alone(models("llama"), {task_id: "word " * int(task_id[2:])}, max_tokens=tokens)[task_id]
+        expected = generate_unbatched(models("llama"), {task_id: "word " * int(task_id[2:])}, max_tokens=tokens)[
+            task_id
+        ]
         # Cancelled output may end in the middle of a character.
         is_complete = harness.result(task_id).reason != "cancelled"
         assert texts[task_id] == expected if is_complete else expected.startswith(texts[task_id].rstrip("\ufffd"))
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_cancellation_does_not_affect_other_requests(models, runner_factory):
     model = models("mistral")
-    expected = alone(model, ASKED)
-    harness = Table(model, runner_factory=runner_factory)
-    for task_id, text in ASKED.items():
+    expected = generate_unbatched(model, PROMPTS)
+    harness = SchedulerHarness(model, runner_factory=runner_factory)
+    for task_id, text in PROMPTS.items():
         harness.add_request(task_id, text)
     harness.add_request("prefilling", "word " * 90)
     for _ in range(14):
@@ -296,8 +305,8 @@ def test_cancellation_does_not_affect_other_requests(models, runner_factory):
 
 
 def test_prefill_error_fails_only_affected_request(models, monkeypatch):
-    harness = Table(models("llama"))
-    harness.add_request("t-1", ASKED["t-1"])
+    harness = SchedulerHarness(models("llama"))
+    harness.add_request("t-1", PROMPTS["t-1"])
     for _ in range(3):
         harness.step()
     prefill = harness.runner.prefill
@@ -307,14 +316,14 @@ def test_prefill_error_fails_only_affected_request(models, monkeypatch):
     harness.step()
     assert isinstance(harness.result("bad"), ZeroDivisionError)
     monkeypatch.setattr(harness.runner, "prefill", prefill)
-    assert harness.finish()["t-1"] == alone(models("llama"), {"t-1": ASKED["t-1"]})["t-1"]
+    assert harness.finish()["t-1"] == generate_unbatched(models("llama"), {"t-1": PROMPTS["t-1"]})["t-1"]
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_decode_error_fails_batch_but_not_later_requests(models, monkeypatch, runner_factory):
-    harness = Table(models("llama"), runner_factory=runner_factory)
-    harness.add_request("t-1", ASKED["t-1"])
-    harness.add_request("t-3", ASKED["t-3"])
+    harness = SchedulerHarness(models("llama"), runner_factory=runner_factory)
+    harness.add_request("t-1", PROMPTS["t-1"])
+    harness.add_request("t-3", PROMPTS["t-3"])
     for _ in range(5):
         harness.step()
     decode = harness.runner.decode
@@ -322,7 +331,7 @@ def test_decode_error_fails_batch_but_not_later_requests(models, monkeypatch, ru
     harness.finish()
     assert all(isinstance(harness.result(task_id), ZeroDivisionError) for task_id in ("t-1", "t-3"))
     monkeypatch.setattr(harness.runner, "decode", decode)
-    harness.add_request("t-8", ASKED["t-8"])
+    harness.add_request("t-8", PROMPTS["t-8"])
     assert isinstance(harness.finish() and harness.result("t-8"), GenerationResult)
 
 
@@ -335,14 +344,14 @@ def test_warmup_supports_small_contexts(models, context):
 
 
 def test_context_overflow_is_rejected_on_submission(models):
-    harness = Table(models("llama"))
+    harness = SchedulerHarness(models("llama"))
     with pytest.raises(EngineError, match="the context length is 512") as raised:
         harness.add_request("t", "x" * CONTEXT)
     assert raised.value.code == "context_overflow"
     assert not harness.scheduler.has_unfinished_requests
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_sampling_settings_are_isolated_per_request(models, runner_factory):
     settings = {
         "plain": {"temperature": 0},
@@ -351,10 +360,10 @@ def test_sampling_settings_are_isolated_per_request(models, runner_factory):
         "repetition": {"repetition_penalty": 5, "repetition_context": 8},
         "logprobs": {"temperature": 0, "top_logprobs": 3},
     }
-    batched, texts = Table(models("llama"), runner_factory=runner_factory), {}
+    batched, texts = SchedulerHarness(models("llama"), runner_factory=runner_factory), {}
     for task_id, options in settings.items():
         batched.add_request(task_id, "hello", **options)
-        harness = Table(models("llama"))
+        harness = SchedulerHarness(models("llama"))
         harness.add_request(task_id, "hello", **options)
         texts |= harness.finish()
     assert batched.finish() == texts
@@ -364,7 +373,7 @@ def test_sampling_settings_are_isolated_per_request(models, runner_factory):
 
 
 def test_every_output_token_has_logprobs(models):
-    harness = Table(models("llama"))
+    harness = SchedulerHarness(models("llama"))
     harness.add_request("t", "hello", top_logprobs=2, max_tokens=60, stop=("never matched",))
     harness.finish()
     entries = [entry for output in harness.outputs["t"] if isinstance(output, TextDelta) for entry in output.logprobs]
@@ -372,28 +381,28 @@ def test_every_output_token_has_logprobs(models):
     assert all(len(entry.top) == 2 and entry.top[0].logprob >= entry.logprob for entry in entries)
 
 
-@on_each_forward
+@parametrize_model_runner
 def test_sampler_error_fails_only_affected_request(models, runner_factory):
-    harness = Table(models("llama"), runner_factory=runner_factory)
+    harness = SchedulerHarness(models("llama"), runner_factory=runner_factory)
     for task_id in ("t-1", "t-3"):
-        harness.add_request(task_id, ASKED[task_id])
+        harness.add_request(task_id, PROMPTS[task_id])
     for _ in range(5):
         harness.step()
     harness.requests["t-1"].sampler.sample = lambda *_: 1 / 0
     texts = harness.finish()
     assert isinstance(harness.result("t-1"), ZeroDivisionError)
-    assert texts["t-3"] == alone(models("llama"), {"t-3": ASKED["t-3"]})["t-3"]
+    assert texts["t-3"] == generate_unbatched(models("llama"), {"t-3": PROMPTS["t-3"]})["t-3"]
     harness.add_request("bad", "x", logit_bias=((256, 1.0),))
     harness.finish()
     assert harness.result("bad").code == "bad_request"
 
 
 def test_microbatches_are_rebalanced_and_stay_in_flight(models):
-    harness, expected = Table(models("llama"), runner_factory=Several), {}
+    harness, expected = SchedulerHarness(models("llama"), runner_factory=MicrobatchRunner), {}
     lengths = {"a": 30, "b": 6, "c": 30, "d": 6}
     for task_id, tokens in lengths.items():
         harness.add_request(task_id, task_id * 3, max_tokens=tokens)
-        expected |= alone(models("llama"), {task_id: task_id * 3}, max_tokens=tokens)
+        expected |= generate_unbatched(models("llama"), {task_id: task_id * 3}, max_tokens=tokens)
     while len(harness.scheduler._decoding) < 4:
         harness.step()
     assert [len(batch) for batch in harness.scheduler._decode_batches] == [2, 2]

@@ -10,13 +10,13 @@ from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from tests.engine.inference.tiny_models import LAYERS, write_model
-from tests.engine.runner.child_harness import a_chat, an_instance
+from tests.engine.runner.child_harness import make_chat_params, make_instance
 
 SCHEMA = '{"enum": ["no", "yes"]}'
-WANTS_JSON = ChatParams(messages=(ChatMessage(role="user", content="?"),), json_schema=SCHEMA)
+JSON_PARAMS = ChatParams(messages=(ChatMessage(role="user", content="?"),), json_schema=SCHEMA)
 
 
-class Gate:
+class BlockingCompiler:
     """A compile callback that blocks until `released` is set."""
 
     def __init__(self, compile_grammar=lambda _: None):
@@ -27,57 +27,57 @@ class Gate:
         self._compile(params)
 
 
-def all_due(joining):
+def drain_queue(queue):
     """Wait for all queued requests and return them by task ID."""
     ready = {}
-    while joining.count:
-        ready |= dict(joining.pop_ready(is_idle=True))
+    while queue.count:
+        ready |= dict(queue.pop_ready(is_idle=True))
     return ready
 
 
 def test_request_is_not_ready_until_grammar_is_compiled():
-    compiler = Gate()
+    compiler = BlockingCompiler()
     queue = GrammarQueue(compiler)
-    queue.add("t", WANTS_JSON, lambda: False)
+    queue.add("t", JSON_PARAMS, lambda: False)
     assert not list(queue.pop_ready(is_idle=True))
     compiler.released.set()
-    pending = all_due(queue)["t"]
+    pending = drain_queue(queue)["t"]
     assert pending.done.is_set()
     assert pending.failure is None
 
 
 def test_cancelled_request_returns_immediately_and_compile_errors_are_isolated():
-    compiler = Gate(json.loads)
+    compiler = BlockingCompiler(json.loads)
     queue = GrammarQueue(compiler)
-    queue.add("cancelled", WANTS_JSON, lambda: True)
-    queue.add("bad", WANTS_JSON, lambda: False)
+    queue.add("cancelled", JSON_PARAMS, lambda: True)
+    queue.add("bad", JSON_PARAMS, lambda: False)
     [(name, pending)] = queue.pop_ready(is_idle=False)
     assert (name, pending.done.is_set()) == ("cancelled", False)
     compiler.released.set()
-    assert isinstance(all_due(queue)["bad"].failure, TypeError)
+    assert isinstance(drain_queue(queue)["bad"].failure, TypeError)
 
 
 def test_cancelled_request_is_not_compiled():
     compiled, cancelled = [], {"cancelled"}
-    compiler = Gate(compiled.append)
+    compiler = BlockingCompiler(compiled.append)
     queue = GrammarQueue(compiler)
-    queue.add("first", WANTS_JSON, lambda: False)
-    queue.add("cancelled", WANTS_JSON.model_copy(update={"stop": ("cancelled",)}), lambda: "cancelled" in cancelled)
+    queue.add("first", JSON_PARAMS, lambda: False)
+    queue.add("cancelled", JSON_PARAMS.model_copy(update={"stop": ("cancelled",)}), lambda: "cancelled" in cancelled)
     [(name, _)] = queue.pop_ready(is_idle=False)
     # The runner drops a finished task's state, including its cancellation flag.
     cancelled.clear()
-    queue.add("last", WANTS_JSON, lambda: False)
+    queue.add("last", JSON_PARAMS, lambda: False)
     compiler.released.set()
-    assert (name, set(all_due(queue))) == ("cancelled", {"first", "last"})
-    queue.add("one more", WANTS_JSON, lambda: False)
-    all_due(queue)
-    assert compiled == [WANTS_JSON] * 3
+    assert (name, set(drain_queue(queue))) == ("cancelled", {"first", "last"})
+    queue.add("one more", JSON_PARAMS, lambda: False)
+    drain_queue(queue)
+    assert compiled == [JSON_PARAMS] * 3
 
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory):
     folder = tmp_path_factory.mktemp("engine")
-    instance = an_instance("mlx", layers=LAYERS)
+    instance = make_instance("mlx", layers=LAYERS)
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "stored", folder), "")
     engine.connect(["unused"], 0)
     engine.load(write_model(folder / "m", "llama"), lambda _loaded, _total: None, lambda: False)
@@ -86,29 +86,29 @@ def engine(tmp_path_factory):
 
 
 def test_decode_continues_during_grammar_compilation(engine):
-    compiler = Gate(engine._tokenizer.precompile_grammar)
+    compiler = BlockingCompiler(engine._tokenizer.precompile_grammar)
     engine._grammar_queue = GrammarQueue(compiler)
-    engine.begin("json", WANTS_JSON, lambda: False)
-    engine.begin("text", a_chat(max_tokens=5, temperature=0), lambda: False)
-    engine.begin("rejected", WANTS_JSON.model_copy(update={"json_schema": '{"not": {}}'}), lambda: False)
+    engine.begin("json", JSON_PARAMS, lambda: False)
+    engine.begin("text", make_chat_params(max_tokens=5, temperature=0), lambda: False)
+    engine.begin("rejected", JSON_PARAMS.model_copy(update={"json_schema": '{"not": {}}'}), lambda: False)
     outputs = {"json": [], "text": [], "rejected": []}
 
-    def go_on(name):
+    def run_until_done(name):
         while not outputs[name] or not isinstance(outputs[name][-1], GenerationResult | Exception):
             for task_id, output in engine.step():
                 outputs[task_id].append(output)
 
-    go_on("text")
+    run_until_done("text")
     assert outputs["json"] == outputs["rejected"] == []
     compiler.released.set()
-    go_on("json")
-    go_on("rejected")
+    run_until_done("json")
+    run_until_done("rejected")
     assert "".join(delta.text for delta in outputs["json"] if isinstance(delta, TextDelta)) in ('"no"', '"yes"')
     assert isinstance(outputs["rejected"][-1], EngineError)
 
 
 def test_only_pending_request_can_be_cancelled_during_compilation(engine):
-    engine._grammar_queue = GrammarQueue(Gate())
-    engine.begin("cancelled", WANTS_JSON.model_copy(update={"sampling": Sampling()}), lambda: True)
+    engine._grammar_queue = GrammarQueue(BlockingCompiler())
+    engine.begin("cancelled", JSON_PARAMS.model_copy(update={"sampling": Sampling()}), lambda: True)
     [(name, output)] = engine.step()
     assert (name, output.reason) == ("cancelled", "cancelled")

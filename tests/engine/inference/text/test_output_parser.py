@@ -21,11 +21,11 @@ WEATHER = Tool(
     parameters={"type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer"}}},
 )
 CALL = '<tool_call>\n{"name": "weather", "arguments": {"city": "Rome", "days": "3"}}\n</tool_call>'
-USUAL = ReasoningMarkers()
-ROME = ("weather", {"city": "Rome", "days": 3})
+DEFAULT_MARKERS = ReasoningMarkers()
+PARSED_CALL = ("weather", {"city": "Rome", "days": 3})
 
 
-def heard(pieces, *, tool_format="json_tools", stops=(), is_complete=True, markers=USUAL, **options):
+def parse_pieces(pieces, *, tool_format="json_tools", stops=(), is_complete=True, markers=DEFAULT_MARKERS, **options):
     """Return the parsed output, with adjacent deltas of the same kind merged, and whether the parser finished."""
     tool_format = load_tool_format(tool_format) if isinstance(tool_format, str) else tool_format
     tool_parser = tool_format and ToolCallParser("t-1", tool_format, [WEATHER])
@@ -48,12 +48,12 @@ def heard(pieces, *, tool_format="json_tools", stops=(), is_complete=True, marke
     return merged, parser.is_finished
 
 
-def everywhere(text, **options):
+def parse_all_splits(text, **options):
     """Parse `text` whole, by character and split at each offset. Assert that the results agree."""
-    result = heard([text], **options)
-    assert heard(list(text), **options) == result
+    result = parse_pieces([text], **options)
+    assert parse_pieces(list(text), **options) == result
     for cut in range(len(text)):
-        assert heard([text[:cut], text[cut:]], **options) == result, text[:cut]
+        assert parse_pieces([text[:cut], text[cut:]], **options) == result, text[:cut]
     return result
 
 
@@ -65,14 +65,14 @@ def everywhere(text, **options):
         ("hm\n</think>\n\n4.", {"initial_state": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
         ("<think>\n\n</think>\n\n4.", {}, [("text", "4.")]),
         ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
-        (f"Hi {CALL}", {}, [("text", "Hi "), ROME]),
-        (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), ROME, ROME]),
-        (f"<think>so{CALL}", {}, [("reasoning", "so"), ROME]),
-        (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [ROME]),
+        (f"Hi {CALL}", {}, [("text", "Hi "), PARSED_CALL]),
+        (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), PARSED_CALL, PARSED_CALL]),
+        (f"<think>so{CALL}", {}, [("reasoning", "so"), PARSED_CALL]),
+        (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [PARSED_CALL]),
         # Tool calls are not parsed when the request has no tools.
         (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
         # The closing tag is omitted or truncated.
-        (CALL.removesuffix("</tool_call>"), {}, [ROME]),
+        (CALL.removesuffix("</tool_call>"), {}, [PARSED_CALL]),
         (CALL[:-12], {"is_complete": False}, [("text", CALL[:-12])]),
         (CALL[:40], {}, [("text", CALL[:40])]),
         # Invalid JSON, an unknown tool, and invalid arguments.
@@ -84,7 +84,7 @@ def everywhere(text, **options):
     ],
 )
 def test_output_is_split_into_text_reasoning_and_calls(text, options, expected):
-    parse = everywhere if len(text) < 200 else lambda text, **options: heard([text], **options)
+    parse = parse_all_splits if len(text) < 200 else lambda text, **options: parse_pieces([text], **options)
     assert parse(text, **options) == (expected or [("text", text)], False)
 
 
@@ -92,15 +92,15 @@ def test_output_is_split_into_text_reasoning_and_calls(text, options, expected):
     ("text", "options", "expected", "is_finished"),
     [
         ("<think>a. b</think>c. d", {"stops": [". "]}, [("reasoning", "a. b"), ("text", "c")], True),
-        (f"{CALL}END of it", {"stops": ["END"]}, [ROME], True),
-        (f"E{CALL}ND", {"stops": ["END"]}, [("text", "E"), ROME, ("text", "ND")], False),
+        (f"{CALL}END of it", {"stops": ["END"]}, [PARSED_CALL], True),
+        (f"E{CALL}ND", {"stops": ["END"]}, [("text", "E"), PARSED_CALL, ("text", "ND")], False),
         ("<tool_call>oops END</tool_call>", {"stops": ["END"]}, [("text", "<tool_call>oops ")], True),
-        (f"{CALL}{CALL} more", {"parallel_tool_calls": False}, [ROME], True),
+        (f"{CALL}{CALL} more", {"parallel_tool_calls": False}, [PARSED_CALL], True),
         ("a<thinEND", {"stops": ["<thinE"]}, [("text", "a")], True),
     ],
 )
 def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_finished):
-    assert everywhere(text, **options) == (expected, is_finished)
+    assert parse_all_splits(text, **options) == (expected, is_finished)
 
 
 @pytest.mark.parametrize(
@@ -139,15 +139,19 @@ def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_
 )
 def test_known_tool_formats_are_detected_and_parsed(template, text):
     tool_format = detect_tool_format(template)
-    assert everywhere(text, tool_format=tool_format) == ([ROME], False)
-    assert heard([text], tool_format=tool_format, is_complete=False)[0] in ([ROME], [("text", text)])
+    assert parse_all_splits(text, tool_format=tool_format) == ([PARSED_CALL], False)
+    assert parse_pieces([text], tool_format=tool_format, is_complete=False)[0] in ([PARSED_CALL], [("text", text)])
 
 
 def test_markerless_format_leaves_other_json_as_text():
     tool_format = detect_tool_format("tools")
-    assert everywhere('As {"name": "weather"}', tool_format=tool_format)[0] == [("text", 'As {"name": "weather"}')]
-    assert everywhere('{"a": "<think>", "b": 1}', tool_format=tool_format)[0] == [("text", '{"a": "<think>", "b": 1}')]
-    assert everywhere("<think>a</think>\n{}", tool_format=tool_format)[0] == [("reasoning", "a"), ("text", "{}")]
+    assert parse_all_splits('As {"name": "weather"}', tool_format=tool_format)[0] == [
+        ("text", 'As {"name": "weather"}')
+    ]
+    assert parse_all_splits('{"a": "<think>", "b": 1}', tool_format=tool_format)[0] == [
+        ("text", '{"a": "<think>", "b": 1}')
+    ]
+    assert parse_all_splits("<think>a</think>\n{}", tool_format=tool_format)[0] == [("reasoning", "a"), ("text", "{}")]
 
 
 def test_template_without_tools_has_no_tool_format():
@@ -165,47 +169,53 @@ def test_call_ids_are_unique_and_template_compatible():
 
 def test_unbalanced_markers_parse_consistently():
     for text in map("".join, itertools.product(["<think>", "</think>", "<tool_call>", "</tool_call>", "x"], repeat=2)):
-        everywhere(text)
+        parse_all_splits(text)
 
 
 ANALYSIS, FINAL = "<|channel|>analysis<|message|>", "<|channel|>final<|message|>"
-TO_WEATHER = '<|channel|>commentary to=functions.weather <|constrain|>json<|message|>{"city": "Rome", "days": "3"}'
+HARMONY_CALL = '<|channel|>commentary to=functions.weather <|constrain|>json<|message|>{"city": "Rome", "days": "3"}'
 
 
 @pytest.mark.parametrize(
     ("text", "options", "expected"),
     [
         (f"{ANALYSIS}hm<|end|><|start|>assistant{FINAL}4 < 5", {}, [("reasoning", "hm"), ("text", "4 < 5")]),
-        (f"{ANALYSIS}hm<|end|><|start|>assistant{TO_WEATHER}", {}, [("reasoning", "hm"), ROME]),
+        (f"{ANALYSIS}hm<|end|><|start|>assistant{HARMONY_CALL}", {}, [("reasoning", "hm"), PARSED_CALL]),
         # The recipient may precede the channel, and more calls may follow.
-        (f" to=functions.weather{TO_WEATHER.replace(' to=functions.weather', '')}<|call|>", {}, [ROME]),
-        (f"{TO_WEATHER}<|call|><|start|>assistant{TO_WEATHER}", {}, [ROME, ROME]),
+        (f" to=functions.weather{HARMONY_CALL.replace(' to=functions.weather', '')}<|call|>", {}, [PARSED_CALL]),
+        (f"{HARMONY_CALL}<|call|><|start|>assistant{HARMONY_CALL}", {}, [PARSED_CALL, PARSED_CALL]),
         (
-            f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{TO_WEATHER}",
+            f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{HARMONY_CALL}",
             {},
-            [("text", "Checking."), ROME],
+            [("text", "Checking."), PARSED_CALL],
         ),
-        (TO_WEATHER.partition("functions.")[2], {"header": TO_WEATHER.partition("weather")[0]}, [ROME]),
+        (HARMONY_CALL.partition("functions.")[2], {"header": HARMONY_CALL.partition("weather")[0]}, [PARSED_CALL]),
         # Truncated in the arguments, in a call header, and in a channel marker.
-        (TO_WEATHER[:-9], {"is_complete": False}, [("text", TO_WEATHER[:-9])]),
-        (TO_WEATHER[:40], {"is_complete": False}, [("text", TO_WEATHER[:40])]),
+        (HARMONY_CALL[:-9], {"is_complete": False}, [("text", HARMONY_CALL[:-9])]),
+        (HARMONY_CALL[:40], {"is_complete": False}, [("text", HARMONY_CALL[:40])]),
         (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
         # An unknown tool, a request without tools, and output without channels.
-        (TO_WEATHER.replace("weather", "rm"), {}, [("text", TO_WEATHER.replace("weather", "rm"))]),
-        (TO_WEATHER, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
+        (HARMONY_CALL.replace("weather", "rm"), {}, [("text", HARMONY_CALL.replace("weather", "rm"))]),
+        (HARMONY_CALL, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
         ("to be or not", {}, [("text", "to be or not")]),
         ("4.", {"header": None}, [("text", "4.")]),
     ],
 )
 def test_harmony_output_is_split_by_channel(text, options, expected):
-    assert everywhere(text, **{"tool_format": "channels", "markers": HARMONY_MARKERS, **options}) == (expected, False)
+    assert parse_all_splits(text, **{"tool_format": "channels", "markers": HARMONY_MARKERS, **options}) == (
+        expected,
+        False,
+    )
 
 
 def test_stop_string_or_call_limit_finishes_harmony_parsing():
     options = {"tool_format": "channels", "markers": HARMONY_MARKERS}
     text = f"{ANALYSIS}a. b<|end|><|start|>assistant{FINAL}c. d"
-    assert everywhere(text, stops=[". "], **options) == ([("reasoning", "a. b"), ("text", "c")], True)
-    assert everywhere(f"{TO_WEATHER}<|call|>{TO_WEATHER}", parallel_tool_calls=False, **options) == ([ROME], True)
+    assert parse_all_splits(text, stops=[". "], **options) == ([("reasoning", "a. b"), ("text", "c")], True)
+    assert parse_all_splits(f"{HARMONY_CALL}<|call|>{HARMONY_CALL}", parallel_tool_calls=False, **options) == (
+        [PARSED_CALL],
+        True,
+    )
 
 
 def test_kimi_k3_response_markers_are_stripped():
@@ -218,7 +228,7 @@ def test_kimi_k3_response_markers_are_stripped():
         "<|close|>call<|sep|><|close|>tools<|sep|><|close|>message<|sep|>"
     )
     options = {"tool_format": "kimi_k3", "markers": markers, "initial_state": "reasoning"}
-    assert everywhere(text + call, **options) == ([("reasoning", "hm"), ("text", "Look."), ROME], False)
+    assert parse_all_splits(text + call, **options) == ([("reasoning", "hm"), ("text", "Look."), PARSED_CALL], False)
 
 
 def test_reasoning_markers_are_detected_from_tokens_or_template():

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from exo_cli.engine.inference.text.output_parser import StopFilter
 
-LETTERS = st.text(alphabet="abcä", max_size=12)
+TEXTS = st.text(alphabet="abcä", max_size=12)
 STOPS = st.lists(st.text(alphabet="abcä", min_size=1, max_size=4), max_size=3)
 
 
-def expected(text, stops):
+def truncate_at_stop(text, stops):
     """Reference implementation: the match that ends first wins, and ties go to the longest."""
     for end in range(1, len(text) + 1):
         starts = [end - len(stop) for stop in stops if text[:end].endswith(stop)]
@@ -21,26 +21,26 @@ def expected(text, stops):
     return text, False
 
 
-def through(pieces, stops):
+def run_filter(pieces, stops):
     stop_filter, out = StopFilter(stops), ""
     for piece in pieces:
         out += stop_filter.feed(piece)
     return out + stop_filter.flush(), stop_filter.stopped
 
 
-@given(LETTERS, STOPS, st.lists(st.integers(0, 12), max_size=12))
+@given(TEXTS, STOPS, st.lists(st.integers(0, 12), max_size=12))
 def test_output_is_independent_of_token_boundaries(text, stops, cuts):
     boundaries = sorted({0, len(text), *(cut for cut in cuts if cut < len(text))})
     pieces = [text[start:stop] for start, stop in itertools.pairwise(boundaries)]
-    assert through(pieces, stops) == expected(text, stops)
+    assert run_filter(pieces, stops) == truncate_at_stop(text, stops)
 
 
-@given(LETTERS, STOPS)
+@given(TEXTS, STOPS)
 def test_partial_stop_string_is_never_emitted(text, stops):
     stop_filter, out = StopFilter(stops), ""
     for char in text:
         out += stop_filter.feed(char)
-        assert expected(text, stops)[0].startswith(out)
+        assert truncate_at_stop(text, stops)[0].startswith(out)
         remaining = text[len(out) :]
         assert stop_filter.stopped or len(out) + len(remaining) == len(text)
 
@@ -57,7 +57,7 @@ def test_partial_stop_string_is_never_emitted(text, stops):
     ],
 )
 def test_output_ends_before_first_complete_match(pieces, stops, expected_text):
-    assert through(pieces, stops)[0] == expected_text
+    assert run_filter(pieces, stops)[0] == expected_text
 
 
 def test_only_possible_stop_prefix_is_buffered():

@@ -12,7 +12,7 @@ from exo_cli.engine.inference.text.structured_output import ByteLevelVocabulary,
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import write_tokenizer
 
-ENDS = [250, 255]
+EOS_TOKEN_IDS = [250, 255]
 PERSON = {
     "type": "object",
     "properties": {"name": {"type": "string"}, "age": {"type": "integer"}},
@@ -22,34 +22,34 @@ PERSON = {
 
 
 @pytest.fixture(scope="module")
-def vocabulary(tmp_path_factory):
+def model_tokenizer(tmp_path_factory):
     folder = tmp_path_factory.mktemp("model")
     write_tokenizer(folder)
-    return load_tokenizer(folder, {"model_type": "llama", "eos_token_id": ENDS})
+    return load_tokenizer(folder, {"model_type": "llama", "eos_token_id": EOS_TOKEN_IDS})
 
 
 @pytest.fixture
-def letters(vocabulary):
-    return {vocabulary.decode_token(token): token for token in range(255)}
+def token_ids(model_tokenizer):
+    return {model_tokenizer.decode_token(token): token for token in range(255)}
 
 
-def allowed(grammar, size=256):
+def get_allowed_tokens(grammar, size=256):
     logits = grammar(mx.zeros((1, size))).tolist()[0]
     return {token for token, logit in enumerate(logits) if logit == 0}
 
 
-def spell(vocabulary, letters, schema, text):
+def feed_grammar(tokenizer, token_ids, schema, text):
     """Return the number of characters of `text` that the grammar accepts, and its final state."""
     generated = []
-    grammar = vocabulary.create_grammar(json.dumps(schema), generated)
+    grammar = tokenizer.create_grammar(json.dumps(schema), generated)
     for char in text:
-        if grammar.is_finished or letters[char] not in allowed(grammar):
+        if grammar.is_finished or token_ids[char] not in get_allowed_tokens(grammar):
             break
-        generated.append(letters[char])
+        generated.append(token_ids[char])
     if grammar.is_finished:
         return len(generated), "finished"
-    allowed_eos = allowed(grammar).intersection(ENDS)
-    assert allowed_eos in (set(), set(ENDS)), "EOS tokens must be allowed or masked together"
+    allowed_eos = get_allowed_tokens(grammar).intersection(EOS_TOKEN_IDS)
+    assert allowed_eos in (set(), set(EOS_TOKEN_IDS)), "EOS tokens must be allowed or masked together"
     return len(generated), "accepting" if allowed_eos else "incomplete"
 
 
@@ -69,8 +69,8 @@ def spell(vocabulary, letters, schema, text):
         ({"enum": ["yes", "no"]}, '"yes"', 5, "finished"),
     ],
 )
-def test_grammar_accepts_only_valid_prefixes(vocabulary, letters, schema, text, accepted, state):
-    assert spell(vocabulary, letters, schema, text) == (accepted, state)
+def test_grammar_accepts_only_valid_prefixes(model_tokenizer, token_ids, schema, text, accepted, state):
+    assert feed_grammar(model_tokenizer, token_ids, schema, text) == (accepted, state)
 
 
 @pytest.mark.parametrize(
@@ -83,13 +83,15 @@ def test_grammar_accepts_only_valid_prefixes(vocabulary, letters, schema, text, 
         ("hostname", ["a.b-c.org", "a--b", "xn--fsq.com"], ["ab--c.org", "a.ab--c"]),
     ],
 )
-def test_string_formats_are_enforced_strictly(vocabulary, letters, string_format, valid, invalid):
+def test_string_formats_are_enforced_strictly(model_tokenizer, token_ids, string_format, valid, invalid):
     """Also applies alongside `pattern`, and to properties named after schema keywords."""
     schema = {"properties": {key: {"format": string_format, "pattern": "^[^w]*$"} for key in ["format", "const"]}}
     for name in schema["properties"]:
         for text in (*valid, *invalid):
             document = json.dumps({name: text})
-            assert (spell(vocabulary, letters, schema, document)[0] == len(document)) == (text in valid), text
+            assert (feed_grammar(model_tokenizer, token_ids, schema, document)[0] == len(document)) == (
+                text in valid
+            ), text
 
 
 @pytest.mark.parametrize(
@@ -101,20 +103,20 @@ def test_string_formats_are_enforced_strictly(vocabulary, letters, string_format
         ({"type": "integer", "maximum": 10**30, "format": "date"}, 10**15),
     ],
 )
-def test_unenforceable_constraints_are_relaxed(vocabulary, letters, schema, value):
+def test_unenforceable_constraints_are_relaxed(model_tokenizer, token_ids, schema, value):
     document = json.dumps(value)
-    assert spell(vocabulary, letters, schema, document)[0] == len(document)
+    assert feed_grammar(model_tokenizer, token_ids, schema, document)[0] == len(document)
 
 
-def test_format_key_inside_const_is_not_rewritten(vocabulary, letters):
+def test_format_key_inside_const_is_not_rewritten(model_tokenizer, token_ids):
     value = {"format": "date", "allOf": 1}
     document = json.dumps(value)
-    assert spell(vocabulary, letters, {"const": value}, document) == (len(document), "finished")
+    assert feed_grammar(model_tokenizer, token_ids, {"const": value}, document) == (len(document), "finished")
 
 
-def test_mask_adapts_to_model_vocabulary_size(vocabulary, letters):
-    assert allowed(vocabulary.create_grammar('{"type": "object"}', []), 300) == {letters["{"]}
-    assert allowed(vocabulary.create_grammar('{"type": "object"}', []), 200) == {letters["{"]}
+def test_mask_adapts_to_model_vocabulary_size(model_tokenizer, token_ids):
+    assert get_allowed_tokens(model_tokenizer.create_grammar('{"type": "object"}', []), 300) == {token_ids["{"]}
+    assert get_allowed_tokens(model_tokenizer.create_grammar('{"type": "object"}', []), 200) == {token_ids["{"]}
 
 
 @pytest.mark.parametrize(
@@ -135,24 +137,24 @@ def test_mask_adapts_to_model_vocabulary_size(vocabulary, letters):
         ('{"$ref": "http://127.0.0.1/"}', "does not fetch"),
     ],
 )
-def test_invalid_or_unsupported_schema_is_rejected(vocabulary, schema, message):
+def test_invalid_or_unsupported_schema_is_rejected(model_tokenizer, schema, message):
     with pytest.raises(EngineError, match=f"invalid or unsupported JSON schema: .*{message}") as raised:
-        vocabulary.create_grammar(schema, [])
+        model_tokenizer.create_grammar(schema, [])
     assert raised.value.code == "bad_request"
 
 
-def test_grammar_cache_fits_all_concurrent_requests(vocabulary):
+def test_grammar_cache_fits_all_concurrent_requests(model_tokenizer):
     schemas = [f'{{"const": {value}}}' for value in range(MAX_CONCURRENT_REQUESTS)]
-    grammars = [vocabulary.grammar_compiler.compile(schema) for schema in schemas]
+    grammars = [model_tokenizer.grammar_compiler.compile(schema) for schema in schemas]
     assert all(
-        vocabulary.grammar_compiler.compile(schema) is grammar
+        model_tokenizer.grammar_compiler.compile(schema) is grammar
         for schema, grammar in zip(schemas, grammars, strict=True)
     )
 
 
-def test_json_schema_requires_eos_token(vocabulary):
+def test_json_schema_requires_eos_token(model_tokenizer):
     with pytest.raises(EngineError, match="does not support JSON schemas"):
-        vocabulary.without_eos().create_grammar("{}", [])
+        model_tokenizer.without_eos().create_grammar("{}", [])
 
 
 def test_exported_vocabulary_matches_serialized_tokenizer(tmp_path):
@@ -162,18 +164,21 @@ def test_exported_vocabulary_matches_serialized_tokenizer(tmp_path):
     assert isinstance(export_vocabulary(tokenizer, 255), ByteLevelVocabulary)
     generated, compilers = (
         [],
-        [GrammarCompiler(export, ENDS) for export in (lambda: export_vocabulary(tokenizer, 255), tokenizer.to_str)],
+        [
+            GrammarCompiler(export, EOS_TOKEN_IDS)
+            for export in (lambda: export_vocabulary(tokenizer, 255), tokenizer.to_str)
+        ],
     )
     exported, serialized = (compiler.create_grammar(json.dumps(PERSON), generated) for compiler in compilers)
     for token in tokenizer.encode('{"name": "Ann [name] \u00fc\\n", "age": 3').ids:
-        assert token in allowed(exported, 259) == allowed(serialized, 259)
+        assert token in get_allowed_tokens(exported, 259) == get_allowed_tokens(serialized, 259)
         generated.append(token)
     tokenizer.decoder = decoders.Fuse()
     assert export_vocabulary(tokenizer, 255) == tokenizer.to_str()
 
 
 @pytest.mark.long
-def test_mlx_lm_tokenizer_supports_json_schema(tmp_path, letters):
+def test_mlx_lm_tokenizer_supports_json_schema(tmp_path, token_ids):
     write_tokenizer(tmp_path)
-    tokenizer = load_tokenizer(tmp_path, {"model_type": "unheard_of", "eos_token_id": ENDS})
-    assert spell(tokenizer, letters, PERSON, '{"name":"Ann","age":3}') == (22, "finished")
+    tokenizer = load_tokenizer(tmp_path, {"model_type": "unheard_of", "eos_token_id": EOS_TOKEN_IDS})
+    assert feed_grammar(tokenizer, token_ids, PERSON, '{"name":"Ann","age":3}') == (22, "finished")

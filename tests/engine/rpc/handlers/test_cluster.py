@@ -8,7 +8,7 @@ import trio
 from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
 from exo_cli.engine.rpc.handlers.cluster import LeadershipHandlers
-from tests.support.builders import a_node, a_state
+from tests.support.builders import make_node_facts, make_state
 
 
 @pytest.mark.parametrize(
@@ -17,20 +17,20 @@ from tests.support.builders import a_node, a_state
 )
 async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is_lost, error, message):
     """A target that cannot write its log stays alive but never sees the transfer record."""
-    state = a_state(nodes={"a": a_node("a"), "b": a_node("b")})
+    state = make_state(nodes={"a": make_node_facts("a"), "b": make_node_facts("b")})
 
     async def wait_changed(seconds):
         await trio.sleep(seconds)
         if is_lost:
             state.nodes.pop("b", None)
 
-    async def submit(_wish, _params):
+    async def submit(_command, _params):
         await trio.lowlevel.checkpoint()
 
-    async def tell(_event):
+    async def emit(_event):
         await trio.lowlevel.checkpoint()
 
     replica = SimpleNamespace(membership=FailureDetector())
     node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
     with pytest.raises(error, match=message):
-        await LeadershipHandlers(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, tell)
+        await LeadershipHandlers(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, emit)

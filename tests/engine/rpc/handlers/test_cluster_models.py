@@ -10,27 +10,29 @@ from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.cluster_models import _MODEL_FIELD_TYPES, ClusterModelHandlers, merge_downloads
 from exo_cli.engine.rpc.peers import sanitize_item
-from tests.engine.store.test_locations import a_model, a_store
-from tests.support.builders import a_node, a_state
+from tests.engine.store.test_locations import make_store, write_model
+from tests.support.builders import make_node_facts, make_state
 
-PART = {"model": "org/part", "status": "partial", "here_bytes": 50, "total_bytes": 200, "path": "/p"}
-WHOLE = {"model": "org/whole", "status": "whole", "here_bytes": 9, "total_bytes": 9, "path": "/w"}
+PARTIAL_MODEL = {"model": "org/part", "status": "partial", "here_bytes": 50, "total_bytes": 200, "path": "/p"}
+COMPLETE_MODEL = {"model": "org/whole", "status": "whole", "here_bytes": 9, "total_bytes": 9, "path": "/w"}
 
 
-def a_download(model_id, kind=DownloadKind.ONGOING, node_id="b", **fields):
+def make_download(model_id, kind=DownloadKind.ONGOING, node_id="b", **fields):
     return DownloadProgress(node_id=node_id, model_id=model_id, kind=kind, **fields)
 
 
 def test_downloads_merge_with_local_models_using_latest_progress():
     downloads = [
-        a_download("org/part", downloaded_bytes=40, total_bytes=200),
-        a_download("org/new", DownloadKind.PENDING),
-        a_download("org/lost", DownloadKind.FAILED, error_message="gated"),
-        a_download("org/whole", DownloadKind.FAILED, error_message="stale error"),
-        a_download("org/done", DownloadKind.COMPLETED),
+        make_download("org/part", downloaded_bytes=40, total_bytes=200),
+        make_download("org/new", DownloadKind.PENDING),
+        make_download("org/lost", DownloadKind.FAILED, error_message="gated"),
+        make_download("org/whole", DownloadKind.FAILED, error_message="stale error"),
+        make_download("org/done", DownloadKind.COMPLETED),
     ]
-    complete, *incomplete = merge_downloads([PART, WHOLE], {download.model_id: download for download in downloads})
-    assert complete == WHOLE
+    complete, *incomplete = merge_downloads(
+        [PARTIAL_MODEL, COMPLETE_MODEL], {download.model_id: download for download in downloads}
+    )
+    assert complete == COMPLETE_MODEL
     keys = ("model", "status", "here_bytes", "total_bytes", "progress", "error", "path")
     assert [tuple(item[key] for key in keys) for item in incomplete] == [
         ("org/part", "downloading", 50, 200, "25 %", None, "/p"),
@@ -46,15 +48,15 @@ def test_sanitize_drops_unknown_and_mistyped_fields():
     assert {key: value for key, value in item.items() if value is not None} == {"model": "m"}
 
 
-class Others:
+class FakePeers:
     """Peers that return a fixed response per address."""
 
     def __init__(self, **responses):
-        self._answers = responses
+        self._responses = responses
 
     async def request(self, address, message, _seconds):
         assert (message.method, message.params) == ("models", {"presets": False})
-        response = self._answers[address]
+        response = self._responses[address]
         if isinstance(response, Exception):
             raise response
         return SimpleNamespace(body=response)
@@ -70,13 +72,13 @@ class Others:
     ],
 )
 async def test_unresponsive_node_is_reported(tmp_path, failure):
-    a_model(tmp_path / "models/org--tiny")
-    state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "abc"})
-    state.downloads = {"c": {"org/part": a_download("org/part", downloaded_bytes=1, total_bytes=4)}}
-    peers = Others(at_b=ControlResponse(result={"items": [WHOLE, "x", {}]}), at_c=failure)
+    write_model(tmp_path / "models/org--tiny")
+    state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "abc"})
+    state.downloads = {"c": {"org/part": make_download("org/part", downloaded_bytes=1, total_bytes=4)}}
+    peers = FakePeers(at_b=ControlResponse(result={"items": [COMPLETE_MODEL, "x", {}]}), at_c=failure)
     replica = SimpleNamespace(membership=FailureDetector())
     node = SimpleNamespace(
-        node_id="a", state=state, store=a_store(tmp_path), request_peer=peers.request, replica=replica
+        node_id="a", state=state, store=make_store(tmp_path), request_peer=peers.request, replica=replica
     )
     response = await ClusterModelHandlers(node).cluster_models({}, None)
     rows = [(item["node"], item["model"], item["status"]) for item in response["items"] if item["model"] != "smollm2"]

@@ -13,54 +13,62 @@ from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers
-from tests.support.builders import a_record, a_state
+from tests.support.builders import make_record, make_state
 
-BASE = 4
+BASE_INDEX = 4
 
 
-class Node:
+class FakeNode:
     """Append a batch of records on each `wait_changed` call, leaving the last record unapplied."""
 
     def __init__(self, log):
-        self.state, self.log, self.batches = State(index=BASE), log, []
-        self.pump = EventLoop(
+        self.state, self.log, self.batches = State(index=BASE_INDEX), log, []
+        self.event_loop = EventLoop(
             SimpleNamespace(state=self.state), log, None, None, None, None, None, None,
             writes_to_disk=isinstance(log, DiskLog),
         )  # fmt: skip
-        self.event_log, self.read_records = log, self.pump.read_records
-        self.write(3)
+        self.event_log, self.read_records = log, self.event_loop.read_records
+        self.append_records(3)
 
-    def write(self, count):
+    def append_records(self, count):
         first = self.log.last_index + 1
-        self.log.append([a_record(TaskDeleted(task_id=f"t-{index}"), index) for index in range(first, first + count)])
+        self.log.append(
+            [make_record(TaskDeleted(task_id=f"t-{index}"), index) for index in range(first, first + count)]
+        )
         self.state.index = self.log.last_index - 1
 
     async def wait_changed(self, _seconds):
         if not self.batches:
             self.cancel_scope.cancel()
             await trio.sleep_forever()
-        self.write(self.batches.pop(0))
+        self.append_records(self.batches.pop(0))
 
 
 @pytest.fixture(params=["disk", "memory"])
 def node(request, tmp_path):
     header = SegmentHeader(
-        version="1", cluster_id="c", node_id="a", base_index=BASE, base_term=1, state_hash="0", state={"index": BASE}
+        version="1",
+        cluster_id="c",
+        node_id="a",
+        base_index=BASE_INDEX,
+        base_term=1,
+        state_hash="0",
+        state={"index": BASE_INDEX},
     )
     log = MemoryLog(header) if request.param == "memory" else DiskLog.open_or_create(tmp_path / "log", lambda: header)
-    yield Node(log)
+    yield FakeNode(log)
     log.close()
 
 
-async def told(node, **params):
+async def collect_events(node, **params):
     """Run the `events` method until idle; return its start index and the emitted record indexes."""
     events = []
 
-    async def tell(event):
+    async def emit(event):
         events.append(event)
 
     with trio.CancelScope() as node.cancel_scope:
-        await EventLogHandlers(node).events(params, tell)
+        await EventLogHandlers(node).events(params, emit)
     start, *records = events
     assert start["type"] == "begun"
     assert [item["record"]["event"]["task_id"] for item in records] == [
@@ -70,24 +78,24 @@ async def told(node, **params):
 
 
 async def test_committed_records_are_emitted_once(node):
-    assert await told(node, after=BASE) == (4, [5, 6])
-    assert await told(node) == (6, [])
+    assert await collect_events(node, after=BASE_INDEX) == (4, [5, 6])
+    assert await collect_events(node) == (6, [])
 
 
 async def test_follow_emits_new_records(node):
     node.batches = [1, 1000, 1]
-    assert await told(node, after=5, follow=True) == (5, list(range(6, 1009)))
+    assert await collect_events(node, after=5, follow=True) == (5, list(range(6, 1009)))
 
 
 async def test_pruned_or_invalid_start_index_is_rejected(node):
     with pytest.raises(NotFoundError, match="record 4 is no longer retained: this node's log starts at 5"):
-        await told(node, after=3)
+        await collect_events(node, after=3)
     with pytest.raises(UsageError):
-        await told(node, after="3")
+        await collect_events(node, after="3")
 
 
 async def test_state_method_returns_full_state():
-    state = a_state(nodes="ab")
+    state = make_state(nodes="ab")
     response = await EventLogHandlers(SimpleNamespace(state=state)).state({}, None)
     assert (response["revision"], [*response["item"]["nodes"]]) == (100, ["a", "b"])
     assert load(response["item"]).hash() == state.hash()

@@ -12,7 +12,7 @@ from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.logs import UNREACHABLE_TIMEOUT_SECONDS, LogFileHandlers
 from exo_cli.engine.system.log_files import NodeLogFile, read_lines_after, rotated_path
-from tests.support.builders import a_node, a_state
+from tests.support.builders import make_node_facts, make_state
 
 
 def test_rotation_between_reads_loses_no_lines(tmp_path):
@@ -70,56 +70,61 @@ def test_stderr_is_redirected_to_new_file_after_rotation(tmp_path):
     assert (rotated_path(path).read_text(), path.read_text()) == ("before\n", "after\n")
 
 
-class Other:
+class FakePeer:
     """A peer that returns the responses in order and then repeats the last."""
 
     def __init__(self, *responses):
-        self.answers, self.asked = list(responses), []
+        self.responses, self.requests = list(responses), []
 
     async def request(self, _address, message, _seconds):
-        self.asked.append(message.params)
-        response = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        self.requests.append(message.params)
+        response = self.responses.pop(0) if len(self.responses) > 1 else self.responses[0]
         if isinstance(response, Exception):
             raise response
         return SimpleNamespace(body=response)
 
 
-def logs_of(other):
-    state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "ab"})
+def make_handlers(peer):
+    state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "ab"})
     return LogFileHandlers(
         SimpleNamespace(
-            node_id="a", state=state, request_peer=other.request, replica=SimpleNamespace(membership=FailureDetector())
+            node_id="a", state=state, request_peer=peer.request, replica=SimpleNamespace(membership=FailureDetector())
         )
     )
 
 
-def told(place, *lines):
-    return ControlResponse(result={"lines": list(lines), "place": place})
+def make_response(cursor, *lines):
+    return ControlResponse(result={"lines": list(lines), "place": cursor})
 
 
 async def test_follow_resumes_after_peer_timeout(autojump_clock):
-    peer = Other(told([7, 4], "old", "new"), trio.TooSlowError(), told([7, 8], "newer", 5), told([7, 8]))
+    peer = FakePeer(
+        make_response([7, 4], "old", "new"),
+        trio.TooSlowError(),
+        make_response([7, 8], "newer", 5),
+        make_response([7, 8]),
+    )
     lines = []
 
-    async def tell(event):
+    async def emit(event):
         lines.append(event["text"])
 
     with trio.move_on_after(10):
-        await logs_of(peer).node_logs({"node_id": "b", "lines": 1, "follow": True}, tell)
+        await make_handlers(peer).node_logs({"node_id": "b", "lines": 1, "follow": True}, emit)
     assert lines == ["new", "newer"]
-    assert [params.get("place") for params in peer.asked[:4]] == [None, [7, 4], [7, 4], [7, 8]]
+    assert [params.get("place") for params in peer.requests[:4]] == [None, [7, 4], [7, 4], [7, 8]]
 
 
 @pytest.mark.parametrize("follow", [False, True])
 async def test_unreachable_peer_is_named_in_error(autojump_clock, follow):
-    peer = Other(*[told(None)] * follow, trio.BrokenResourceError())
+    peer = FakePeer(*[make_response(None)] * follow, trio.BrokenResourceError())
     start = trio.current_time()
     with pytest.raises(UnavailableError, match="node b"):
-        await logs_of(peer).node_logs({"node_id": "b", "follow": follow}, None)
+        await make_handlers(peer).node_logs({"node_id": "b", "follow": follow}, None)
     assert (trio.current_time() - start > UNREACHABLE_TIMEOUT_SECONDS) is follow
 
 
 async def test_peer_error_is_propagated():
-    peer = Other(ErrorResponse(code="conflict", reason="no", exit_code=11))
+    peer = FakePeer(ErrorResponse(code="conflict", reason="no", exit_code=11))
     with pytest.raises(ConflictError, match="no"):
-        await logs_of(peer).node_logs({"node_id": "b"}, None)
+        await make_handlers(peer).node_logs({"node_id": "b"}, None)

@@ -7,19 +7,21 @@ import pytest
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.store.catalogue import load_catalog
-from tests.support.builders import a_node, a_state
+from tests.support.builders import make_node_facts, make_state
 
 GIB = 1 << 30
 
 
-async def fits(nodes, words=None):
-    state = a_state(nodes={name: a_node(name, bytes_per_second=100e9, **facts) for name, facts in nodes.items()})
-    return (await ModelSearchHandlers(SimpleNamespace(state=state)).fit_models({"words": words}, None))["items"]
+async def fit_models(nodes, query=None):
+    state = make_state(
+        nodes={name: make_node_facts(name, bytes_per_second=100e9, **facts) for name, facts in nodes.items()}
+    )
+    return (await ModelSearchHandlers(SimpleNamespace(state=state)).fit_models({"words": query}, None))["items"]
 
 
 async def test_fitting_models_are_listed_with_their_placement():
     mac = {"memory_bytes": 16 * GIB, "backends": ("mlx_metal",)}
-    single_node, two_nodes = await fits({"a": mac}), await fits({"a": mac, "b": mac})
+    single_node, two_nodes = await fit_models({"a": mac}), await fit_models({"a": mac, "b": mac})
     assert all(
         item["why_not"] is None and item["needed_bytes"] <= item["usable_bytes"] for item in [*single_node, *two_nodes]
     )
@@ -33,14 +35,14 @@ async def test_fitting_models_are_listed_with_their_placement():
 
 
 async def test_query_also_lists_models_that_do_not_fit():
-    [small, *large] = await fits({"a": {"memory_bytes": 48 * GIB, "backends": ("mlx_metal",)}}, "llama3.3")
+    [small, *large] = await fit_models({"a": {"memory_bytes": 48 * GIB, "backends": ("mlx_metal",)}}, "llama3.3")
     assert (small["name"], small["why_not"]) == ("llama3.3-70b", None)
     assert [item["why_not"] for item in large] == ["needs 23.1 GiB more memory"]
 
 
 async def test_fit_fails_without_backend():
     with pytest.raises(InfeasibleError, match="no node has a backend"):
-        await fits({"a": {"backends": ()}})
+        await fit_models({"a": {"backends": ()}})
 
 
 def test_moe_model_has_small_active_fraction():

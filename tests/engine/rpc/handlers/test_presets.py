@@ -13,36 +13,36 @@ from exo_cli.engine.rpc.handlers.presets import PresetHandlers, serves_model
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.store.presets import Preset, PresetStore
-from tests.engine.store.test_locations import a_model, a_store
-from tests.support.builders import NO_MODEL_NAMES, a_card, a_state, an_instance
+from tests.engine.store.test_locations import make_store, write_model
+from tests.support.builders import INVALID_MODEL_NAMES, make_card, make_instance, make_state
 from tests.support.fake_hub import CONFIG
 
-LONGEST = CONFIG["max_position_embeddings"]
-ASKED = {"name": "brief", "from": "org/tiny", "context_tokens": 64, "sampling": {"temperature": 0.2}}
+MAX_CONTEXT = CONFIG["max_position_embeddings"]
+PRESET_PARAMS = {"name": "brief", "from": "org/tiny", "context_tokens": 64, "sampling": {"temperature": 0.2}}
 
 
-def a_chat(*roles, **sampling):
+def make_chat(*roles, **sampling):
     return ChatParams(messages=[{"role": role, "content": role} for role in roles], sampling=Sampling(**sampling))
 
 
 @pytest.fixture
 def node(tmp_path):
     """A node with two instances of a model, one limited to a 32-token context."""
-    a_model(tmp_path / "models/org--tiny")
-    card = a_card("org/tiny")
-    small = an_instance("small", card=card).model_copy(update={"context_tokens": 32})
-    state = a_state(
-        instances=[small, an_instance("large", card=card)], runners={"small-0": "Ready", "large-0": "Ready"}
+    write_model(tmp_path / "models/org--tiny")
+    card = make_card("org/tiny")
+    small = make_instance("small", card=card).model_copy(update={"context_tokens": 32})
+    state = make_state(
+        instances=[small, make_instance("large", card=card)], runners={"small-0": "Ready", "large-0": "Ready"}
     )
-    return SimpleNamespace(node_id="a", state=state, store=a_store(tmp_path))
+    return SimpleNamespace(node_id="a", state=state, store=make_store(tmp_path))
 
 
-async def add(node, **params):
+async def add_preset(node, **params):
     return (await PresetHandlers(node).add_preset(params, None))["item"]
 
 
 async def test_preset_is_listed_with_base_model_and_settings(node, tmp_path):
-    item = await add(node, **ASKED, system="Be brief.")
+    item = await add_preset(node, **PRESET_PARAMS, system="Be brief.")
     assert item == {
         **(await LocalModelHandlers(node).models({"model": "org/tiny"}, None))["items"][0],
         "model": "brief", "keeper": "preset", "instances": ["large"], "from": "org/tiny", "context_tokens": 64,
@@ -57,39 +57,39 @@ async def test_preset_is_listed_with_base_model_and_settings(node, tmp_path):
 
 
 async def test_preset_inherits_unset_fields_from_parent(node):
-    await add(node, **ASKED, system="Be brief.")
-    item = await add(node, name="free", **{"from": "brief"}, sampling={"temperature": 1.0, "top_k": 5})
+    await add_preset(node, **PRESET_PARAMS, system="Be brief.")
+    item = await add_preset(node, name="free", **{"from": "brief"}, sampling={"temperature": 1.0, "top_k": 5})
     assert (item["from"], item["context_tokens"], item["system"]) == ("org/tiny", 64, "Be brief.")
     assert item["sampling"] == {"temperature": 1.0, "top_k": 5}
-    updated = await add(node, name="free", **{"from": "free"}, sampling={"top_k": 6}, replace=True)
+    updated = await add_preset(node, name="free", **{"from": "free"}, sampling={"top_k": 6}, replace=True)
     assert updated["sampling"] == {"temperature": 1.0, "top_k": 6}
 
 
 @pytest.mark.parametrize(
     ("overrides", "error_type", "message"),
     [
-        *(({"name": name}, UsageError, "model name") for name in NO_MODEL_NAMES),
+        *(({"name": name}, UsageError, "model name") for name in INVALID_MODEL_NAMES),
         ({"name": "me/brief"}, UsageError, "must not contain / or @"),
         ({"name": "qwen3-4b"}, UsageError, "is the short name of"),
         ({"name": "smollm2"}, UsageError, "is the short name of"),
         ({"name": "own"}, ConflictError, "own already exists"),
         ({"name": "taken"}, ConflictError, r"preset taken already exists \(for org/tiny\)"),
-        ({"context_tokens": LONGEST + 1}, UsageError, f"supports at most {LONGEST} tokens"),
+        ({"context_tokens": MAX_CONTEXT + 1}, UsageError, f"supports at most {MAX_CONTEXT} tokens"),
         ({"sampling": {"temperature": 11}}, UsageError, "sampling.temperature"),
         ({"sampling": {"heat": 1}}, UsageError, "sampling.heat"),
         ({"from": ""}, UsageError, "model name is empty"),
     ],
 )
 async def test_invalid_preset_is_rejected(node, tmp_path, overrides, error_type, message):
-    a_model(tmp_path / "models/own")
-    await add(node, **ASKED | {"name": "taken"})
+    write_model(tmp_path / "models/own")
+    await add_preset(node, **PRESET_PARAMS | {"name": "taken"})
     with pytest.raises(error_type, match=message):
-        await add(node, **ASKED | overrides)
+        await add_preset(node, **PRESET_PARAMS | overrides)
     assert node.store.presets.names() == ["taken"]
 
 
 async def test_import_rejects_name_of_existing_preset(node, tmp_path):
-    await add(node, **ASKED)
+    await add_preset(node, **PRESET_PARAMS)
     with pytest.raises(ConflictError, match="brief is a preset for org/tiny"):
         await ModelImportHandlers(node).import_model(
             {"path": str(tmp_path / "models/org--tiny"), "model": "brief"}, None
@@ -98,7 +98,7 @@ async def test_import_rejects_name_of_existing_preset(node, tmp_path):
 
 async def test_removing_preset_keeps_model_files(node, tmp_path):
     file = tmp_path / "models/.presets/brief.json"
-    await add(node, **ASKED)
+    await add_preset(node, **PRESET_PARAMS)
     assert file.is_file()
     item = (await LocalModelHandlers(node).remove_model({"model": "brief"}, None))["item"]
     assert item == {"model": "brief", "deleted": [str(file)], "kept": "org/tiny"}
@@ -108,8 +108,8 @@ async def test_removing_preset_keeps_model_files(node, tmp_path):
 
 
 async def test_preset_can_refer_to_model_path(node, tmp_path):
-    folder = a_model(tmp_path / "elsewhere/some")
-    item = await add(node, **ASKED | {"from": str(folder)})
+    folder = write_model(tmp_path / "elsewhere/some")
+    item = await add_preset(node, **PRESET_PARAMS | {"from": str(folder)})
     assert (item["from"], item["path"], item["status"]) == (str(folder), str(folder), "whole")
     for file in folder.iterdir():
         file.unlink()
@@ -120,14 +120,14 @@ async def test_preset_can_refer_to_model_path(node, tmp_path):
 
 def test_request_settings_override_preset():
     preset = Preset(name="a", model="m", sampling=Sampling(temperature=0.2, top_k=5), system="Be brief.")
-    chat = preset.apply_defaults(a_chat("user", temperature=0.9, max_tokens=3))
+    chat = preset.apply_defaults(make_chat("user", temperature=0.9, max_tokens=3))
     assert chat.sampling == Sampling(temperature=0.9, top_k=5, max_tokens=3)
     assert [message.content for message in chat.messages] == ["Be brief.", "user"]
     biased = preset.model_copy(update={"logit_bias": ((1, 2.0),)})
     assert biased.apply_defaults(chat).logit_bias == ((1, 2.0),)
     assert biased.apply_defaults(chat.model_copy(update={"logit_bias": ((3, 4.0),)})).logit_bias == ((3, 4.0),)
     for role in ("system", "developer"):
-        assert preset.apply_defaults(a_chat(role, "user")).messages == a_chat(role, "user").messages
+        assert preset.apply_defaults(make_chat(role, "user")).messages == make_chat(role, "user").messages
 
 
 def test_corrupt_preset_is_skipped_in_listing_and_named_in_error(tmp_path):
@@ -142,16 +142,16 @@ def test_corrupt_preset_is_skipped_in_listing_and_named_in_error(tmp_path):
 
 
 async def test_router_skips_instance_with_smaller_context_than_preset(node):
-    await add(node, **ASKED)
+    await add_preset(node, **PRESET_PARAMS)
     preset = node.store.presets.get("brief")
-    assert (await RequestRouter(node).route("org/tiny", a_chat("user"), None)).instance.instance_id == "small"
-    assert (await RequestRouter(node).route("brief", a_chat("user"), None, preset)).instance.instance_id == "large"
+    assert (await RequestRouter(node).route("org/tiny", make_chat("user"), None)).instance.instance_id == "small"
+    assert (await RequestRouter(node).route("brief", make_chat("user"), None, preset)).instance.instance_id == "large"
     items = (await StatusHandlers(node).instances({}, None))["items"]
     assert {item["instance_id"]: item["presets"] for item in items} == {"small": [], "large": ["brief"]}
 
 
 async def test_placement_plan_uses_preset_context_and_base_model(node):
-    await add(node, **ASKED)
+    await add_preset(node, **PRESET_PARAMS)
     node.options = SimpleNamespace(keep_alive_seconds=None)
     node.engine_name = lambda _: "mlx"
     node.replica = SimpleNamespace(membership=FailureDetector())
@@ -161,5 +161,5 @@ async def test_placement_plan_uses_preset_context_and_base_model(node):
 
 
 def test_instance_matches_its_model_path():
-    instance = an_instance("i", card=a_card("mine", source="folder", path="/a/mine"))
+    instance = make_instance("i", card=make_card("mine", source="folder", path="/a/mine"))
     assert [serves_model(instance, name) for name in (None, "mine", "/a/mine", "/b/mine")] == [True, True, True, False]

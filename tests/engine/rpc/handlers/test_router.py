@@ -14,12 +14,12 @@ from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
 from exo_cli.engine.rpc.handlers import router
 from exo_cli.engine.rpc.handlers.router import MAX_LOAD_IMBALANCE, LoadBalancer, RequestRouter
-from tests.support.builders import a_card, a_record, a_state, a_task, an_instance
+from tests.support.builders import make_card, make_instance, make_record, make_state, make_task
 
-BIG = 600  # At this layer size, only one model fits on the node.
+LAYER_MIB = 600  # At this layer size, only one model fits on the node.
 
 
-def asking(*turns, **params):
+def make_chat(*turns, **params):
     """Build a chat request from alternating user and assistant turns."""
     roles = ("user", "assistant") * len(turns)
     messages = tuple(ChatMessage(role=role, content=turn) for role, turn in zip(roles, turns, strict=False))
@@ -31,7 +31,7 @@ def asking(*turns, **params):
 
 @pytest.fixture
 def state():
-    return a_state(instances=[an_instance(name) for name in "ij"])
+    return make_state(instances=[make_instance(name) for name in "ij"])
 
 
 @pytest.fixture
@@ -41,42 +41,42 @@ def choose(state):
     return lambda request: balancer.choose([*state.instances.values()], request, state).instance_id
 
 
-def work(state, instance_id, count):
+def start_tasks(state, instance_id, count):
     """Add `count` tasks for the instance to the cluster state."""
     for _ in range(count):
-        task = a_task(f"t{state.index}", instance_id)
-        apply(state, a_record(TaskCreated(task_id=task.task_id, task=task), state.index + 1))
+        task = make_task(f"t{state.index}", instance_id)
+        apply(state, make_record(TaskCreated(task_id=task.task_id, task=task), state.index + 1))
 
 
 def test_least_loaded_instance_is_selected(state, choose):
-    work(state, "i", 1)
-    assert [choose(asking("hi")), choose(asking("hello")), choose(ImageParams(prompt="a cat"))] == ["j"] * 3
+    start_tasks(state, "i", 1)
+    assert [choose(make_chat("hi")), choose(make_chat("hello")), choose(ImageParams(prompt="a cat"))] == ["j"] * 3
 
 
 def test_conversation_sticks_to_its_instance(state, choose):
-    work(state, "i", 1)
-    assert choose(asking("hi")) == "j"
-    work(state, "j", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(asking("hi", "hello", "and?")) == "j"
+    start_tasks(state, "i", 1)
+    assert choose(make_chat("hi")) == "j"
+    start_tasks(state, "j", 1 + MAX_LOAD_IMBALANCE)
+    assert choose(make_chat("hi", "hello", "and?")) == "j"
     # Different tools change the prompt prefix.
-    assert choose(asking("hi", "hello", "and?", tools=({"name": "weather"},))) == "i"
+    assert choose(make_chat("hi", "hello", "and?", tools=({"name": "weather"},))) == "i"
 
 
 def test_load_imbalance_overrides_affinity(state, choose):
-    assert choose(asking("hi")) == "i"
-    work(state, "i", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(asking("hi", "hello", "and?")) == "j"
-    work(state, "j", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(asking("hi", "hello", "and?", "yes", "so?")) == "j", "the longest prefix wins"
+    assert choose(make_chat("hi")) == "i"
+    start_tasks(state, "i", 1 + MAX_LOAD_IMBALANCE)
+    assert choose(make_chat("hi", "hello", "and?")) == "j"
+    start_tasks(state, "j", 1 + MAX_LOAD_IMBALANCE)
+    assert choose(make_chat("hi", "hello", "and?", "yes", "so?")) == "j", "the longest prefix wins"
 
 
 def test_in_flight_requests_count_toward_load(state):
     balancer, instances = LoadBalancer(), [*state.instances.values()]
     with balancer.track_request("t-1", "i"):
-        work(state, "i", 1)
-        apply(state, a_record(TaskCreated(task_id="t-1", task=a_task("t-1", "i")), state.index + 1))
+        start_tasks(state, "i", 1)
+        apply(state, make_record(TaskCreated(task_id="t-1", task=make_task("t-1", "i")), state.index + 1))
         with balancer.track_request("t-2", "j"):
-            assert balancer.choose(instances, asking("hi"), state).instance_id == "j"
+            assert balancer.choose(instances, make_chat("hi"), state).instance_id == "j"
     assert balancer._in_flight == {}
 
 
@@ -84,40 +84,40 @@ def test_affinity_table_is_bounded_and_stores_only_hashes(state, choose, monkeyp
     monkeypatch.setattr(router, "MAX_AFFINITY_ENTRIES", 2)
     balancer, instances = LoadBalancer(), [*state.instances.values()]
     for number in range(5):
-        balancer.choose(instances, asking(f"secret {number}"), state)
+        balancer.choose(instances, make_chat(f"secret {number}"), state)
     assert [len(digest) for digest in balancer._affinity] == [16, 16]
 
 
 # On-demand placement
 
 
-class Node:
+class FakeNode:
     """A single-node master whose instances become ready on `wait_changed`."""
 
     node_id = "a"
     options = SimpleNamespace(keep_alive_seconds=None)
 
     def __init__(self, **events):
-        self.state = a_state(nodes="a")
+        self.state = make_state(nodes="a")
         self.replica = SimpleNamespace(
             is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
         )
         self.store = SimpleNamespace(presets={}, resolve=self.resolve)
-        self.events, self.by = events, []
+        self.events, self.clients = events, []
 
     async def resolve(self, name):
-        return a_card(f"org/{name}", layer_bytes=BIG << 20)
+        return make_card(f"org/{name}", layer_bytes=LAYER_MIB << 20)
 
-    def engine_name(self, _wanted):
+    def engine_name(self, _engine):
         return "mlx"
 
     async def submit(self, submission):
-        self.by.append(submission.by.client)
+        self.clients.append(submission.by.client)
         decision = decide(self.state, submission.command, submission.command_id)
         if isinstance(decision, Rejection):
             return rejected_result(submission.command_id, decision)
         for event in decision:
-            apply(self.state, a_record(event, self.state.index + 1))
+            apply(self.state, make_record(event, self.state.index + 1))
         [instance_id] = self.state.instances
         return CommandResult(
             command_id=submission.command_id, status="committed", subject=instance_id, changed="created"
@@ -126,33 +126,33 @@ class Node:
     async def wait_changed(self, _seconds):
         for instance in [*self.state.instances.values()]:
             if event := self.events.pop(instance.model_card.model_id, None):
-                apply(self.state, a_record(event(instance.instance_id), self.state.index + 1))
+                apply(self.state, make_record(event(instance.instance_id), self.state.index + 1))
             else:
-                self.state.runners |= a_state(runners={instance.runner_ids[0]: "Ready"}).runners
+                self.state.runners |= make_state(runners={instance.runner_ids[0]: "Ready"}).runners
 
 
-async def found(node, wanted=None, **options):
+async def route_request(node, request=None, **options):
     """Return the selected model ID (or the error code) and the emitted progress messages."""
     messages = []
 
-    async def tell(event):
+    async def emit(event):
         messages.append(event["text"])
 
     try:
-        rank_0 = await RequestRouter(node).route("m", wanted or asking("hi"), tell, **options)
+        rank_0 = await RequestRouter(node).route("m", request or make_chat("hi"), emit, **options)
     except ExoError as error:
         return error.code, messages
     return rank_0.instance.model_card.model_id, messages
 
 
 async def test_missing_model_is_placed_only_when_allowed():
-    node = Node()
-    assert await found(node) == ("no_instance", [])
-    assert (await found(node, ImageParams(prompt="a cat"), auto_place_client="me"))[0] == "no_image_engine"
-    model, [text] = await found(node, auto_place_client="me")
+    node = FakeNode()
+    assert await route_request(node) == ("no_instance", [])
+    assert (await route_request(node, ImageParams(prompt="a cat"), auto_place_client="me"))[0] == "no_image_engine"
+    model, [text] = await route_request(node, auto_place_client="me")
     assert (model, text.startswith("waiting for i-")) == ("org/m", True)
-    assert await found(node, auto_place_client="me") == ("org/m", [])
-    assert {*node.by} == {"me"}
+    assert await route_request(node, auto_place_client="me") == ("org/m", [])
+    assert {*node.clients} == {"me"}
     assert len(node.state.instances) == 1
 
 
@@ -160,27 +160,27 @@ async def test_missing_model_is_placed_only_when_allowed():
     ("reason", "expected"), [(DeleteReason.REQUESTED, "instance_deleted"), (DeleteReason.IDLE, "org/m")]
 )
 async def test_model_is_placed_again_unless_user_deleted_instance(reason, expected):
-    node = Node(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
-    assert (await found(node, auto_place_client="me"))[0] == expected
+    node = FakeNode(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
+    assert (await route_request(node, auto_place_client="me"))[0] == expected
 
 
 async def test_placement_is_queued_while_busy_instance_holds_memory():
-    node = Node()
-    other = an_instance("other", card=a_card("org/other", layer_bytes=BIG << 20))
+    node = FakeNode()
+    other = make_instance("other", card=make_card("org/other", layer_bytes=LAYER_MIB << 20))
     node.state.instances["other"] = other
-    node.state.runners |= a_state(runners={"other-0": "Ready"}).runners
-    work(node.state, "other", 1)
+    node.state.runners |= make_state(runners={"other-0": "Ready"}).runners
+    start_tasks(node.state, "other", 1)
     node.events["org/other"] = lambda _: InstanceDeleted(instance_id="other", reason=DeleteReason.IDLE)
-    model, messages = await found(node, auto_place_client="me")
+    model, messages = await route_request(node, auto_place_client="me")
     assert model == "org/m"
     assert messages[0] == "m is queued: waiting for other to become idle"
 
 
 async def test_oversized_model_is_rejected():
-    node = Node()
-    node.resolve = node.store.resolve = lambda _name: huge()
-    assert (await found(node, auto_place_client="me"))[0] == "infeasible"
+    node = FakeNode()
+    node.resolve = node.store.resolve = lambda _name: make_oversized_card()
+    assert (await route_request(node, auto_place_client="me"))[0] == "infeasible"
 
 
-async def huge():
-    return a_card("org/m", layer_bytes=1 << 40)
+async def make_oversized_card():
+    return make_card("org/m", layer_bytes=1 << 40)

@@ -10,30 +10,30 @@ from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.protocol.messages import Ack, ControlResponse, ErrorResponse
 from exo_cli.engine.dataplane.forwarding import RemoteRequests
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
-from tests.support.builders import a_node, a_state
+from tests.support.builders import make_node_facts, make_state
 
 
-class Other:
+class FakePeer:
     """Node `b`, which runs one task and replies to a cancellation with `response`."""
 
-    def __init__(self, state, said):
-        self._state, self._said = state, said
+    def __init__(self, state, response):
+        self._state, self._response = state, response
 
     async def request(self, _address, _message, _seconds):
-        if self._said is None:  # The node is lost before the cancellation is sent.
+        if self._response is None:  # The node is lost before the cancellation is sent.
             del self._state.nodes["b"]
         return SimpleNamespace(body=ControlResponse(result={"items": [{"task_id": "t-1"}]}))
 
-    async def ask(self, _address, _message, _seconds):
-        if isinstance(self._said, Exception):
-            raise self._said
-        return self._said
+    async def send_request(self, _address, _message, _seconds):
+        if isinstance(self._response, Exception):
+            raise self._response
+        return self._response
 
 
-def tasks_beside(said):
-    state = a_state(nodes={name: a_node(name, addresses=(f"at_{name}",)) for name in "ab"})
-    peer = Other(state, said)
-    requests = SimpleNamespace(running=[], remote=RemoteRequests(peer.ask, nursery=None))
+def make_handlers(response):
+    state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "ab"})
+    peer = FakePeer(state, response)
+    requests = SimpleNamespace(running=[], remote=RemoteRequests(peer.send_request, nursery=None))
     replica = SimpleNamespace(membership=FailureDetector())
     return TaskHandlers(
         SimpleNamespace(node_id="a", state=state, request_peer=peer.request, requests=requests, replica=replica)
@@ -53,8 +53,8 @@ def tasks_beside(said):
 )
 async def test_cancel_fails_without_peer_acknowledgement(response, message):
     with pytest.raises(UnavailableError, match=message):
-        await tasks_beside(response).cancel({"task_id": "t"}, None)
+        await make_handlers(response).cancel({"task_id": "t"}, None)
 
 
 async def test_cancel_is_forwarded_to_node_running_task():
-    assert (await tasks_beside(Ack()).cancel({"task_id": "t"}, None))["item"]["node_id"] == "b"
+    assert (await make_handlers(Ack()).cancel({"task_id": "t"}, None))["item"]["node_id"] == "b"

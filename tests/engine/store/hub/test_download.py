@@ -24,32 +24,32 @@ from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
 from exo_cli.engine.store.manifest import read_manifest, runnable_layers
 from tests.support.fake_hub import (
     CONFIG,
-    CUT,
-    CUT_CONFIG,
     FILES,
-    LARGE,
-    NEEDED,
+    REQUIRED_FILES,
+    SHARDED_CONFIG,
+    SHARDED_FILES,
     WEIGHTS,
-    Hub,
-    cut_files,
-    running,
-    safetensors,
+    WEIGHTS_FILE,
+    FakeHub,
+    make_safetensors,
+    select_sharded_files,
+    serve_hub,
 )
 
-QUICK = RetryPolicy(max_attempts=3, initial_backoff_seconds=0.001)
+FAST_RETRIES = RetryPolicy(max_attempts=3, initial_backoff_seconds=0.001)
 # Used only for stall faults. Long enough to tolerate pauses on a loaded machine.
-HASTY = replace(QUICK, stall_seconds=0.25, slow_seconds=0.25, slow_bytes=1000)
+SHORT_TIMEOUTS = replace(FAST_RETRIES, stall_seconds=0.25, slow_seconds=0.25, slow_bytes=1000)
 TOKEN = "hf_secret"
 
 
-class Fetch:
+class Downloader:
     """Downloads from the fake hub into a directory, recording progress and log messages."""
 
     def __init__(self, hub, folder):
         self.hub, self.folder = hub, folder
         self.progress, self.notes = [], []
 
-    def __call__(self, name="org/tiny", copies=(), retry_policy=QUICK, selection=FULL_MODEL):
+    def __call__(self, name="org/tiny", copies=(), retry_policy=FAST_RETRIES, selection=FULL_MODEL):
         endpoint = HubEndpoint(self.hub.url, TOKEN, retry_policy, self.notes.append)
         on_progress = lambda done, total: self.progress.append((done, total))  # noqa: E731
         download.download_model(endpoint, name, self.folder, list(copies), on_progress, selection)
@@ -58,71 +58,71 @@ class Fetch:
         return {path.name: path.read_bytes() for path in self.folder.iterdir() if not path.name.startswith(".")}
 
     def partial(self):
-        path = self.folder / f".{LARGE}.partial"
+        path = self.folder / f".{WEIGHTS_FILE}.partial"
         return path.read_bytes() if path.exists() else None
 
     def write_partial(self, partial):
         """Create the files left by a download interrupted partway through the weights."""
         self.folder.mkdir()
-        fetch_manifest(HubEndpoint(self.hub.url, None, QUICK, print), "org/tiny").write(self.folder)
-        for name in NEEDED.keys() - {LARGE}:
-            (self.folder / name).write_bytes(NEEDED[name])
-        (self.folder / f".{LARGE}.partial").write_bytes(partial)
-        self.hub.asked.clear()
+        fetch_manifest(HubEndpoint(self.hub.url, None, FAST_RETRIES, print), "org/tiny").write(self.folder)
+        for name in REQUIRED_FILES.keys() - {WEIGHTS_FILE}:
+            (self.folder / name).write_bytes(REQUIRED_FILES[name])
+        (self.folder / f".{WEIGHTS_FILE}.partial").write_bytes(partial)
+        self.hub.requests.clear()
 
 
-def patience_for(fault):
-    return HASTY if fault.keys() & {"stalls", "trickles"} else QUICK
+def select_retry_policy(fault):
+    return SHORT_TIMEOUTS if fault.keys() & {"stall_at", "trickle_at"} else FAST_RETRIES
 
 
 @pytest.fixture
 def hub():
-    with running(Hub()) as hub:
+    with serve_hub(FakeHub()) as hub:
         yield hub
 
 
 @pytest.fixture
 def fetch(hub, tmp_path, monkeypatch):
     monkeypatch.setattr(download, "_PROGRESS_INTERVAL_SECONDS", 0.0)
-    return Fetch(hub, tmp_path / "org--tiny")
+    return Downloader(hub, tmp_path / "org--tiny")
 
 
 def test_download_fetches_only_required_files(hub, fetch):
     fetch()
-    assert fetch.files() == NEEDED
-    assert {path.name for path in fetch.folder.iterdir()} == {*NEEDED, MANIFEST, ".lock"}
-    total = sum(map(len, NEEDED.values()))
+    assert fetch.files() == REQUIRED_FILES
+    assert {path.name for path in fetch.folder.iterdir()} == {*REQUIRED_FILES, MANIFEST, ".lock"}
+    total = sum(map(len, REQUIRED_FILES.values()))
     assert fetch.progress == sorted(set(fetch.progress))
     assert (fetch.progress[0], fetch.progress[-1]) == ((0, total), (total, total))
-    assert {request.token for request in hub.asked} == {f"Bearer {TOKEN}"}
+    assert {request.token for request in hub.requests} == {f"Bearer {TOKEN}"}
     assert missing_files(fetch.folder) == []
-    hub.asked.clear()
+    hub.requests.clear()
     fetch()
-    assert hub.asked == []
+    assert hub.requests == []
 
 
 def test_remote_code_is_downloaded_only_on_request(hub, fetch):
     fetch()
-    hub.asked.clear()
+    hub.requests.clear()
     fetch(selection=FileSelection(code=True))
-    assert [request.file for request in hub.asked] == ["modeling_evil.py"]
-    assert fetch.files() == {**NEEDED, "modeling_evil.py": FILES["modeling_evil.py"]}
+    assert [request.file for request in hub.requests] == ["modeling_evil.py"]
+    assert fetch.files() == {**REQUIRED_FILES, "modeling_evil.py": FILES["modeling_evil.py"]}
 
 
 def test_shard_downloads_only_files_with_its_layers(hub, fetch):
-    hub.files = CUT
+    hub.files = SHARDED_FILES
     fetch(selection=FileSelection(range(2, 3)))
-    assert fetch.files() == cut_files(2)
-    total = sum(map(len, cut_files(2).values()))
+    assert fetch.files() == select_sharded_files(2)
+    total = sum(map(len, select_sharded_files(2).values()))
     assert (fetch.progress, fetch.progress[-1]) == (sorted(set(fetch.progress)), (total, total))
     assert runnable_layers(fetch.folder) == ((2, 3),)
     assert missing_files(fetch.folder, FileSelection(range(2, 3))) == []
     assert missing_files(fetch.folder) == ["model-1.safetensors", "model-3.safetensors"]
 
-    hub.asked.clear()
+    hub.requests.clear()
     fetch(selection=FileSelection(range(2)))
-    assert {request.file for request in hub.asked} == {"model-1.safetensors", "model-3.safetensors"}
-    assert (fetch.files(), missing_files(fetch.folder)) == (CUT, [])
+    assert {request.file for request in hub.requests} == {"model-1.safetensors", "model-3.safetensors"}
+    assert (fetch.files(), missing_files(fetch.folder)) == (SHARDED_FILES, [])
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_shard_downloads_only_files_with_its_layers(hub, fetch):
     ids=lambda change: next(iter(change)),
 )
 def test_unknown_layer_mapping_downloads_all_files(hub, fetch, change):
-    hub.files = CUT | {"config.json": json.dumps(CUT_CONFIG | change).encode()}
+    hub.files = SHARDED_FILES | {"config.json": json.dumps(SHARDED_CONFIG | change).encode()}
     fetch(selection=FileSelection(range(2, 3)))
     assert fetch.files() == hub.files
 
@@ -153,10 +153,10 @@ def test_partial_download_is_resumed_or_restarted(hub, fetch, partial, ranges, s
     fetch.write_partial(partial)
     hub.ranges = ranges
     fetch()
-    assert fetch.files() == NEEDED
-    assert hub.spans() == spans
-    assert not [request for request in hub.asked if "/api/" in request.path], "the manifest already lists the files"
-    small = sum(map(len, NEEDED.values())) - len(WEIGHTS)
+    assert fetch.files() == REQUIRED_FILES
+    assert hub.requested_ranges() == spans
+    assert not [request for request in hub.requests if "/api/" in request.path], "the manifest already lists the files"
+    small = sum(map(len, REQUIRED_FILES.values())) - len(WEIGHTS)
     assert fetch.progress[0][0] == min(small + len(partial), small + len(WEIGHTS)), "resumed bytes count"
     assert fetch.progress == sorted(set(fetch.progress))
 
@@ -164,66 +164,71 @@ def test_partial_download_is_resumed_or_restarted(hub, fetch, partial, ranges, s
 @pytest.mark.parametrize(
     "fault",
     [
-        {"closes": len(WEIGHTS) * 97 // 100},
-        {"stalls": len(WEIGHTS) * 97 // 100},
-        {"trickles": len(WEIGHTS) // 2},
-        {"closes_by": Random(7)},
-        {"closes_by": Random(8), "at_once": 1},
-        {"fails": [429, 503, 502, 500]},
-        {"wrong": 1},
-        {"elsewhere": True},
-        {"elsewhere": True, "closes": 70_000},
+        {"close_at": len(WEIGHTS) * 97 // 100},
+        {"stall_at": len(WEIGHTS) * 97 // 100},
+        {"trickle_at": len(WEIGHTS) // 2},
+        {"close_rng": Random(7)},
+        {"close_rng": Random(8), "max_concurrent": 1},
+        {"error_statuses": [429, 503, 502, 500]},
+        {"corrupt_count": 1},
+        {"redirect": True},
+        {"redirect": True, "close_at": 70_000},
         {"etag": 'W/"{}"'},
         {"etag": '"{}-gzip"'},
         {"etag": '"1234-5"'},
         {"lists_sizes": False},
         {"lists_sizes": False, "etag": '"1234-5"'},
     ],
-    ids=lambda fault: " ".join(f"{name}={value}" for name, value in fault.items() if name != "closes_by") or "random",
+    ids=lambda fault: " ".join(f"{name}={value}" for name, value in fault.items() if name != "close_rng") or "random",
 )
 def test_download_recovers_from_transient_faults(hub, fetch, fault):
     for name, value in fault.items():
         assert hasattr(hub, name)
         setattr(hub, name, value)
-    fetch(retry_policy=replace(patience_for(fault), max_attempts=10))
-    assert fetch.files() == NEEDED
+    fetch(retry_policy=replace(select_retry_policy(fault), max_attempts=10))
+    assert fetch.files() == REQUIRED_FILES
     assert fetch.partial() is None
     assert fetch.progress == sorted(set(fetch.progress))
 
 
 def test_token_is_not_sent_to_redirect_host(hub, fetch):
-    hub.elsewhere = True
+    hub.redirect = True
     fetch()
-    assert {request.token for request in hub.asked if "localhost" in request.host} == {None}
-    assert {request.token for request in hub.asked if "localhost" not in request.host} == {f"Bearer {TOKEN}"}
+    assert {request.token for request in hub.requests if "localhost" in request.host} == {None}
+    assert {request.token for request in hub.requests if "localhost" not in request.host} == {f"Bearer {TOKEN}"}
 
 
 @pytest.mark.parametrize(
     ("fault", "error_type", "message", "kept_bytes"),
     [
-        ({"closes": 1000, "times": 9}, errors.UnavailableError, r"closed at 1000 of \d+ bytes", 1000),
-        ({"stalls": 1000, "times": 9}, errors.UnavailableError, "timed out", 1000),
-        ({"fails": [503] * 9}, errors.UnavailableError, "returned HTTP 503", 0),
-        ({"fails": [403]}, errors.AuthError, "access to org/tiny is denied", 0),
-        ({"fails": [401]}, errors.AuthError, "this node's token cannot access it", 0),
-        ({"wrong": 2}, errors.FailedError, rf"{LARGE} failed checksum verification \(2 attempts\)", None),
-        ({"longer": b"x"}, errors.FailedError, r"does not match the hub's file list \(2 attempts\)", None),
+        ({"close_at": 1000, "fault_count": 9}, errors.UnavailableError, r"closed at 1000 of \d+ bytes", 1000),
+        ({"stall_at": 1000, "fault_count": 9}, errors.UnavailableError, "timed out", 1000),
+        ({"error_statuses": [503] * 9}, errors.UnavailableError, "returned HTTP 503", 0),
+        ({"error_statuses": [403]}, errors.AuthError, "access to org/tiny is denied", 0),
+        ({"error_statuses": [401]}, errors.AuthError, "this node's token cannot access it", 0),
+        (
+            {"corrupt_count": 2},
+            errors.FailedError,
+            rf"{WEIGHTS_FILE} failed checksum verification \(2 attempts\)",
+            None,
+        ),
+        ({"extra_bytes": b"x"}, errors.FailedError, r"does not match the hub's file list \(2 attempts\)", None),
         ({"etag": '"' + "0" * 64 + '"'}, errors.FailedError, "does not match the hub's file list", None),
     ],
-    ids=["closes", "stalls", "503", "403", "401", "damaged", "longer", "etag"],
+    ids=["close_at", "stall_at", "503", "403", "401", "damaged", "longer", "etag"],
 )
 def test_persistent_faults_fail_with_one_line_error(hub, fetch, fault, error_type, message, kept_bytes):
     for name, value in fault.items():
         assert hasattr(hub, name)
         setattr(hub, name, value)
     with pytest.raises(errors.ExoError, match=message) as caught:
-        fetch(retry_policy=patience_for(fault))
+        fetch(retry_policy=select_retry_policy(fault))
     assert type(caught.value) is error_type
     assert caught.value.details["permanent"] is (error_type is not errors.UnavailableError)
     assert "\n" not in caught.value.message
-    assert LARGE not in fetch.files()
+    assert WEIGHTS_FILE not in fetch.files()
     assert fetch.partial() == (None if kept_bytes is None else WEIGHTS[:kept_bytes])
-    assert len(hub.spans()) == {errors.AuthError: 1, errors.FailedError: 2}.get(error_type, 3), (
+    assert len(hub.requested_ranges()) == {errors.AuthError: 1, errors.FailedError: 2}.get(error_type, 3), (
         "wrong number of attempts"
     )
     messages = [caught.value.message, *caught.value.hints, *fetch.notes, *map(str, caught.value.details.values())]
@@ -240,9 +245,9 @@ def test_persistent_faults_fail_with_one_line_error(hub, fetch, fault, error_typ
     ],
 )
 def test_retry_after_is_honored_up_to_limit(hub, fetch, headers):
-    hub.fails, hub.headers = [429], headers
-    fetch(retry_policy=replace(QUICK, max_retry_after_seconds=0.1))
-    assert fetch.files() == NEEDED
+    hub.error_statuses, hub.headers = [429], headers
+    fetch(retry_policy=replace(FAST_RETRIES, max_retry_after_seconds=0.1))
+    assert fetch.files() == REQUIRED_FILES
     assert re.fullmatch(r"org/tiny: 127.0.0.1:\d+ returned HTTP 429; retrying in 0.1 s", *fetch.notes)
 
 
@@ -254,49 +259,49 @@ def test_disk_space_is_checked_before_download(hub, fetch, monkeypatch):
     ) as caught:
         fetch()
     assert (caught.value.code, caught.value.details["permanent"]) == ("no_space", True)
-    assert hub.spans() == []
+    assert hub.requested_ranges() == []
 
 
 def test_commit_stays_pinned_until_another_is_requested(hub, fetch):
     fetch.write_partial(WEIGHTS[:1000])
     hub.files = {**FILES, "config.json": b"{}", "tokenizer.json": b"[]"}
     fetch()
-    assert fetch.files() == NEEDED, "the original commit is resumed"
+    assert fetch.files() == REQUIRED_FILES, "the original commit is resumed"
     hub.commit = "d" * 40
-    hub.asked.clear()
+    hub.requests.clear()
     fetch(f"org/tiny@{hub.commit}")
-    assert fetch.files() == {**NEEDED, "config.json": b"{}", "tokenizer.json": b"[]"}
-    assert hub.spans() == [], "the same weights are not fetched again"
+    assert fetch.files() == {**REQUIRED_FILES, "config.json": b"{}", "tokenizer.json": b"[]"}
+    assert hub.requested_ranges() == [], "the same weights are not fetched again"
     assert read_manifest(fetch.folder).commit == hub.commit
 
 
 def test_weights_from_previous_commit_are_deleted(hub, fetch):
     fetch()
-    parts = {f"model-0000{number}-of-00002.safetensors": safetensors(100, number) for number in (1, 2)}
+    parts = {f"model-0000{number}-of-00002.safetensors": make_safetensors(100, number) for number in (1, 2)}
     index = {"weight_map": {"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}}
     new = {**parts, "model.safetensors.index.json": str(index).replace("'", '"').encode()}
     hub.files, hub.commit = {**FILES, **new}, "d" * 40
     fetch(f"org/tiny@{hub.commit}")
-    assert fetch.files() == {**{name: text for name, text in NEEDED.items() if name != LARGE}, **new}
+    assert fetch.files() == {**{name: text for name, text in REQUIRED_FILES.items() if name != WEIGHTS_FILE}, **new}
 
 
 def test_files_in_other_directories_are_reused(hub, fetch, tmp_path):
     other = tmp_path / "elsewhere"
     other.mkdir()
-    (other / LARGE).write_bytes(WEIGHTS)
+    (other / WEIGHTS_FILE).write_bytes(WEIGHTS)
     (other / "tokenizer.json").write_bytes(b"[]")
     fetch(copies=[tmp_path / "nowhere", other])
-    assert fetch.files() == NEEDED
-    assert hub.spans() == []
+    assert fetch.files() == REQUIRED_FILES
+    assert hub.requested_ranges() == []
 
 
 def test_manually_copied_files_are_kept_if_valid(hub, fetch):
     fetch.folder.mkdir()
-    (fetch.folder / LARGE).write_bytes(WEIGHTS)
+    (fetch.folder / WEIGHTS_FILE).write_bytes(WEIGHTS)
     (fetch.folder / "tokenizer.json").write_bytes(b"[]")
     fetch()
-    assert fetch.files() == NEEDED
-    assert hub.spans() == []
+    assert fetch.files() == REQUIRED_FILES
+    assert hub.requested_ranges() == []
 
 
 def test_download_never_writes_through_symlinks(hub, fetch, tmp_path):
@@ -307,7 +312,7 @@ def test_download_never_writes_through_symlinks(hub, fetch, tmp_path):
         fetch()
     fetch.folder.unlink()
     fetch.write_partial(b"")
-    for name in (f".{LARGE}.partial", ".lock"):
+    for name in (f".{WEIGHTS_FILE}.partial", ".lock"):
         (fetch.folder / name).unlink()
         (fetch.folder / name).symlink_to(tmp_path / "precious")
         with pytest.raises(OSError, match="symbolic links") as caught:
@@ -317,16 +322,16 @@ def test_download_never_writes_through_symlinks(hub, fetch, tmp_path):
     (fetch.folder / "config.json").unlink()
     (fetch.folder / "config.json").symlink_to(tmp_path / "precious")
     fetch()
-    assert fetch.files() == NEEDED
+    assert fetch.files() == REQUIRED_FILES
     assert (tmp_path / "precious").read_bytes() == b"precious"
     assert not any((tmp_path / "outside").iterdir())
 
 
 def test_card_metadata_needs_no_weight_download(hub):
-    hub.fails = [500] * 99
-    metadata = fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
+    hub.error_statuses = [500] * 99
+    metadata = fetch_card_metadata(HubEndpoint(hub.url, None, FAST_RETRIES, print), "org/tiny")
     assert metadata == {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit, "own_code": False}
-    assert hub.spans() == []
+    assert hub.requested_ranges() == []
 
 
 @pytest.mark.parametrize(
@@ -334,7 +339,7 @@ def test_card_metadata_needs_no_weight_download(hub):
     [
         ({"config.json": b"{}", "pytorch_model.bin": b"x"}, "no safetensors weights"),
         ({"config.json": b"{}", "consolidated.safetensors": b"x"}, "no safetensors weights"),
-        ({LARGE: b"x"}, "no safetensors weights"),
+        ({WEIGHTS_FILE: b"x"}, "no safetensors weights"),
         (
             {
                 **FILES,
@@ -350,7 +355,7 @@ def test_card_metadata_needs_no_weight_download(hub):
 def test_unusable_repository_fails_permanently(hub, files, message):
     hub.files = files
     with pytest.raises(errors.ExoError, match=message) as caught:
-        fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, print), "org/tiny")
+        fetch_card_metadata(HubEndpoint(hub.url, None, FAST_RETRIES, print), "org/tiny")
     assert caught.value.details["permanent"] is True
 
 
@@ -368,10 +373,10 @@ def test_unusable_repository_fails_permanently(hub, files, message):
 def test_http_status_maps_to_error_type(hub, status, error_type, message):
     hub.status = status
     with pytest.raises(errors.ExoError, match=message) as caught:
-        fetch_card_metadata(HubEndpoint(hub.url, None, QUICK, lambda _: None), "org/tiny")
+        fetch_card_metadata(HubEndpoint(hub.url, None, FAST_RETRIES, lambda _: None), "org/tiny")
     assert type(caught.value) is error_type
     assert caught.value.hints or status == 418
-    assert len(hub.asked) == (QUICK.max_attempts if error_type is errors.UnavailableError else 1)
+    assert len(hub.requests) == (FAST_RETRIES.max_attempts if error_type is errors.UnavailableError else 1)
 
 
 @pytest.mark.parametrize(
@@ -389,14 +394,14 @@ def test_http_status_maps_to_error_type(hub, status, error_type, message):
 )
 def test_invalid_endpoint_or_token_is_rejected_without_leaking_secrets(address, token):
     with pytest.raises(errors.UsageError, match=r"HF_ENDPOINT|the hub token") as caught:
-        HubEndpoint(address, token, QUICK, print)
+        HubEndpoint(address, token, FAST_RETRIES, print)
     assert "sec" not in caught.value.message
 
 
 # Download subprocess
 
 
-def start(hub, folder, *wrapper, stdout=subprocess.DEVNULL):
+def start_download(hub, folder, *wrapper, stdout=subprocess.DEVNULL):
     """Start the hub subprocess as a node does, optionally under a wrapper command."""
     command = [
         *wrapper,
@@ -413,24 +418,24 @@ def start(hub, folder, *wrapper, stdout=subprocess.DEVNULL):
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, env=environment)
 
 
-def last_word(process):
+def read_last_message(process):
     with process:
         return json.loads(list(process.stdout)[-1])
 
 
 def test_file_size_limit_fails_permanently_and_keeps_partial_download(hub, fetch):
     limit = ("sh", "-c", 'ulimit -f 1000 && exec "$@"', "sh")
-    error = last_word(start(hub, fetch.folder, *limit, stdout=subprocess.PIPE))["error"]
+    error = read_last_message(start_download(hub, fetch.folder, *limit, stdout=subprocess.PIPE))["error"]
     assert re.fullmatch(r"not enough disk space for org/tiny in /.*: File too large", error["message"])
     assert (error["code"], error["details"]["permanent"]) == ("no_space", True)
     assert fetch.partial() == WEIGHTS[: 1000 * 512]
-    assert len(hub.spans()) == 1
+    assert len(hub.requested_ranges()) == 1
     fetch()
-    assert fetch.files() == NEEDED
-    assert hub.spans()[1:] == ["bytes=512000-"]
+    assert fetch.files() == REQUIRED_FILES
+    assert hub.requested_ranges()[1:] == ["bytes=512000-"]
 
 
-SMALL_DISK = """
+SMALL_DISK_SCRIPT = """
 mount -t tmpfs -o size=$1 none "$2" || exit 99
 (until [ -s "$2/.model.safetensors.partial" ]; do sleep 0.01; done; cat /dev/zero >"$2/other") 2>/dev/null &
 shift 2
@@ -444,50 +449,60 @@ kill $! 2>/dev/null
     ("size", "message"), [("600k", r"needs \d+ more bytes, \d+ available"), ("4m", "No space left.*")]
 )
 def test_full_disk_fails_without_retry(hub, fetch, size, message):
-    hub.slowness_seconds = 0.1
+    hub.chunk_delay_seconds = 0.1
     fetch.folder.mkdir()
-    unshare_command = ("unshare", "--map-root-user", "--mount", "sh", "-c", SMALL_DISK, "sh", size, str(fetch.folder))
-    with start(hub, fetch.folder, *unshare_command, stdout=subprocess.PIPE) as process:
+    unshare_command = (
+        "unshare",
+        "--map-root-user",
+        "--mount",
+        "sh",
+        "-c",
+        SMALL_DISK_SCRIPT,
+        "sh",
+        size,
+        str(fetch.folder),
+    )
+    with start_download(hub, fetch.folder, *unshare_command, stdout=subprocess.PIPE) as process:
         lines = list(process.stdout)
     if not lines:
         pytest.skip("not run: needs permission to mount a tmpfs")
     error = json.loads(lines[-1])["error"]
     assert re.fullmatch(f"not enough disk space for org/tiny in /.*: {message}", error["message"])
     assert (error["code"], error["details"]["permanent"]) == ("no_space", True)
-    assert len(hub.spans()) == (size == "4m"), "expected no retries"
+    assert len(hub.requested_ranges()) == (size == "4m"), "expected no retries"
 
 
 @pytest.mark.parametrize(("kills", "min_offsets"), [(4, 0), pytest.param(100, 10, marks=pytest.mark.long)])
 def test_killed_download_resumes_without_corrupt_files(hub, fetch, kills, min_offsets):
     rng = random.Random(kills)
-    hub.slowness_seconds = 0.002
+    hub.chunk_delay_seconds = 0.002
 
-    def steps():
-        return len(hub.asked) + hub.served_bytes // (1 << 16)
+    def count_steps():
+        return len(hub.requests) + hub.served_bytes // (1 << 16)
 
     n_completed = 0
     while kills or not n_completed:
-        with start(hub, fetch.folder) as process:
-            last = steps() + rng.randint(1, 22)
-            while process.poll() is None and (not kills or steps() < last):
+        with start_download(hub, fetch.folder) as process:
+            last = count_steps() + rng.randint(1, 22)
+            while process.poll() is None and (not kills or count_steps() < last):
                 time.sleep(0.001)
             if process.returncode is None:
                 time.sleep(rng.uniform(0, 0.005))
                 process.kill()
                 kills -= 1
         if process.returncode == 0:
-            assert fetch.files() == NEEDED
+            assert fetch.files() == REQUIRED_FILES
             n_completed += 1
             shutil.rmtree(fetch.folder)
         else:
             assert process.returncode == -signal.SIGKILL
-            assert fetch.files().items() <= NEEDED.items()
-    assert len(set(hub.spans())) > min_offsets, "too few distinct resume offsets"
+            assert fetch.files().items() <= REQUIRED_FILES.items()
+    assert len(set(hub.requested_ranges())) > min_offsets, "too few distinct resume offsets"
 
 
 def test_download_subprocess_exits_with_parent(hub, fetch):
-    hub.stalls = 1000
-    with start(hub, fetch.folder) as process:
+    hub.stall_at = 1000
+    with start_download(hub, fetch.folder) as process:
         while not hub.served_bytes:
             assert process.poll() is None
         process.stdin.close()
@@ -506,14 +521,14 @@ def test_search_sanitizes_query_and_validates_response():
         {"id": "org/a", "downloads": 7, "gated": "auto", "safetensors": tensors},
         {"id": "org/b", "downloads": "many", "safetensors": {"parameters": {"F32": "x"}}},
     ]
-    with running(Hub(found=response)) as hub:
-        endpoint = HubEndpoint(hub.url, None, QUICK, print)
+    with serve_hub(FakeHub(search_results=response)) as hub:
+        endpoint = HubEndpoint(hub.url, None, FAST_RETRIES, print)
         assert search_models(endpoint, "qwen3 8b&limit=9 %2e")["models"] == [
             {"repository": "org/a", "bytes": 421, "downloads": 7, "gated": True},
             {"repository": "org/b", "bytes": None, "downloads": None, "gated": False},
         ]
-        assert "filter=mlx&search=qwen3%208b%20limit%209%202e&sort" in hub.asked[0].path
+        assert "filter=mlx&search=qwen3%208b%20limit%209%202e&sort" in hub.requests[0].path
         for malformed in (None, {"error": "no"}, [{"name": "a"}], ["a"]):
-            hub.found = malformed
+            hub.search_results = malformed
             with pytest.raises(errors.BadDataError, match="does not support search"):
                 search_models(endpoint, "a")

@@ -9,40 +9,42 @@ from exo_cli.engine.core.protocol.messages import LogBatch
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 
-_INSTANCE = re.compile(r"\bi-[a-z0-9]{12}\b")
-_CLUSTER = re.compile(r"\bc-[a-z0-9]{12}\b")
-_QUIET = {"Pulse", "Heartbeat"}
+_INSTANCE_ID = re.compile(r"\bi-[a-z0-9]{12}\b")
+_CLUSTER_ID = re.compile(r"\bc-[a-z0-9]{12}\b")
+_HEARTBEAT_TYPES = {"Pulse", "Heartbeat"}
 
 
-class Words:
+class TranscriptFormatter:
     """Formats effects and states, aliasing generated instance IDs as i1, i2 and so on."""
 
     def __init__(self) -> None:
-        self._names: dict[str, str] = {}
+        self._aliases: dict[str, str] = {}
 
-    def meant(self, text: str) -> str:
+    def expand_id(self, short_id: str) -> str:
         """Return the full ID for an instance alias (i1) or a runner alias (i1-0)."""
-        full_ids = {short: long for long, short in self._names.items()}
-        alias, dash, rank = text.partition("-")
+        full_ids = {short: long for long, short in self._aliases.items()}
+        alias, dash, rank = short_id.partition("-")
         return full_ids.get(alias, alias) + dash + rank
 
-    def short(self, text: str) -> str:
+    def shorten_ids(self, text: str) -> str:
         """Replace the instance and cluster IDs in `text` with their aliases."""
 
-        def name(found: re.Match[str]) -> str:
-            return self._names.setdefault(found[0], f"i{len(self._names) + 1}")
+        def assign_alias(match: re.Match[str]) -> str:
+            return self._aliases.setdefault(match[0], f"i{len(self._aliases) + 1}")
 
-        return _CLUSTER.sub("c-1", _INSTANCE.sub(name, text))
+        return _CLUSTER_ID.sub("c-1", _INSTANCE_ID.sub(assign_alias, text))
 
-    def effects(self, who: str, effects: Effects) -> list[str]:
+    def format_effects(self, node_name: str, effects: Effects) -> list[str]:
         """Return one line per effect, in execution order."""
         lines = [
-            f"journal {entry.kind}{self._fields(entry.fields)}" for entry in effects.journal if entry.kind != "dropped"
+            f"journal {entry.kind}{self._format_fields(entry.fields)}"
+            for entry in effects.journal
+            if entry.kind != "dropped"
         ]
         if effects.reset_log is not None:
             lines.append(f"reset log at {effects.reset_log.base_index}")
-        lines += [f"append {entry.index}.{entry.term} {event(entry.event)}" for entry in effects.records]
-        lines += [text for entry in effects.messages if (text := _send(entry))]
+        lines += [f"append {entry.index}.{entry.term} {format_event(entry.event)}" for entry in effects.records]
+        lines += [text for entry in effects.messages if (text := _format_send(entry))]
         for action in effects.actions:
             if isinstance(action, EndTask):
                 lines.append(f"action EndTask {action.task_id} {action.code}: {action.error}")
@@ -57,14 +59,14 @@ class Words:
             lines.append(f"response {response.reply_to} {text}{rejection}")
         if effects.stop is not None:
             lines.append(f"stop {effects.stop.reason}")
-        return [self.short(f"{who} {entry}") for entry in lines]
+        return [self.shorten_ids(f"{node_name} {entry}") for entry in lines]
 
-    def _fields(self, fields: dict[str, object]) -> str:
+    def _format_fields(self, fields: dict[str, object]) -> str:
         return "".join(f" {value}" for value in fields.values())
 
-    def state(self, state: State) -> list[str]:
+    def format_state(self, state: State) -> list[str]:
         lines = [f"index {state.index} term {state.term} master {state.master} nodes {' '.join(state.nodes)}"]
-        lines += [f"instance {_instance(entry)}" for entry in state.instances.values()]
+        lines += [f"instance {_format_instance(entry)}" for entry in state.instances.values()]
         lines += [f"runner {name} {entry.status.type}@{entry.attempt}" for name, entry in state.runners.items()]
         lines += [
             f"failures {name} {entry.count}{' terminal' * entry.terminal}" for name, entry in state.failures.items()
@@ -72,34 +74,36 @@ class Words:
         lines += [f"task {name} {entry.task_status}" for name, entry in state.tasks.items()]
         for node_id, models in state.downloads.items():
             lines += [f"download {node_id} {entry.model_id} {entry.kind}" for entry in models.values()]
-        return [self.short(f"  {entry}") for entry in lines]
+        return [self.shorten_ids(f"  {entry}") for entry in lines]
 
 
-def event(told: Event) -> str:
-    match told:
+def format_event(log_event: Event) -> str:
+    match log_event:
         case InstanceCreated():
-            return f"InstanceCreated {_instance(told.instance)}"
+            return f"InstanceCreated {_format_instance(log_event.instance)}"
         case RunnerStatusUpdated():
-            return f"{told.runner_id} {told.runner_status.type}@{told.attempt}"
+            return f"{log_event.runner_id} {log_event.runner_status.type}@{log_event.attempt}"
         case NodeDownloadProgress():
-            progress = told.download_progress
+            progress = log_event.download_progress
             return f"download {progress.node_id} {progress.model_id} {progress.kind}"
         case _:
             names = ("instance_id", "task_id", "node_id", "master", "task_status", "reason", "incarnation", "voters")
-            return " ".join([told.type, *(str(getattr(told, name)) for name in names if hasattr(told, name))])
+            return " ".join(
+                [log_event.type, *(str(getattr(log_event, name)) for name in names if hasattr(log_event, name))]
+            )
 
 
-def _instance(instance: Instance) -> str:
+def _format_instance(instance: Instance) -> str:
     shards = " ".join(f"{shard.node_id}:{shard.start_layer}-{shard.end_layer}" for shard in instance.shards)
     return f"{instance.instance_id} {instance.model_card.model_id} {shards}"
 
 
-def _send(send: object) -> str | None:
+def _format_send(send: object) -> str | None:
     match send:
         case Publish() if isinstance(send.message, LogBatch):
             indexes = [getattr(decode_line(line.encode()), "index", None) for line in send.message.lines]
             return f"publish {indexes[0]} to {indexes[-1]}"
-        case Publish() if send.message.type not in _QUIET:
+        case Publish() if send.message.type not in _HEARTBEAT_TYPES:
             return f"publish {send.message.type}"
         case SendRequest():
             return f"request {send.address.partition(':')[0]} {send.message.type}"

@@ -45,15 +45,24 @@ from exo_cli.engine.core.protocol.messages import GetLogTail, LogBatch, LogTail
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.engine.core.consensus.scenarios.formatting import Words
-from tests.support.builders import MIB, a_card, a_download, a_node, a_status, a_task, a_wish, at
+from tests.engine.core.consensus.scenarios.formatting import TranscriptFormatter
+from tests.support.builders import (
+    MIB,
+    make_card,
+    make_download,
+    make_node_facts,
+    make_place_command,
+    make_status,
+    make_task,
+    wall_time,
+)
 
 TICK_SECONDS = 0.5
-CARDS = {"tiny": 10, "big": 400}
+LAYER_MIB_BY_MODEL = {"tiny": 10, "big": 400}
 
 
 @dataclass
-class Actor:
+class ScenarioNode:
     """A node whose log survives restarts. `replica` is None while the node is down."""
 
     name: str
@@ -62,34 +71,34 @@ class Actor:
     records: list[Record] = field(default_factory=list)
     incarnation: int = 0
     replica: Replica | None = None
-    is_full: bool = False
+    disk_full: bool = False
     node_id: str = ""
 
     @property
     def base_index(self) -> int:
         return self.header.base_index if self.header else -1
 
-    def fold(self) -> State:
+    def replay_log(self) -> State:
         state = load(self.header.state) if self.header else State()
         for record in self.records:
             apply(state, record)
         return state
 
 
-class Stage:
+class ScenarioCluster:
     """A set of replicas driven by scenario commands."""
 
     def __init__(self) -> None:
-        self.actors: dict[str, Actor] = {}
+        self.nodes: dict[str, ScenarioNode] = {}
         self.now = 0.0
         self.lines: list[str] = []
-        self.words = Words()
-        self._cut: set[str] = set()
-        self._follows: dict[tuple[str, str], list[str]] = {}
-        self._mail: deque[tuple[str, str, Input]] = deque()
-        self._commands = 0
+        self.formatter = TranscriptFormatter()
+        self._isolated: set[str] = set()
+        self._subscribers: dict[tuple[str, str], list[str]] = {}
+        self._message_queue: deque[tuple[str, str, Input]] = deque()
+        self._command_count = 0
 
-    def do(self, line: str) -> list[str]:
+    def execute(self, line: str) -> list[str]:
         """Run one command, deliver all resulting messages and return the output lines."""
         verb, *args = line.split()
         self.lines = []
@@ -101,60 +110,60 @@ class Stage:
 
     def do_start(self, name: str, *seeds: str) -> None:
         """start NODE [SEED...]: start a replica from the node's stored log."""
-        node = self.actors.setdefault(name, Actor(name, tuple(f"{peer}:7101" for peer in seeds)))
+        node = self.nodes.setdefault(name, ScenarioNode(name, tuple(f"{peer}:7101" for peer in seeds)))
         node.incarnation += 1
-        facts = a_node(name, memory_bytes=2048 * MIB)
+        facts = make_node_facts(name, memory_bytes=2048 * MIB)
         node.replica = Replica(
-            node.node_id or name, node.incarnation, f"{name}:7101", facts, node.fold(), "1", node.seeds
+            node.node_id or name, node.incarnation, f"{name}:7101", facts, node.replay_log(), "1", node.seeds
         )
-        self._carry_out(node, node.replica.start(self._time()))
+        self._execute_effects(node, node.replica.start(self._read_clock()))
 
     def do_clone(self, name: str, clone_name: str, *seeds: str) -> None:
         """clone NODE CLONE [SEED...]: copy a node's ID and log, and start the copy at another address."""
-        node = self.actors[name]
+        node = self.nodes[name]
         addresses = tuple(f"{peer}:7101" for peer in seeds)
-        self.actors[clone_name] = Actor(
+        self.nodes[clone_name] = ScenarioNode(
             clone_name, addresses, node.header, list(node.records), node.incarnation, node_id=name
         )
         self.do_start(clone_name)
 
     def do_discover(self, name: str, *peers: str) -> None:
         """discover NODE [PEER...]: deliver discovery beacons from peers that share the cluster secret."""
-        self._step(self.actors[name], PeersDiscovered(tuple(f"{peer}:7101" for peer in peers)))
+        self._step(self.nodes[name], PeersDiscovered(tuple(f"{peer}:7101" for peer in peers)))
 
     def do_restore_peers(self, name: str, *peers: str) -> None:
         """restore_peers NODE PEER...: deliver peer addresses as if loaded from disk."""
-        self._step(self.actors[name], PeersRestored(tuple(f"{peer}:7101" for peer in peers)))
+        self._step(self.nodes[name], PeersRestored(tuple(f"{peer}:7101" for peer in peers)))
 
     def do_kill(self, name: str) -> None:
         """kill NODE: stop the replica without cleanup, like SIGKILL."""
-        self.actors[name].replica = None
-        for subscribers in self._follows.values():
+        self.nodes[name].replica = None
+        for subscribers in self._subscribers.values():
             if name in subscribers:
                 subscribers.remove(name)
 
     def do_isolate(self, name: str) -> None:
         """isolate NODE: drop all messages to and from the node."""
-        self._cut.add(name)
+        self._isolated.add(name)
 
     def do_heal(self, name: str) -> None:
         """heal NODE: reconnect an isolated node."""
-        self._cut.discard(name)
+        self._isolated.discard(name)
 
     def do_fill_disk(self, name: str) -> None:
         """fill_disk NODE: make log appends fail."""
-        self.actors[name].is_full = True
+        self.nodes[name].disk_full = True
 
     def do_free_disk(self, name: str) -> None:
         """free_disk NODE: make log appends succeed again."""
-        self.actors[name].is_full = False
+        self.nodes[name].disk_full = False
 
     def do_tick(self, seconds: str) -> None:
         """tick SECONDS: advance the clock, ticking every node in turn."""
         until = self.now + float(seconds)
         while self.now < until:
             self.now += TICK_SECONDS
-            for node in self.actors.values():
+            for node in self.nodes.values():
                 self._step(node, Tick())
             self._deliver()
 
@@ -162,162 +171,166 @@ class Stage:
 
     def do_place(self, name: str, model: str, min_nodes: str = "1") -> None:
         """place NODE MODEL [MIN_NODES]: submit PlaceInstance through the node."""
-        card = a_card(model, layer_bytes=CARDS.get(model, 10) * MIB)
-        self._wish(name, a_wish(card, min_nodes=int(min_nodes), new=True))
+        card = make_card(model, layer_bytes=LAYER_MIB_BY_MODEL.get(model, 10) * MIB)
+        self._submit(name, make_place_command(card, min_nodes=int(min_nodes), new=True))
 
     def do_delete(self, name: str, instance: str) -> None:
         """delete NODE INSTANCE: submit DeleteInstance through the node."""
-        self._wish(name, DeleteInstance(instance_id=self.words.meant(instance)))
+        self._submit(name, DeleteInstance(instance_id=self.formatter.expand_id(instance)))
 
     def do_restart(self, name: str, instance: str) -> None:
         """restart NODE INSTANCE: submit RestartInstance through the node."""
-        self._wish(name, RestartInstance(instance_id=self.words.meant(instance)))
+        self._submit(name, RestartInstance(instance_id=self.formatter.expand_id(instance)))
 
     def do_forget(self, name: str, runner: str) -> None:
         """forget NODE RUNNER: submit ForgetRunner through the node."""
-        self._wish(name, ForgetRunner(runner_id=self.words.meant(runner)))
+        self._submit(name, ForgetRunner(runner_id=self.formatter.expand_id(runner)))
 
     def do_delayed_report(self, name: str, runner: str, attempt: str, status: str) -> None:
         """delayed_report NODE RUNNER ATTEMPT STATUS: submit a runner report, bypassing the reconciler."""
         report = ReportRunner(
-            node_id=name, runner_id=self.words.meant(runner), attempt=int(attempt), status=a_status(status)
+            node_id=name, runner_id=self.formatter.expand_id(runner), attempt=int(attempt), status=make_status(status)
         )
-        self._wish(name, report)
+        self._submit(name, report)
 
     def do_retry(self, name: str) -> None:
         """retry NODE: resubmit the last command with the same command ID."""
-        self._step(self.actors[name], CommandSubmitted(self._last, f"c{self._commands}"))
+        self._step(self.nodes[name], CommandSubmitted(self._last_submission, f"c{self._command_count}"))
 
-    def _wish(self, name: str, command: Command) -> None:
-        self._commands += 1
-        command_id = f"c{self._commands}"
-        self._last = Submission(command_id=command_id, by=By(node=name, client="script"), command=command)
-        self._step(self.actors[name], CommandSubmitted(self._last, command_id))
+    def _submit(self, name: str, command: Command) -> None:
+        self._command_count += 1
+        command_id = f"c{self._command_count}"
+        self._last_submission = Submission(command_id=command_id, by=By(node=name, client="script"), command=command)
+        self._step(self.nodes[name], CommandSubmitted(self._last_submission, command_id))
 
     # Runners, downloads and tasks
 
     def do_runner(self, runner: str, *statuses: str) -> None:
         """runner RUNNER STATUS...: report each status from the runner process, in order."""
-        runner_id = self.words.meant(runner)
+        runner_id = self.formatter.expand_id(runner)
         node = next(
-            candidate for candidate in self.actors.values() if candidate.replica and runner_id in _local(candidate)
+            candidate
+            for candidate in self.nodes.values()
+            if candidate.replica and runner_id in _local_runners(candidate)
         )
         for status in statuses:
             fields = {"error_message": "boom", "phase": "RunnerLoading"} if status == "Failed" else {}
             if status == "Idle":
                 fields = {"ring_endpoint": f"{node.name}:9000"}
-            attempt = _local(node)[runner_id].attempt
-            self._step(node, RunnerChanged(runner_id, attempt, a_status(status, **fields)))
+            attempt = _local_runners(node)[runner_id].attempt
+            self._step(node, RunnerChanged(runner_id, attempt, make_status(status, **fields)))
 
     def do_download(self, name: str, model: str, kind: str) -> None:
         """download NODE MODEL KIND: report download progress, e.g. Completed or Failed."""
         error = "no route to host" if kind == "Failed" else None
-        self._step(self.actors[name], DownloadChanged(a_download(name, model, kind, error_message=error)))
+        self._step(self.nodes[name], DownloadChanged(make_download(name, model, kind, error_message=error)))
 
     def do_chat(self, name: str, task: str, instance: str) -> None:
         """chat NODE TASK INSTANCE: admit a generation task on the rank 0 node."""
-        new_task = a_task(task, self.words.meant(instance))
-        self._step(self.actors[name], TaskAdmitted(new_task, is_owner=True))
+        new_task = make_task(task, self.formatter.expand_id(instance))
+        self._step(self.nodes[name], TaskAdmitted(new_task, is_owner=True))
 
     def do_finish(self, name: str, task: str, status: str) -> None:
         """finish NODE TASK STATUS: end a task's stream with the given status."""
-        replica = self.actors[name].replica
+        replica = self.nodes[name].replica
         assert replica is not None
         finished_task = replica.reconciler.admitted_tasks[task].task.model_copy(
             update={"task_status": TaskStatus(status), "tokens": 3}
         )
-        self._step(self.actors[name], TaskEnded(finished_task))
+        self._step(self.nodes[name], TaskEnded(finished_task))
 
     def do_state(self, name: str) -> None:
         """state NODE: print the node's copy of the cluster state."""
-        replica = self.actors[name].replica
+        replica = self.nodes[name].replica
         assert replica is not None
-        self.lines += self.words.state(replica.state)
+        self.lines += self.formatter.format_state(replica.state)
 
     # Effect execution
 
-    def _time(self) -> Now:
-        return Now(self.now, at(self.now))
+    def _read_clock(self) -> Now:
+        return Now(self.now, wall_time(self.now))
 
-    def _step(self, actor: Actor, given: Input) -> None:
-        if actor.replica is not None:
-            self._carry_out(actor, actor.replica.step(given, self._time()))
+    def _step(self, node: ScenarioNode, replica_input: Input) -> None:
+        if node.replica is not None:
+            self._execute_effects(node, node.replica.step(replica_input, self._read_clock()))
 
-    def _carry_out(self, actor: Actor, first: Effects) -> None:
-        pending = deque([first])
+    def _execute_effects(self, node: ScenarioNode, initial_effects: Effects) -> None:
+        pending = deque([initial_effects])
         while pending:
             effects = pending.popleft()
-            self.lines += self.words.effects(actor.name, effects)
+            self.lines += self.formatter.format_effects(node.name, effects)
             if effects.reset_log is not None:
-                actor.header, actor.records = effects.reset_log, []
-            if effects.records and actor.replica is not None:
-                pending.append(actor.replica.step(self._append(actor, effects.records), self._time()))
+                node.header, node.records = effects.reset_log, []
+            if effects.records and node.replica is not None:
+                pending.append(node.replica.step(self._append(node, effects.records), self._read_clock()))
             for send in effects.messages:
-                self._send(actor, send)
+                self._send(node, send)
             for action in effects.actions:
                 if isinstance(action, EndTask):
-                    self.do_finish(actor.name, action.task_id, "Failed")
+                    self.do_finish(node.name, action.task_id, "Failed")
 
-    def _append(self, actor: Actor, records: list[Record]) -> Appended | AppendFailed:
-        if actor.is_full:
+    def _append(self, node: ScenarioNode, records: list[Record]) -> Appended | AppendFailed:
+        if node.disk_full:
             return AppendFailed("no space left on device")
-        actor.records += records
+        node.records += records
         return Appended(records[-1].index)
 
-    def _send(self, actor: Actor, send: Publish | SendRequest | SendResponse | Subscribe) -> None:
-        assert actor.replica is not None
+    def _send(self, node: ScenarioNode, send: Publish | SendRequest | SendResponse | Subscribe) -> None:
+        assert node.replica is not None
         match send:
             case Subscribe():
-                subscribers = self._follows.setdefault((send.address.partition(":")[0], send.topic), [])
-                if send.enabled and actor.name not in subscribers:
-                    subscribers.append(actor.name)
-                if not send.enabled and actor.name in subscribers:
-                    subscribers.remove(actor.name)
+                subscribers = self._subscribers.setdefault((send.address.partition(":")[0], send.topic), [])
+                if send.enabled and node.name not in subscribers:
+                    subscribers.append(node.name)
+                if not send.enabled and node.name in subscribers:
+                    subscribers.remove(node.name)
             case Publish():
-                envelope = actor.replica.build_envelope(send.message)
-                for name in self._follows.get((actor.name, send.topic), []):
-                    self._post(actor.name, name, MessageReceived(envelope))
+                envelope = node.replica.build_envelope(send.message)
+                for name in self._subscribers.get((node.name, send.topic), []):
+                    self._enqueue(node.name, name, MessageReceived(envelope))
             case SendRequest():
                 name = send.address.partition(":")[0]
                 received = RequestReceived(
-                    actor.replica.build_envelope(send.message), (actor.name, send.request_id, send.message)
+                    node.replica.build_envelope(send.message), (node.name, send.request_id, send.message)
                 )
-                if not self._post(actor.name, name, received):
-                    self._mail.append(
-                        (actor.name, actor.name, ResponseReceived(send.request_id, None, "connection refused"))
+                if not self._enqueue(node.name, name, received):
+                    self._message_queue.append(
+                        (node.name, node.name, ResponseReceived(send.request_id, None, "connection refused"))
                     )
             case SendResponse():
                 name, request_id, request = send.reply_to  # type: ignore[misc]
                 message = send.message
                 if isinstance(message, LogTail) and isinstance(request, GetLogTail):
-                    message = self._tail(actor, request, message)
-                self._post(actor.name, name, ResponseReceived(request_id, actor.replica.build_envelope(message)))
+                    message = self._read_log_tail(node, request, message)
+                self._enqueue(node.name, name, ResponseReceived(request_id, node.replica.build_envelope(message)))
 
-    def _tail(self, actor: Actor, asked: GetLogTail, tail: LogTail) -> LogTail:
-        terms = {record.index: record.term for record in actor.records}
-        terms |= {actor.header.base_index: actor.header.base_term} if actor.header is not None else {-1: 0}
-        if terms.get(asked.first_index - 1) != asked.previous_term:
+    def _read_log_tail(self, node: ScenarioNode, request: GetLogTail, tail: LogTail) -> LogTail:
+        terms = {record.index: record.term for record in node.records}
+        terms |= {node.header.base_index: node.header.base_term} if node.header is not None else {-1: 0}
+        if terms.get(request.first_index - 1) != request.previous_term:
             return tail.model_copy(update={"snapshot_needed": True})
         lines = [
-            encode_record(record).decode().rstrip("\n") for record in actor.records if record.index >= asked.first_index
+            encode_record(record).decode().rstrip("\n")
+            for record in node.records
+            if record.index >= request.first_index
         ]
         return tail.model_copy(update={"lines": tuple(lines)})
 
-    def _post(self, source: str, target: str, given: Input) -> bool:
-        is_running = target in self.actors and self.actors[target].replica is not None
-        if not is_running or source in self._cut or target in self._cut:
-            if isinstance(given, MessageReceived) and isinstance(given.envelope.body, LogBatch):
+    def _enqueue(self, source: str, target: str, replica_input: Input) -> bool:
+        is_running = target in self.nodes and self.nodes[target].replica is not None
+        if not is_running or source in self._isolated or target in self._isolated:
+            if isinstance(replica_input, MessageReceived) and isinstance(replica_input.envelope.body, LogBatch):
                 self.lines.append(f"{target} missed batch from {source}")
             return False
-        self._mail.append((source, target, given))
+        self._message_queue.append((source, target, replica_input))
         return True
 
     def _deliver(self) -> None:
-        while self._mail:
-            _, target, replica_input = self._mail.popleft()
-            self._step(self.actors[target], replica_input)
+        while self._message_queue:
+            _, target, replica_input = self._message_queue.popleft()
+            self._step(self.nodes[target], replica_input)
 
 
-def _local(actor: Actor) -> dict[str, object]:
-    assert actor.replica is not None
-    return actor.replica.reconciler.local.runners  # type: ignore[return-value]
+def _local_runners(node: ScenarioNode) -> dict[str, object]:
+    assert node.replica is not None
+    return node.replica.reconciler.local.runners  # type: ignore[return-value]

@@ -8,26 +8,26 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine.core.consensus.scenarios.harness import Stage
+from tests.engine.core.consensus.scenarios.harness import ScenarioCluster
 
-SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
+SCENARIO_FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
 
-def play(text: str) -> str:
+def run_scenario(text: str) -> str:
     """Run the scenario's commands and return its text with the output regenerated."""
-    cluster, output = Stage(), []
+    cluster, output = ScenarioCluster(), []
     for line in text.splitlines():
         if line.startswith("> "):
-            output += [line, *cluster.do(line[2:])]
+            output += [line, *cluster.execute(line[2:])]
         elif line.startswith("#") or not line:
             output.append(line)
     return "\n".join(output) + "\n"
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", SCENARIO_FILES, ids=lambda path: path.stem)
 def test_scenario_output_matches_file(path, request):
     expected = path.read_text()
-    actual = play(expected)
+    actual = run_scenario(expected)
     if request.config.getoption("--rewrite"):
         path.write_text(actual)
     else:
@@ -35,7 +35,7 @@ def test_scenario_output_matches_file(path, request):
 
 
 def test_core_scenarios_are_collected():
-    names = {path.stem for path in SCRIPTS}
+    names = {path.stem for path in SCENARIO_FILES}
     assert {
         "instance-placement",
         "instance-delete",
@@ -47,6 +47,8 @@ def test_core_scenarios_are_collected():
 
 
 def test_every_harness_command_is_used_by_a_scenario():
-    verbs = {name.removeprefix("do_") for name in vars(Stage) if name.startswith("do_")}
-    used = {line.split()[1] for path in SCRIPTS for line in path.read_text().splitlines() if line.startswith("> ")}
+    verbs = {name.removeprefix("do_") for name in vars(ScenarioCluster) if name.startswith("do_")}
+    used = {
+        line.split()[1] for path in SCENARIO_FILES for line in path.read_text().splitlines() if line.startswith("> ")
+    }
     assert used == verbs

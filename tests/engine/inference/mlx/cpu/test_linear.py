@@ -14,7 +14,7 @@ from tests.engine.inference.tiny_models import CONFIGS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")
 
-COMPUTE = """
+MATMUL_SCRIPT = """
 import copy, json
 import mlx.core as mx
 import mlx.nn as nn
@@ -67,40 +67,48 @@ for name, (dtype, quantization) in cases.items():
 """
 
 
-ODD = 1
+UNALIGNED_INDEX = 1
 """Index of the output that falls back to MLX because its input width is unaligned."""
 
 
 @pytest.fixture(scope="module")
-def said(tmp_path_factory):
+def outputs(tmp_path_factory):
     environment = {**os.environ, **blas_environment(tmp_path_factory.mktemp("cache"), 1)}
-    command = [sys.executable, "-P", "-c", COMPUTE]
+    command = [sys.executable, "-P", "-c", MATMUL_SCRIPT]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True, env=environment)
     return dict(map(json.loads, result.stdout.splitlines()))
 
 
-KINDS = ["float32", "float16", "bfloat16", *(f"{bits} bits" for bits in (2, 3, 4, 5, 6, 8)), "mxfp4", "nvfp4", "mxfp8"]
+WEIGHT_FORMATS = [
+    "float32",
+    "float16",
+    "bfloat16",
+    *(f"{bits} bits" for bits in (2, 3, 4, 5, 6, 8)),
+    "mxfp4",
+    "nvfp4",
+    "mxfp8",
+]
 
 
-@pytest.mark.parametrize("weight_format", KINDS)
-def test_matmul_kernels_match_float32(said, weight_format):
-    reference, optimized, _ = said[weight_format]
+@pytest.mark.parametrize("weight_format", WEIGHT_FORMATS)
+def test_matmul_kernels_match_float32(outputs, weight_format):
+    reference, optimized, _ = outputs[weight_format]
     for actual, expected in zip(itertools.chain(*optimized), itertools.chain(*reference), strict=True):
         assert actual[0] == expected[0]
         assert np.allclose(actual[1], expected[1], rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.parametrize("weight_format", KINDS)
-def test_matmul_is_bit_identical_across_thread_counts_and_small_batches(said, weight_format):
-    _, one_thread, two_threads = said[weight_format]
+@pytest.mark.parametrize("weight_format", WEIGHT_FORMATS)
+def test_matmul_is_bit_identical_across_thread_counts_and_small_batches(outputs, weight_format):
+    _, one_thread, two_threads = outputs[weight_format]
     assert one_thread == two_threads
     batched, unbatched = one_thread[:3], one_thread[5:8]
     for batch, single in zip(batched, unbatched, strict=True):
         for index, ((_, values), (_, first)) in enumerate(zip(batch, single, strict=True)):
-            assert index == ODD or values[: len(first)] == first
+            assert index == UNALIGNED_INDEX or values[: len(first)] == first
 
 
-FAMILIES = """
+ARCHITECTURES_SCRIPT = """
 import json, sys
 from pathlib import Path
 import mlx.core as mx
@@ -116,7 +124,7 @@ def logits(model):
 
 def max_error(name, quantized):
     path = Path(sys.argv[1]) / f"{name}-{quantized}"
-    write_model(path, name, packed=quantized, dtype="bfloat16", **WIDTHS)
+    write_model(path, name, quantized=quantized, dtype="bfloat16", **WIDTHS)
     spec = StageSpec(range(LAYERS))
     reference, stored = (
         load_model(open_model_directory(path, path), spec, Precision(float32, ""), print, lambda: False)
@@ -133,7 +141,7 @@ print(json.dumps([[name, quantized, max_error(name, quantized)] for name, quanti
 
 def test_stored_weights_match_float32_for_every_architecture(tmp_path):
     environment = {**os.environ, **blas_environment(tmp_path / "cache", 1)}
-    command = [sys.executable, "-c", FAMILIES, str(tmp_path)]
+    command = [sys.executable, "-c", ARCHITECTURES_SCRIPT, str(tmp_path)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, env=environment)
     assert result.returncode == 0, result.stderr
     errors = json.loads(result.stdout.splitlines()[-1])

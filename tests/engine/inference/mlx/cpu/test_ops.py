@@ -6,18 +6,18 @@ import pytest
 
 from exo_cli.engine.inference.mlx.cpu import ops
 
-HEADS, WIDTH, SCALE = 6, 8, 0.35
-CLOSE = 2e-6
+HEADS, HEAD_DIM, SCALE = 6, 8, 0.35
+TOLERANCE = 2e-6
 
 
-def numbers(*shape, seed=0):
+def make_random_array(*shape, seed=0):
     return mx.random.normal(shape, key=mx.random.key(seed))
 
 
-def padded(rows, length, known):
+def make_padded_mask(rows, length, kv_len):
     """Return a causal mask in which row `i` has `i` positions of left padding."""
-    causal = mx.arange(known - length, known)[:, None] >= mx.arange(known)
-    return causal & (mx.arange(known) >= mx.arange(rows)[:, None, None, None])
+    causal = mx.arange(kv_len - length, kv_len)[:, None] >= mx.arange(kv_len)
+    return causal & (mx.arange(kv_len) >= mx.arange(rows)[:, None, None, None])
 
 
 @pytest.mark.parametrize("n_kv_heads", [1, 2, 6])
@@ -25,20 +25,22 @@ def padded(rows, length, known):
 @pytest.mark.parametrize("mask", [None, "causal", "padded", "additive"])
 def test_attention_matches_mlx(n_kv_heads, length, kv_len, mask):
     if mask == "padded":
-        mask = padded(2, length, kv_len)
+        mask = make_padded_mask(2, length, kv_len)
     elif mask == "additive":
-        mask = numbers(2, HEADS, length, kv_len, seed=1)
-    queries, keys, values = (numbers(2, heads, n, WIDTH) for heads, n in ((HEADS, length), *[(n_kv_heads, kv_len)] * 2))
+        mask = make_random_array(2, HEADS, length, kv_len, seed=1)
+    queries, keys, values = (
+        make_random_array(2, heads, n, HEAD_DIM) for heads, n in ((HEADS, length), *[(n_kv_heads, kv_len)] * 2)
+    )
     actual, expected = (
         function(queries, keys, values, scale=SCALE, mask=mask)
         for function in (ops.attention, mx.fast.scaled_dot_product_attention)
     )
     assert actual.shape == expected.shape
-    assert mx.abs(actual - expected).max().item() < CLOSE
+    assert mx.abs(actual - expected).max().item() < TOLERANCE
 
 
 def test_fully_masked_attention_is_finite():
-    queries, keys = numbers(1, HEADS, 2, WIDTH), numbers(1, 2, 2, WIDTH)
+    queries, keys = make_random_array(1, HEADS, 2, HEAD_DIM), make_random_array(1, 2, 2, HEAD_DIM)
     out = ops.attention(queries, keys, keys, scale=SCALE, mask=mx.zeros((2, 2), mx.bool_))
     assert mx.isfinite(out).all().item()
 
@@ -53,7 +55,7 @@ def test_sigmoid_matches_mlx(dtype):
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
 def test_swiglu_matches_mlx(dtype):
-    gate, x = (numbers(3, 40, seed=seed).astype(dtype) * 30 for seed in (0, 1))
+    gate, x = (make_random_array(3, 40, seed=seed).astype(dtype) * 30 for seed in (0, 1))
     actual = ops.swiglu(gate, x)
     assert actual.dtype == dtype
     assert mx.allclose(actual, nn.silu(gate) * x, rtol=1e-4, atol=1e-6).item()
@@ -61,7 +63,7 @@ def test_swiglu_matches_mlx(dtype):
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
 def test_rms_norm_matches_mlx(dtype):
-    x, weight = numbers(2, 3, 24).astype(dtype), numbers(24, seed=1).astype(dtype)
+    x, weight = make_random_array(2, 3, 24).astype(dtype), make_random_array(24, seed=1).astype(dtype)
     actual, expected = (function(x, weight, 1e-5) for function in (ops.rms_norm, mx.fast.rms_norm))
     assert actual.dtype == dtype
     assert mx.allclose(actual, expected, rtol=1e-5, atol=1e-6).item()
@@ -74,7 +76,7 @@ def test_rms_norm_matches_mlx(dtype):
 )
 @pytest.mark.parametrize("traditional", [False, True])
 def test_partial_rope_matches_mlx(length, offset, options, traditional):
-    x = numbers(2, HEADS, length, WIDTH)
+    x = make_random_array(2, HEADS, length, HEAD_DIM)
     if "freqs" in options:
         options = {**options, "freqs": mx.array(options["freqs"])}
     options = {

@@ -13,31 +13,31 @@ from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool, build_tasks
 ROUNDS = 3000
 
 
-def new_count_up():
+def compile_add_kernel():
     """Compile a kernel that adds to an integer in place, so running a task twice is detectable."""
 
-    def write(function):
+    def emit(function):
         _, address, addend = function.args
         builder = ir.IRBuilder(function.append_basic_block())
         builder.store(builder.add(builder.load(address, typ=LONG), addend), address)
         builder.ret_void()
 
-    return compile_kernel(1, 1, write)
+    return compile_kernel(1, 1, emit)
 
 
 @pytest.fixture(scope="module")
-def count_up():
-    return new_count_up()
+def add_kernel():
+    return compile_add_kernel()
 
 
 @pytest.mark.parametrize("threads", [1, 2, 5])
-def test_every_task_runs_exactly_once(count_up, threads):
+def test_every_task_runs_exactly_once(add_kernel, threads):
     pool = ThreadPool()
     pool.set_thread_count(threads)
     sums, expected = np.zeros(40, np.int64), np.zeros(40, np.int64)
     for iteration in range(ROUNDS):
         size = 1 + iteration * 7 % len(sums)
-        pool.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(size), iteration))
+        pool.run(build_tasks(add_kernel, sums.ctypes.data + 8 * np.arange(size), iteration))
         expected[:size] += iteration
     assert sums.tolist() == expected.tolist()
 
@@ -46,7 +46,8 @@ def test_tasks_keep_their_kernel_alive():
     """Two threads may compile the same kernel, but only one copy is cached."""
     sums = np.zeros(20, np.int64)
     batches = [
-        build_tasks(new_count_up(), sums.ctypes.data + 8 * np.arange(index, index + 1), index) for index in range(20)
+        build_tasks(compile_add_kernel(), sums.ctypes.data + 8 * np.arange(index, index + 1), index)
+        for index in range(20)
     ]
     gc.collect()
     for tasks in batches:
@@ -54,12 +55,12 @@ def test_tasks_keep_their_kernel_alive():
     assert sums.tolist() == list(range(20))
 
 
-def test_idle_workers_sleep(count_up):
+def test_idle_workers_sleep(add_kernel):
     pool = ThreadPool()
     pool.set_thread_count(3)
     sums = np.zeros(8, np.int64)
     for iteration in range(2):  # The second iteration wakes sleeping workers.
-        pool.run(build_tasks(count_up, sums.ctypes.data + 8 * np.arange(8), 1))
+        pool.run(build_tasks(add_kernel, sums.ctypes.data + 8 * np.arange(8), 1))
         wall_start, cpu_start = time.monotonic(), time.process_time()
         time.sleep(0.5)
         assert time.process_time() - cpu_start < 0.5 * (time.monotonic() - wall_start)

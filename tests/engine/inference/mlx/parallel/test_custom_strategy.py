@@ -8,25 +8,27 @@ import pytest
 
 from exo_cli.engine.core.placement import list_plan_options, plan_placement
 from exo_cli.engine.core.strategies import STRATEGIES
-from tests.engine.inference.rank_groups import Group, answer_alone
+from tests.engine.inference.rank_groups import RunnerGroup, generate_single_rank
 from tests.engine.inference.tiny_models import LAYERS, write_model
-from tests.engine.runner.child_harness import Child
-from tests.support.builders import a_card, a_node, a_state, a_wish
-from tests.support.even_split_strategy import ROW
+from tests.engine.runner.child_harness import RunnerProcess
+from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
+from tests.support.even_split_strategy import STRATEGY_MODULES
 
 MIB = 1 << 20
 
 
 @pytest.fixture(autouse=True)
-def evenly(monkeypatch):
-    monkeypatch.setitem(STRATEGIES, "evenly", ROW)
+def register_even_split(monkeypatch):
+    monkeypatch.setitem(STRATEGIES, "evenly", STRATEGY_MODULES)
 
 
 def test_custom_strategy_is_placed_and_listed():
-    state = a_state(nodes={name: a_node(name, memory_bytes=size * MIB) for name, size in (("a", 4000), ("b", 900))})
+    state = make_state(
+        nodes={name: make_node_facts(name, memory_bytes=size * MIB) for name, size in (("a", 4000), ("b", 900))}
+    )
     counts = {}
     for strategy in ("evenly", "pipeline"):
-        request = a_wish(a_card(n_layers=LAYERS), min_nodes=2, strategy=strategy)
+        request = make_place_command(make_card(n_layers=LAYERS), min_nodes=2, strategy=strategy)
         instance = plan_placement(state, request).to_instance("command")
         counts[instance.strategy] = [len(shard.layers) for shard in instance.shards]
     assert counts == {"evenly": [3, 3], "pipeline": [5, 1]}
@@ -41,12 +43,14 @@ def test_custom_strategy_is_placed_and_listed():
 def test_custom_strategy_output_matches_single_rank(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     child = partial(
-        Child, module="tests.support.even_split_strategy.child", env={"PYTHONPATH": str(Path(__file__).parents[5])}
+        RunnerProcess,
+        module="tests.support.even_split_strategy.child",
+        env={"PYTHONPATH": str(Path(__file__).parents[5])},
     )
     with ExitStack() as stack:
-        group = Group(stack, folder, 2, child=child, strategy="evenly")
+        group = RunnerGroup(stack, folder, 2, child=child, strategy="evenly")
         assert [len(shard.layers) for shard in group.instance.shards] == [3, 3]
-        group.ask("t", temperature=0, max_tokens=12)
+        group.submit("t", temperature=0, max_tokens=12)
         group.done("t")
-        assert group.text("t") == answer_alone(folder, "hello", temperature=0, max_tokens=12)
+        assert group.text("t") == generate_single_rank(folder, "hello", temperature=0, max_tokens=12)
         group.stop()

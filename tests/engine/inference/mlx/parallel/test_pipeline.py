@@ -18,66 +18,67 @@ from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate
-from tests.engine.inference.fake_ring import Layers, Link
-from tests.engine.inference.rank_groups import Group, answer_alone, logits_of
-from tests.engine.inference.rank_worker import CHUNK, PROMPT, load, walk_alone
+from tests.engine.inference.fake_ring import FakeRing, FakeStage
+from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits, generate_single_rank
+from tests.engine.inference.rank_worker import CHUNK_TOKENS, PROMPT, compute_single_rank_logits, load_stage
 from tests.engine.inference.tiny_models import CONTEXT, write_model
-from tests.engine.runner.child_harness import Child, an_instance
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
 
-PACKED = ("llama", "qwen3_moe")
-FOR_THREE = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
+QUANTIZED = ("llama", "qwen3_moe")
+THREE_RANK_MODELS = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
 # About 1 in 40 tiny-model responses ends before the third token. This seed yields hundreds of tokens.
-TALKATIVE = {"temperature": 1, "seed": 1}
-NAMES = [*ARCHITECTURES, *(f"{name}-quantized" for name in PACKED)]
+LONG_OUTPUT_SAMPLING = {"temperature": 1, "seed": 1}
+MODEL_NAMES = [*ARCHITECTURES, *(f"{name}-quantized" for name in QUANTIZED)]
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):
     root = tmp_path_factory.mktemp("models")
     return [
-        write_model(root / name, name.removesuffix("-quantized"), packed=name.endswith("-quantized")) for name in NAMES
+        write_model(root / name, name.removesuffix("-quantized"), quantized=name.endswith("-quantized"))
+        for name in MODEL_NAMES
     ]
 
 
 @pytest.fixture(scope="module")
-def alone(folders):
-    return {folder.name: walk_alone(folder) for folder in folders}
+def single_rank_logits(folders):
+    return {folder.name: compute_single_rank_logits(folder) for folder in folders}
 
 
 @pytest.fixture(scope="module")
-def of_two(folders):
-    return logits_of(2, folders)
+def two_rank_logits(folders):
+    return compute_sharded_logits(2, folders)
 
 
 @pytest.fixture(scope="module")
-def of_three(folders):
-    return logits_of(3, [folder for folder in folders if folder.name in FOR_THREE])
+def three_rank_logits(folders):
+    return compute_sharded_logits(3, [folder for folder in folders if folder.name in THREE_RANK_MODELS])
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", NAMES)
-def test_two_rank_logits_equal_single_rank(alone, of_two, name):
-    assert len(set(map(str, alone[name]))) == len(alone[name])
-    assert of_two[name] == alone[name]
+@pytest.mark.parametrize("name", MODEL_NAMES)
+def test_two_rank_logits_equal_single_rank(single_rank_logits, two_rank_logits, name):
+    assert len(set(map(str, single_rank_logits[name]))) == len(single_rank_logits[name])
+    assert two_rank_logits[name] == single_rank_logits[name]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", FOR_THREE)
-def test_three_rank_logits_equal_single_rank(alone, of_three, name):
-    assert of_three[name] == alone[name]
+@pytest.mark.parametrize("name", THREE_RANK_MODELS)
+def test_three_rank_logits_equal_single_rank(single_rank_logits, three_rank_logits, name):
+    assert three_rank_logits[name] == single_rank_logits[name]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", MODEL_NAMES)
 def test_single_rank_logits_match_mlx_lm(folders, name):
     """`Stage` must apply the final norm, LM head and KV cache as the original model does."""
-    folder = folders[NAMES.index(name)]
+    folder = folders[MODEL_NAMES.index(name)]
     reference, _ = import_mlx_lm_full("utils").load_model(folder)
     cache = import_mlx_lm_full("models.cache").make_prompt_cache(reference)
-    runner = LocalModelRunner(load(folder))
+    runner = LocalModelRunner(load_stage(folder))
     runner.fork(1, 0, 0)
-    for offset in range(0, len(PROMPT), CHUNK):
-        chunk = mx.array([PROMPT[offset : offset + CHUNK]])
+    for offset in range(0, len(PROMPT), CHUNK_TOKENS):
+        chunk = mx.array([PROMPT[offset : offset + CHUNK_TOKENS]])
         expected = reference(chunk, cache=cache)[:, -1, :]
         logits = runner.prefill(1, chunk, True)
         assert np.allclose(np.array(logits), np.array(expected), atol=1e-5)
@@ -86,16 +87,16 @@ def test_single_rank_logits_match_mlx_lm(folders, name):
 @pytest.mark.long
 def test_pipeline_runners_match_single_runner(folders):
     """Covers greedy and sampled decoding and chunked prefill, interleaved with rejected and cancelled requests."""
-    folder = folders[NAMES.index("gemma3_text")]
+    folder = folders[MODEL_NAMES.index("gemma3_text")]
     long_prompt = "many words " * 20
-    greedy = answer_alone(folder, long_prompt, temperature=0, max_tokens=12)
-    sampled = answer_alone(folder, "short", temperature=1, max_tokens=12, seed=5)
+    greedy = generate_single_rank(folder, long_prompt, temperature=0, max_tokens=12)
+    sampled = generate_single_rank(folder, "short", temperature=1, max_tokens=12, seed=5)
     with ExitStack() as stack:
-        group = Group(stack, folder, 2)
-        group.ask("t-1", long_prompt, temperature=0, max_tokens=12)
+        group = RunnerGroup(stack, folder, 2)
+        group.submit("t-1", long_prompt, temperature=0, max_tokens=12)
         group.done("t-1")
         assert group.text("t-1") == greedy
-        group.ask("t-2", "x" * CONTEXT, max_tokens=3)
+        group.submit("t-2", "x" * CONTEXT, max_tokens=3)
         assert [done.reason for done in group.done("t-2")] == ["error", "stop"]
         group.submit_params("t-image", ImageParams(prompt="a cat"))
         leader_done, follower_done = group.done("t-image")
@@ -104,19 +105,19 @@ def test_pipeline_runners_match_single_runner(folders):
             "the mlx engine does not support image generation",
         )
         assert follower_done.reason == "stop"
-        group.ask("t-3", "endless", **TALKATIVE)
-        group.ask("t-4", "waits", temperature=1)
-        group.children[0].until_tokens(3)
+        group.submit("t-3", "endless", **LONG_OUTPUT_SAMPLING)
+        group.submit("t-4", "waits", temperature=1)
+        group.children[0].wait_for_tokens(3)
         group.cancel("t-4")
         group.cancel("t-3")
         assert group.done("t-3")[0].reason == "cancelled"
         assert group.done("t-4")[0].reason == "cancelled"
-        group.ask("t-5", "short", temperature=1, max_tokens=12, seed=5)
+        group.submit("t-5", "short", temperature=1, max_tokens=12, seed=5)
         group.done("t-5")
         assert group.text("t-5") == sampled
-        group.ask("t-6", long_prompt, temperature=0, max_tokens=12)
-        group.ask("t-7", "short", temperature=1, max_tokens=12, seed=5)
-        group.ask("t-8", "short", temperature=1, max_tokens=12, seed=5)
+        group.submit("t-6", long_prompt, temperature=0, max_tokens=12)
+        group.submit("t-7", "short", temperature=1, max_tokens=12, seed=5)
+        group.submit("t-8", "short", temperature=1, max_tokens=12, seed=5)
         assert [report.reason for task_id in ("t-6", "t-7", "t-8") for report in group.done(task_id)] == [
             "length",
             "stop",
@@ -128,25 +129,27 @@ def test_pipeline_runners_match_single_runner(folders):
 @pytest.mark.long
 def test_large_in_flight_batches_do_not_deadlock():
     """Two ranks that both block on send would never read."""
-    assert logits_of(2, [], module="tests.engine.inference.large_batch_worker") == {"received": [3, [4, 1, 1 << 20]]}
+    assert compute_sharded_logits(2, [], module="tests.engine.inference.large_batch_worker") == {
+        "received": [3, [4, 1, 1 << 20]]
+    }
 
 
-def a_group(*fails_at):
+def start_fake_pipeline(*fails_at):
     """Start one follower thread per argument. Return the leader, the threads and a list for their results."""
     size = len(fails_at) + 1
     queues = [queue.SimpleQueue() for _ in range(size)]
-    rings = [Link(rank, size, queues[rank - 1], queues[rank]) for rank in range(size)]
+    rings = [FakeRing(rank, size, queues[rank - 1], queues[rank]) for rank in range(size)]
     follower_results = []
     threads = []
     for rank, failing_calls in enumerate(fails_at, 1):
-        follower = Follower(Layers(failing_calls), rings[rank])
+        follower = Follower(FakeStage(failing_calls), rings[rank])
         threads.append(threading.Thread(target=lambda follower=follower: follower_results.append(follower.follow())))
         threads[-1].start()
-    return Leader(Layers(), rings[0]), threads, follower_results
+    return Leader(FakeStage(), rings[0]), threads, follower_results
 
 
-def let_go(lead, threads, tasks=1):
-    lead.finish_tasks(tasks)
+def release_followers(leader, threads, tasks=1):
+    leader.finish_tasks(tasks)
     for thread in threads:
         thread.join(10)
     assert not any(thread.is_alive() for thread in threads)
@@ -154,17 +157,17 @@ def let_go(lead, threads, tasks=1):
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_hidden_states_pass_through_all_ranks(size):
-    leader, threads, follower_results = a_group(*[()] * (size - 1))
+    leader, threads, follower_results = start_fake_pipeline(*[()] * (size - 1))
     leader.fork(1, 0, 0)
     assert leader.prefill(1, mx.array([[5, 6, 7]]), False) is None
     assert leader.prefill(1, mx.array([[8, 9]]), True).tolist() == [[[9 + size - 1]]]
-    let_go(leader, threads, 3)
+    release_followers(leader, threads, 3)
     assert follower_results == [(3, None)] * (size - 1)
 
 
 @pytest.mark.parametrize(("fails_at", "rank"), [(((2,), ()), 1), (((), (2,)), 2), (((1,), (2,)), 1)])
 def test_rank_failure_is_reported_without_hanging(fails_at, rank):
-    leader, threads, follower_results = a_group(*fails_at)
+    leader, threads, follower_results = start_fake_pipeline(*fails_at)
     leader.fork(1, 0, 0)
     leader.prefill(1, mx.array([[5, 6, 7]]), False)
     for _ in range(2):
@@ -173,87 +176,87 @@ def test_rank_failure_is_reported_without_hanging(fails_at, rank):
     leader.clear()
     leader.fork(2, 0, 0)
     assert leader.prefill(2, mx.array([[8]]), True).tolist() == [[[10]]]
-    let_go(leader, threads)
+    release_followers(leader, threads)
     assert [str(failure) for _, failure in follower_results if failure] == ["out of memory"]
 
 
-def begin(lead, number, batch, count=1):
+def prefill_into_batch(leader, cache_id, batch, count=1):
     for _ in range(count):
-        lead.fork(number, 0, 0)
-    lead.prefill(number, mx.zeros((count, 1), mx.int32), True)
-    lead.add_to_batch(number, count, batch)
+        leader.fork(cache_id, 0, 0)
+    leader.prefill(cache_id, mx.zeros((count, 1), mx.int32), True)
+    leader.add_to_batch(cache_id, count, batch)
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_microbatches_are_in_flight_concurrently(size):
-    leader, threads, _ = a_group(*[()] * (size - 1))
+    leader, threads, _ = start_fake_pipeline(*[()] * (size - 1))
     assert leader.num_microbatches == size
-    begin(leader, 1, 0)
-    begin(leader, 2, 1, count=2)
+    prefill_into_batch(leader, 1, 0)
+    prefill_into_batch(leader, 2, 1, count=2)
     first, second = leader.decode(mx.array([[10]]), 0), leader.decode(mx.array([[20], [30]]), 1)
-    begin(leader, 3, 2)
+    prefill_into_batch(leader, 3, 2)
     assert second().reshape(-1).tolist() == [20 + size - 1, 30 + size - 1]
     assert first().tolist() == [[[10 + size - 1]]]
     leader.remove_from_batch(1, 4, 1)
     assert leader.kv_caches.get(4) == []
     assert [leader.kv_caches.batch_size(batch) for batch in range(3)] == [1, 1, 1]
     assert leader.decode(mx.array([[5]]), 1)().tolist() == [[[5 + size - 1]]]
-    let_go(leader, threads)
+    release_followers(leader, threads)
 
 
 def test_clear_drains_in_flight_microbatches_after_failure():
-    leader, threads, _ = a_group((4,))
+    leader, threads, _ = start_fake_pipeline((4,))
     for batch in range(2):
-        begin(leader, batch + 1, batch)
+        prefill_into_batch(leader, batch + 1, batch)
     futures = [leader.decode(mx.array([[10]]), batch % 2) for batch in range(3)]
     assert futures[0]().tolist() == [[[11]]]
     with pytest.raises(EngineError, match="rank 1 failed to run its layers"):
         futures[1]()
     leader.clear()
-    begin(leader, 4, 0)
+    prefill_into_batch(leader, 4, 0)
     assert leader.decode(mx.array([[10]]), 0)().tolist() == [[[11]]]
-    let_go(leader, threads)
+    release_followers(leader, threads)
 
 
 def test_kv_cache_desync_raises_group_lost():
     """Otherwise cache IDs would silently refer to different caches on different ranks."""
     queues = [queue.SimpleQueue() for _ in range(2)]
-    follower = Follower(Layers(), Link(1, 2, *queues))
-    Link(0, 2, queues[1], queues[0]).send(FrameHeader(Op.JOIN, 7, rows=1))
+    follower = Follower(FakeStage(), FakeRing(1, 2, *queues))
+    FakeRing(0, 2, queues[1], queues[0]).send(FrameHeader(Op.JOIN, 7, rows=1))
     with pytest.raises(GroupLostError, match="rank 1 failed to keep its KV caches in sync"):
         follower.follow()
 
 
 def test_finishing_unstarted_task_releases_followers():
-    leader, threads, _ = a_group((), ())
-    let_go(leader, threads)
+    leader, threads, _ = start_fake_pipeline((), ())
+    release_followers(leader, threads)
 
 
 @pytest.mark.long
 def test_idle_ranks_do_not_busy_wait(folders):
     with ExitStack() as stack:
-        group = Group(stack, folders[0], 2)
-        group.ask("t-1", max_tokens=2)
+        group = RunnerGroup(stack, folders[0], 2)
+        group.submit("t-1", max_tokens=2)
         group.done("t-1")
         import psutil
 
-        def spent():
+        def cpu_seconds():
             return sum(sum(psutil.Process(child.pid).cpu_times()[:2]) for child in group.children)
 
-        before = spent()
+        before = cpu_seconds()
         time.sleep(1)
-        assert spent() - before < 0.2
+        assert cpu_seconds() - before < 0.2
 
 
 @pytest.mark.long
 def test_rank_blocked_on_ring_exits_with_its_node(folders):
     with ExitStack() as stack:
-        group = Group(stack, folders[0], 2)
+        group = RunnerGroup(stack, folders[0], 2)
         # Only the follower gets the task, so it blocks waiting for rank 0.
         group.children[1].send(Generate(task_id="t-1"))
-        group.children[1].until_status("RunnerRunning")
+        group.children[1].wait_for_status("RunnerRunning")
         start = time.monotonic()
-        group.children[1].end_of_file()
+        group.children[1].close_stdin()
         assert group.children[1].wait(5) == 0
         assert time.monotonic() - start < 1
 
@@ -263,14 +266,14 @@ def test_killed_rank_terminates_whole_group(folders, monkeypatch):
     """The failure propagates around the ring as each exiting rank closes its connections."""
     monkeypatch.setenv("EXO_RING_SECONDS", "10")
     with ExitStack() as stack:
-        group = Group(stack, folders[0], 3)
+        group = RunnerGroup(stack, folders[0], 3)
         leader, victim, last = group.children
-        group.ask("t-1", **TALKATIVE)
-        leader.until_tokens(3)
+        group.submit("t-1", **LONG_OUTPUT_SAMPLING)
+        leader.wait_for_tokens(3)
         victim.signal(signal.SIGKILL)
         for child in (leader, last):
             assert child.wait() == 1
-            outcomes = [(report.reason, report.code) for report in child.rest() if isinstance(report, Done)]
+            outcomes = [(report.reason, report.code) for report in child.read_to_eof() if isinstance(report, Done)]
             # MLX sometimes misses the disconnect. The rank then times out and reports that on stderr.
             assert outcomes == [("error", "group_lost")] or b"for its group" in child.errors
 
@@ -279,17 +282,17 @@ def test_killed_rank_terminates_whole_group(folders, monkeypatch):
 def test_rank_exits_after_ring_timeout(folders, monkeypatch):
     monkeypatch.setenv("EXO_RING_SECONDS", "1")
     with ExitStack() as stack:
-        group = Group(stack, folders[0], 2)
+        group = RunnerGroup(stack, folders[0], 2)
         group.children[1].send(Generate(task_id="t-1"))
         assert group.children[1].wait() == 1
-        group.children[1].rest()
+        group.children[1].read_to_eof()
         assert b"rank 1 timed out after 1 s waiting for its group" in group.children[1].errors
 
 
 def test_ring_connection_failure_fails_runner():
-    with Child() as child:
-        child.send(Assign(instance=an_instance("mlx", ranks=2), runner_id="i-1-0", threads=1))
+    with RunnerProcess() as child:
+        child.send(Assign(instance=make_instance("mlx", ranks=2), runner_id="i-1-0", threads=1))
         child.send(Connect(ring=("127.0.0.1:1", "256.0.0.1:1")))
-        failed = child.until_status("RunnerFailed", 60)
+        failed = child.wait_for_status("RunnerFailed", 60)
         assert failed.phase == "RunnerConnecting"
         assert "ring" in (failed.error_message or "")
