@@ -4,8 +4,18 @@ from pathlib import Path
 
 import pytest
 
-ALL_COMMANDS = ["runners", "chat hi", "place m", "delete i-1", "node start", "node start --detach", "node list", "node stop",
-       "node logs", "plugin list"]  # fmt: skip
+ALL_COMMANDS = [
+    "runners",
+    "chat hi",
+    "place m",
+    "delete i-1",
+    "node start",
+    "node start --detach",
+    "node list",
+    "node stop",
+    "node logs",
+    "plugin list",
+]
 WRITING_COMMANDS = ["chat hi", "node start", "node start --detach"]
 
 

@@ -9,8 +9,17 @@ from exo_cli.engine.system.paths import HomeLock, find_paths
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_rpc_server import HELLO, reply_with
 
-LOCAL_NODE = {"node_id": "n-aaaaaaaaaaaa", "name": "fake", "read_only": None, "phase": "master", "tried": {}, "unmet": [],
-       "listen": None, "beacon": None, "chaos": None}  # fmt: skip
+LOCAL_NODE = {
+    "node_id": "n-aaaaaaaaaaaa",
+    "name": "fake",
+    "read_only": None,
+    "phase": "master",
+    "tried": {},
+    "unmet": [],
+    "listen": None,
+    "beacon": None,
+    "chaos": None,
+}
 NODE = {"node_id": "n-aaaaaaaaaaaa", "name": "fake", "version": HELLO["version"], "addresses": []}
 TOKEN = "hf_" + "A1b2C3d4" * 4
 

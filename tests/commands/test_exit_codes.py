@@ -29,11 +29,28 @@ from tests.support.output_schemas import validate_output
 
 HOSTILE_NAME = "a\x1b[31m\x07b"
 ITEM = {
-    "node_id": "n-a", "runner_id": "i-1-0", "instance_id": "i-1", "task_id": "t-1", "cluster_id": "c-1", "name": HOSTILE_NAME,
-    "model": HOSTILE_NAME, "node": HOSTILE_NAME, "path": f"/{HOSTILE_NAME}", "status": "ready", "changed": "created", "nodes": [], "rules": [],
-    "stuck": False, "address": "h:7100", "code": "k7mr-3xwt", "seconds_left": 600, "tries_left": 3, "health": "ok",
-    "target": "instance/i-1", "strategy": "pipeline",
-}  # fmt: skip
+    "node_id": "n-a",
+    "runner_id": "i-1-0",
+    "instance_id": "i-1",
+    "task_id": "t-1",
+    "cluster_id": "c-1",
+    "name": HOSTILE_NAME,
+    "model": HOSTILE_NAME,
+    "node": HOSTILE_NAME,
+    "path": f"/{HOSTILE_NAME}",
+    "status": "ready",
+    "changed": "created",
+    "nodes": [],
+    "rules": [],
+    "stuck": False,
+    "address": "h:7100",
+    "code": "k7mr-3xwt",
+    "seconds_left": 600,
+    "tries_left": 3,
+    "health": "ok",
+    "target": "instance/i-1",
+    "strategy": "pipeline",
+}
 REPLY = {"revision": 1, "item": ITEM, "items": [ITEM], "silent": []}
 # Commands that call a node, with their exit code when the RPC succeeds.
 NODE_COMMANDS = {

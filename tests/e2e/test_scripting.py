@@ -49,7 +49,7 @@ def test_deploy_replace_apply_and_drain_examples_succeed(desk, run_example):
     first, guarded, later = extract_examples("Deploy and wait")
     lines = run_example(first).out.splitlines()
     assert lines[0] == "What is the capital of France?"
-    assert lines[1].startswith("it answers as i-")
+    assert lines[1].startswith("placed as i-")
     run_example(guarded)
     assert run_example(later).out.strip().endswith("Why is the sky blue?")
     assert list_placed_models(desk) == ["smollm2"]

@@ -40,10 +40,13 @@ def make_finding(since, until=None, kind="stale_runner"):
         (make_span("Ready", 2, 8, make_finding(4, 6)), [(2, 4, ()), (4, 6, ("stale_runner",)), (6, 8, ())]),
         (make_span("Ready", 2, 8, make_finding(4, 4)), [(2, 4, ()), (4, 5, ("stale_runner",)), (5, 8, ())]),
         (make_span("Ready", 2, 8, make_finding(1, 20)), [(2, 8, ("stale_runner",))]),
-        (make_span("Ready", 2, 8, make_finding(1, None, "a"), make_finding(6, None, "b")), [(2, 6, ("a",)), (6, 8, ("a", "b"))]),
+        (
+            make_span("Ready", 2, 8, make_finding(1, None, "a"), make_finding(6, None, "b")),
+            [(2, 6, ("a",)), (6, 8, ("a", "b"))],
+        ),
         (make_span("Ready", 2, 8, make_finding(1), make_finding(1)), [(2, 8, ("stale_runner",))]),
     ],
-)  # fmt: skip
+)
 def test_spans_split_at_finding_boundaries(span, expected):
     assert [
         (segment.begin, segment.end, segment.finding_kinds) for segment in split_lane(make_timeline(), make_lane(span))

@@ -295,7 +295,8 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
     metadata = {
         "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
         "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
-        "tokenizer.chat_template": f"{_ROLE_CHECK}{_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}{{# <tool_call> #}}",
+        "tokenizer.chat_template":
+            f"{_ROLE_CHECK}{_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}{{# <tool_call> #}}",
         "tokenizer.ggml.token_type": mx.array(token_types, mx.int32),
         "tokenizer.ggml.add_bos_token": mx.array(False),
         "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),

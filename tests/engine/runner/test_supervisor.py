@@ -236,8 +236,11 @@ async def test_slow_report_consumer_does_not_trigger_watchdog(tmp_path):
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL).run, make_assign(), recorder.started, report_slowly
-            )  # fmt: skip
+                make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL).run,
+                make_assign(),
+                recorder.started,
+                report_slowly,
+            )
             await recorder.spawned.wait()
             await recorder.handle.send(make_request("t1", "forever"))
             await recorder.wait(is_step)
@@ -250,8 +253,11 @@ async def test_system_sleep_does_not_trigger_watchdog(tmp_path, mock_clock):
     recorder = Recorder()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(
-            make_host(tmp_path, "healthy", stall_timeouts=StallTimeouts()).run, make_assign(), recorder.started, recorder.report
-        )  # fmt: skip
+            make_host(tmp_path, "healthy", stall_timeouts=StallTimeouts()).run,
+            make_assign(),
+            recorder.started,
+            recorder.report,
+        )
         await recorder.spawned.wait()
         await recorder.handle.send(make_request("t1", "forever"))
         await recorder.wait(is_step)
