@@ -71,7 +71,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     model = load_model(folder, all_layers, Precision(False, ""), lambda *_: None, lambda: False)
     install_matmul_kernels(model, threads)
     # Disable EOS so every request runs to max_tokens.
-    vocabulary = load_tokenizer(folder.path, folder.config).without_eos()
+    tokenizer = load_tokenizer(folder.path, folder.config).without_eos()
     stage = Stage(model, all_layers)
     norm, head = stage._norm, model.model.embed_tokens.as_linear
     n_kv_heads, head_dim = model.args.num_key_value_heads, model.args.hidden_size // model.args.num_attention_heads
@@ -82,21 +82,21 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
 
     def decode_with_exo(length: int) -> Iterator[object]:
         """Yield the tokens of a request whose KV cache starts with `length` positions."""
-        forward = LocalModelRunner(stage)
-        forward.fork = lambda number, *_: forward.kv_caches.put(
-            number, make_filled_cache(stage.new_cache, n_kv_heads, head_dim, length)
+        model_runner = LocalModelRunner(stage)
+        model_runner.fork = lambda cache_id, *_: model_runner.kv_caches.put(
+            cache_id, make_filled_cache(stage.new_cache, n_kv_heads, head_dim, length)
         )
-        batch = Scheduler(forward, vocabulary, SchedulerConfig(10**6, CPU_CHUNK_TOKENS, 1, lambda: 0))
-        batch.add_request("t", params, lambda: False)
-        while batch.has_unfinished_requests:
-            yield from (output for _, output in batch.step() if isinstance(output, TextDelta) and output.tokens)
+        scheduler = Scheduler(model_runner, tokenizer, SchedulerConfig(10**6, CPU_CHUNK_TOKENS, 1, lambda: 0))
+        scheduler.add_request("t", params, lambda: False)
+        while scheduler.has_unfinished_requests:
+            yield from (output for _, output in scheduler.step() if isinstance(output, TextDelta) and output.tokens)
 
     params = ChatParams(
         messages=(ChatMessage(role="user", content="hello"),),
         sampling=Sampling(temperature=0, max_tokens=TOKENS + WARMUP_TOKENS),
         stop=("unused stop",),
     )
-    prompt = mx.array(vocabulary.apply_chat_template(params.messages))
+    prompt = mx.array(tokenizer.apply_chat_template(params.messages))
     for length in CONTEXTS:
         timings: tuple[list[float], list[float]] = ([], [])
         for _ in range(ROUNDS):

@@ -213,12 +213,8 @@ def measure_sharding(model_dir: Path, cache: Path) -> list[Measurement]:
                 label, median_ratio(single_seconds, pipeline_seconds), threshold, spread=relative_spread(single_seconds)
             )
         )
-        if options:
-            rows.append(
-                Measurement(
-                    f"{prefix}batch {streams}, one core, tokens/s", 1 / statistics.median(single_seconds), unit="1/s"
-                )
-            )
+        throughput = 1 / statistics.median(single_seconds)
+        rows.append(Measurement(f"{prefix}batch {streams}, one core, tokens/s", throughput, unit="1/s"))
     baseline = time_mlx_launch(model_dir, ranks=3)
     with ExitStack() as stack:
         tensor = baseline / BenchRunner(stack, model_dir, cache, ranks=3, strategy="tensor").time_decode()

@@ -163,9 +163,8 @@ def measure_queries(directory: Path) -> Iterator[Measurement]:
     log_dir = str(directory / "long")
     for segment in (directory / "long").iterdir():
         os.utime(segment, (0, 0))  # a recently modified log gets no sidecar
-    serial_seconds = time_call(
-        lambda: replay(log_dir, at=LONG_LOG_EVENTS - 1)
-    )  # a target index forces a single-process fold
+    # A target index forces a single-process fold.
+    serial_seconds = time_call(lambda: replay(log_dir, at=LONG_LOG_EVENTS - 1))
     yield Measurement("serial fold of 1 M events", serial_seconds, unit="s")
     parallel_seconds = time_call(lambda: replay(log_dir))
     yield Measurement("parallel fold of 1 M events", parallel_seconds, unit="s")

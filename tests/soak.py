@@ -215,7 +215,7 @@ class Soak:
                 return f"runner processes of {home.path.name}: {children} for {expected}"
             processes = filter_by_argument(find_home_processes(home), "exo_cli.engine.runner.child")
             if {item.pid for item in processes} != {item.pid for item in children}:
-                return f"orphans of {home.path.name}: {processes} beside {children}"
+                return f"orphans of {home.path.name}: {processes}, expected {children}"
         return ""
 
     def _check_durability(self) -> str:

@@ -18,7 +18,7 @@ LARGE_BYTES = 200 << 20
 CHATS = 60
 MESSAGES = [{"role": "user", "content": "hello"}]
 
-cluster = test_model_sharing.start_nodes
+start_nodes = test_model_sharing.start_nodes
 
 
 @pytest.mark.parametrize("benchmark", [bench.placement, bench.store], ids=["placement", "store"])
@@ -32,8 +32,8 @@ def hub():
         yield hub
 
 
-def test_large_model_is_downloaded_from_hub_once(cluster, hub, record_metric):
-    homes, start = cluster(3), time.monotonic()
+def test_large_model_is_downloaded_from_hub_once(start_nodes, hub, record_metric):
+    homes, start = start_nodes(3), time.monotonic()
     place_on_each(homes)
     wait_until(lambda: all(get_model_file(home).exists() for home in homes), "the model on every node", 120)
     seconds = time.monotonic() - start

@@ -133,15 +133,15 @@ def test_runner_opens_no_network_sockets(child):
 
 @every_real_engine
 def test_context_overflow_reports_lengths_and_fails_only_that_request(child):
-    child.submit("beside", temperature=0, max_tokens=30)
+    child.submit("concurrent", temperature=0, max_tokens=30)
     child.submit("over", "x" * 2 * CONTEXT, max_tokens=3)
     done = child.wait_for_done("over")
     assert (done.reason, done.code) == ("error", "context_overflow")
     tokens = len("[user]") + 2 * CONTEXT + len("[assistant]")
     assert done.error == f"the prompt has {tokens} tokens; the context length is {CONTEXT}, including the output"
-    if not any(isinstance(report, Done) and report.task_id == "beside" for report in child.reports):
-        child.wait_for_done("beside")
-    assert len(child.generated_text("beside")) >= 30
+    if not any(isinstance(report, Done) and report.task_id == "concurrent" for report in child.reports):
+        child.wait_for_done("concurrent")
+    assert len(child.generated_text("concurrent")) >= 30
 
 
 @every_real_engine

@@ -76,11 +76,11 @@ class MicrobatchRunner(LocalModelRunner):
         )
 
     def _require_idle_batch(self, operation):
-        def checked(row, cache_id, batch):
+        def checked_operation(row, cache_id, batch):
             assert batch not in self.in_flight
             operation(row, cache_id, batch)
 
-        return checked
+        return checked_operation
 
     def decode(self, tokens, batch):
         assert batch not in self.in_flight

@@ -245,7 +245,7 @@ async def test_cipher_suite_provides_forward_secrecy(nursery: trio.Nursery) -> N
 
 
 async def test_incompatible_pynng_fails_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Rewritten(pynng.TLSConfig):
+    class IncompatibleTLSConfig(pynng.TLSConfig):
         def __getattribute__(self, name: str) -> object:
             if name == "_tls_config":
                 raise AttributeError(name)
@@ -255,7 +255,7 @@ async def test_incompatible_pynng_fails_at_startup(monkeypatch: pytest.MonkeyPat
             with suppress(AttributeError):
                 super().__del__()
 
-    monkeypatch.setattr(pynng, "TLSConfig", Rewritten)
+    monkeypatch.setattr(pynng, "TLSConfig", IncompatibleTLSConfig)
     with pytest.raises(FailedError, match=r"pynng .* is incompatible") as caught:
         await NngTransport.listen("127.0.0.1", find_free_port(), secret=Secret(bytes(32)))
     assert caught.value.hints

@@ -47,7 +47,7 @@ def open_listener(port: int = 0) -> Iterator[socket.socket]:
         yield server
 
 
-def names_this_process(text: str | None) -> bool:
+def describes_current_process(text: str | None) -> bool:
     return text == f"pid {os.getpid()} ({psutil.Process().name()})"
 
 
@@ -116,7 +116,7 @@ def test_port_reservation_is_exclusive_and_ignores_time_wait() -> None:
 
 def test_port_holder_names_listening_process() -> None:
     with open_listener() as server:
-        assert names_this_process(port_holder(server.getsockname()[1]))
+        assert describes_current_process(port_holder(server.getsockname()[1]))
     assert port_holder(find_free_base_port(candidates=_BASE_PORTS)) is None
 
 
@@ -128,7 +128,7 @@ async def test_port_conflict_names_holder_and_leaks_no_sockets(offset: int) -> N
             await NngTransport.listen("127.0.0.1", port)
         match = re.fullmatch(rf"port {port + offset} is in use by (pid .*)", caught.value.message)
         assert match
-        assert names_this_process(match[1])
+        assert describes_current_process(match[1])
         assert caught.value.hints
     await (await NngTransport.listen("127.0.0.1", port)).aclose()
 
@@ -237,11 +237,11 @@ async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixtur
     limits = TransportLimits(message_bytes=1000, published_bytes=1000)
     node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS), limits=limits)
 
-    async def grow(request: bytes) -> bytes:
+    async def echo_ten_times(request: bytes) -> bytes:
         return request * 10
 
     async with trio.open_nursery() as nursery:
-        await nursery.start(node.serve, grow, echo)
+        await nursery.start(node.serve, echo_ten_times, echo)
         with pytest.raises(ValueError, match="limit"):
             await node.request(node.address, bytes(1001), timeout_seconds=5)
         with pytest.raises(trio.BrokenResourceError):
