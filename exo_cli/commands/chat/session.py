@@ -22,6 +22,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message, ResponseStream
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.system.files import open_atomic
 from exo_cli.engine.system.paths import ensure_dir
 from exo_cli.input_files import load_json
@@ -383,7 +384,7 @@ def _save_conversation(conversation: Conversation, argument: str) -> str:
     path = _parse_path_argument(argument, "/save chat.json")
     with open_atomic(path, replace=True) as file:
         file.write(f"{json.dumps(conversation.messages, ensure_ascii=False, indent=1)}\n".encode())
-    return f"saved {len(conversation.messages)} messages to {path}"
+    return f"saved {format_count(len(conversation.messages), 'message')} to {path}"
 
 
 def _load_conversation(conversation: Conversation, argument: str) -> str:
@@ -392,7 +393,7 @@ def _load_conversation(conversation: Conversation, argument: str) -> str:
     if (messages := _parse_messages(document)) is None:
         raise BadDataError(f"{path} is not a saved conversation", "/save chat.json")
     conversation.messages, conversation.unanswered_prompt = messages, None
-    return f"loaded {len(messages)} messages"
+    return f"loaded {format_count(len(messages), 'message')}"
 
 
 def _parse_messages(document: Any) -> list[Message] | None:

@@ -63,6 +63,7 @@ class RemoteConnection:
                 raise UnavailableError(f"the node is listening at {address}, not at {endpoint}", hint) from None
             raise
         if not isinstance(reply, messages.ControlResponse):
+            self.close()
             raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
         item = cast("Message", (reply.result or {}).get("item") or {})
         identity = {key: item.get(key) for key in ("node_id", "name", "version", "pid")}

@@ -196,6 +196,7 @@ class Node:
                 ring_ports=RING_PORTS,
                 threads=self._threads_per_runner,
             )
+            self.discovery = Discovery(self.options, self.paths, self.event_loop)
             method_table = build_method_table(self, nursery)
             self.relay = RpcRelay(nursery, method_table)
             dispatcher = RequestDispatcher(self.event_loop, self.relay, self.requests, self.store)
@@ -203,7 +204,6 @@ class Node:
             self.control = ControlServer(self.paths.control_socket, self._hello_item, method_table)
             await nursery.start(partial(self.transport.serve, dispatcher.handle_control, dispatcher.handle_data))
             await self.event_loop.start()
-            self.discovery = Discovery(self.options, self.paths, self.event_loop)
             background_tasks = (self._tick, self._refresh_facts, self._handle_signals)
             for task in (self.event_loop.run, self.event_loop.listen, self.discovery.run, *background_tasks):
                 nursery.start_soon(task)

@@ -161,8 +161,8 @@ def test_history_survives_failed_and_interrupted_commands(start_session, node, t
     chat = start_session()
     chat.expect("> ")
     for line, expected in (
-        (f"/load {surrogate_file}", "loaded 1 messages"),
-        (f"/save {saved_file}", "saved 1 messages to"),
+        (f"/load {surrogate_file}", "loaded 1 message\r"),
+        (f"/save {saved_file}", "saved 1 message to"),
         (f"/load {tmp_path / 'deep.json'}", "levels deep"),
         (f"/load {tmp_path / 'none.json'}", "is not a saved conversation"),
         (f"/save {tmp_path / 'slow'}", "not a regular file"),

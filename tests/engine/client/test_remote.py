@@ -60,3 +60,12 @@ def test_stream_fails_when_node_stays_unreachable(queue_responses):
     queue_responses([*OPEN_RESPONSES, *[(0.5, CONNECTION_LOST)] * 9])
     with pytest.raises(UnavailableError, match="cannot reach a node"):
         list(Client(Endpoint("h:7101", "a test")).stream("chat"))
+
+
+def test_unexpected_first_response_closes_the_requester(queue_responses, monkeypatch):
+    closed = []
+    monkeypatch.setattr(remote.BlockingRequester, "close", lambda self: closed.append(self.address))
+    queue_responses([(0, FINAL_RESPONSE)])
+    with pytest.raises(UnavailableError, match="not an exo node"):
+        remote.RemoteConnection(Endpoint("h:7101", "a test"))
+    assert closed == ["h:7101"]

@@ -41,3 +41,8 @@ def parse_logit_bias(text: str) -> tuple[int, float] | None:
     """Parse `TOKEN_ID=BIAS`, e.g. `198=-100`. Return None if the text is invalid."""
     match = re.fullmatch(r"([0-9]{1,9})=([+-]?(?:[0-9]{1,3}(?:\.[0-9]*)?|\.[0-9]+))", text)
     return (int(match[1]), float(match[2])) if match else None
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with a regular noun: `1 message`, `2 messages`."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"

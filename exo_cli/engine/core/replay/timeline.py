@@ -86,11 +86,12 @@ class TimelineBuilder:
         if self.first_index is None:
             self._open_initial_spans(state, entry.index)
             self.first_at = entry.at
-        elif state is not self._last_state:
-            self._install_snapshot(state, entry)
-        self._last_state = state
+            self._last_state = state
         if self.to_index is not None and entry.index > self.to_index:
             return
+        if state is not self._last_state:
+            self._install_snapshot(state, entry)
+            self._last_state = state
         self.last_at = entry.at
         if type(entry.event) not in _TIMELINE_EVENTS:  # fast path: `match` tests its cases one by one
             return

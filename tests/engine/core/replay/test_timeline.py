@@ -3,9 +3,11 @@
 import pytest
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, NodeTimedOut, RunnerStatusUpdated
+from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.replay import timeline
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
+from exo_cli.engine.core.state import State
 from tests.support.builders import make_instance, make_node_facts, make_record, make_status
 
 
@@ -143,3 +145,11 @@ def test_instance_lane_is_evicted_with_last_runner_lane(monkeypatch):
     later = InstanceCreated(instance=make_instance("k"))
     events += [later, *(status_event(name, "k-0") for _ in range(25) for name in ("Ready", "Running"))]
     assert list(build_lanes(events)) == ["k", "k-0"]
+
+
+def test_snapshot_after_window_does_not_change_lanes():
+    builder, state = build_timeline([JOINED, PLACED], 0, 1)
+    lanes = builder.to_dict((), (), state)["lanes"]
+    snapshot = State(index=8)
+    builder.observe(snapshot, IndexedEvent(9, JOINED))
+    assert builder.to_dict((), (), snapshot)["lanes"] == lanes
