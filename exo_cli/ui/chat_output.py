@@ -5,6 +5,7 @@ import os
 from enum import StrEnum
 
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.ui import views
 from exo_cli.ui.console import PROSE_CONTROLS, Console, sanitize, should_use_color
 
@@ -17,7 +18,7 @@ class AnswerFormat(StrEnum):
     JSONL = "jsonl"
 
 
-class AnswerWriter:
+class AnswerWriter(AliasOverrides):
     """Writes one streamed model response to the console.
 
     In text format, reasoning goes to stderr (dimmed on a terminal). `about` holds the request's `started` event.

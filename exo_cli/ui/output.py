@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Any, TypeVar, cast
 
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.ui import views
 from exo_cli.ui.console import Console, Format, format_json, sanitize
@@ -73,7 +74,7 @@ FormatT = TypeVar("FormatT", bound=StrEnum)
 TABLE_FORMATS = frozenset({Format.TABLE, Format.PLAIN, Format.WIDE})
 
 
-class OutputPrinter:
+class OutputPrinter(AliasOverrides):
     """Prints node responses according to the output options. `path` is the PATH of `-o value=PATH`."""
 
     def __init__(self, console: Console) -> None:

@@ -26,6 +26,7 @@ from exo_cli.engine.client.endpoint import (
     unavailable_error,
 )
 from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
+from exo_cli.engine.core.lib.aliases import AliasOverrides
 
 
 class LocalConnection:
@@ -130,7 +131,7 @@ class ControlConnection(Protocol):
         ...
 
 
-class Client:
+class Client(AliasOverrides):
     """A blocking RPC client connected to one node."""
 
     def __init__(self, endpoint: Endpoint) -> None:

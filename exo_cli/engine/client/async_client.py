@@ -24,6 +24,7 @@ from exo_cli.engine.client.endpoint import (
     parse_hello,
     unavailable_error,
 )
+from exo_cli.engine.core.lib.aliases import AliasOverrides
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
 _MAX_CONCURRENT_CONNECTS = 64
@@ -53,7 +54,7 @@ class AsyncResponseStream:
         raise StopAsyncIteration
 
 
-class AsyncClient:
+class AsyncClient(AliasOverrides):
     """An async RPC client for a local or remote node. It holds no connection between requests."""
 
     def __init__(self, endpoint: Endpoint) -> None:

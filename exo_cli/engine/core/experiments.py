@@ -14,6 +14,7 @@ from exo_cli.engine.core.history import IndexedEvent, iter_related_entities
 from exo_cli.engine.core.invariants.checker import InvariantChecker
 from exo_cli.engine.core.invariants.deadlock import check_deadlocks
 from exo_cli.engine.core.invariants.findings import Finding, Findings, Key, get_finding_key
+from exo_cli.engine.core.lib.aliases import with_keyword_aliases
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.state import State
 
@@ -191,3 +192,9 @@ def find_first_index(log: InMemoryLog, predicate: Callable[[State], bool]) -> in
 
 # Aliases for the names released in 0.1.0.
 Recorded = InMemoryLog
+ROUNDS_MAX = MAX_SHRINK_ROUNDS
+Trial = EditResult
+reason_of = get_finding_signature
+tried = with_keyword_aliases(evaluate_edit, recorded="log")
+shrunk = with_keyword_aliases(minimize_events, recorded="log")
+first_index = with_keyword_aliases(find_first_index, recorded="log", holds="predicate")

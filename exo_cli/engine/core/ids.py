@@ -86,3 +86,10 @@ ModelName = Annotated[str, AfterValidator(_require_model_name)]
 
 # Aliases for the names released in 0.1.0.
 derived = derive_id
+AnId = Identifier
+AModelName = ModelName
+instance_id_for = derive_instance_id
+runner_id_for = make_runner_id
+instance_id_in = instance_id_from_runner_id
+ids_in = extract_ids
+model_name_fault = validate_model_name

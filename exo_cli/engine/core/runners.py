@@ -10,6 +10,8 @@ from typing import Annotated, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from exo_cli.engine.core.lib.aliases import with_keyword_aliases
+
 
 class FrozenModel(BaseModel):
     """Base of serialized types: immutable, with unknown fields rejected. Union members are tagged by `type`."""
@@ -21,14 +23,14 @@ _V = TypeVar("_V", bound=FrozenModel)
 _setattr = object.__setattr__
 
 
-def copy_with(value: _V, told: Mapping[str, object]) -> _V:
-    """Return a copy of `value` with the field updates in `told`.
+def copy_with(value: _V, updates: Mapping[str, object]) -> _V:
+    """Return a copy of `value` with the field updates in `updates`.
 
     This is twice as fast as `model_copy(update=...)`, which matters because replay calls it for every task.
     """
     clone = object.__new__(type(value))
-    _setattr(clone, "__dict__", {**value.__dict__, **told})
-    _setattr(clone, "__pydantic_fields_set__", value.__pydantic_fields_set__ | told.keys())
+    _setattr(clone, "__dict__", {**value.__dict__, **updates})
+    _setattr(clone, "__pydantic_fields_set__", value.__pydantic_fields_set__ | updates.keys())
     _setattr(clone, "__pydantic_extra__", None)
     _setattr(clone, "__pydantic_private__", None)
     return clone
@@ -167,4 +169,4 @@ SERVING = frozenset({"RunnerReady", "RunnerRunning"})
 # Aliases for the names released in 0.1.0.
 Value = FrozenModel
 may_follow = is_valid_transition
-changed = copy_with
+changed = with_keyword_aliases(copy_with, told="updates")
