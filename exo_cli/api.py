@@ -174,7 +174,10 @@ class Host(OutputPrinter):
     def show_progress(self, event: Message) -> None:
         """Display a progress event, and ignore other events."""
         if event.get("type") == "progress":
-            self.console.progress(views.format_instance_progress(event.get("item") or {}))
+            item: Message = event.get("item") or {}
+            if self.console.err.isatty() and (label := views.PROGRESS_LABELS.get(str(item.get("status")))):
+                item = {**item, "status": label}
+            self.console.progress(views.format_instance_progress(item))
 
     def fail_all(self, errors: Sequence[ExoError]) -> NoReturn:
         """Print every error, then exit with the code that ranks first in `PRECEDENCE`."""

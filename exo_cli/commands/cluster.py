@@ -95,6 +95,7 @@ def promote(
         host.console.data(f"{sanitize(str(item['node_id']))} is the master")
 
 
+_JOIN_PHASE_LABELS = {"seeking": "looking for the master", "joining": "fetching a snapshot", "catching": "catching up"}
 ListenOption = Annotated[
     str | None,
     typer.Option(metavar="HOST:PORT", help="Address to listen on for peers, as in exo node start."),
@@ -448,7 +449,8 @@ def _wait_until_joined(host: Host) -> Message:
                     f"the node is running but found no master within {JOIN_TIMEOUT_SECONDS:.0f} s{attempts}",
                     "exo node show",
                 )
-            host.console.progress(f"joining: the node is {node['phase']}")
+            labels = _JOIN_PHASE_LABELS if host.console.err.isatty() else {}
+            host.console.progress(f"joining: the node is {labels.get(node['phase'], node['phase'])}")
             time.sleep(0.1)
 
 
@@ -485,7 +487,8 @@ def show(ctx: typer.Context, output: OutputOption = None, endpoint: EndpointOpti
     with host.connect() as client:
         reply = client.call("cluster")
     if host.allows_summary:
-        table = Table(("", ""), tuple(_summary_rows(reply["item"])))
+        item = views.label_drop_reasons(reply["item"], "refused") if host.console.on_terminal else reply["item"]
+        table = Table(("", ""), tuple(_summary_rows(item)), value_labels={0: {"not let in": "rejected"}})
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(CLUSTER, reply)

@@ -27,6 +27,18 @@ from exo_cli.settings import get_settings
 from exo_cli.ui import views
 
 HEALTHY, NOTE, UNHEALTHY = "well", "note", "wrong"
+_STATE_LABELS = {
+    HEALTHY: "ok",
+    NOTE: "warning",
+    UNHEALTHY: "failed",
+    "unknown name": "unknown host",
+    "nobody there": "connection refused",
+    "other secret": "secret mismatch",
+    "other version": "version mismatch",
+    "no node": "not an exo node",
+    "silent": "no response",
+    "not heard": "no multicast",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +66,7 @@ CHECK_RESULT = views.Kind(
     "check",
     (
         views.Column("CHECK", views.field_formatter("check")),
-        views.Column("STATE", views.field_formatter("state")),
+        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS),
         views.Column("FOUND", views.field_formatter("detail"), label="DETAIL"),
         views.Column("DO", views.field_formatter("remedy"), label="REMEDY"),
     ),
@@ -90,7 +102,7 @@ PORT_PROBE = views.Kind(
         _column("PEER", "peer"),
         _column("PORT", "port"),
         views.Column("FOR", views.field_formatter("part"), label="SERVICE"),
-        _column("STATE", "state"),
+        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS),
         _column("MS", "round_trip_ms"),
         _column("DETAIL", "detail", elastic=True),
     ),
@@ -119,8 +131,12 @@ def network(
     if not addresses:
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
     if failures := [item for item in items if item["state"] not in {HEALTHY, "off"}]:
-        problems = dict.fromkeys(f"{item['peer']} is {item['state']}" for item in failures)
+        problems = dict.fromkeys(_format_probe_failure(item["peer"], item["state"]) for item in failures)
         raise FailedError("network checks failed: " + ", ".join(problems), "exo doctor network -o wide", code="network")
+
+
+def _format_probe_failure(peer: str, state: str) -> str:
+    return f"{peer}: {_STATE_LABELS.get(state, state)}"
 
 
 def probe_peers(host: Host, addresses: list[str]) -> list[Message]:
@@ -461,7 +477,7 @@ def check_peers(host: Host) -> Iterator[CheckResult]:
         return
     failures = [item for item in probe_peers(host, addresses) if item["state"] != HEALTHY]
     for peer, state in dict.fromkeys((item["peer"], item["state"]) for item in failures):
-        yield CheckResult("network", UNHEALTHY, f"{peer} is {state}", f"exo doctor network {peer}")
+        yield CheckResult("network", UNHEALTHY, _format_probe_failure(peer, state), f"exo doctor network {peer}")
     if not failures:
         yield CheckResult("network", HEALTHY, f"{', '.join(addresses)} reachable")
 

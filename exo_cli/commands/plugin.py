@@ -28,7 +28,12 @@ def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
 
 COLUMNS = (
     _column("PLUGIN", "name"),
-    views.Column("STANDING", views.field_formatter("standing"), label="STATUS"),
+    views.Column(
+        "STANDING",
+        views.field_formatter("standing"),
+        label="STATUS",
+        value_labels={"runs": "active", "not a command's name": "invalid name"},
+    ),
     _column("SOURCE", "source"),
     _column("PACKAGE", "dist"),
     _column("VERSION", "version"),
@@ -37,7 +42,16 @@ COLUMNS = (
 )
 PLUGIN = views.Kind("Plugin", "plugin", "name", COLUMNS)
 PLUGIN_HEALTH = views.Kind(
-    "Plugin", "plugin", "name", (*COLUMNS[:4], _column("IMPORT", "import_said"), _column("HEALTH", "health"))
+    "Plugin",
+    "plugin",
+    "name",
+    (
+        *COLUMNS[:4],
+        _column("IMPORT", "import_said"),
+        views.Column(
+            "HEALTH", views.field_formatter("health"), value_labels={"well": "ok", "not looked into": "not checked"}
+        ),
+    ),
 )
 
 

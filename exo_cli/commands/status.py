@@ -32,8 +32,9 @@ def status(
         reply = client.call("status")
     item: Message = reply.get("item") or {}
     if host.allows_summary:
+        summary = views.label_drop_reasons(item, "dropped") if host.console.on_terminal else item
         host.console.table(
-            Table(("", ""), tuple(_summary_rows(item))), headers=False, plain=host.format is Format.PLAIN
+            Table(("", ""), tuple(_summary_rows(summary))), headers=False, plain=host.format is Format.PLAIN
         )
     else:
         host.show_item(STATUS, reply)

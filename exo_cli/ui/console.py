@@ -16,6 +16,7 @@ from enum import StrEnum
 from typing import Any, TextIO
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.ui.table import Table, align_rows
 
 # Characters that a terminal interprets or hides: controls, bidirectional overrides, invisible marks, lone surrogates.
@@ -72,7 +73,7 @@ def should_use_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> b
     return stream.isatty() and environ.get("TERM") != "dumb"
 
 
-class Console:
+class Console(AliasOverrides):
     """The standard streams of this process. Only full-screen views and exports write to stdout without it."""
 
     def __init__(self) -> None:
@@ -118,9 +119,11 @@ class Console:
 
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
         """Print an aligned table. On a terminal, use its display labels and, unless `plain`, truncate it to fit."""
+        if self.on_terminal:
+            table = table.with_labels()
         rows = [tuple(sanitize(cell) for cell in row) for row in table.rows]
         if headers:
-            rows.insert(0, table.labels if table.labels and self.on_terminal else table.headers)
+            rows.insert(0, table.headers)
         lines = align_rows(rows, table.elastic, None if plain else self.columns)
         bold = headers and not plain and should_use_color(self.out, self.color, os.environ)
         for index, line in enumerate(lines):

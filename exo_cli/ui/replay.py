@@ -22,7 +22,11 @@ LOG_ALIGNMENT = Kind(
         Column("FIRST", field_formatter("first_index")),
         Column("LAST", field_formatter("last_index")),
         Column("TERM", field_formatter("last_term")),
-        Column("LAG", lambda item: format_cell(item.get("lag")) if item.get("kept") else "put aside"),
+        Column(
+            "LAG",
+            lambda item: format_cell(item.get("lag")) if item.get("kept") else "put aside",
+            value_labels={"put aside": "abandoned"},
+        ),
         Column("DIFFERS FROM", field_formatter("parts_at"), label="DIVERGES AT"),
     ),
 )
@@ -79,7 +83,7 @@ def build_replay_summary(item: Item, *, checked: bool) -> Table:
         *([] if "compared" not in item else [("its own state", _format_state_differences(item["compared"]))]),
         ("findings", str(len(findings)) if checked or findings else "not checked (use --check)"),
     ]
-    return Table(("", ""), tuple(rows))
+    return Table(("", ""), tuple(rows), value_labels={0: {"its own state": "upstream state"}})
 
 
 def format_suggestions(item: Item, logs: Sequence[str]) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Lay out text in columns, accounting for the display width of Unicode characters."""
 
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 
@@ -10,13 +10,23 @@ class Table:
     """Rows of text with headers.
 
     `elastic` holds the indices of columns that shrink on a narrow terminal. `labels`, if set, replace `headers` on a
-    terminal; piped output always uses `headers`, which scripts depend on.
+    terminal; piped output always uses `headers`, which scripts depend on. `value_labels` does the same for cell values,
+    by column index.
     """
 
     headers: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
     elastic: frozenset[int] = field(default=frozenset[int]())
     labels: tuple[str, ...] = ()
+    value_labels: Mapping[int, Mapping[str, str]] = field(default_factory=dict[int, Mapping[str, str]], hash=False)
+
+    def with_labels(self) -> "Table":
+        """Return the table as shown on a terminal, with labels in place of headers and values."""
+        rows = tuple(
+            tuple(self.value_labels.get(index, {}).get(cell, cell) for index, cell in enumerate(row))
+            for row in self.rows
+        )
+        return Table(self.labels or self.headers, rows, self.elastic)
 
 
 def _display_width(text: str) -> int:

@@ -7,10 +7,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import align_rows, truncate
-from exo_cli.ui.views import TASK, Column, Item, Kind, build_table, field_formatter, format_cell, format_runner_status
+from exo_cli.ui.views import (
+    RUNNER_STATUS_LABELS,
+    TASK,
+    Column,
+    Item,
+    Kind,
+    build_table,
+    field_formatter,
+    format_cell,
+    format_runner_status,
+)
 
 KEY_HELP = "up/down: select   l: logs   w: why   d: delete   r: replay from here   q: quit"
 PAGE_KEY_HELP = "escape: back to the list   q: quit"
@@ -47,7 +57,7 @@ RUNNER = Kind(
     "runner_id",
     (
         Column("RUNNER", field_formatter("runner_id")),
-        Column("STATUS", format_runner_status),
+        Column("STATUS", format_runner_status, value_labels=RUNNER_STATUS_LABELS),
         Column("MODEL", field_formatter("model"), elastic=True),
         Column("NODE", field_formatter("node_id")),
         Column("MEMORY", _format_resident_memory),
@@ -110,7 +120,7 @@ def _total_tokens_per_second(tasks: Sequence[Item]) -> float:
 def format_top_header(snapshot: TopSnapshot) -> str:
     """Summarize the cluster's health, size and throughput in one line."""
     cluster = snapshot.cluster
-    counts = ", ".join(f"{len(items)} {kind.name}{'s' * (len(items) != 1)}" for kind, items in snapshot.sections)
+    counts = ", ".join(format_count(len(items), kind.name) for kind, items in snapshot.sections)
     return sanitize(
         f"{format_cell(cluster.get('cluster_id'))}: {format_cell(cluster.get('health'))}, "
         f"{counts}, {_total_tokens_per_second(snapshot.tasks)} tokens/s"
@@ -135,7 +145,7 @@ def _render_tables(snapshot: TopSnapshot, selected: TopEntry | None, columns: in
     for kind, items in snapshot.sections:
         if not items:
             continue
-        section = build_table(kind, items)
+        section = build_table(kind, items).with_labels()
         cells = [section.headers, *(tuple(map(sanitize, row)) for row in section.rows)]
         header, *body = align_rows(cells, section.elastic, columns)
         yield _BOLD + truncate(header, columns), False

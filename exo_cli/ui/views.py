@@ -4,7 +4,7 @@ All functions are pure. Items come from nodes, so any field may be missing; `con
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from exo_cli.engine.core.lib.units import format_bytes
@@ -12,12 +12,34 @@ from exo_cli.ui.table import Table
 
 Item = Mapping[str, Any]
 
+# Terminal labels for values that are fixed in JSON and piped output.
+MODEL_STATUS_LABELS = {"whole": "complete"}
+RUNNER_STATUS_LABELS = {"(given up)": "(failed)"}
+PROGRESS_LABELS = {
+    "fetching": "downloading",
+    "reading": "verifying",
+    "packing": "quantizing",
+    "moving": "migrating",
+    "stays": "cannot migrate",
+    "takes over": "becoming master",
+}
+_DROP_REASON_LABELS = {
+    "wrong code at the door": "incorrect join code",
+    "used code at the door": "reused join code",
+    "old code at the door": "expired join code",
+    "code after too many wrong ones at the door": "revoked join code",
+    "nonsense at the door": "malformed join request",
+    "no_node": "not an exo node",
+    "silent": "handshake timeout",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Column:
     """A table column. `cell` formats an item, `wide` limits the column to `-o wide`, and `elastic` lets it shrink.
 
-    `label`, if set, replaces `header` on a terminal. Piped output always uses `header`, which scripts depend on.
+    On a terminal, `label` replaces `header` and `value_labels` replaces cell values. Piped output keeps the originals,
+    which scripts depend on.
     """
 
     header: str
@@ -25,6 +47,7 @@ class Column:
     wide: bool = False
     elastic: bool = False
     label: str = ""
+    value_labels: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +148,7 @@ RUNNER = Kind(
     "runner_id",
     (
         Column("RUNNER", field_formatter("runner_id")),
-        Column("STATUS", format_runner_status),
+        Column("STATUS", format_runner_status, value_labels=RUNNER_STATUS_LABELS),
         Column("MODEL", field_formatter("model"), elastic=True),
         Column("NODE", field_formatter("node_id")),
         Column("RANK", _format_rank),
@@ -158,7 +181,7 @@ TASK = Kind(
     "task_id",
     (
         Column("TASK", field_formatter("task_id")),
-        Column("PHASE", field_formatter("phase")),
+        Column("PHASE", field_formatter("phase"), value_labels={"reading": "prefill", "writing": "decode"}),
         Column("MODEL", field_formatter("model"), elastic=True),
         Column("NODE", field_formatter("node"), elastic=True),
         Column("TOKENS", field_formatter("tokens")),
@@ -208,7 +231,14 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Tab
         tuple(tuple(column.cell(item) for column in columns) for item in items),
         frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         labels=tuple(column.label or column.header for column in columns),
+        value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
     )
+
+
+def label_drop_reasons(item: Item, key: str) -> dict[str, Any]:
+    """Return a copy of an item in which the counters under `key` have their terminal labels."""
+    counts: Item = item.get(key) or {}
+    return {**item, key: {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()} or None}
 
 
 def format_field(key: str, value: object) -> str:
@@ -288,7 +318,7 @@ MODEL = Kind(
     "model",
     (
         Column("MODEL", field_formatter("model"), elastic=True),
-        Column("STATUS", field_formatter("status")),
+        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS),
         Column("LAYERS", format_layer_ranges),
         Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
         Column("TOTAL", size_formatter("total_bytes")),
@@ -308,7 +338,7 @@ NODE_MODEL = Kind(
     (
         Column("NODE", lambda item: format_cell(item.get("node") or item.get("node_id")), elastic=True),
         Column("MODEL", field_formatter("model"), elastic=True),
-        Column("STATUS", field_formatter("status")),
+        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS),
         Column("PROGRESS", field_formatter("progress")),
         Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
         Column("TOTAL", size_formatter("total_bytes")),

@@ -80,7 +80,7 @@ class World:
         """Format the last `lines` trace entries."""
         entries = list(self.trace)[max(0, len(self.trace) - lines) :]
         return [
-            f"{now:9.3f} {source:>3} {' '.join(_format_value(part) for part in parts)}"
+            f"{now:9.3f} {source:>3} {' '.join(_format_trace_value(part) for part in parts)}"
             for now, source, parts in entries
         ]
 
@@ -151,7 +151,8 @@ class World:
         self.call_later(self._sample_delay(), deliver_request)
 
 
-def _format_value(value: object) -> str:
+def _format_trace_value(value: object) -> str:
+    """Format a value for the simulation trace. A pydantic model prints as its type and JSON fields."""
     if not isinstance(value, BaseModel):
         return str(value)
     fields = value.model_dump(mode="json", exclude_none=True)

@@ -55,7 +55,7 @@ def diagnose_address(address: str) -> str:
         state, detail, _ = _probe_tcp(*split_address(address), CONTROL_PORT_OFFSET)
     except ValueError as error:
         return str(error)
-    return "" if state == PORT_HEALTHY else f"{state} ({detail})"
+    return "" if state == PORT_HEALTHY else detail or state
 
 
 def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None, float | None]:

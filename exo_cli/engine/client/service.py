@@ -189,7 +189,7 @@ class SystemdService:
             "Restart=on-failure",
             "RestartSec=5",
             f"RestartPreventExitStatus={' '.join(str(int(code)) for code in _NO_RESTART_EXIT_CODES)}",
-            "# The node sees its runners out.",
+            "# The node stops its own runners.",
             "KillMode=mixed",
             f"TimeoutStopSec={STOP_TIMEOUT_SECONDS}",
             "",

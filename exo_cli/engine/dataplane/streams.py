@@ -250,7 +250,7 @@ class StreamRegistry:
 
     def open(self, task_id: str, instance_id: str) -> Stream:
         """Create the stream for a new task ID."""
-        assert task_id not in self._streams, f"task {task_id} has a stream already"
+        assert task_id not in self._streams, f"task {task_id} already has a stream"
         stream = Stream(task_id, instance_id, on_update=self._notify_readers)
         self._streams[task_id] = stream
         return stream

@@ -107,7 +107,7 @@ class LocalRunner:
     def shard(self) -> Shard:
         """The shard assigned to this runner."""
         shard = self.instance.shard_for_runner(self.runner_id)
-        assert shard is not None, f"{self.runner_id} is no runner of {self.instance.instance_id}"
+        assert shard is not None, f"{self.runner_id} is not a runner of {self.instance.instance_id}"
         return shard
 
     @property

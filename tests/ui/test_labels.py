@@ -1,0 +1,49 @@
+"""Status values get a display label on a terminal and stay unchanged in piped and JSON output."""
+
+import json
+
+import pytest
+
+from exo_cli.api import Console, Format, Host
+from exo_cli.commands import doctor, plugin
+from exo_cli.ui import views
+
+
+@pytest.mark.parametrize(
+    ("kind", "field", "value", "label"),
+    [
+        (views.MODEL, "status", "whole", "complete"),
+        (views.NODE_MODEL, "status", "whole", "complete"),
+        (views.TASK, "phase", "reading", "prefill"),
+        (doctor.CHECK_RESULT, "state", "well", "ok"),
+        (doctor.PORT_PROBE, "state", "nobody there", "connection refused"),
+        (plugin.PLUGIN, "standing", "runs", "active"),
+    ],
+)
+def test_status_column_is_labeled_only_on_a_terminal(kind, field, value, label, capsys, monkeypatch):
+    item = {kind.key: value, field: value}  # a name that equals a status must not be relabeled
+
+    def render(output, *, on_terminal):
+        monkeypatch.setattr(Console, "on_terminal", on_terminal)
+        host = Host(Console())
+        host.output = output
+        host.show_list(kind, {"items": [item]})
+        return capsys.readouterr().out
+
+    terminal = render(Format.PLAIN, on_terminal=True)
+    assert (terminal.count(value), terminal.count(label)) == (1, 1)
+    assert render(Format.PLAIN, on_terminal=False).count(value) == 2
+    assert json.loads(render(Format.JSON, on_terminal=True))["items"] == [item]
+
+
+@pytest.mark.parametrize(("on_terminal", "expected"), [(True, "m: quantizing"), (False, "m: packing")])
+def test_progress_is_labeled_only_on_a_terminal(on_terminal, expected, capsys, monkeypatch):
+    host = Host(Console())
+    monkeypatch.setattr(host.console.err, "isatty", lambda: on_terminal)
+    host.show_progress({"type": "progress", "item": {"model": "m", "status": "packing"}})
+    assert capsys.readouterr().err.strip() == expected
+
+
+def test_drop_reason_without_a_label_is_kept():
+    item = views.label_drop_reasons({"dropped": {"old code at the door": 2, "malformed": 1}}, "dropped")
+    assert item == {"dropped": {"expired join code": 2, "malformed": 1}}
