@@ -12,11 +12,19 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Warmup
 from tests.e2e.cluster import wait_until
 from tests.engine.inference import smollm
-from tests.engine.inference.mlx.test_engine import cache, test_smollm_greedy_output_is_identical_across_shardings
+from tests.engine.inference.mlx.test_engine import (
+    cache,
+    test_reference_question_has_wide_logit_margin,
+    test_smollm_greedy_output_is_identical_across_shardings,
+)
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_instance
 
-__all__ = ["cache", "test_smollm_greedy_output_is_identical_across_shardings"]
+__all__ = [
+    "cache",
+    "test_reference_question_has_wide_logit_margin",
+    "test_smollm_greedy_output_is_identical_across_shardings",
+]
 
 CHATS, CANCEL_EVERY, WARMUP_CHATS = 500, 5, 100
 FAULTS = ("raise broken", "block hard", "abort", "exit 3")
