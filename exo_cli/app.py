@@ -176,12 +176,12 @@ def _add_common_options(command: Any) -> None:
     for parameter in parameters:
         parameter.expose_value = False
 
-    def visit(subcommand: Any, path: str) -> None:
+    def add_to_subtree(subcommand: Any, path: str) -> None:
         subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else parameters[1:])
         for name, child in getattr(subcommand, "commands", {}).items():
-            visit(child, f"{path} {name}")
+            add_to_subtree(child, f"{path} {name}")
 
-    visit(command, command.name)
+    add_to_subtree(command, command.name)
 
 
 class HelpStub(TyperCommand):

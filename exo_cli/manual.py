@@ -303,14 +303,14 @@ def render_command_pages() -> dict[str, str]:
     """Render the man page of every command, keyed by path."""
     pages: dict[str, str] = {}
 
-    def visit(command: Any, context: Any, path: tuple[str, ...]) -> None:
+    def render_subtree(command: Any, context: Any, path: tuple[str, ...]) -> None:
         file = f"man/man1/{'-'.join(path)}.1"
         assert file not in pages, f"two commands would share {file}: command names must not contain hyphens"
         pages[file] = render_command_page(command, context, path)
         for name, child, child_context in iter_subcommands(command, context):
-            visit(child, child_context, (*path, name))
+            render_subtree(child, child_context, (*path, name))
 
-    visit(*build_root_command(), ("exo",))
+    render_subtree(*build_root_command(), ("exo",))
     return pages
 
 

@@ -48,7 +48,7 @@ class Disk:
             return
         (header, records), self._pending_write = self._pending_write, None
         if header is not None:
-            self._reset(header)
+            self._reset_to_snapshot(header)
         if records and self.is_failing:
             on_done(AppendFailed("no space left on device"))
             return
@@ -56,7 +56,7 @@ class Disk:
             self._append_record(record)
         on_done(Appended(self.last_index) if records else None)
 
-    def _reset(self, header: SegmentHeader) -> None:
+    def _reset_to_snapshot(self, header: SegmentHeader) -> None:
         self.header = encode_header(header)
         self.base_index, self.base_term = header.base_index, header.base_term
         self.lines, self.terms = [], []
@@ -87,7 +87,7 @@ class Disk:
         if header is not None:
             if self.world.chance(0.5):
                 return
-            self._reset(header)
+            self._reset_to_snapshot(header)
         for record in records[: self.world.rng.randint(0, len(records))]:
             self._append_record(record)
 

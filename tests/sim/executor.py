@@ -101,7 +101,7 @@ class SimExecutor:
         self.world.log_trace(self.node.name, f"runner {process.runner_id}@{process.attempt} {status}")
         self.node.deliver(RunnerChanged(process.runner_id, process.attempt, runner_status))
 
-    def _report_after(self, seconds: float, process: SimRunner, status: str, **fields: object) -> None:
+    def _report_status_after(self, seconds: float, process: SimRunner, status: str, **fields: object) -> None:
         self.world.call_later(seconds, lambda: self.report_status(process, status, **fields))
 
     # Runner lifecycle
@@ -113,19 +113,19 @@ class SimExecutor:
         endpoint = f"{self.node.name}:{self.world.rng.randint(20000, 60000)}"
         process = SimRunner(runner_id, local.attempt, local.instance, local.shard.rank, endpoint)
         self.processes[runner_id] = process
-        self._report_after(self.world.rng.uniform(0.05, 0.6), process, "Idle", ring_endpoint=endpoint)
+        self._report_status_after(self.world.rng.uniform(0.05, 0.6), process, "Idle", ring_endpoint=endpoint)
 
     def _shut_down(self, runner_id: str) -> None:
         if (process := self.processes.get(runner_id)) is None:  # the Shutdown report is already in flight
             return
         if process.has_exited:  # the process already exited
-            self._report_after(0.01, process, "Shutdown")
+            self._report_status_after(0.01, process, "Shutdown")
             return
         is_blocked = process.status in {"Connecting", "WarmingUp"}
-        self._report_after(0.01, process, "ShuttingDown")
+        self._report_status_after(0.01, process, "ShuttingDown")
         # A runner blocked on its siblings ignores the request and is killed after the grace period.
         delay = self.world.rng.uniform(0.05, 0.8)
-        self._report_after(GRACE_SECONDS if is_blocked else delay, process, "Shutdown")
+        self._report_status_after(GRACE_SECONDS if is_blocked else delay, process, "Shutdown")
 
     def crash(self, process: SimRunner) -> None:
         """Fail the runner as if by SIGKILL, unless it is starting or shutting down."""
@@ -178,10 +178,10 @@ class SimExecutor:
         self.report_status(process, "Loading", layers_loaded=0, total_layers=total)
         delay = self.world.rng.uniform(0.1, 1.5)
         if "bad-load" in process.instance.model_card.model_id:
-            self._report_after(delay, process, "Failed", error_message="no such tensor", phase="Loading")
+            self._report_status_after(delay, process, "Failed", error_message="no such tensor", phase="Loading")
             return
-        self._report_after(delay / 2, process, "Loading", layers_loaded=total // 2, total_layers=total)
-        self._report_after(delay, process, "Loaded")
+        self._report_status_after(delay / 2, process, "Loading", layers_loaded=total // 2, total_layers=total)
+        self._report_status_after(delay, process, "Loaded")
 
     def _warm_up(self, process: SimRunner) -> None:
         self.report_status(process, "WarmingUp")
@@ -194,7 +194,7 @@ class SimExecutor:
         if self._is_stopped or process.has_exited or process.status != phase:
             return
         if not process.group or self._is_group_in_status(process, required_statuses):
-            self._report_after(self.world.rng.uniform(0.01, 0.3), process, next_status)
+            self._report_status_after(self.world.rng.uniform(0.01, 0.3), process, next_status)
         elif elapsed > STALL_SECONDS:
             self.report_status(process, "Failed", error_message=f"stalled in {phase}", phase=phase)
         else:

@@ -175,11 +175,11 @@ def check_instances_settled(world: World, clients: Clients) -> None:
         ]
         if instance.instance_id in rejected_restarts and "RunnerFailed" in statuses:
             continue
-        if not _is_settled(state, instance, statuses):
+        if not _has_expected_runner_statuses(state, instance, statuses):
             world.fail(f"instance {instance.instance_id} ({instance.model_card.model_id}) is {statuses}")
 
 
-def _is_settled(state: State, instance: Instance, statuses: list[str | None]) -> bool:
+def _has_expected_runner_statuses(state: State, instance: Instance, statuses: list[str | None]) -> bool:
     model_id = instance.model_card.model_id
     failures = state.failures.get(instance.instance_id)
     if model_id == "bad-download":

@@ -133,10 +133,12 @@ class SimNode:
     def _process_queues(self) -> None:
         """Execute pending effects, then step queued inputs. A disk write blocks the loop until it completes."""
         while not self._is_busy and not self.is_frozen and (self._pending_effects or self._inbox):
-            effects = self._pending_effects.popleft() if self._pending_effects else self._step(self._inbox.popleft())
+            effects = (
+                self._pending_effects.popleft() if self._pending_effects else self._step_replica(self._inbox.popleft())
+            )
             self._persist_effects(effects)
 
-    def _step(self, replica_input: Input) -> Effects:
+    def _step_replica(self, replica_input: Input) -> Effects:
         self.world.steps += 1
         previous_index = self.replica.state.index
         effects = self.stepper.step(replica_input, self.now())
@@ -173,7 +175,7 @@ class SimNode:
 
     def _on_write_complete(self, effects: Effects, result: Input | None) -> None:
         if result is not None:
-            self._pending_effects.append(self._step(result))
+            self._pending_effects.append(self._step_replica(result))
         self._dispatch_effects(effects)
         self._process_queues()
 
@@ -271,17 +273,17 @@ class SimNode:
         queue.append((self.world.nodes[name].incarnation, replica_input))
         if len(queue) == 1:
             incarnation = self.incarnation
-            self.world.call_later(0.01, lambda: self._deliver_data(name, incarnation))
+            self.world.call_later(0.01, lambda: self._deliver_next_data_message(name, incarnation))
 
-    def _deliver_data(self, name: str, incarnation: int) -> None:
+    def _deliver_next_data_message(self, name: str, incarnation: int) -> None:
         if incarnation != self.incarnation or not self.is_alive:
             return
         target, queue = self.world.nodes[name], self.data_queues[name]
         if target.incarnation == queue[0][0] and (self.world.is_partitioned(self.name, name) or not target.is_alive):
-            self.world.call_later(0.5, lambda: self._deliver_data(name, incarnation))
+            self.world.call_later(0.5, lambda: self._deliver_next_data_message(name, incarnation))
             return
         target_incarnation, replica_input = queue.pop(0)
         if target.is_alive and target.incarnation == target_incarnation:
             target.deliver(replica_input)
         if queue:
-            self.world.call_later(0.01, lambda: self._deliver_data(name, incarnation))
+            self.world.call_later(0.01, lambda: self._deliver_next_data_message(name, incarnation))

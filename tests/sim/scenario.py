@@ -46,7 +46,7 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
     if admin_operations:
         enable_admin_operations(world)
     try:
-        _run_phases(world)
+        _run_faults_then_recovery(world)
     except InvariantViolationError as error:
         error.world = world  # type: ignore[attr-defined]
         raise
@@ -60,15 +60,15 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
     return world
 
 
-def _run_phases(world: World) -> None:
+def _run_faults_then_recovery(world: World) -> None:
     clients, faults = Clients(world), FaultInjector(world)
     for node in world.nodes.values():
         world.call_later(world.rng.uniform(0.0, 3.0), node.start)
-    _repeat(world, clients.run_random_operation, world.rng.choice([0.5, 2.0]), FAULTS_SECONDS)
-    _repeat(world, faults.inject_random_fault, world.rng.choice([1.0, 4.0]), FAULTS_SECONDS)
+    _repeat_at_random_intervals(world, clients.run_random_operation, world.rng.choice([0.5, 2.0]), FAULTS_SECONDS)
+    _repeat_at_random_intervals(world, faults.inject_random_fault, world.rng.choice([1.0, 4.0]), FAULTS_SECONDS)
     world.run(FAULTS_SECONDS)
     faults.stop()
-    _repeat(world, clients.run_random_operation, 5.0, FAULTS_SECONDS + 10.0)
+    _repeat_at_random_intervals(world, clients.run_random_operation, 5.0, FAULTS_SECONDS + 10.0)
     world.run(FAULTS_SECONDS + REPAIR_AFTER_SECONDS)
     _restart_failed_instances(world, clients)
     world.run(FAULTS_SECONDS + RECOVERY_SECONDS)
@@ -88,12 +88,13 @@ def _is_quiescent(world: World) -> bool:
     return not reports and len({node.replica.state.index for node in nodes}) == 1
 
 
-def _repeat(world: World, callback: object, mean_interval: float, until: float) -> None:
+def _repeat_at_random_intervals(world: World, callback: object, mean_interval: float, until: float) -> None:
     assert callable(callback)
     if world.now < until:
         callback()
         world.call_later(
-            world.rng.expovariate(1 / mean_interval), lambda: _repeat(world, callback, mean_interval, until)
+            world.rng.expovariate(1 / mean_interval),
+            lambda: _repeat_at_random_intervals(world, callback, mean_interval, until),
         )
 
 

@@ -230,11 +230,11 @@ class EventLoop:
             await self._rotate()
 
     async def _append(self, effects: Effects) -> Appended | AppendFailed:
-        def write() -> None:
+        def write_records() -> None:
             self._apply_pending_reset()
             self.log.append(effects.records)
 
-        if await self._try_write(write):
+        if await self._try_write(write_records):
             return Appended(effects.records[-1].index)
         return AppendFailed(self.write_error)
 

@@ -157,13 +157,13 @@ class RunnerLoop:
         self._report_status(RunnerLoading(layers_loaded=0, total_layers=total))
         reported_layers = 0
 
-        def progress(loaded: int, total: int) -> None:
+        def report_load_progress(loaded: int, total: int) -> None:
             nonlocal reported_layers
             if loaded > reported_layers:
                 reported_layers = loaded
                 self._report_status(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
-        loaded = self._engine.load(model_path, progress, self._inbox.is_stopping)
+        loaded = self._engine.load(model_path, report_load_progress, self._inbox.is_stopping)
         self._model_bytes = loaded.model_bytes
         self._report_status(RunnerLoaded())
         self._note = loaded.note

@@ -185,7 +185,7 @@ def import_model_files(
         FailedError: a file cannot be read or written.
     """
 
-    def populate(staging: Path) -> None:
+    def populate_staging_dir(staging: Path) -> None:
         staging.mkdir()
         if is_gguf := source.is_file():
             files = gguf_parts(source)
@@ -204,7 +204,7 @@ def import_model_files(
             )
 
     try:
-        create_once(target, populate)
+        create_once(target, populate_staging_dir)
     except OSError as error:
         raise FailedError(
             f"cannot create {target}: {error.strerror}", f"df -h {shlex.quote(str(target.parent))}"

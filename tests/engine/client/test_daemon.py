@@ -25,7 +25,7 @@ def spawn_with_interrupt(log, interrupt_at):
     """Spawn a node and raise SIGINT at the nth executed line. Return whether that line was reached."""
     lines = 0
 
-    def trace(frame, event, _argument):
+    def interrupt_at_line(frame, event, _argument):
         nonlocal lines
         if frame.f_code.co_filename != daemon.__file__:
             return None
@@ -33,9 +33,9 @@ def spawn_with_interrupt(log, interrupt_at):
             lines += 1
             if lines == interrupt_at:
                 signal.raise_signal(signal.SIGINT)
-        return trace
+        return interrupt_at_line
 
-    sys.settrace(trace)
+    sys.settrace(interrupt_at_line)
     try:
         with suppress(KeyboardInterrupt), daemon.spawn_node(log):
             sys.settrace(None)

@@ -39,12 +39,12 @@ def take_calls(tmp_path, monkeypatch):
         program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
 
-    def take():
+    def read_and_clear_calls():
         lines = call_log.read_text().splitlines()
         call_log.write_text("")
         return lines
 
-    return take
+    return read_and_clear_calls
 
 
 def make_spec(home, options=ARGS_NEEDING_ESCAPES):

@@ -37,13 +37,13 @@ def start_node(path):
     """A function that starts a fake node, replacing the previous node."""
     servers = []
 
-    def start(hello=HELLO, **methods):
+    def restart_fake_node(hello=HELLO, **methods):
         for server in servers:
             server.close()
         servers.append(FakeNode(path, methods, hello))
         return servers[-1]
 
-    yield start
+    yield restart_fake_node
     for server in servers:
         server.close()
 

@@ -16,7 +16,7 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch):
     monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 0.2)
     port, connections = find_free_base_port(candidates=_BASE_PORTS), []
 
-    async def publish(stream):
+    async def publish_only_after_reconnect(stream):
         connections.append(stream)
         await stream.send_all(PUB_HANDSHAKE)
         if len(connections) == 1:
@@ -26,7 +26,7 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch):
                 await stream.send_all(len(HEARTBEAT).to_bytes(8, "big") + HEARTBEAT)
                 await trio.sleep(0.02)
 
-    await nursery.start(trio.serve_tcp, publish, port + PUBLISH_PORT_OFFSET)
+    await nursery.start(trio.serve_tcp, publish_only_after_reconnect, port + PUBLISH_PORT_OFFSET)
     node = await transport.NngTransport.listen(
         "127.0.0.1", find_free_base_port(candidates=_BASE_PORTS[_BASE_PORTS.index(port) + 1 :])
     )

@@ -59,13 +59,13 @@ def monotonic_progress(on_progress: Callable[[int, int], None]) -> Callable[[int
     """Wrap a progress callback so that the byte count never decreases, even when a file restarts."""
     max_bytes = -1
 
-    def report(downloaded_bytes: int, total_bytes: int) -> None:
+    def report_if_advanced(downloaded_bytes: int, total_bytes: int) -> None:
         nonlocal max_bytes
         if downloaded_bytes > max_bytes:
             max_bytes = downloaded_bytes
             on_progress(downloaded_bytes, total_bytes)
 
-    return report
+    return report_if_advanced
 
 
 async def _read_response(process: trio.Process, on_progress: Callable[[int, int], None]) -> object:

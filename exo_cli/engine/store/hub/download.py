@@ -110,12 +110,12 @@ def fetch_card_metadata(hub: HubEndpoint, name: str) -> dict[str, object]:
     """Fetch the inputs of a model card. Read the tokenizer config only if the repository contains code."""
     manifest, _ = _list_files(hub, name)
 
-    def read(file: str) -> dict[str, object]:
+    def fetch_json_file(file: str) -> dict[str, object]:
         return _fetch_json(hub, name, _file_url_path(manifest.repository, manifest.commit, file), _MAX_CONFIG_BYTES)
 
-    model_config, has_code = read(CONFIG), any(map(is_code_file, manifest.files))
+    model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
     remote_code = requires_remote_code(
-        model_config, read(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
+        model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
     )
     weight_bytes = sum(size for file, size in manifest.files.items() if file.endswith(".safetensors"))
     return {"config": model_config, "weight_bytes": weight_bytes, "commit": manifest.commit, "own_code": remote_code}

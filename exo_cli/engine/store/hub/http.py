@@ -141,7 +141,7 @@ class HubEndpoint:
             ValueError: the body exceeds `limit_bytes`.
         """
 
-        def read() -> bytes:
+        def read_body_once() -> bytes:
             with self.get(name, path) as response:
                 body = b""
                 while chunk := response.read():
@@ -152,7 +152,7 @@ class HubEndpoint:
                     raise TransientError(f"{self._host} closed the connection")
                 return body
 
-        return self.with_retries(name, read)
+        return self.with_retries(name, read_body_once)
 
     def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
         """Call `attempt` and return its result, retrying transient errors."""

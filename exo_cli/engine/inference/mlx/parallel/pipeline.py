@@ -43,14 +43,14 @@ class Leader(LeaderRank):
         if header.needs_logits:
             self._pending_results.append(result_slot)
 
-        def logits() -> mx.array:
+        def wait_for_logits() -> mx.array:
             while not result_slot:
                 self._receive_result()
             if isinstance(result_slot[0], EngineError):
                 raise result_slot[0]
             return self._stage.compute_logits(result_slot[0])
 
-        return logits
+        return wait_for_logits
 
     def _receive_result(self) -> None:
         """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""
