@@ -8,6 +8,7 @@ import math
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.schema_refs import max_ref_depth
 from exo_cli.engine.core.lib.units import format_bytes
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ MAX_VALUES = 500_000
 """Values in one request or file. Validation runs on the event loop that also sends heartbeats."""
 MAX_INTEGER_DIGITS = 100
 MAX_SCHEMA_REF_DEPTH = 1024
-"""See `_ref_depth`. llguidance follows `$ref` recursively, and a native stack overflow cannot be caught."""
+"""See `max_ref_depth`. llguidance follows `$ref` recursively, and a native stack overflow cannot be caught."""
 MAX_LLAMACPP_ARRAY_ITEMS = 1 << 16
 """Sum of the array bounds in a JSON schema. The llguidance inside llama.cpp allocates a grammar rule per item."""
 LONG_PROMPT_CHARACTERS = 1 << 18
@@ -104,25 +105,5 @@ def _check_schema(text: str) -> None:
     except RecursionError:
         raise limit_error(TOO_DEEP, subject) from None
     check_structure(schema, subject)
-    if _ref_depth(schema) > MAX_SCHEMA_REF_DEPTH:
-        raise limit_error(f"has too many $ref targets: they could nest over {MAX_SCHEMA_REF_DEPTH} levels", subject)
-
-
-def _ref_depth(schema: object) -> int:
-    """Return an upper bound on the nesting that following `$ref` adds, without resolving any reference.
-
-    A target is expanded at most once on a path, so the bound is the sum of the deepest use of each target.
-    """
-    deepest: dict[tuple[int, str], int] = {}
-    stack = [(schema, 1, 0)]
-    while stack:
-        value, depth, base = stack.pop()
-        if isinstance(value, list):
-            stack.extend((child, depth, base) for child in value)
-        elif isinstance(value, dict):
-            if isinstance(value.get("$id"), str) or isinstance(value.get("id"), str):
-                base = id(value)  # The same reference means another target under another base URI.
-            if isinstance(ref := value.get("$ref"), str):
-                deepest[base, ref] = max(depth, deepest.get((base, ref), 0))
-            stack.extend((child, depth + 1, base) for child in value.values())
-    return sum(deepest.values())
+    if max_ref_depth(schema) > MAX_SCHEMA_REF_DEPTH:
+        raise limit_error(f"has a $ref chain that could nest over {MAX_SCHEMA_REF_DEPTH} levels", subject)
