@@ -53,13 +53,13 @@ class ModelCache:
                 _run(self.program("llama-gguf-split"), "--split-max-tensors", "100", source, staging / prefix)
         return sorted(self.root.glob(f"{prefix}-*-of-*.gguf"))
 
-    def tensor_types(self, file):
-        """Return the names of the tensor types in a GGUF file."""
+    def tensors(self, file):
+        """Return the memory-mapped tensors of a GGUF file by name."""
         # GGUFReader takes seconds to parse the vocabulary, so give it a copy that has only the tensors.
         with tempfile.TemporaryDirectory(dir=self.root) as folder:
             options = ["--no-tensor-first-split", "--split-max-tensors", "9999"]
             _run(self.program("llama-gguf-split"), *options, file, Path(folder, "part"))
-            return {tensor.tensor_type.name for tensor in GGUFReader(Path(folder, "part-00002-of-00002.gguf")).tensors}
+            return {tensor.name: tensor for tensor in GGUFReader(Path(folder, "part-00002-of-00002.gguf")).tensors}
 
     def program(self, name):
         """Return a llama.cpp program from PATH, or else install it from conda-forge."""

@@ -1,6 +1,6 @@
 """Reference log probabilities from llama.cpp and mlx-lm. No code of exo takes part.
 
-Both functions score a given completion (teacher forcing) and return one {token id: logprob} dict per position. Unlike
+Each function scores a given completion (teacher forcing) and returns one {token id: logprob} dict per position. Unlike
 a comparison of greedy text, this is stable when rounding breaks a near tie differently on another backend.
 """
 
@@ -8,11 +8,16 @@ import json
 import subprocess
 import tempfile
 from contextlib import closing, contextmanager
-from functools import cache
+from functools import cache, partial
 from http.client import HTTPConnection
 
+import gguf
 import mlx.core as mx
-from mlx_lm.utils import load_model
+import numpy as np
+from mlx import nn
+from mlx.utils import tree_unflatten
+from mlx_lm.models import llama
+from mlx_lm.utils import load_config, load_model
 from transformers import AutoTokenizer
 
 from tests.e2e.cluster import free_port, wait_until
@@ -30,10 +35,61 @@ def tokenize_chat(checkpoint, system, question):
 @cache
 def mlx_lm_logprobs(folder, prompt, completion):
     model, _ = load_model(folder, lazy=True)
+    for path, module in model.named_modules():
+        if "weight" in module and not isinstance(module, nn.RMSNorm):
+            _replace_module(model, path, partial(_float32_weight, module))
+    return _score(model, prompt, completion)
+
+
+def dequantized_logprobs(checkpoint, tensors, prompt, completion):
+    """Run mlx-lm in float32 on GGUF tensors decoded by the gguf package. `checkpoint` supplies only the config."""
+    # GGUF interleaves the two RoPE halves of each head.
+    model = llama.Model(llama.ModelArgs.from_dict(load_config(checkpoint) | {"rope_traditional": True}))
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, len(model.layers))
+    for path, module in model.named_modules():
+        if "weight" in module:
+            tensor = tensors[f"{names.get_name(path)}.weight"]
+            if isinstance(module, nn.RMSNorm):
+                module.weight = mx.array(tensor.data)
+            else:
+                _replace_module(model, path, partial(gguf.dequantize, np.asarray(tensor.data), tensor.tensor_type))
+    return _score(model, prompt, completion)
+
+
+class _Linear(nn.Module):
+    """Loads its float32 weight on each call to bound memory. NumPy's BLAS is far faster than the one MLX ships."""
+
+    def __init__(self, load_weight):
+        super().__init__()
+        self.load_weight = load_weight
+
+    def __call__(self, x):
+        return mx.array(np.array(x) @ np.asarray(self.load_weight()).T)
+
+
+class _Embedding(_Linear):
+    as_linear = _Linear.__call__
+
+    def __call__(self, tokens):
+        return mx.array(np.asarray(self.load_weight())[np.array(tokens)])
+
+
+def _replace_module(model, path, load_weight):
+    replacement = _Embedding if path.endswith("embed_tokens") else _Linear
+    model.update_modules(tree_unflatten([(path, replacement(load_weight))]))
+
+
+def _float32_weight(module):
+    if "scales" not in module:
+        return module.weight.astype(mx.float32)
+    scales, biases = module.scales.astype(mx.float32), module.biases.astype(mx.float32)
+    return mx.dequantize(module.weight, scales, biases, module.group_size, module.bits)
+
+
+def _score(model, prompt, completion):
     tokens = mx.array([prompt + completion[:-1]])
     # Float32 embeddings promote the whole forward pass to float32.
-    embeddings = model.model.embed_tokens(tokens).astype(mx.float32)
-    logits = model(tokens, input_embeddings=embeddings)[0, len(prompt) - 1 :]
+    logits = model(tokens)[0, len(prompt) - 1 :]
     logprobs = logits - mx.logsumexp(logits, axis=-1, keepdims=True)
     top = mx.argsort(-logprobs)[:, :TOP_K]
     return [dict(zip(ids.tolist(), row[ids].tolist(), strict=True)) for ids, row in zip(top, logprobs, strict=True)]

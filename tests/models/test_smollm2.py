@@ -86,7 +86,7 @@ def prepare_gguf(model_cache, size, variant):
     assert (len(files) > 1) == (variant == "split")
     # llama-quantize falls back to other types where a row is not a multiple of 256 wide. In the 135M model, only
     # ffn_down can be a K-quant or IQ4_XS.
-    assert TENSOR_TYPES[variant] in model_cache.tensor_types(files[-1])
+    assert TENSOR_TYPES[variant] in {tensor.tensor_type.name for tensor in model_cache.tensors(files[-1]).values()}
     return files[0]
 
 
@@ -136,6 +136,11 @@ def is_linux_cpu(backends):
     return sys.platform == "linux" and "mlx_cuda" not in backends
 
 
+@cache
+def exact_gguf_logprobs(model_cache, size, file, prompt, completion):
+    return reference.dequantized_logprobs(model_cache.checkpoint(size), model_cache.tensors(file), prompt, completion)
+
+
 def test_answer_is_correct(run):
     assert "Paris" in run.answer["text"]
 
@@ -145,12 +150,15 @@ def test_logprobs_match_reference(case, run, model_cache, record_property):
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
     steps = run.answer["logprobs"]["content"]
     completion = tuple(step["token_id"] for step in steps)
-    if case.variant in TENSOR_TYPES:
+    tolerance = FLOAT32_TOLERANCE if case.engine == "mlx" and is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
+    if case.engine == "llamacpp":
         expected = reference.llama_cpp_logprobs(model_cache.program("llama-server"), run.path, prompt, completion)
-        tolerance = LOW_PRECISION_TOLERANCE
+    elif case.variant in TENSOR_TYPES:
+        # Not llama.cpp: its 8-bit activations put it 0.7 nats from the exact result for the 1.7B Q4_K_M file.
+        file = model_cache.gguf(case.size, "Q8_0") if case.variant == "split" else run.path
+        expected = exact_gguf_logprobs(model_cache, case.size, file, prompt, completion)
     else:
         expected = reference.mlx_lm_logprobs(run.path, prompt, completion)
-        tolerance = FLOAT32_TOLERANCE if is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
 
     error = fmean(
         abs(candidate["logprob"] - row.get(candidate["token_id"], -math.inf))
