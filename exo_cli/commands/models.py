@@ -222,8 +222,8 @@ def _print_models(host: Host) -> None:
 
 
 def _print_warning(host: Host, item: Message) -> None:
-    if warning := item.get("warning"):
-        host.console.info(f"warning: {item.get('model')} {warning}")
+    if item.get("warning"):
+        host.console.info(views.format_model_warning(item))
 
 
 @app.command()

@@ -268,3 +268,5 @@ def _print_warnings(host: Host, item: Message) -> None:
         host.console.info(f"evicting idle instance {instance_id}")
     if item.get("missing_bytes"):
         host.console.info(views.format_force_warning(item))
+    if item.get("warning"):
+        host.console.info(views.format_model_warning(item))

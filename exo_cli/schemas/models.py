@@ -199,6 +199,7 @@ class Instance(BaseModel):
     preset: str | None = None
     evicted: list[str] | None = None
     missing_bytes: int | None = None
+    warning: str | None = None
     needed_bytes: int | None = None
     usable_bytes: dict[str, int] | None = None
     memory: list[NodeFit] | None = None

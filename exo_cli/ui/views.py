@@ -259,6 +259,11 @@ def format_dry_run(item: Item, revision: object) -> str:
     )
 
 
+def format_model_warning(item: Item) -> str:
+    """Format the warning about a model that may be corrupt."""
+    return f"warning: {item.get('model')} {item.get('warning')}"
+
+
 def format_force_warning(item: Item) -> str:
     """Format the warning for a `--force` placement that overcommits memory."""
     missing = format_bytes(item.get("missing_bytes"))

@@ -247,6 +247,8 @@ def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, co
                 host.console.progress(str(event.get("text", "")))
             case "started":
                 host.console.end_progress()
+                if event.get("warning"):
+                    host.console.info(views.format_model_warning(event))
                 writer.about = event
                 save_last_model(host, conversation.requested_model or str(event.get("model")))
             case "chunk":

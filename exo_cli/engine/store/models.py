@@ -22,7 +22,7 @@ from exo_cli.engine.core.models.weight_files import (
     LayerRanges,
     format_remote_code_error,
 )
-from exo_cli.engine.store import inventory
+from exo_cli.engine.store import inventory, legacy_imports
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.files import missing_files
@@ -113,6 +113,14 @@ class ModelStore:
             files = (path if path and path.is_absolute() else None, find_gguf_file(self._locations, card.model_id))
             return next((file for file in files if file and inventory.gguf_matches_card(file, card)), None)
         return None if path is None or not path.is_absolute() or missing_files(path) else path
+
+    async def corruption_warning(self, card: ModelCard) -> str | None:
+        """Return a warning if the local copy of a model may be a corrupt GGUF import."""
+        if card.family != "llama" or card.commit or card.source not in {"hub", "folder"}:
+            return None
+        folder = await trio.to_thread.run_sync(self.find, card)
+        is_suspect = folder is not None and await trio.to_thread.run_sync(legacy_imports.may_be_corrupt, folder)
+        return legacy_imports.WARNING if is_suspect else None
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of a partial download, or None for a complete model. Blocks on disk I/O."""

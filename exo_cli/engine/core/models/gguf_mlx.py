@@ -17,6 +17,15 @@ PRE_TOKENIZERS = ("gpt-2", "smollm", "llama-bpe")
 # table of 8-bit integers. Q2_K, Q3_K and Q6_K use groups of 16, which MLX does not support.
 _AFFINE_BITS = {"Q4_0": 4, "Q4_1": 4, "Q4_K": 4, "Q5_0": 5, "Q5_1": 5, "Q5_K": 5, "Q8_0": 8, "IQ4_NL": 8, "IQ4_XS": 8}
 _NO_DECODER = frozenset({"Q8_1", "Q8_K", "Q1_0", "Q2_0", "I8", "I16", "I32", "I64", "F64"})
+_REQUIRED_KEYS = (
+    "llama.context_length",
+    "llama.feed_forward_length",
+    "llama.attention.layer_norm_rms_epsilon",
+    "tokenizer.ggml.tokens",
+    "tokenizer.ggml.merges",
+    "tokenizer.ggml.bos_token_id",
+    "tokenizer.ggml.eos_token_id",
+)
 _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4}
 _LAYER_MODULES = {
     "attn_q": "self_attn.q_proj",
@@ -107,6 +116,8 @@ def unsupported_feature(headers: Sequence[Header]) -> str | None:
             return f"tensor {tensor.name!a:.80}"
         if tensor.type.name in _NO_DECODER:
             return f"tensor type {tensor.type.name}"
+    if missing := next((key for key in _REQUIRED_KEYS if key not in metadata), None):
+        return f"header without {missing}"
     return _unsupported_dimension(metadata)
 
 

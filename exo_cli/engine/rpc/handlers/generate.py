@@ -12,7 +12,7 @@ from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.forwarding import CATCH_UP_SECONDS
 from exo_cli.engine.rpc.context import RequestHost
-from exo_cli.engine.rpc.handlers.presets import find_preset
+from exo_cli.engine.rpc.handlers.presets import find_preset, warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.params import base64_param, str_param, timeout_param
 from exo_cli.engine.rpc.server import Emit, Params
@@ -101,6 +101,7 @@ class GenerationHandlers:
             "instance_id": instance.instance_id,
             "model": instance.model_card.model_id,
         }
+        warning = await warning_field(self._node, instance.model_card)
         is_finished = False
         try:
             if route.address is None:
@@ -110,7 +111,7 @@ class GenerationHandlers:
                     task_id=task_id, instance_id=instance.instance_id, params=request, client=client
                 )
                 await requests.remote.open(route.address, open_message)
-            await emit({"type": "started", **task_info, "node_id": instance.shards[0].node_id})
+            await emit({"type": "started", **task_info, "node_id": instance.shards[0].node_id, **warning})
             has_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=has_images)) as frames:
                 async for frame in frames:

@@ -54,7 +54,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
-from exo_cli.engine.rpc.handlers.presets import find_preset, resolve_model_name
+from exo_cli.engine.rpc.handlers.presets import find_preset, resolve_model_name, warning_field
 from exo_cli.engine.rpc.params import resolve_instance, resolve_item, resolve_node, str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
@@ -126,6 +126,10 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
         reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
         hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx"
         raise InfeasibleError(reason, hint, code="unsupported_model")
+    is_encoder = bool(headers) and headers[0].metadata.get(f"{card.family}.attention.causal") is False
+    if is_encoder and request.engine in {"mlx", "llamacpp"}:
+        reason = f"{card.model_id} is not a causal language model (architecture {card.family!a})"
+        raise InfeasibleError(reason, "exo models search", code="unsupported_model")
     if request.engine != "mlx" or not headers:
         return request
     if feature:
@@ -279,6 +283,7 @@ class InstanceHandlers:
         engine = self._node.engine_name(str_param(params, "engine"))
         card = await self._resolve_card(name, engine)
         headers = await read_gguf_headers(card)
+        warning = await warning_field(self._node, card)
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
         last_deletion = state.latest_tombstone(card.model_id) if params.get("again") else None
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
@@ -288,7 +293,7 @@ class InstanceHandlers:
         if params.get("dry_run"):
             if params.get("all"):
                 return {"revision": state.index, "items": plan_alternative_items(state, command)}
-            return self._item_response(plan_item(state, command, name))
+            return self._item_response(plan_item(state, command, name) | warning)
         shortfall, evicted = (
             memory_shortfall_bytes(state, command),
             plan_with_evictions(state, command)[0] if command.evict else (),
@@ -307,7 +312,7 @@ class InstanceHandlers:
                 {**params, "command_id": None},
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
-        return self._item_response(item)
+        return self._item_response(item | warning)
 
     async def wait_applied(self, result: CommandResult) -> None:
         """Wait up to 5 seconds for the local state to reach a command's commit index."""

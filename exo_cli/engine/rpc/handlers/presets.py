@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 from pydantic import ValidationError
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.shards import Instance
@@ -127,6 +128,12 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "logit_bias": preset.logit_bias,
         "system": preset.system,
     }
+
+
+async def warning_field(node: ModelHost, card: ModelCard) -> Item:
+    """Return the `warning` key for a model that may be corrupt, or an empty item."""
+    warning = await node.store.corruption_warning(card)
+    return {"warning": warning} if warning else {}
 
 
 def stored_model_item(stored: "StoredModel") -> Item:

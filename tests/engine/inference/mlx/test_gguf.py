@@ -29,7 +29,7 @@ def write_gguf(path, tensors=None, **overrides):
         (
             {"llama.embedding_length": mx.array(32), "llama.attention.head_count": mx.array(1)},
             None,
-            "the GGUF file has no",
+            "header without llama.context_length",
         ),
     ],
 )

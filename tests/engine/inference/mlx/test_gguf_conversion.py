@@ -42,7 +42,8 @@ def write_model(folder, tensors=TENSORS, metadata=None, architecture="llama", **
     folder.mkdir(exist_ok=True)
     writer = gguf.GGUFWriter(folder / "m.gguf", architecture, **split)
     for key, value in (METADATA | (metadata or {})).items():
-        writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
+        if value is not None:
+            writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
     for name, (data, kind) in tensors.items():
         writer.add_tensor(name, data, raw_dtype=kind)
     writer.write_header_to_file()
@@ -217,6 +218,25 @@ def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metada
         resolve(file, "auto", engines=("mlx",))
     assert "install" in raised.value.hints[0]
     assert f"{file} --engine llamacpp" in raised.value.hints[1]
+
+
+@pytest.mark.parametrize("key", METADATA)
+def test_missing_metadata_is_optional_or_rejected_before_placement(tmp_path, key):
+    file = write_model(tmp_path, metadata={key: None})
+    if key == "llama.rope.freq_base":
+        assert resolve(file, "mlx").engine == "mlx"
+        assert convert_gguf(file, tmp_path / "out").is_dir()
+    else:
+        with pytest.raises((BadDataError, InfeasibleError)):
+            resolve(file, "mlx")
+
+
+@pytest.mark.parametrize("engine", ["auto", "mlx", "llamacpp"])
+def test_embedding_models_are_rejected_before_placement(tmp_path, engine):
+    metadata = {key.replace("llama.", "bert."): value for key, value in METADATA.items()}
+    file = write_model(tmp_path, metadata=metadata | {"bert.attention.causal": False}, architecture="bert")
+    with pytest.raises(InfeasibleError, match="not a causal language model"):
+        resolve(file, engine)
 
 
 def test_llamacpp_rejects_safetensors_before_placement():

@@ -1,6 +1,7 @@
 """Failover of chat requests when their instance is deleted or cannot serve them."""
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -22,7 +23,7 @@ AUTOMATIC_DELETE_REASONS = [DeleteReason.IDLE, DeleteReason.EVICTED, DeleteReaso
 class FakeNode:
     """A node with one instance that applies one queued event per `wait_changed` call."""
 
-    node_id, store = "a", SimpleNamespace(presets={})
+    node_id, store = "a", SimpleNamespace(presets={}, corruption_warning=AsyncMock(return_value=None))
 
     def __init__(self, status, *events, streams=()):
         self.state = make_state(nodes="a", instances=[make_instance("i", ("a",))], runners={"i-0": status})

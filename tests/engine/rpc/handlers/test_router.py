@@ -1,6 +1,7 @@
 """Request routing: load balancing, prefix affinity and on-demand placement."""
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -102,7 +103,7 @@ class FakeNode:
         self.replica = SimpleNamespace(
             is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
         )
-        self.store = SimpleNamespace(presets={}, resolve=self.resolve)
+        self.store = SimpleNamespace(presets={}, resolve=self.resolve, corruption_warning=AsyncMock(return_value=None))
         self.events, self.clients = events, []
 
     async def resolve(self, name):
