@@ -1,7 +1,6 @@
 """Failover of chat requests when their instance is deleted or cannot serve them."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,10 +19,14 @@ SUCCESS = Finish(task_id="t", sequence=9, reason="stop")
 AUTOMATIC_DELETE_REASONS = [DeleteReason.IDLE, DeleteReason.EVICTED, DeleteReason.NODE_LOST]
 
 
+async def no_warning(_card):
+    return None
+
+
 class FakeNode:
     """A node with one instance that applies one queued event per `wait_changed` call."""
 
-    node_id, store = "a", SimpleNamespace(presets={}, corruption_warning=AsyncMock(return_value=None))
+    node_id, store = "a", SimpleNamespace(presets={}, corruption_warning=no_warning)
 
     def __init__(self, status, *events, streams=()):
         self.state = make_state(nodes="a", instances=[make_instance("i", ("a",))], runners={"i-0": status})

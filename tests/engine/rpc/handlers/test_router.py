@@ -1,7 +1,6 @@
 """Request routing: load balancing, prefix affinity and on-demand placement."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -92,6 +91,10 @@ def test_affinity_table_is_bounded_and_stores_only_hashes(state, choose, monkeyp
 # On-demand placement
 
 
+async def no_warning(_card):
+    return None
+
+
 class FakeNode:
     """A single-node master whose instances become ready on `wait_changed`."""
 
@@ -103,7 +106,7 @@ class FakeNode:
         self.replica = SimpleNamespace(
             is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
         )
-        self.store = SimpleNamespace(presets={}, resolve=self.resolve, corruption_warning=AsyncMock(return_value=None))
+        self.store = SimpleNamespace(presets={}, resolve=self.resolve, corruption_warning=no_warning)
         self.events, self.clients = events, []
 
     async def resolve(self, name):
