@@ -101,6 +101,9 @@ class MlxEngine:
         stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
         precision = self._negotiate_precision()
         model = loader.load_model(folder, stage_spec, precision, on_progress, cancelled, self._shard_weights)
+        # Tensor-parallel ranks must sum arrays of one type, and a CPU or 0.1.0 rank computes GGUF models in float32.
+        if model_path.is_file() and device.on_gpu() and self._tensor_parallel_size == 1:
+            loader.compute_in_weight_dtype(model)
         model_bytes = loader.model_bytes(model)
         eager, compute_mode = self._install_cpu_kernels(model, precision)
         self._create_model_runner(model, folder, stage_spec, eager=eager)

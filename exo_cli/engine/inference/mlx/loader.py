@@ -88,6 +88,18 @@ def compute_in_float32(module: Any) -> None:
                 submodule[name] = _upcast(value)
 
 
+def compute_in_weight_dtype(model: Any) -> None:
+    """Cast norms and biases to the float type of the matrices, if these all have the same one.
+
+    GGUF stores them as float32, which would promote the activations and double the size of the KV cache.
+    """
+    matrices = (value for value in _flatten_parameters(model).values() if value.ndim > 1)
+    dtypes = {value.dtype for value in matrices if mx.issubdtype(value.dtype, mx.floating)}
+    if len(dtypes) == 1:
+        model.set_dtype(dtypes.pop())
+        mx.eval(model.parameters())
+
+
 def is_quantized(module: Any) -> bool:
     """Whether any submodule has quantized weights."""
     return any("scales" in submodule for submodule in module.modules())

@@ -12,6 +12,7 @@ from exo_cli.engine.inference import EngineConfig, EngineError, OperationCancell
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.loader import (
     Precision,
+    compute_in_weight_dtype,
     load_model,
     model_bytes,
     open_model_directory,
@@ -225,6 +226,20 @@ def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_fl
     options = RunnerOptions(tmp_path, cpu_dtype=cpu_dtype)
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, assigned, *options), "")
     assert engine._negotiate_precision().float32 == is_float32
+
+
+@pytest.mark.parametrize(("dtype", "quantized"), [("float16", True), ("bfloat16", False), ("float32", False)])
+def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
+    model, prompt = (
+        load_shard(write_model(tmp_path / "m", "llama", dtype=dtype, quantized=quantized)),
+        mx.array([[1, 2]]),
+    )
+    model.apply(lambda value: value.astype(mx.float32) if value.ndim == 1 else value)
+    expected = model(prompt)
+    compute_in_weight_dtype(model)
+    logits = model(prompt)
+    assert (expected.dtype, logits.dtype) == (mx.float32, getattr(mx, dtype))
+    assert mx.allclose(logits, expected, atol=0.1).item()
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):
