@@ -278,7 +278,8 @@ class MlxEngine:
     def _reserved_kv_bytes(self) -> int:
         """KV cache memory that placement reserved for this shard."""
         instance = self._config.instance
-        total_bytes = instance.model_card.kv_bytes(instance.context_tokens, len(self._config.shard.layers))
+        n_layers, element_bytes = len(self._config.shard.layers), 2 if device.on_gpu() else 4
+        total_bytes = instance.model_card.kv_bytes(instance.context_tokens, n_layers, element_bytes)
         return total_bytes // self._tensor_parallel_size
 
     @property

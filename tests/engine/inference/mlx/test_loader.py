@@ -7,6 +7,7 @@ import pytest
 from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.tasks import Sampling
 from exo_cli.engine.inference import EngineConfig, EngineError, OperationCancelledError, RunnerOptions
 from exo_cli.engine.inference.mlx.engine import MlxEngine
@@ -240,6 +241,18 @@ def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
     logits = model(prompt)
     assert (expected.dtype, logits.dtype) == (mx.float32, getattr(mx, dtype))
     assert mx.allclose(logits, expected, atol=0.1).item()
+
+
+@pytest.mark.parametrize("on_gpu", [False, True])
+def test_kv_cache_budget_equals_the_reservation(tmp_path, monkeypatch, on_gpu):
+    instance = make_instance("mlx")
+    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "auto", *RunnerOptions(tmp_path)), "")
+    monkeypatch.setattr("exo_cli.engine.inference.mlx.device.on_gpu", lambda: on_gpu)
+    empty, full = (
+        estimate_memory(instance.model_card, "mlx", tokens, on_cpu=not on_gpu).layer_bytes
+        for tokens in (0, instance.context_tokens)
+    )
+    assert engine._reserved_kv_bytes == (full - empty) * len(instance.shards[0].layers)
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):
