@@ -113,6 +113,10 @@ def run(case, model_cache, get_cluster):
     nodes = get_cluster(case.size, case.engine)[: case.n_nodes]
     exo, backends = nodes[0].exo, nodes[0].backends
     model, path = prepare_model(case, model_cache, nodes[0])
+    if case.variant == "converted":
+        # Nodes transfer only hub downloads to each other.
+        for node in nodes[1:]:
+            node.exo("models", "import", path, model)
     place = ["place", model, "--engine", case.engine, "--context", CONTEXT_TOKENS, "--min-nodes", case.n_nodes]
     place += ["--nodes", ",".join(node.name for node in nodes)]
     chat = ["chat", "--no-start", "--no-place", "--temperature", 0, "--system", SYSTEM]

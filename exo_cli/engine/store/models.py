@@ -14,7 +14,14 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.core.errors import (
+    AuthError,
+    BadDataError,
+    ConflictError,
+    NotFoundError,
+    UnavailableError,
+    UsageError,
+)
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.weight_files import (
     TRUST_REMOTE_CODE_FLAG,
@@ -149,20 +156,26 @@ class ModelStore:
             return path
         if card.source == "hub":
             name = resolve_short_name(card.model_id)
+            import_hint = f"exo models import PATH {name}  # on this machine too"
             if card.commit is None and "/" not in name:
                 message = f"{name} is a local model of another machine"
-                raise NotFoundError(
-                    message, f"exo models import PATH {name}  # on this machine too", details=_PERMANENT
-                )
+                raise NotFoundError(message, import_hint, details=_PERMANENT)
             self._require_online(card.model_id)
             folder = self.download_folder(card)
             copies = [candidate for candidate in self._find_folders(card.model_id, card.commit) if candidate != folder]
             if card.commit:
                 name = f"{name.partition('@')[0]}@{card.commit}"
             arguments: list[str | Path] = [file_selection(card, layers).argument, folder, *copies]
-            await client.call_hub(
-                "files", name, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
-            )
+            try:
+                await client.call_hub(
+                    "files", name, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
+                )
+            except (AuthError, NotFoundError) as error:
+                if card.commit:
+                    raise
+                # Converted and imported models have no commit, but may be named like a repository.
+                message = f"{name} is a local model of another machine; tried the hub: {error.message}"
+                raise type(error)(message, import_hint, *error.hints, details=error.details) from None
             if not await trio.to_thread.run_sync(self.find, card, layers):
                 # Possible only for a card without a commit, built from another program's copy.
                 message = f"the hub's weights for {card.model_id} differ from the copy that was placed"

@@ -251,6 +251,14 @@ async def test_fetch_uses_commit_pinned_in_card(home, hub):
     assert store.find(card) is None
 
 
+async def test_fetch_explains_that_a_converted_model_is_local_to_another_node(home, hub):
+    card = CARD.model_copy(update={"commit": None, "model_id": "org/tiny-4bit"})
+    with pytest.raises(errors.ExoError, match="org/tiny-4bit is a local model of another machine") as raised:
+        await make_store(home, hub).fetch(card, lambda *_: None)
+    assert raised.value.hints[0].startswith("exo models import PATH org/tiny-4bit")
+    assert raised.value.details["permanent"]
+
+
 async def test_fetch_fails_if_hub_weights_differ_from_placed_copy(home, hub):
     card = CARD.model_copy(update={"commit": None, "storage_bytes": 1})
     with expect_error(errors.BadDataError, permanent=True, match="the hub's weights for org/tiny differ from the copy"):
