@@ -3,7 +3,7 @@
 A tool call is untrusted model output; the client decides whether to execute it.
 """
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -21,11 +21,15 @@ class ToolCall(FrozenModel):
 
 
 class Tool(FrozenModel):
-    """A tool that a model may call. `parameters` is the JSON schema of its arguments."""
+    """A tool that a model may call.
+
+    `parameters` is the JSON schema of its arguments. With `strict`, every call is guaranteed to match it.
+    """
 
     name: ToolName
     description: str = ""
     parameters: dict[str, object] = Field(default_factory=dict)
+    strict: Literal[True] | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class ToolParams(FrozenModel):
