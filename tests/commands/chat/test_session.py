@@ -1,8 +1,9 @@
-"""chat as a session on a terminal: what it remembers, and that an answer can end badly without ending it."""
+"""Tests for interactive `exo chat` sessions: history, slash commands and error recovery."""
 
 import json
 import os
 import pty
+import select
 import signal
 import subprocess
 import time
@@ -13,85 +14,86 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import wait_until
-from tests.support.fake_rpc_server import STARTED, answers, chunks, script
+from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with_chat, reply_with_events
 
 
 class Session:
-    """The program on a pseudo-terminal."""
+    """An `exo chat` process on a pseudo-terminal."""
 
-    def __init__(self, path, *words):
-        self.terminal, other = pty.openpty()
+    def __init__(self, path, *args):
+        self.terminal, child_fd = pty.openpty()
         self.process = subprocess.Popen(
-            [path, "chat", *words],
-            stdin=other,
-            stdout=other,
-            stderr=other,
+            [path, "chat", *args],
+            stdin=child_fd,
+            stdout=child_fd,
+            stderr=child_fd,
             env={**os.environ, "TERM": "dumb"},
             start_new_session=True,
         )
-        os.close(other)
-        self.seen = ""
+        os.close(child_fd)
+        self.output = ""
 
     def type(self, text):
         os.write(self.terminal, text.encode())
 
-    def wait_shows(self, text):
-        """Read until the text is there; what came up to it is done with."""
-        end = time.monotonic() + 10
-        while text not in self.seen:
-            assert time.monotonic() < end, self.seen
+    def expect(self, text):
+        """Consume output through `text` and return the output before it."""
+        deadline = time.monotonic() + 10
+        while text not in self.output:
+            assert time.monotonic() < deadline, self.output
             try:
-                self.seen += os.read(self.terminal, 4096).decode()
+                if select.select([self.terminal], [], [], 0.1)[0]:
+                    self.output += os.read(self.terminal, 4096).decode()
             except OSError:
                 break
-        before, found, self.seen = self.seen.partition(text)
-        assert found, before
+        before, match, self.output = self.output.partition(text)
+        assert match, before
         return before
 
     def interrupt(self):
-        """Ctrl-C, once it waits for something. One in the moment before is noticed only with the next."""
+        """Send SIGINT once the process blocks; a signal just before the blocking call would not interrupt it."""
         process = psutil.Process(self.process.pid)
-        wait_until(lambda: process.status() == psutil.STATUS_SLEEPING, "a session that waits")
+        wait_until(lambda: process.status() == psutil.STATUS_SLEEPING, "the session to block")
         process.send_signal(signal.SIGINT)
 
-    def end(self):
+    def close(self):
         self.process.kill()
         self.process.wait()
         os.close(self.terminal)
 
 
-def opened_by_a_reader(fifo):
-    """The other end of a pipe with a name, once somebody reads it. What is typed is shown before it is obeyed."""
+def try_open_fifo_writer(fifo):
+    """Open the write end of a FIFO, or return None if it has no reader yet."""
     with suppress(OSError):
         return os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
 
 
 @pytest.fixture
-def session(program_path):
-    """Begin sessions; they end with the test."""
-    begun = []
+def start_session(program_path):
+    """Return a factory for chat sessions that are closed at teardown."""
+    sessions = []
 
-    def start(*words):
-        begun.append(Session(program_path, *words))
-        return begun[-1]
+    def start(*args):
+        sessions.append(Session(program_path, *args))
+        return sessions[-1]
 
     yield start
-    for each in begun:
-        each.end()
+    for chat in sessions:
+        chat.close()
 
 
-def test_a_session_remembers_forgets_and_leaves(session, node):
-    asked = node(chat=answers("Hello.")).asked
-    talk = session("--system", "be brief")
-    talk.wait_shows("> ")
-    for line in ("hi", "again", "/clear", "anew", "/bogus"):
-        talk.type(line + "\n")
+def test_session_keeps_history_until_clear_and_exits_on_eof(start_session, node):
+    requests = node(chat=reply_with_chat("Hello.")).requests
+    chat = start_session("--system", "be brief")
+    chat.expect("> ")
+    for line in ("hi", "again", "/clear", "restart", "/bogus"):
+        chat.type(line + "\n")
         if not line.startswith("/"):
-            talk.wait_shows("Hello.")
-        talk.wait_shows("> ")
-    talk.type("\x04")
-    assert talk.process.wait(timeout=5) == 0
-    turns = [[message["role"] for message in each["params"]["messages"]] for each in asked]
+            chat.expect("Hello.")
+        chat.expect("> ")
+    chat.type("\x04")
+    assert chat.process.wait(timeout=5) == 0
+    turns = [[message["role"] for message in request["params"]["messages"]] for request in requests]
     assert turns == [
         ["system", "user"],
         ["system", "user", "assistant", "user"],
@@ -99,184 +101,200 @@ def test_a_session_remembers_forgets_and_leaves(session, node):
     ]
 
 
-def test_a_session_answers_again_takes_other_instructions_and_is_saved(session, node, tmp_path):
-    asked = node(chat=answers("Hello.")).asked
-    talk, file = session(), tmp_path / "talk.json"
-    talk.wait_shows("> ")
+def test_session_supports_again_system_save_and_load_commands(start_session, node, tmp_path):
+    requests = node(chat=reply_with_chat("Hello.")).requests
+    chat, file = start_session(), tmp_path / "chat.json"
+    chat.expect("> ")
 
-    def say(line, shows):
-        talk.type(line + "\n")
-        talk.wait_shows(shows)
-        talk.wait_shows("> ")
+    def send_line(line, expected):
+        chat.type(line + "\n")
+        chat.expect(expected)
+        chat.expect("> ")
 
-    say("/again", "nothing was asked yet")
-    say('"""one\ntwo"""', "Hello.")
-    say("/again", "Hello.")
-    say("/system be brief", "from now on")
-    say(f"/save {file}", "3 messages are in")
-    say("/clear", "forgotten")
-    say("/load /nowhere", "there is no file /nowhere")
-    say(f"/load {file}", "3 messages go on")
-    say("more", "Hello.")
-    say("/help", "/again")
-    talk.type("/exit\n")
-    assert talk.process.wait(timeout=5) == 0
-    said = [[(message["role"], message["content"]) for message in each["params"]["messages"]] for each in asked]
+    send_line("/again", "no prompt to retry")
+    send_line('"""one\ntwo"""', "Hello.")
+    send_line("/again", "Hello.")
+    send_line("/system be brief", "system prompt updated")
+    send_line(f"/save {file}", "saved 3 messages to")
+    send_line("/clear", "history cleared")
+    send_line("/load /nowhere", "no such file: /nowhere")
+    send_line(f"/load {file}", "loaded 3 messages")
+    send_line("more", "Hello.")
+    send_line("/help", "/again")
+    chat.type("/exit\n")
+    assert chat.process.wait(timeout=5) == 0
+    histories = [
+        [(message["role"], message["content"]) for message in request["params"]["messages"]] for request in requests
+    ]
     first = ("user", "one\ntwo")
-    assert said == [
+    assert histories == [
         [first],
         [first],
         [("system", "be brief"), first, ("assistant", "Hello."), ("user", "more")],
     ]
 
 
-def test_a_file_that_is_none_ends_no_session(session, node, tmp_path):
-    asked = node(chat=answers("Hello.")).asked
-    foreign = tmp_path / "foreign.json"
-    foreign.write_text('[{"role": "robot", "content": "beep"}]')
-    talk = session()
-    talk.wait_shows("> ")
-    for line, shows in (
-        ("/save ~nobody-is-called-that/talk.json", "no such user"),
-        (f"/load {foreign}", "holds no conversation"),
+def test_invalid_save_or_load_path_does_not_end_session(start_session, node, tmp_path):
+    requests = node(chat=reply_with_chat("Hello.")).requests
+    invalid_file = tmp_path / "foreign.json"
+    invalid_file.write_text('[{"role": "robot", "content": "beep"}]')
+    chat = start_session()
+    chat.expect("> ")
+    for line, expected in (
+        ("/save ~nonexistent-user/chat.json", "no such user"),
+        (f"/load {invalid_file}", "is not a saved conversation"),
         ("hi", "Hello."),
     ):
-        talk.type(line + "\n")
-        talk.wait_shows(shows)
-        talk.wait_shows("> ")
-    assert asked[0]["params"]["messages"] == [{"role": "user", "content": "hi"}]
+        chat.type(line + "\n")
+        chat.expect(expected)
+        chat.expect("> ")
+    assert requests[0]["params"]["messages"] == [{"role": "user", "content": "hi"}]
 
 
-def test_a_conversation_is_lost_to_no_file(session, node, tmp_path):
-    """Neither to one that is none, nor because the node began anew; and no earlier file to one that cannot be."""
-    fake = node(chat=answers("Hello."))
-    kept, odd = tmp_path / "kept.json", tmp_path / "odd.json"
-    odd.write_text('[{"role": "user", "content": "half \\ud83d"}]')
+def test_history_survives_failed_and_interrupted_commands(start_session, node, tmp_path):
+    fake_node = node(chat=reply_with_chat("Hello."))
+    saved_file, surrogate_file = tmp_path / "saved.json", tmp_path / "surrogate.json"
+    surrogate_file.write_text('[{"role": "user", "content": "half \\ud83d"}]')
     (tmp_path / "deep.json").write_text("[" * 5000)
     (tmp_path / "none.json").write_text("{}")
     os.mkfifo(tmp_path / "slow")
-    talk = session()
-    talk.wait_shows("> ")
-    for line, shows in (
-        (f"/load {odd}", "1 messages go on"),
-        (f"/save {kept}", "1 messages are in"),
+    chat = start_session()
+    chat.expect("> ")
+    for line, expected in (
+        (f"/load {surrogate_file}", "loaded 1 messages"),
+        (f"/save {saved_file}", "saved 1 messages to"),
         (f"/load {tmp_path / 'deep.json'}", "levels deep"),
-        (f"/load {tmp_path / 'none.json'}", "holds no conversation"),
-        (f"/save {tmp_path / 'slow'}", "that is no file"),
+        (f"/load {tmp_path / 'none.json'}", "is not a saved conversation"),
+        (f"/save {tmp_path / 'slow'}", "not a regular file"),
     ):
-        talk.type(line + "\n")
-        talk.wait_shows(shows)
-        talk.wait_shows("> ")
-    assert json.loads(kept.read_text()) == [{"role": "user", "content": "half ?"}]
-    talk.type(f"/load {tmp_path / 'slow'}\n")
-    writer = wait_until(lambda: opened_by_a_reader(tmp_path / "slow"), "somebody who reads")
-    talk.interrupt()
-    talk.wait_shows("> ")
+        chat.type(line + "\n")
+        chat.expect(expected)
+        chat.expect("> ")
+    assert json.loads(saved_file.read_text()) == [{"role": "user", "content": "half ?"}]
+    chat.type(f"/load {tmp_path / 'slow'}\n")
+    writer = wait_until(lambda: try_open_fifo_writer(tmp_path / "slow"), "a reader on the FIFO")
+    chat.interrupt()
+    chat.expect("> ")
     os.close(writer)
-    for line in ('"""', "never said"):
-        talk.type(line + "\n")
-        talk.wait_shows("> ")
-    talk.interrupt()
-    talk.wait_shows("> ")
-    talk.type("hi\n")
-    talk.wait_shows("Hello.")
-    assert [each["content"] for each in fake.asked[-1]["params"]["messages"]] == ["half ?", "hi"]
+    for line in ('"""', "discarded"):
+        chat.type(line + "\n")
+        chat.expect("> ")
+    chat.interrupt()
+    chat.expect("> ")
+    chat.type("hi\n")
+    chat.expect("Hello.")
+    assert [request["content"] for request in fake_node.requests[-1]["params"]["messages"]] == ["half ?", "hi"]
 
 
-def test_a_node_that_began_anew_is_asked_on_a_new_connection(session, node):
-    node(chat=answers("Hello.")).close()
-    fake = node(chat=answers("Hello."))
-    talk = session()
-    talk.wait_shows("> ")
-    talk.type("one\n")
-    talk.wait_shows("Hello.")
-    talk.wait_shows("> ")
-    fake.close()
-    talk.type("two\n")
-    talk.wait_shows("no node is running")
-    fake = node(chat=answers("Again."))
-    talk.type("/again\n")
-    talk.wait_shows("Again.")
-    assert [each["content"] for each in fake.asked[-1]["params"]["messages"]] == ["one", "Hello.", "two"]
+def test_session_reconnects_after_node_restart(start_session, node):
+    node(chat=reply_with_chat("Hello.")).close()
+    fake_node = node(chat=reply_with_chat("Hello."))
+    chat = start_session()
+    chat.expect("> ")
+    chat.type("one\n")
+    chat.expect("Hello.")
+    chat.expect("> ")
+    fake_node.close()
+    chat.type("two\n")
+    chat.expect("no node is running")
+    fake_node = node(chat=reply_with_chat("Again."))
+    chat.type("/again\n")
+    chat.expect("Again.")
+    assert [request["content"] for request in fake_node.requests[-1]["params"]["messages"]] == ["one", "Hello.", "two"]
 
 
-def test_ctrl_c_ends_an_answer_and_not_the_session(session, node):
-    fake = node(chat=script(STARTED, *chunks("The cap"), ends=None))
-    talk = session()
-    talk.wait_shows("> ")
-    talk.type("hi\n")
-    talk.wait_shows("The cap")
-    talk.interrupt()
-    talk.wait_shows("> ")
-    fake.methods["chat"] = answers("Hello.")
-    talk.type("hi\n")
-    talk.wait_shows("Hello.")
-    asked = [each["params"]["messages"] for each in fake.asked if "method" in each]  # besides the one called off
-    assert asked[-1] == [{"role": "user", "content": "hi"}]
-    talk.wait_shows("> ")
-    talk.type("/exit\n")
-    assert talk.process.wait(timeout=5) == 0
+def test_ctrl_c_cancels_response_but_keeps_session(start_session, node):
+    fake_node = node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
+    chat = start_session()
+    chat.expect("> ")
+    chat.type("hi\n")
+    chat.expect("The cap")
+    chat.interrupt()
+    chat.expect("> ")
+    fake_node.methods["chat"] = reply_with_chat("Hello.")
+    chat.type("hi\n")
+    chat.expect("Hello.")
+    histories = [
+        request["params"]["messages"] for request in fake_node.requests if "method" in request
+    ]  # skip the cancel frame
+    assert histories[-1] == [{"role": "user", "content": "hi"}]
+    chat.expect("> ")
+    chat.type("/exit\n")
+    assert chat.process.wait(timeout=5) == 0
 
 
-def test_an_error_ends_a_turn_and_not_the_session(session, node):
-    fake = node(chat=script(ends=BadStateError("the runner died", "exo runners")))
-    talk = session()
-    talk.wait_shows("> ")
-    talk.type("hi\n")
-    talk.wait_shows("the runner died")
-    fake.methods["chat"] = answers("\x1b[31mHello.")
-    talk.type("hi\n")
-    talk.wait_shows("\\x1b[31mHello.")
-    talk.wait_shows("> ")
-    talk.type("\x04")
-    assert talk.process.wait(timeout=5) == 0
+def test_error_ends_turn_but_keeps_session(start_session, node):
+    fake_node = node(chat=reply_with_events(outcome=BadStateError("the runner died", "exo runners")))
+    chat = start_session()
+    chat.expect("> ")
+    chat.type("hi\n")
+    chat.expect("the runner died")
+    fake_node.methods["chat"] = reply_with_chat("\x1b[31mHello.")
+    chat.type("hi\n")
+    chat.expect("\\x1b[31mHello.")
+    chat.expect("> ")
+    chat.type("\x04")
+    assert chat.process.wait(timeout=5) == 0
 
 
-def test_another_answer_that_fails_leaves_the_first(session, node):
-    fake = node(chat=answers("Hello."))
-    talk = session()
-    talk.wait_shows("> ")
-    for line, shows in (("hi", "Hello."), ("/again", "it died"), ('"""/usr/bin has what?"""', "Hello.")):
-        fake.methods["chat"] = script(ends=BadStateError("it died")) if line == "/again" else answers("Hello.")
-        talk.type(f"{line}\n")
-        talk.wait_shows(shows)
-        talk.wait_shows("> ")
-    said = [message["content"] for message in fake.asked[-1]["params"]["messages"]]
-    assert said == ["hi", "Hello.", "/usr/bin has what?"]
+def test_failed_retry_keeps_previous_response(start_session, node):
+    fake_node = node(chat=reply_with_chat("Hello."))
+    chat = start_session()
+    chat.expect("> ")
+    for line, expected in (("hi", "Hello."), ("/again", "runner crashed"), ('"""/usr/bin has what?"""', "Hello.")):
+        fake_node.methods["chat"] = (
+            reply_with_events(outcome=BadStateError("runner crashed"))
+            if line == "/again"
+            else reply_with_chat("Hello.")
+        )
+        chat.type(f"{line}\n")
+        chat.expect(expected)
+        chat.expect("> ")
+    contents = [message["content"] for message in fake_node.requests[-1]["params"]["messages"]]
+    assert contents == ["hi", "Hello.", "/usr/bin has what?"]
 
 
-def test_a_question_without_an_answer_can_be_asked_again(session, node):
-    fake = node(chat=script(ends=BadStateError("it died")))
-    talk = session()
-    talk.wait_shows("> ")
-    for line, shows in (("hi", "it died"), ("/again", "Hello."), ("/again", "Hello."), ("more", "it died")):
-        fake.methods["chat"] = answers("Hello.") if shows == "Hello." else script(ends=BadStateError("it died"))
-        talk.type(f"{line}\n")
-        talk.wait_shows(shows)
-        talk.wait_shows("> ")
-    talk.type("/clear\n")
-    talk.wait_shows("forgotten")
-    talk.type("/again\n")
-    talk.wait_shows("nothing was asked yet")
-    said = [[message["content"] for message in each["params"]["messages"]] for each in fake.asked]
-    assert said == [["hi"], ["hi"], ["hi"], ["hi", "Hello.", "more"]]
+def test_again_retries_a_failed_prompt(start_session, node):
+    fake_node = node(chat=reply_with_events(outcome=BadStateError("runner crashed")))
+    chat = start_session()
+    chat.expect("> ")
+    for line, expected in (
+        ("hi", "runner crashed"),
+        ("/again", "Hello."),
+        ("/again", "Hello."),
+        ("more", "runner crashed"),
+    ):
+        fake_node.methods["chat"] = (
+            reply_with_chat("Hello.")
+            if expected == "Hello."
+            else reply_with_events(outcome=BadStateError("runner crashed"))
+        )
+        chat.type(f"{line}\n")
+        chat.expect(expected)
+        chat.expect("> ")
+    chat.type("/clear\n")
+    chat.expect("history cleared")
+    chat.type("/again\n")
+    chat.expect("no prompt to retry")
+    histories = [[message["content"] for message in request["params"]["messages"]] for request in fake_node.requests]
+    assert histories == [["hi"], ["hi"], ["hi"], ["hi", "Hello.", "more"]]
 
 
-def test_what_is_kept_in_a_file_has_no_prompts(node, program_path):
-    node(chat=answers("Hello."))
-    terminal, other = pty.openpty()
+def test_redirected_stdout_excludes_input_prompts(node, program_path):
+    node(chat=reply_with_chat("Hello."))
+    terminal, child_fd = pty.openpty()
     try:
         os.write(terminal, b"hi\n\x04")
-        done = subprocess.run([program_path, "chat"], stdin=other, capture_output=True, timeout=10, check=True)
+        completed = subprocess.run([program_path, "chat"], stdin=child_fd, capture_output=True, timeout=10, check=True)
     finally:
-        os.close(other)
+        os.close(child_fd)
         os.close(terminal)
-    assert (done.stdout, done.stderr.count(b"> ")) == (b"Hello.\n", 2)
+    assert (completed.stdout, completed.stderr.count(b"> ")) == (b"Hello.\n", 2)
 
 
-def test_a_session_takes_no_tools(session, node, tmp_path):
-    node(chat=answers("x"))
+def test_interactive_session_rejects_tools(start_session, node, tmp_path):
+    node(chat=reply_with_chat("x"))
     (tmp_path / "tools").write_text('{"name": "weather"}')
-    talk = session("--tools", str(tmp_path / "tools"))
-    talk.wait_shows("--tools needs a prompt")
-    assert talk.process.wait(timeout=5) == 2
+    chat = start_session("--tools", str(tmp_path / "tools"))
+    chat.expect("--tools requires a prompt")
+    assert chat.process.wait(timeout=5) == 2

@@ -1,7 +1,6 @@
-"""What the public system's reducer lets through: each gap as a small recording, and the finding or the note that it is.
+"""Invariants that upstream exo's reducer does not enforce, each as a small log with its expected finding or note.
 
-The numbers are those of the list of what its reducer does not enforce. What no log can show is said in
-exo-recordings(7).
+exo-recordings(7) lists the faults that a log cannot reveal.
 """
 
 import copy
@@ -10,123 +9,134 @@ import json
 import pytest
 
 from exo_cli.engine.replay import replay
-from tests.engine.replay.test_upstream_recordings import LLAMA, LOST, events_in, frames
+from tests.engine.replay.test_upstream_recordings import LLAMA, LOST_NODE, encode_frames, load_events
 
-CLEAN = events_in("clean.bin")
-UP, BUSY = CLEAN[:41], CLEAN[:45]  # both runners are ready; a chat runs on them
-A, B = "6513270e269e0d37f2a74de452e6b438", LOST
+CLEAN = load_events("clean.bin")
+READY, BUSY = CLEAN[:41], CLEAN[:45]  # both runners are ready; a chat runs on them
+A, B = "6513270e269e0d37f2a74de452e6b438", LOST_NODE
 FIRST, SECOND = "runner-1738f7d93d9c1724", "runner-6cad4a268d116ece"  # on A, on B
 INSTANCE, CHAT = "instance-11e20b8f6b0d549b", "task-a09f76b5a170b338"
-PLACED, ON_B, EDGE, TASK = CLEAN[8], CLEAN[26], CLEAN[6], CLEAN[41]
+PLACED, DOWNLOAD_ON_B, EDGE, TASK = CLEAN[8], CLEAN[26], CLEAN[6], CLEAN[41]
 
 
-def status(runner_id, name, **fields):
+def status_event(runner_id, name, **fields):
     return {"RunnerStatusUpdated": {"runner_id": runner_id, "runner_status": {name: fields}}}
 
 
-def failed(runner_id):
-    return status(runner_id, "RunnerFailed", error_message="Terminated (signal 9)")
+def failure_event(runner_id):
+    return status_event(runner_id, "RunnerFailed", error_message="Terminated (signal 9)")
 
 
-def gone(*runners):
-    return [status(each, name) for each in runners for name in ("RunnerShuttingDown", "RunnerShutdown")]
+def shutdown_events(*runner_ids):
+    return [
+        status_event(runner_id, name) for runner_id in runner_ids for name in ("RunnerShuttingDown", "RunnerShutdown")
+    ]
 
 
-def task(name):
+def task_status_event(name):
     return {"TaskStatusUpdated": {"task_id": CHAT, "task_status": name}}
 
 
-def changed(event, old, new):
+def replace_in_event(event, old, new):
     return json.loads(json.dumps(event).replace(old, new))
 
 
 DELETED = {"InstanceDeleted": {"instance_id": INSTANCE}}
 TIMED_OUT = {"NodeTimedOut": {"node_id": B}}
 FINDINGS = {
-    "S1: a failed runner outlives its instance": (
-        [*BUSY, failed(FIRST), task("Cancelled"), DELETED, *gone(SECOND)],
+    "a failed runner outlives its instance": (
+        [*BUSY, failure_event(FIRST), task_status_event("Cancelled"), DELETED, *shutdown_events(SECOND)],
         [("stale_runner", FIRST, 47)],
     ),
-    "S2: the runners of a lost node stay": (
-        [*UP, TIMED_OUT, DELETED, *gone(FIRST)],
+    "the runners of a lost node stay": (
+        [*READY, TIMED_OUT, DELETED, *shutdown_events(FIRST)],
         [("stale_runner", SECOND, 41)],
     ),
-    "S4: a chat of an instance that the master ended stays": (
-        [*BUSY, TIMED_OUT, DELETED, *gone(FIRST), status(SECOND, "RunnerShutdown")],
+    "a task outlives its instance": (
+        [*BUSY, TIMED_OUT, DELETED, *shutdown_events(FIRST), status_event(SECOND, "RunnerShutdown")],
         [("orphan_task", CHAT, 46)],
     ),
-    "S6: a chat of a runner that failed stays": ([*BUSY, failed(FIRST)], [("orphan_task", CHAT, 45)]),
-    "S7: a late status brings a runner back": (
-        [*UP, DELETED, *gone(FIRST, SECOND), status(FIRST, "RunnerIdle")],
+    "a task stays open on a failed runner": ([*BUSY, failure_event(FIRST)], [("orphan_task", CHAT, 45)]),
+    "a late status revives a runner": (
+        [*READY, DELETED, *shutdown_events(FIRST, SECOND), status_event(FIRST, "RunnerIdle")],
         [("stale_runner", FIRST, 46)],
     ),
-    "S7: a late progress brings a download back": (
-        [*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT, ON_B],
+    "late progress revives a download": (
+        [*READY, DELETED, *shutdown_events(FIRST, SECOND), TIMED_OUT, DOWNLOAD_ON_B],
         [("ghost_download", f"{B}/{LLAMA}", 47)],
     ),
-    "S7: a late edge brings a node back": (
-        [*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT, EDGE],
+    "a late edge revives a node": (
+        [*READY, DELETED, *shutdown_events(FIRST, SECOND), TIMED_OUT, EDGE],
         [("ghost_node", B, 47)],
     ),
-    "S9: an instance is created over itself": ([*UP, PLACED], [("overwritten_instance", INSTANCE, 41)]),
-    "S9: a task names an instance that never was": (
-        [*UP, changed(TASK, INSTANCE, "instance-none")],
+    "an instance is created twice": ([*READY, PLACED], [("overwritten_instance", INSTANCE, 41)]),
+    "a task refers to an unknown instance": (
+        [*READY, replace_in_event(TASK, INSTANCE, "instance-none")],
         [("orphan_task", CHAT, 41)],
     ),
-    "S9: a status names a runner of no instance": (
-        [*UP, status("runner-none", "RunnerIdle")],
+    "a status refers to an unknown runner": (
+        [*READY, status_event("runner-none", "RunnerIdle")],
         [("stale_runner", "runner-none", 41)],
     ),
-    "S10: a runner goes back": ([*UP, status(FIRST, "RunnerLoading")], [("illegal_transition", FIRST, 41)]),
-    "S10: a task goes on after its end": (
-        [*BUSY, task("Complete"), task("Running"), task("Complete")],
+    "a runner transitions backward": (
+        [*READY, status_event(FIRST, "RunnerLoading")],
+        [("illegal_transition", FIRST, 41)],
+    ),
+    "a finished task resumes": (
+        [*BUSY, task_status_event("Complete"), task_status_event("Running"), task_status_event("Complete")],
         [("illegal_transition", CHAT, 46)],
     ),
 }
-OTHER_SHARD = copy.deepcopy(ON_B)
+OTHER_SHARD = copy.deepcopy(DOWNLOAD_ON_B)
 NOTES = {
-    "S3: identities of lost nodes stay": ([*UP, DELETED, *gone(FIRST, SECOND), TIMED_OUT], "identities_left", 1),
-    "S5: the worker's own tasks stay": (UP, "worker_tasks", 2),
-    "S11: downloads of two shards are one entry": (
-        [*UP, changed(OTHER_SHARD, '"start_layer": 8', '"start_layer": 4')],
+    "identities of lost nodes stay": (
+        [*READY, DELETED, *shutdown_events(FIRST, SECOND), TIMED_OUT],
+        "identities_left",
+        1,
+    ),
+    "the worker's own tasks stay": (READY, "worker_tasks", 2),
+    "downloads of two shards are one entry": (
+        [*READY, replace_in_event(OTHER_SHARD, '"start_layer": 8', '"start_layer": 4')],
         "downloads_merged",
         1,
     ),
-    "S13: the port of a runner that is ready again stays": (
+    "a stale prefill port stays": (
         [
-            *UP,
-            status(FIRST, "RunnerRunning"),
-            status(FIRST, "RunnerReady", prefill_server_port=5000),
-            status(FIRST, "RunnerRunning"),
-            status(FIRST, "RunnerReady"),
+            *READY,
+            status_event(FIRST, "RunnerRunning"),
+            status_event(FIRST, "RunnerReady", prefill_server_port=5000),
+            status_event(FIRST, "RunnerRunning"),
+            status_event(FIRST, "RunnerReady"),
         ],
         "ports_left",
         1,
     ),
-    "S14: cancelled chats stay": ([*BUSY, task("Cancelled")], "cancelled_tasks", 1),
+    "cancelled chats stay": ([*BUSY, task_status_event("Cancelled")], "cancelled_tasks", 1),
 }
 
 
-def answer_to(tmp_path, events):
+def check_events(tmp_path, events):
     path = tmp_path / "events.bin"
-    path.write_bytes(frames(events))
+    path.write_bytes(encode_frames(events))
     return replay(str(path), check=True)
 
 
 @pytest.mark.parametrize(("events", "expected"), FINDINGS.values(), ids=FINDINGS)
-def test_a_gap_is_a_finding(tmp_path, events, expected):
-    answer = answer_to(tmp_path, events)
-    assert [(each["kind"], each["id"], each["since_index"]) for each in answer["item"]["findings"]] == expected
-    assert answer["exit_code"] == 1
+def test_upstream_fault_yields_finding(tmp_path, events, expected):
+    result = check_events(tmp_path, events)
+    assert [
+        (finding["kind"], finding["id"], finding["since_index"]) for finding in result["item"]["findings"]
+    ] == expected
+    assert result["exit_code"] == 1
 
 
 @pytest.mark.parametrize(("events", "note", "n_times"), NOTES.values(), ids=NOTES)
-def test_a_gap_that_harms_nobody_is_a_note(tmp_path, events, note, n_times):
-    answer = answer_to(tmp_path, events)
-    assert answer["item"]["notes"][note] == n_times
-    assert (answer["item"]["findings"], answer["exit_code"]) == ([], 0)
+def test_harmless_upstream_fault_yields_note(tmp_path, events, note, n_times):
+    result = check_events(tmp_path, events)
+    assert result["item"]["notes"][note] == n_times
+    assert (result["item"]["findings"], result["exit_code"]) == ([], 0)
 
 
-@pytest.mark.parametrize("events", [UP, BUSY, CLEAN], ids=["up", "busy", "whole"])
-def test_what_they_are_made_of_is_clean(tmp_path, events):
-    assert answer_to(tmp_path, events)["item"]["findings"] == []
+@pytest.mark.parametrize("events", [READY, BUSY, CLEAN], ids=["ready", "busy", "full"])
+def test_base_logs_have_no_findings(tmp_path, events):
+    assert check_events(tmp_path, events)["item"]["findings"] == []

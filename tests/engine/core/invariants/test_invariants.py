@@ -1,4 +1,4 @@
-"""Invariants: each kind of finding from a small log, healthy logs without any, and the laws of the pairs."""
+"""Invariant checker: a minimal log per finding kind, healthy logs, and incremental checks versus a full scan."""
 
 from itertools import count
 
@@ -38,407 +38,495 @@ from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import CreateRunner, Shutdown, TaskStatus
 from exo_cli.engine.core.topology import Edge
-from tests.support.builders import a_download, a_node, a_record, a_status, a_task, a_wish, an_instance
-from tests.support.builders import at as time_at
+from tests.support.builders import (
+    make_download,
+    make_instance,
+    make_node_facts,
+    make_place_command,
+    make_record,
+    make_status,
+    make_task,
+)
+from tests.support.builders import wall_time as time_at
 
-LONG = CONVERGENCE_TIMEOUT.total_seconds() + 1
-
-
-def joined(node_id="a", incarnation=1):
-    return NodeJoined(node_id=node_id, facts=a_node(node_id), incarnation=incarnation)
-
-
-def gathered(node_id="a"):
-    return NodeGatheredInfo(node_id=node_id, facts=a_node(node_id))
-
-
-def placed(instance_id="i", nodes=("a",)):
-    return InstanceCreated(instance=an_instance(instance_id, nodes))
+PAST_TIMEOUT = CONVERGENCE_TIMEOUT.total_seconds() + 1
 
 
-def status(name, runner_id="i-0", attempt=1):
-    return RunnerStatusUpdated(runner_id=runner_id, runner_status=a_status(name), attempt=attempt)
+def join_event(node_id="a", incarnation=1):
+    return NodeJoined(node_id=node_id, facts=make_node_facts(node_id), incarnation=incarnation)
 
 
-def deleted(instance_id="i"):
+def facts_event(node_id="a"):
+    return NodeGatheredInfo(node_id=node_id, facts=make_node_facts(node_id))
+
+
+def place_event(instance_id="i", nodes=("a",)):
+    return InstanceCreated(instance=make_instance(instance_id, nodes))
+
+
+def status_event(name, runner_id="i-0", attempt=1):
+    return RunnerStatusUpdated(runner_id=runner_id, runner_status=make_status(name), attempt=attempt)
+
+
+def delete_event(instance_id="i"):
     return InstanceDeleted(instance_id=instance_id)
 
 
-def task(task_id="t", instance_id="i", state=TaskStatus.RUNNING):
-    return TaskCreated(task_id=task_id, task=a_task(task_id, instance_id, state))
+def task_event(task_id="t", instance_id="i", state=TaskStatus.RUNNING):
+    return TaskCreated(task_id=task_id, task=make_task(task_id, instance_id, state))
 
 
-def ended(task_id="t", state=TaskStatus.COMPLETE):
+def task_status_event(task_id="t", state=TaskStatus.COMPLETE):
     return TaskStatusUpdated(task_id=task_id, task_status=state)
 
 
-def download(node_id="a", kind="Ongoing"):
-    return NodeDownloadProgress(download_progress=a_download(node_id, kind=kind))
+def download_event(node_id="a", kind="Ongoing"):
+    return NodeDownloadProgress(download_progress=make_download(node_id, kind=kind))
 
 
-def edge(source="a", sink="b", kind=TopologyEdgeCreated):
+def edge_event(source="a", sink="b", kind=TopologyEdgeCreated):
     return kind(edge=Edge(source=source, sink=sink, address=f"{sink}:7101"))
 
 
-def lost(node_id="a"):
+def timeout_event(node_id="a"):
     return NodeTimedOut(node_id=node_id)
 
 
-def checked(*events, timed=True, state=None):
-    """Findings of a log, as (kind, id, since, until). A number among the events lets so many seconds pass."""
+def summarize_findings(*events, timed=True, state=None):
+    """Return a log's findings as (kind, id, since, until). A number in `events` advances the clock by that many
+    seconds.
+    """
     return [
-        (each.kind, each.id, each.since_index, each.until_index)
-        for each in findings_of(*events, timed=timed, state=state).sorted_by_index()
+        (finding.kind, finding.id, finding.since_index, finding.until_index)
+        for finding in check_log(*events, timed=timed, state=state).sorted_by_index()
     ]
 
 
-def findings_of(*events, timed=True, state=None):
+def check_log(*events, timed=True, state=None):
     state = state or State()
     findings = Findings()
-    checks = InvariantChecker(state, findings, timed=timed)
+    checker = InvariantChecker(state, findings, timed=timed)
     seconds = 0.0
     for event in events:
         if isinstance(event, int | float):
             seconds += event
             continue
         index, at = state.index + 1, time_at(seconds) if timed else None
-        touched = checks.before_apply(state, event, index, at)
+        affected = checker.before_apply(state, event, index, at)
         state.index = index
         fold_event(state, event, index, at)
-        checks.after_apply(state, touched, event, index, at)
-        assert checks.violations == scan_violations(state)
-    checks.finish(state)
+        checker.after_apply(state, affected, event, index, at)
+        assert checker.violations == scan_violations(state)
+    checker.finish(state)
     return findings
 
 
-UP = [joined("a"), joined("b"), placed(), status("Ready")]  # records 0 to 3
+READY_LOG = [join_event("a"), join_event("b"), place_event(), status_event("Ready")]  # records 0 to 3
 
-LASTING = {
-    "a runner that failed and never shut down": (
-        [*UP, status("Failed"), deleted(), LONG, gathered()],
+CONVERGENCE_CASES = {
+    "failed runner never shuts down": (
+        [*READY_LOG, status_event("Failed"), delete_event(), PAST_TIMEOUT, facts_event()],
         ("stale_runner", "i-0", 5, None),
     ),
-    "a runner whose node was lost and never spoken for": (
-        [*UP, lost("a"), deleted(), LONG, gathered("b")],
+    "runner on a lost node never shuts down": (
+        [*READY_LOG, timeout_event("a"), delete_event(), PAST_TIMEOUT, facts_event("b")],
         ("stale_runner", "i-0", 4, None),
     ),
-    "a runner that comes back when all is over": (
-        [*UP, deleted(), status("Shutdown"), status("Idle")],
+    "runner revived after shutdown": (
+        [*READY_LOG, delete_event(), status_event("Shutdown"), status_event("Idle")],
         ("stale_runner", "i-0", 6, None),
     ),
-    "a runner that nothing explains": ([joined(), status("Ready", "x-0")], ("stale_runner", "x-0", 1, None)),
-    "a runner that was asked to end and does not": (
-        [*UP, status("ShuttingDown"), LONG, gathered()],
+    "runner without an instance": ([join_event(), status_event("Ready", "x-0")], ("stale_runner", "x-0", 1, None)),
+    "runner stuck in shutdown": (
+        [*READY_LOG, status_event("ShuttingDown"), PAST_TIMEOUT, facts_event()],
         ("overdue_runner", "i-0", 4, None),
     ),
-    "a task whose instance went": (
-        [*UP, task(), deleted(), status("Shutdown"), LONG, gathered()],
+    "task on a deleted instance": (
+        [*READY_LOG, task_event(), delete_event(), status_event("Shutdown"), PAST_TIMEOUT, facts_event()],
         ("orphan_task", "t", 5, None),
     ),
-    "a task whose runner failed and that nobody ended": (
-        [*UP, task(), status("Failed"), LONG, gathered()],
+    "open task on a failed runner": (
+        [*READY_LOG, task_event(), status_event("Failed"), PAST_TIMEOUT, facts_event()],
         ("orphan_task", "t", 5, None),
     ),
-    "a task on an instance that never was": ([*UP, task(instance_id="j")], ("orphan_task", "t", 4, None)),
-    "a record of a node that is gone": (
-        [joined("a"), joined("b"), download(), lost(), download(), LONG, gathered("b")],
+    "task on an unknown instance": ([*READY_LOG, task_event(instance_id="j")], ("orphan_task", "t", 4, None)),
+    "download on a lost node": (
+        [
+            join_event("a"),
+            join_event("b"),
+            download_event(),
+            timeout_event(),
+            download_event(),
+            PAST_TIMEOUT,
+            facts_event("b"),
+        ],
         ("ghost_download", "a/tiny", 4, None),
     ),
-    "facts of a node that is gone": ([joined("a"), joined("b"), lost(), gathered()], ("ghost_node", "a", 3, None)),
-    "a connection to a node that is gone": (
-        [joined("a"), joined("b"), lost("b"), edge(), LONG, gathered()],
+    "facts from a lost node": (
+        [join_event("a"), join_event("b"), timeout_event(), facts_event()],
+        ("ghost_node", "a", 3, None),
+    ),
+    "edge to a lost node": (
+        [join_event("a"), join_event("b"), timeout_event("b"), edge_event(), PAST_TIMEOUT, facts_event()],
         ("ghost_node", "b", 3, None),
     ),
 }
 
 
-@pytest.mark.parametrize(("log", "finding"), LASTING.values(), ids=LASTING)
-def test_what_lasts_is_one_finding(log, finding):
-    assert checked(*log) == [finding]
+@pytest.mark.parametrize(("log", "finding"), CONVERGENCE_CASES.values(), ids=CONVERGENCE_CASES)
+def test_persistent_violation_yields_one_finding(log, finding):
+    assert summarize_findings(*log) == [finding]
 
 
-HARD = {
-    "backwards": ([*UP, status("Idle")], ("illegal_transition", "i-0", 4, 4)),
-    "to life": ([*UP, status("Failed"), status("Ready")], ("illegal_transition", "i-0", 5, 5)),
-    "an older attempt": ([*UP, status("Ready", attempt=2), status("Ready")], ("attempt_regression", "i-0", 5, 5)),
-    "a task that had ended": (
-        [*UP, task(), ended(), ended(state=TaskStatus.RUNNING)],
+SAFETY_CASES = {
+    "backward transition": ([*READY_LOG, status_event("Idle")], ("illegal_transition", "i-0", 4, 4)),
+    "ready after failure": (
+        [*READY_LOG, status_event("Failed"), status_event("Ready")],
+        ("illegal_transition", "i-0", 5, 5),
+    ),
+    "older attempt": (
+        [*READY_LOG, status_event("Ready", attempt=2), status_event("Ready")],
+        ("attempt_regression", "i-0", 5, 5),
+    ),
+    "finished task resumes": (
+        [*READY_LOG, task_event(), task_status_event(), task_status_event(state=TaskStatus.RUNNING)],
         ("illegal_transition", "t", 6, 6),
     ),
-    "over itself": ([*UP, placed()], ("overwritten_instance", "i", 4, 4)),
+    "instance created twice": ([*READY_LOG, place_event()], ("overwritten_instance", "i", 4, 4)),
 }
 
 
-@pytest.mark.parametrize(("log", "finding"), HARD.values(), ids=HARD)
-def test_a_wrong_event_is_a_finding_at_its_index(log, finding):
-    findings = findings_of(*log)
-    assert [(each.kind, each.id, each.since_index, each.until_index) for each in findings.sorted_by_index()] == [
-        finding
-    ]
+@pytest.mark.parametrize(("log", "finding"), SAFETY_CASES.values(), ids=SAFETY_CASES)
+def test_safety_violation_is_reported_at_its_index(log, finding):
+    findings = check_log(*log)
+    assert [
+        (actual.kind, actual.id, actual.since_index, actual.until_index) for actual in findings.sorted_by_index()
+    ] == [finding]
     assert findings.fails_check
 
 
-HEALTHY = {
-    "a delete, whose runners end after it": [
-        *UP,
-        task(),
-        ended(state=TaskStatus.CANCELLED),
-        deleted(),
+HEALTHY_LOGS = {
+    "runners shut down after a delete": [
+        *READY_LOG,
+        task_event(),
+        task_status_event(state=TaskStatus.CANCELLED),
+        delete_event(),
         30,
-        status("Shutdown"),
-        LONG,
-        gathered(),
+        status_event("Shutdown"),
+        PAST_TIMEOUT,
+        facts_event(),
     ],
-    "a delete that the log ends behind": [*UP, deleted(), 59, gathered()],
-    "a delete that the master finishes after it came back": [
-        *UP,
-        deleted(),
+    "log ends within the convergence timeout": [*READY_LOG, delete_event(), 59, facts_event()],
+    "master completes a delete after downtime": [
+        *READY_LOG,
+        delete_event(),
         86400,
         TermStarted(master="a", cluster_id="c"),
         35,
-        status("Shutdown"),
-        gathered(),
+        status_event("Shutdown"),
+        facts_event(),
     ],
-    "a lost node, in one batch": [*UP, lost(), status("Shutdown"), deleted()],
-    "a chat told late, when its instance is gone": [
-        *UP,
-        deleted(),
-        status("Shutdown"),
-        task(),
-        ended(),
+    "node loss in one batch": [*READY_LOG, timeout_event(), status_event("Shutdown"), delete_event()],
+    "task reported after its instance was deleted": [
+        *READY_LOG,
+        delete_event(),
+        status_event("Shutdown"),
+        task_event(),
+        task_status_event(),
         TaskDeleted(task_id="t"),
-        LONG,
-        gathered(),
+        PAST_TIMEOUT,
+        facts_event(),
     ],
     "reports that skip steps": [
-        joined(),
-        placed(),
-        status("Idle"),
-        status("Ready"),
-        status("Ready"),
-        status("Failed"),
-        status("Shutdown"),
+        join_event(),
+        place_event(),
+        status_event("Idle"),
+        status_event("Ready"),
+        status_event("Ready"),
+        status_event("Failed"),
+        status_event("Shutdown"),
     ],
-    "a new attempt": [*UP, status("Failed"), status("Idle", attempt=2), LONG, gathered()],
-    "a restart": [*UP, status("ShuttingDown"), 8, status("Shutdown"), status("Idle", attempt=2), LONG, gathered()],
-    "a node that comes back": [
-        *UP,
-        download(),
-        lost(),
-        status("Shutdown"),
-        deleted(),
-        LONG,
-        joined(incarnation=2),
-        download(),
-        LONG,
-        gathered(),
+    "a new attempt": [*READY_LOG, status_event("Failed"), status_event("Idle", attempt=2), PAST_TIMEOUT, facts_event()],
+    "a restart": [
+        *READY_LOG,
+        status_event("ShuttingDown"),
+        8,
+        status_event("Shutdown"),
+        status_event("Idle", attempt=2),
+        PAST_TIMEOUT,
+        facts_event(),
     ],
-    "connections that end": [joined("a"), joined("b"), edge(), edge("b", "a"), lost("b"), LONG, gathered()],
+    "node rejoins": [
+        *READY_LOG,
+        download_event(),
+        timeout_event(),
+        status_event("Shutdown"),
+        delete_event(),
+        PAST_TIMEOUT,
+        join_event(incarnation=2),
+        download_event(),
+        PAST_TIMEOUT,
+        facts_event(),
+    ],
+    "edges removed with their node": [
+        join_event("a"),
+        join_event("b"),
+        edge_event(),
+        edge_event("b", "a"),
+        timeout_event("b"),
+        PAST_TIMEOUT,
+        facts_event(),
+    ],
 }
 
 
-@pytest.mark.parametrize("log", HEALTHY.values(), ids=HEALTHY)
-def test_a_healthy_log_has_no_findings(log):
-    assert checked(*log) == []
+@pytest.mark.parametrize("log", HEALTHY_LOGS.values(), ids=HEALTHY_LOGS)
+def test_healthy_log_has_no_findings(log):
+    assert summarize_findings(*log) == []
 
 
-def test_what_was_late_is_over_and_fails_no_check():
-    findings = findings_of(*UP, deleted(), LONG, gathered(), status("Shutdown"))
+def test_resolved_convergence_finding_does_not_fail_check():
+    findings = check_log(*READY_LOG, delete_event(), PAST_TIMEOUT, facts_event(), status_event("Shutdown"))
     (finding,) = findings.sorted_by_index()
     assert (finding.kind, finding.since_index, finding.until_index) == ("stale_runner", 4, 6)
     assert not findings.fails_check
 
 
-def test_a_finding_says_which_events_name_it_why_and_what_to_run():
-    findings = findings_of(*UP, status("Failed"), deleted(), LONG, gathered())
+def test_finding_includes_events_reason_and_remedy():
+    findings = check_log(*READY_LOG, status_event("Failed"), delete_event(), PAST_TIMEOUT, facts_event())
     assert findings.sorted_by_index()[0].to_dict() == {
         "kind": "stale_runner",
         "id": "i-0",
         "since_index": 5,
         "until_index": None,
         "events": [2, 3, 4],
-        "why": "runner i-0 failed at record 4, its instance was deleted, and no RunnerShutdown came",
+        "why": "runner i-0 failed at record 4, its instance was deleted, and no RunnerShutdown followed",
         "remedy": "exo runners forget i-0",
         "look": None,
     }
 
 
 KILLED = RunnerStatusUpdated(
-    runner_id="i-0", runner_status=a_status("Failed", error_message=f"killed\n{'x' * 999}"), attempt=1
+    runner_id="i-0", runner_status=make_status("Failed", error_message=f"killed\n{'x' * 999}"), attempt=1
 )
-BROUGHT_BACK = "had shut down at record 5, and a late RunnerIdle brought it back"
-SAID = [
-    ([*UP, KILLED, deleted()], "runner i-0 failed at record 4 (killed), its instance was deleted, and no"),
-    ([*UP, deleted(), KILLED], "runner i-0 failed at record 5 (killed), after its instance was deleted, and no"),
-    ([*UP, lost(), deleted()], "runner i-0 was RunnerReady when its node was lost, and no RunnerShutdown came"),
-    ([*UP, lost(), status("Running")], "runner i-0 reported RunnerRunning at record 5, after its node was lost, and"),
+REVIVED = "had shut down at record 5, and a late RunnerIdle revived it"
+EXPLANATION_CASES = [
+    ([*READY_LOG, KILLED, delete_event()], "runner i-0 failed at record 4 (killed), its instance was deleted, and no"),
     (
-        [joined(), placed(nodes=("a", "a")), status("Ready", "i-1"), placed()],
-        "runner i-1 was RunnerReady when its instance was placed anew without it",
+        [*READY_LOG, delete_event(), KILLED],
+        "runner i-0 failed at record 5 (killed), after its instance was deleted, and no",
     ),
-    ([*UP, deleted(), status("Shutdown"), status("Idle")], f"runner i-0 {BROUGHT_BACK}"),
-    ([*UP, status("Shutdown"), deleted(), lost(), status("Idle")], "runner i-0 had shut down at record 4, and a late"),
-    ([*UP[:3], deleted(), status("Idle")], "runner i-0 reported RunnerIdle after its instance was deleted at record 3"),
-    ([*UP[:3], lost(), status("Idle")], "runner i-0 reported RunnerIdle after its node was lost at record 3"),
-    ([placed(), status("Idle")], "runner i-0 reported RunnerIdle, and its node is no member"),
-    ([status("Ready", "x-0")], "runner x-0 reported RunnerReady, and no instance has it"),
-    ([*UP, status("ShuttingDown")], "runner i-0 was asked to end, and no RunnerShutdown came"),
-    ([*UP, task(), deleted(), status("Shutdown")], "task t is Running, and nothing ended it when its instance i was"),
-    ([*UP, deleted(), status("Shutdown"), task()], "task t is Running, and its instance i was deleted at record 4"),
-    ([*UP, task(instance_id="j")], "task t is Running, and its instance j was never placed"),
-    ([*UP, task(), KILLED], "task t is Running, and runner i-0 failed (killed)"),
-    ([*UP, KILLED, task()], "task t is Running, and runner i-0 failed at record 4 (killed)"),
-    ([joined(), lost(), download()], "download a/tiny was reported after its node was lost at record 1"),
-    ([download()], "download a/tiny was reported, and its node is no member"),
-    ([joined("a"), joined("b"), lost("b"), edge()], "node b has connections, and it was lost at record 2"),
-    ([joined("a"), edge()], "node b has connections, and it is gone or never joined"),
-    ([joined("a"), lost(), gathered()], "node a sent facts, and it was lost at record 1"),
+    (
+        [*READY_LOG, timeout_event(), delete_event()],
+        "runner i-0 was RunnerReady when its node was lost, and no RunnerShutdown followed",
+    ),
+    (
+        [*READY_LOG, timeout_event(), status_event("Running")],
+        "runner i-0 reported RunnerRunning at record 5, after its node was lost, and",
+    ),
+    (
+        [join_event(), place_event(nodes=("a", "a")), status_event("Ready", "i-1"), place_event()],
+        "runner i-1 was RunnerReady when its instance was recreated without it",
+    ),
+    ([*READY_LOG, delete_event(), status_event("Shutdown"), status_event("Idle")], f"runner i-0 {REVIVED}"),
+    (
+        [*READY_LOG, status_event("Shutdown"), delete_event(), timeout_event(), status_event("Idle")],
+        "runner i-0 had shut down at record 4, and a late",
+    ),
+    (
+        [*READY_LOG[:3], delete_event(), status_event("Idle")],
+        "runner i-0 reported RunnerIdle after its instance was deleted at record 3",
+    ),
+    (
+        [*READY_LOG[:3], timeout_event(), status_event("Idle")],
+        "runner i-0 reported RunnerIdle after its node was lost at record 3",
+    ),
+    ([place_event(), status_event("Idle")], "runner i-0 reported RunnerIdle, but its node is not a cluster member"),
+    ([status_event("Ready", "x-0")], "runner x-0 reported RunnerReady, but belongs to no instance"),
+    ([*READY_LOG, status_event("ShuttingDown")], "runner i-0 started shutting down, but no RunnerShutdown followed"),
+    (
+        [*READY_LOG, task_event(), delete_event(), status_event("Shutdown")],
+        "task t is Running, and was left open when its instance i was",
+    ),
+    (
+        [*READY_LOG, delete_event(), status_event("Shutdown"), task_event()],
+        "task t is Running, but its instance i was deleted at record 4",
+    ),
+    ([*READY_LOG, task_event(instance_id="j")], "task t is Running, but its instance j was never placed"),
+    ([*READY_LOG, task_event(), KILLED], "task t is Running, but runner i-0 failed (killed)"),
+    ([*READY_LOG, KILLED, task_event()], "task t is Running, but runner i-0 failed at record 4 (killed)"),
+    (
+        [join_event(), timeout_event(), download_event()],
+        "download a/tiny was reported after its node was lost at record 1",
+    ),
+    ([download_event()], "download a/tiny was reported, but its node is not a cluster member"),
+    (
+        [join_event("a"), join_event("b"), timeout_event("b"), edge_event()],
+        "node b has connections, but it was lost at record 2",
+    ),
+    ([join_event("a"), edge_event()], "node b has connections, but it left or never joined"),
+    ([join_event("a"), timeout_event(), facts_event()], "node a sent facts, but it was lost at record 1"),
 ]
 
 
-@pytest.mark.parametrize(("log", "sentence"), SAID, ids=[sentence for _, sentence in SAID])
-def test_a_finding_says_how_it_came_to_that(log, sentence):
+@pytest.mark.parametrize(("log", "prefix"), EXPLANATION_CASES, ids=[prefix for _, prefix in EXPLANATION_CASES])
+def test_finding_explains_its_cause(log, prefix):
     [finding] = [
-        each for each in findings_of(*log, LONG, gathered("z")).sorted_by_index() if each.why.startswith(sentence)
+        candidate
+        for candidate in check_log(*log, PAST_TIMEOUT, facts_event("z")).sorted_by_index()
+        if candidate.why.startswith(prefix)
     ]
-    assert f"record {finding.since_index}" not in finding.why, "that stands beside it"
+    assert f"record {finding.since_index}" not in finding.why, "since_index is displayed separately"
     assert len(finding.why) < 200
 
 
-def test_what_was_wrong_before_the_log_has_no_event_to_name():
+def test_violation_in_base_state_cites_no_record():
     base = State()
-    findings_of(*UP, deleted(), state=base)
-    [finding] = findings_of(gathered(), LONG, gathered(), state=base).sorted_by_index()
-    assert finding.why == "runner i-0 was RunnerReady when its instance had gone, and no RunnerShutdown came"
+    check_log(*READY_LOG, delete_event(), state=base)
+    [finding] = check_log(facts_event(), PAST_TIMEOUT, facts_event(), state=base).sorted_by_index()
+    assert finding.why == "runner i-0 was RunnerReady when its instance was removed, and no RunnerShutdown followed"
 
 
-def test_what_comes_back_has_its_past_with_it():
-    (finding,) = findings_of(*UP, deleted(), status("Shutdown"), status("Idle")).sorted_by_index()
+def test_revived_runner_keeps_its_event_trace():
+    (finding,) = check_log(*READY_LOG, delete_event(), status_event("Shutdown"), status_event("Idle")).sorted_by_index()
     assert finding.events == [2, 3, 5, 6]
 
 
-def test_the_kind_follows_what_is_wrong_now():
-    log = [*UP, status("ShuttingDown"), LONG, deleted(), LONG, gathered()]
-    assert checked(*log) == [("overdue_runner", "i-0", 4, 5), ("stale_runner", "i-0", 5, None)]
+def test_finding_kind_tracks_current_violation():
+    log = [*READY_LOG, status_event("ShuttingDown"), PAST_TIMEOUT, delete_event(), PAST_TIMEOUT, facts_event()]
+    assert summarize_findings(*log) == [("overdue_runner", "i-0", 4, 5), ("stale_runner", "i-0", 5, None)]
 
 
-def test_a_remedy_is_a_command_that_mends_or_a_sentence_with_one_that_shows():
-    for log, _ in [*LASTING.values(), *HARD.values()]:
-        for finding in findings_of(*log).sorted_by_index():
+def test_remedy_is_a_command_or_comes_with_a_diagnostic_command():
+    for log, _ in [*CONVERGENCE_CASES.values(), *SAFETY_CASES.values()]:
+        for finding in check_log(*log).sorted_by_index():
             assert (finding.look is None) == finding.remedy.startswith("exo ")
             assert finding.remedy != "exo node list"
             assert "{" not in finding.remedy
 
 
-# Logs without times --------------------------------------------------------------------------------------------------
+# Logs without timestamps
 
-TIMELESS = {
-    "a proper delete": ([*UP, deleted(), status("ShuttingDown"), status("Shutdown")], []),
-    "a delete that is on its way": ([*UP, deleted(), status("ShuttingDown")], []),
-    "another status instead": ([*UP, deleted(), status("Failed")], [("stale_runner", "i-0", 4, None)]),
-    "another status after": (
-        [*UP, deleted(), status("ShuttingDown"), status("Failed")],
+UNTIMED_CASES = {
+    "completed delete": ([*READY_LOG, delete_event(), status_event("ShuttingDown"), status_event("Shutdown")], []),
+    "delete in progress": ([*READY_LOG, delete_event(), status_event("ShuttingDown")], []),
+    "failure instead of shutdown": (
+        [*READY_LOG, delete_event(), status_event("Failed")],
         [("stale_runner", "i-0", 4, None)],
     ),
-    "nothing more": ([*UP, deleted()], [("stale_runner", "i-0", 4, None)]),
-    "a finding that mends": ([*UP, deleted(), status("Failed"), status("Shutdown")], [("stale_runner", "i-0", 4, 6)]),
-    "asked to end at the end": ([*UP, status("ShuttingDown")], []),
+    "failure during shutdown": (
+        [*READY_LOG, delete_event(), status_event("ShuttingDown"), status_event("Failed")],
+        [("stale_runner", "i-0", 4, None)],
+    ),
+    "no status after delete": ([*READY_LOG, delete_event()], [("stale_runner", "i-0", 4, None)]),
+    "resolved finding": (
+        [*READY_LOG, delete_event(), status_event("Failed"), status_event("Shutdown")],
+        [("stale_runner", "i-0", 4, 6)],
+    ),
+    "shutting down at the end": ([*READY_LOG, status_event("ShuttingDown")], []),
     "an open task at the end": (
-        [*UP, task(), deleted(), status("Shutdown")],
+        [*READY_LOG, task_event(), delete_event(), status_event("Shutdown")],
         [("orphan_task", "t", 5, None)],
     ),
     "a worker's task at the end": (
-        [*UP, TaskCreated(task_id="t", task=Shutdown(instance_id="i", runner_id="i-0")), deleted(), status("Shutdown")],
+        [
+            *READY_LOG,
+            TaskCreated(task_id="t", task=Shutdown(instance_id="i", runner_id="i-0")),
+            delete_event(),
+            status_event("Shutdown"),
+        ],
         [],
     ),
-    "a node known by its facts": ([gathered("a"), placed(), status("Idle", attempt=None)], []),
-    "a process started again": (
-        [joined(), placed(), status("Failed", attempt=None), status("Idle", attempt=None)],
+    "a node known by its facts": ([facts_event("a"), place_event(), status_event("Idle", attempt=None)], []),
+    "restarted process": (
+        [join_event(), place_event(), status_event("Failed", attempt=None), status_event("Idle", attempt=None)],
         [],
     ),
 }
 
 
-@pytest.mark.parametrize(("log", "findings"), TIMELESS.values(), ids=TIMELESS)
-def test_without_times_the_next_status_decides(log, findings):
-    assert checked(*log, timed=False) == findings
+@pytest.mark.parametrize(("log", "findings"), UNTIMED_CASES.values(), ids=UNTIMED_CASES)
+def test_untimed_log_is_checked_by_next_status(log, findings):
+    assert summarize_findings(*log, timed=False) == findings
 
 
-# Where a log begins --------------------------------------------------------------------------------------------------
+# Base state and snapshots
 
 
-def test_what_was_wrong_before_the_log_has_its_deadline_from_its_first_record():
+def test_base_state_violation_timeout_starts_at_first_record():
     base = State()
-    findings_of(*UP, deleted(), state=base)
-    assert checked(state=base) == []
-    assert checked(gathered(), 59, gathered(), state=base) == []
-    assert checked(gathered(), LONG, gathered(), state=base) == [("stale_runner", "i-0", 6, None)]
+    check_log(*READY_LOG, delete_event(), state=base)
+    assert summarize_findings(state=base) == []
+    assert summarize_findings(facts_event(), 59, facts_event(), state=base) == []
+    assert summarize_findings(facts_event(), PAST_TIMEOUT, facts_event(), state=base) == [
+        ("stale_runner", "i-0", 6, None)
+    ]
 
 
-def test_another_state_ends_what_it_does_not_have():
+def test_snapshot_resolves_findings_for_absent_entities():
     findings, state = Findings(), State()
-    checks = InvariantChecker(state, findings)
-    for index, event in enumerate([joined(), status("Ready", "x-0"), gathered("z")]):
-        touched = checks.before_apply(state, event, index, time_at(0))
-        apply(state, a_record(event, index))
-        checks.after_apply(state, touched, event, index, time_at(0))
+    checker = InvariantChecker(state, findings)
+    for index, event in enumerate([join_event(), status_event("Ready", "x-0"), facts_event("z")]):
+        affected = checker.before_apply(state, event, index, time_at(0))
+        apply(state, make_record(event, index))
+        checker.after_apply(state, affected, event, index, time_at(0))
     assert len(findings.active) == 2
-    checks.install_snapshot(State(index=9))
+    checker.install_snapshot(State(index=9))
     assert not findings.active
-    assert [each.until_index for each in findings.sorted_by_index()] == [9, 9]
+    assert [finding.until_index for finding in findings.sorted_by_index()] == [9, 9]
 
 
-# Memory --------------------------------------------------------------------------------------------------------------
+# Memory bounds
 
 
-def test_findings_that_are_over_are_kept_up_to_a_number_and_counted_from_there():
-    findings = findings_of(*UP, *[status("Idle"), status("Ready")] * (MAX_RESOLVED_FINDINGS + 5))
+def test_resolved_findings_are_capped_and_overflow_is_counted():
+    findings = check_log(*READY_LOG, *[status_event("Idle"), status_event("Ready")] * (MAX_RESOLVED_FINDINGS + 5))
     assert len(findings.resolved) == MAX_RESOLVED_FINDINGS
     assert findings.n_omitted == 5
     assert findings.fails_check
 
 
-def test_a_story_keeps_its_beginning_and_its_end():
-    stories = EventTraces()
+def test_trace_keeps_first_and_last_events():
+    traces = EventTraces()
     for index in range(10_000):
-        stories.add(("runner", "r"), index)
-    story = stories.get_trace(("runner", "r"))
-    assert len(story) <= MAX_TRACE_EVENTS
-    assert story[:16] == list(range(16))
-    assert story[-32:] == list(range(10_000 - 32, 10_000))
+        traces.add(("runner", "r"), index)
+    trace = traces.get_trace(("runner", "r"))
+    assert len(trace) <= MAX_TRACE_EVENTS
+    assert trace[:16] == list(range(16))
+    assert trace[-32:] == list(range(10_000 - 32, 10_000))
 
 
-def test_only_the_last_ended_stories_are_remembered():
-    stories = EventTraces()
+def test_only_recently_removed_traces_are_retained():
+    traces = EventTraces()
     for number in range(MAX_REMOVED_TRACES + 10):
-        stories.add(("task", str(number)), number)
-        stories.mark_removed([("task", str(number))], number)
-    assert stories.get_trace(("task", "9")) == []
-    assert stories.get_trace(("task", "10")) == [10]
-    stories.add(("task", "10"), 5000)
-    assert stories.get_trace(("task", "10")) == [10, 5000]
+        traces.add(("task", str(number)), number)
+        traces.mark_removed([("task", str(number))], number)
+    assert traces.get_trace(("task", "9")) == []
+    assert traces.get_trace(("task", "10")) == [10]
+    traces.add(("task", "10"), 5000)
+    assert traces.get_trace(("task", "10")) == [10, 5000]
 
 
-# Laws ----------------------------------------------------------------------------------------------------------------
+# Properties
 
 NODES, INSTANCES = ("a", "b"), ("i", "j")
 STATUSES = ("Idle", "Loading", "Ready", "Failed", "ShuttingDown", "Shutdown")
-RUNNERS = st.sampled_from([f"{each}-{rank}" for each in INSTANCES for rank in range(2)])
+RUNNERS = st.sampled_from([f"{instance_id}-{rank}" for instance_id in INSTANCES for rank in range(2)])
 TASKS = st.sampled_from(["t", "u"])
 ANY_EVENT = st.one_of(
-    st.builds(joined, st.sampled_from(NODES)),
-    st.builds(gathered, st.sampled_from(NODES)),
-    st.builds(lost, st.sampled_from(NODES)),
-    st.builds(placed, st.sampled_from(INSTANCES), st.sampled_from([("a",), ("b",), ("a", "b"), ("b", "a")])),
-    st.builds(deleted, st.sampled_from(INSTANCES)),
-    st.builds(status, st.sampled_from(STATUSES), RUNNERS, st.sampled_from([None, 1, 2])),
-    st.builds(task, TASKS, st.sampled_from([*INSTANCES, "k"]), st.sampled_from(list(TaskStatus))),
-    st.builds(ended, TASKS, st.sampled_from(list(TaskStatus))),
+    st.builds(join_event, st.sampled_from(NODES)),
+    st.builds(facts_event, st.sampled_from(NODES)),
+    st.builds(timeout_event, st.sampled_from(NODES)),
+    st.builds(place_event, st.sampled_from(INSTANCES), st.sampled_from([("a",), ("b",), ("a", "b"), ("b", "a")])),
+    st.builds(delete_event, st.sampled_from(INSTANCES)),
+    st.builds(status_event, st.sampled_from(STATUSES), RUNNERS, st.sampled_from([None, 1, 2])),
+    st.builds(task_event, TASKS, st.sampled_from([*INSTANCES, "k"]), st.sampled_from(list(TaskStatus))),
+    st.builds(task_status_event, TASKS, st.sampled_from(list(TaskStatus))),
     st.builds(TaskDeleted, task_id=TASKS),
     st.builds(TaskCreated, task_id=TASKS, task=st.builds(CreateRunner, instance_id=st.sampled_from(INSTANCES))),
-    st.builds(download, st.sampled_from(NODES), st.sampled_from(["Ongoing", "Completed"])),
+    st.builds(download_event, st.sampled_from(NODES), st.sampled_from(["Ongoing", "Completed"])),
     st.builds(
-        edge,
+        edge_event,
         st.sampled_from(NODES),
         st.sampled_from(NODES),
         st.sampled_from([TopologyEdgeCreated, TopologyEdgeDeleted]),
@@ -448,48 +536,48 @@ ANY_EVENT = st.one_of(
 
 @settings(max_examples=150, deadline=None, database=None)
 @given(st.lists(ANY_EVENT | st.integers(1, 90), max_size=40), st.booleans())
-def test_what_is_touched_and_the_full_scan_agree_after_every_event(log, timed):
+def test_incremental_check_matches_full_scan(log, timed):
     state = State()
-    findings = findings_of(*log, timed=timed, state=state)
-    of_the_state = {key for key in findings.active if key in scan_violations(state)}
-    by_facts_alone = {key for key in findings.active if key[0] == "ghost_node"}
-    assert set(findings.active) <= of_the_state | by_facts_alone, "only what is still wrong lasts"
-    links, read = ReverseIndex(State()), ReverseIndex(state)
-    follow = State()
+    findings = check_log(*log, timed=timed, state=state)
+    still_violated = {key for key in findings.active if key in scan_violations(state)}
+    ghost_nodes = {key for key in findings.active if key[0] == "ghost_node"}
+    assert set(findings.active) <= still_violated | ghost_nodes, "only current violations stay active"
+    incremental, rebuilt = ReverseIndex(State()), ReverseIndex(state)
+    replayed = State()
     for event in log:
         if not isinstance(event, int):
-            INDEX_UPDATERS.get(type(event), lambda *_: None)(links, follow, event)
-            fold_event(follow, event, 0, None)
-    assert links.tasks_by_instance == read.tasks_by_instance
-    assert links.runners_by_node == read.runners_by_node
+            INDEX_UPDATERS.get(type(event), lambda *_: None)(incremental, replayed, event)
+            fold_event(replayed, event, 0, None)
+    assert incremental.tasks_by_instance == rebuilt.tasks_by_instance
+    assert incremental.runners_by_node == rebuilt.runners_by_node
 
 
-SOME = "i-which"
+PLACEHOLDER_ID = "i-which"
 REPORTS = st.builds(
     lambda rank, node, attempt, name: protocol_commands.ReportRunner(
-        node_id=node, runner_id=f"{SOME}-{rank}", attempt=attempt, status=a_status(name)
+        node_id=node, runner_id=f"{PLACEHOLDER_ID}-{rank}", attempt=attempt, status=make_status(name)
     ),
     st.integers(0, 1),
     st.sampled_from(NODES),
     st.integers(1, 3),
     st.sampled_from([*STATUSES, "Ready", "Running"]),
 )
-WISHES = st.one_of(
-    st.builds(lambda new: a_wish(new=new, min_nodes=1 + new), st.booleans()),
-    st.just(protocol_commands.DeleteInstance(instance_id=SOME)),
-    st.just(protocol_commands.RestartInstance(instance_id=SOME)),
+COMMANDS = st.one_of(
+    st.builds(lambda new: make_place_command(new=new, min_nodes=1 + new), st.booleans()),
+    st.just(protocol_commands.DeleteInstance(instance_id=PLACEHOLDER_ID)),
+    st.just(protocol_commands.RestartInstance(instance_id=PLACEHOLDER_ID)),
     st.builds(
         lambda node, incarnation: protocol_commands.ReportNode(
-            node_id=node, incarnation=incarnation, facts=a_node(node)
+            node_id=node, incarnation=incarnation, facts=make_node_facts(node)
         ),
         st.sampled_from(NODES),
         st.integers(1, 3),
     ),
     st.builds(lambda node: protocol_commands.ReportNodeLost(node_id=node), st.sampled_from(NODES)),
-    st.builds(lambda node: protocol_commands.ReportDownload(progress=a_download(node)), st.sampled_from(NODES)),
+    st.builds(lambda node: protocol_commands.ReportDownload(progress=make_download(node)), st.sampled_from(NODES)),
     st.builds(
         lambda task_id, state, begins, ends: protocol_commands.ReportTask(
-            task=a_task(task_id, SOME, state), begins=begins, ends=ends
+            task=make_task(task_id, PLACEHOLDER_ID, state), begins=begins, ends=ends
         ),
         TASKS,
         st.sampled_from([TaskStatus.COMPLETE, TaskStatus.FAILED]),
@@ -500,60 +588,64 @@ WISHES = st.one_of(
 
 
 @settings(max_examples=80, deadline=None, database=None)
-@given(st.lists(st.tuples(REPORTS, REPORTS, WISHES, st.integers(0, 9), st.integers(0, 9)), min_size=3, max_size=40))
-def test_no_log_of_our_decider_has_findings(steps):
-    state, findings, numbers = State(), Findings(), count()
-    checks = InvariantChecker(state, findings)
+@given(st.lists(st.tuples(REPORTS, REPORTS, COMMANDS, st.integers(0, 9), st.integers(0, 9)), min_size=3, max_size=40))
+def test_decider_never_produces_findings(steps):
+    state, findings, command_ids = State(), Findings(), count()
+    checker = InvariantChecker(state, findings)
     seconds, since = 0.0, {}
 
-    def say(command):
-        decision = decide(state, command, f"c-{next(numbers)}")
+    def submit(command):
+        decision = decide(state, command, f"c-{next(command_ids)}")
         for event in () if isinstance(decision, Rejection) else decision:
-            record = a_record(event, state.index + 1, seconds=seconds)
-            touched = checks.before_apply(state, event, record.index, record.at)
+            record = make_record(event, state.index + 1, seconds=seconds)
+            affected = checker.before_apply(state, event, record.index, record.at)
             apply(state, record)
-            checks.after_apply(state, touched, event, record.index, record.at)
+            checker.after_apply(state, affected, event, record.index, record.at)
 
     for node in NODES:
-        say(protocol_commands.ReportNode(node_id=node, incarnation=1, facts=a_node(node)))
-    say(a_wish(min_nodes=2))
+        submit(protocol_commands.ReportNode(node_id=node, incarnation=1, facts=make_node_facts(node)))
+    submit(make_place_command(min_nodes=2))
     for *commands, pause, pick in steps:
         seconds += pause
-        # What the master and the supervisors see to: nothing stays on its way out for ever.
-        going = {each for _, each in scan_violations(state) if each in state.runners}
-        since = {each: since.get(each, seconds) for each in going}
-        for each, began in list(since.items()):
-            if seconds - began > SETTLE_SECONDS and each in state.runners:
-                instance = state.instance_of_runner(each)
+        # Emulate the master and the supervisors, which eventually remove every stopping runner.
+        stopping = {runner_id for _, runner_id in scan_violations(state) if runner_id in state.runners}
+        since = {runner_id: since.get(runner_id, seconds) for runner_id in stopping}
+        for runner_id, started_at in list(since.items()):
+            if seconds - started_at > SETTLE_SECONDS and runner_id in state.runners:
+                instance = state.instance_of_runner(runner_id)
                 if instance is None:
-                    say(protocol_commands.ForgetRunner(runner_id=each))
+                    submit(protocol_commands.ForgetRunner(runner_id=runner_id))
                 else:
-                    node_id, attempt = instance.shard_for_runner(each).node_id, state.runners[each].attempt
-                    say(
+                    node_id, attempt = instance.shard_for_runner(runner_id).node_id, state.runners[runner_id].attempt
+                    submit(
                         protocol_commands.ReportRunner(
-                            node_id=node_id, runner_id=each, attempt=attempt, status=a_status("Shutdown")
+                            node_id=node_id, runner_id=runner_id, attempt=attempt, status=make_status("Shutdown")
                         )
                     )
         for command in commands:
-            say(aimed(command, state, pick))
-        assert not [each.to_dict() for each in findings.sorted_by_index()]
+            submit(retarget_command(command, state, pick))
+        assert not [finding.to_dict() for finding in findings.sorted_by_index()]
 
 
-def aimed(command, state, pick):
-    """The command, for an instance that is or was there instead of SOME; a runner mostly reports from its own node."""
-    known = [*state.instances, *state.instances, *state.past_instances] or ["i-none"]
-    plain = type(command).model_validate_json(command.model_dump_json().replace(SOME, known[pick % len(known)]))
-    if not isinstance(plain, protocol_commands.ReportRunner) or pick == 9:
-        return plain
-    instance = state.instance_of_runner(plain.runner_id)
+def retarget_command(command, state, pick):
+    """Replace PLACEHOLDER_ID with a current or past instance. Most runner reports also get the runner's own node."""
+    instance_ids = [*state.instances, *state.instances, *state.past_instances] or ["i-none"]
+    retargeted = type(command).model_validate_json(
+        command.model_dump_json().replace(PLACEHOLDER_ID, instance_ids[pick % len(instance_ids)])
+    )
+    if not isinstance(retargeted, protocol_commands.ReportRunner) or pick == 9:
+        return retargeted
+    instance = state.instance_of_runner(retargeted.runner_id)
     return (
-        plain.model_copy(update={"node_id": instance.shard_for_runner(plain.runner_id).node_id}) if instance else plain
+        retargeted.model_copy(update={"node_id": instance.shard_for_runner(retargeted.runner_id).node_id})
+        if instance
+        else retargeted
     )
 
 
-def test_the_master_settles_before_the_deadline():
+def test_master_settles_before_convergence_timeout():
     assert CONVERGENCE_TIMEOUT.total_seconds() >= SETTLE_SECONDS * 2
 
 
-def test_every_rule_can_be_found_by_a_table_above():
-    assert {rule.kind for rule in CONVERGENCE_RULES} <= {kind for _, (kind, *_) in LASTING.values()}
+def test_every_convergence_rule_has_a_test_case():
+    assert {rule.kind for rule in CONVERGENCE_RULES} <= {kind for _, (kind, *_) in CONVERGENCE_CASES.values()}
