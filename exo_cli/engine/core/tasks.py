@@ -207,10 +207,17 @@ MAX_SCHEMA_CHARS = 1 << 16
 """A JSON schema of this size compiles to a grammar in at most two seconds."""
 Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100)]]
 """A token ID and the bias added to its logit."""
+MAX_STOP_STRINGS, MAX_STOP_CHARS = 256, 1024
+
+
+def _is_none(value: object) -> bool:
+    return value is None
 
 
 class ChatParams(ToolParams):
     """The parameters of a chat request. They are sent point to point, are never logged and never leave rank 0.
+
+    A final assistant message without tool calls is a prefill: the response continues it.
 
     Attributes:
         think: Enable or disable reasoning if the model supports that. None uses the model's default.
@@ -218,16 +225,31 @@ class ChatParams(ToolParams):
         json_schema: Constrain the output to this schema. Disables reasoning and tool calls.
         top_logprobs: Return each token's logprob and this many alternatives.
         raw: Continue the text of the messages without applying the chat template.
+        reasoning_effort: Passed to the chat template, unless the template rejects the value.
+        template_kwargs: Extra chat template variables. `add_generation_prompt: true` disables prefill.
+        suffix: With `raw`, generate the text between the prompt and this suffix (fill-in-the-middle).
+        prompt_token_ids: With `raw`, use these tokens as the prompt instead of the messages.
+        count_only: Report the prompt's token count without generating, even if it exceeds the context.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
     sampling: Sampling = Sampling()
-    stop: tuple[Annotated[str, Field(min_length=1, max_length=256)], ...] = Field(default=(), max_length=16)
+    stop: tuple[Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)], ...] = Field(
+        default=(), max_length=MAX_STOP_STRINGS
+    )
     think: bool | None = None
     logit_bias: tuple[Bias, ...] = Field(default=(), max_length=1024)
     json_schema: str | None = Field(default=None, max_length=MAX_SCHEMA_CHARS)
     top_logprobs: int | None = Field(default=None, ge=0, le=20)
     raw: Literal[True] | None = None
+    # Omitted when unset, because 0.1.0 nodes reject unknown fields.
+    reasoning_effort: str | None = Field(default=None, min_length=1, max_length=32, exclude_if=_is_none)
+    template_kwargs: dict[str, object] | None = Field(default=None, max_length=64, exclude_if=_is_none)
+    suffix: str | None = Field(default=None, exclude_if=_is_none)
+    prompt_token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] | None = Field(
+        default=None, min_length=1, exclude_if=_is_none
+    )
+    count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
 
     @property
     def kind(self) -> GenerationKind:
