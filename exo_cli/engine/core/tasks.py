@@ -230,6 +230,7 @@ class ChatParams(ToolParams):
         suffix: With `raw`, generate the text between the prompt and this suffix (fill-in-the-middle).
         prompt_token_ids: With `raw`, use these tokens as the prompt instead of the messages.
         count_only: Report the prompt's token count without generating, even if it exceeds the context.
+        report_prompt: Start the stream with a `PromptChunk`.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -249,6 +250,7 @@ class ChatParams(ToolParams):
     prompt_token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] | None = Field(
         default=None, min_length=1, exclude_if=_is_none
     )
+    report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
 
     @property

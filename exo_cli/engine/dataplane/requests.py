@@ -125,6 +125,8 @@ class RequestManager:
             if stream is None:
                 continue
             if isinstance(output, StepText):
+                if output.prompt_usage is not None:
+                    stream.put_prompt_usage(output.prompt_usage)
                 stream.count_tokens(output.tokens, trio.current_time())
                 stream.put_text(output.text, output.kind, output.logprobs)
                 if output.call is not None:

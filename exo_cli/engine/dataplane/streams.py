@@ -17,6 +17,7 @@ from exo_cli.engine.core.chunks import (
     FinishReason,
     Frame,
     ImageChunk,
+    PromptChunk,
     SampledTokenLogprob,
     TextKind,
     TokenChunk,
@@ -147,6 +148,12 @@ class Stream:
             self._frames[-1] = combined
             self.buffered_bytes += estimate_text_bytes(text, logprobs)
         self._notify_readers()
+
+    def put_prompt_usage(self, usage: Usage) -> None:
+        """Append a frame with the prompt's token counts."""
+        if self.is_open:
+            self._put(PromptChunk(task_id=self.task_id, sequence=self._next_sequence, usage=usage))
+            self._notify_readers()
 
     def put_tool_call(self, call: ToolCall) -> None:
         """Append a tool call frame."""

@@ -102,13 +102,15 @@ class LoadResult:
 class TextDelta:
     """One step's incremental text (possibly empty) and generated token count (0 for a prefill chunk).
 
-    `logprobs`, if requested, covers the tokens whose text ends in this delta.
+    `logprobs`, if requested, covers the tokens whose text ends in this delta. `prompt_usage` is set once, before any
+    text, if the request has `report_prompt`.
     """
 
     text: str
     tokens: int
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
+    prompt_usage: Usage | None = None
 
 
 @dataclass(frozen=True, slots=True)

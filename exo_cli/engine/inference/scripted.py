@@ -44,7 +44,7 @@ from typing import cast
 
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.images import Image
-from exo_cli.engine.core.tasks import GenerationParams, ImageParams
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
     Cancelled,
@@ -315,7 +315,10 @@ class ScriptedEngine:
         self._run_phase("stop", _never_cancelled)
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Schedule the directives for the next request."""
+        """Schedule the directives for the next request. Counting tokens does not advance the script."""
+        if isinstance(params, ChatParams) and params.count_only:
+            self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, ()))
+            return
         self._request_count += 1
         self._scheduler.add_task(
             task_id, self._generate(task_id, params, cancelled, self._script.request_directives(self._request_count))
@@ -331,6 +334,8 @@ class ScriptedEngine:
         """Run a request's directives and yield the parsed output, then the result."""
         interpreter = _Interpreter(_build_script_request(params), cancelled, _ignore_progress)
         parser = _create_parser(task_id, params)
+        if isinstance(params, ChatParams) and params.report_prompt:
+            yield TextDelta("", 0, prompt_usage=interpreter.usage())
         reason: FinishReason = "stop"
         try:
             for output in interpreter.run(body):

@@ -90,6 +90,7 @@ class StepText(FrozenModel):
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     call: ToolCall | None = None
+    prompt_usage: Usage | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class StepImage(FrozenModel):

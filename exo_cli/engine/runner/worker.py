@@ -338,7 +338,14 @@ class Worker:
 def _to_step_text(task_id: str, output: TextDelta | ToolCall) -> StepText:
     if isinstance(output, ToolCall):
         return StepText(task_id=task_id, call=output)
-    return StepText(task_id=task_id, text=output.text, tokens=output.tokens, kind=output.kind, logprobs=output.logprobs)
+    return StepText(
+        task_id=task_id,
+        text=output.text,
+        tokens=output.tokens,
+        kind=output.kind,
+        logprobs=output.logprobs,
+        prompt_usage=output.prompt_usage,
+    )
 
 
 def format_exception(error: BaseException) -> str:
@@ -351,7 +358,9 @@ def format_exception(error: BaseException) -> str:
 
 def _prompt_digest(params: GenerationParams) -> str:
     if isinstance(params, ChatParams):
-        content: object = params.model_dump(include={"messages", "tools"}, exclude_defaults=True)
+        content: object = params.model_dump(
+            include={"messages", "tools", "suffix", "prompt_token_ids"}, exclude_defaults=True
+        )
     else:
         content = [params.prompt, params.image]
     return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]

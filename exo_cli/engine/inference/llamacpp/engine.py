@@ -113,7 +113,9 @@ class LlamaCppEngine:
     def warmup(self, cancelled: Cancelled) -> None:
         """Run a two-token request."""
         params = ChatParams(
-            messages=(ChatMessage(role="user", content="Hello"),), sampling=Sampling(temperature=0, max_tokens=2)
+            messages=(ChatMessage(role="user", content="Hello"),),
+            sampling=Sampling(temperature=0, max_tokens=2),
+            raw=True,
         )
         self.begin("warm-up", params, cancelled)
         while self._running:
@@ -125,8 +127,6 @@ class LlamaCppEngine:
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Validate a request and start its thread."""
-        if isinstance(params, ChatParams) and params.raw:
-            raise EngineError("the llamacpp engine does not support raw prompts: use --engine mlx", "unsupported")
         if isinstance(params, ImageParams):
             raise EngineError("the llamacpp engine does not support image generation", "unsupported")
         if self._server is None or self._tokenizer_metadata is None:
@@ -186,6 +186,8 @@ class LlamaCppEngine:
         params.verbosity = _LOG_LEVEL_ERROR
         # Emit special tokens as text for the output parser.
         params.special = True
+        # Prompts arrive rendered. The server would refuse to start if it could not parse the model's template.
+        params.chat_template, params.use_jinja = "chatml", False
 
     def _run_request(self, server: "xllamacpp.Server", task_id: str, request: Request) -> None:
         """Run a request to completion in its own thread, queuing its output."""

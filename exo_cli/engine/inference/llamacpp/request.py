@@ -24,14 +24,8 @@ from exo_cli.engine.inference import (
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
-from exo_cli.engine.inference.text.output_parser import (
-    MAX_MARKER_CHARACTERS,
-    OutputParser,
-    ParsedOutput,
-    annotate_last_delta,
-    create_output_parser,
-    resolve_enable_thinking,
-)
+from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
+from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import Grammar, create_byte_grammar, to_llamacpp_grammar
 from exo_cli.engine.system.random_ids import random_seed
 
@@ -135,14 +129,21 @@ class Request:
         )
         self._seed = random_seed() if params.sampling.seed is None else params.sampling.seed
         _validate_params(params, tokenizer_metadata.vocab_size)
-        self._prompt, self._parser = _prepare_chat_prompt(task_id, params, tokenizer_metadata)
+        prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
+        if not prompt.content:
+            raise EngineError("the prompt is empty", "bad_request")
+        self._prompt: list[int | str] = (
+            tokenizer_metadata.split_leading_special_token(prompt.content, raw=bool(params.raw))
+            if isinstance(prompt.content, str)
+            else list(prompt.content)
+        )
         characters = sum(len(part) for part in self._prompt if isinstance(part, str))
         if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * tokenizer_metadata.max_token_characters):
             reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
             raise EngineError(reason, "context_overflow")
         self._special_tokens, self._strip_leading_space = (
             tokenizer_metadata.special_tokens,
-            tokenizer_metadata.adds_space_prefix,
+            tokenizer_metadata.adds_space_prefix and not prompt.continues_text,
         )
         self._pending_delta: tuple[str, Sequence[SampledTokenLogprob], int] | None = None
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
@@ -166,6 +167,9 @@ class Request:
         Raises:
             EngineError: The schema is invalid. The server would silently ignore it.
         """
+        if self._params.count_only:
+            # The bindings expose no tokenizer, but the server rejects an oversized prompt with its exact length.
+            return {"prompt": [*self._prompt, *[0] * self._context_tokens], "n_predict": 1, "stream": True}
         sampling, schema = self._sampling, self._params.json_schema
         payload: dict[str, object] = {
             "prompt": self._prompt,
@@ -195,13 +199,18 @@ class Request:
     def process_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
         """Parse a server chunk into outputs. Raises EngineError for an error chunk."""
         if (error := chunk.get("error")) is not None:
-            raise self._convert_error(error)
+            if not (self._params.count_only and "n_prompt_tokens" in error):
+                raise self._convert_error(error)
+            self._usage = Usage(prompt_tokens=int(error["n_prompt_tokens"]) - self._context_tokens)
+            self._finish_reason = "stop"
+            return ()
         if self._cancelled():
             self._finish_reason = "cancelled"
             return ()
         if (progress := chunk.get("prompt_progress")) is not None:
+            should_report = self._params.report_prompt and not self._usage.prompt_tokens
             self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
-            return (TextDelta("", 0),)
+            return (TextDelta("", 0, prompt_usage=self._usage if should_report else None),)
         num_generated = int((chunk.get("timings") or {}).get("predicted_n", 0))
         return [output for choice in chunk.get("choices", ()) for output in self._process_choice(choice, num_generated)]
 
@@ -211,7 +220,7 @@ class Request:
             raise self.failure
         if self._finish_reason is None:
             raise EngineError("llama.cpp ended the response without a finish reason")
-        outputs = list(self._parser.close(is_complete=self._finish_reason == "stop"))
+        outputs = [] if self._params.count_only else list(self._parser.close(is_complete=self._finish_reason == "stop"))
         logprobs = () if self._logprobs is None else self._logprobs.flush()
         yield from annotate_last_delta(outputs, logprobs=logprobs) if logprobs else outputs
         seconds = time.perf_counter() - self._start_time
@@ -290,21 +299,6 @@ def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) ->
     return sampling.model_copy(update=values)
 
 
-def _prepare_chat_prompt(
-    task_id: str, params: ChatParams, tokenizer_metadata: TokenizerMetadata
-) -> tuple[list[int | str], OutputParser]:
-    """Return the prompt, including any forced start of the response, and the output parser."""
-    prompt = tokenizer_metadata.render_prompt(params.messages, params.enabled_tools, resolve_enable_thinking(params))
-    prompt_suffix, parser = create_output_parser(
-        task_id,
-        params,
-        prompt[-MAX_MARKER_CHARACTERS:],
-        tokenizer_metadata.reasoning_markers,
-        tokenizer_metadata.get_tool_format,
-    )
-    return tokenizer_metadata.split_leading_special_token(prompt + prompt_suffix), parser
-
-
 def _has_occurrence_penalty(sampling: Sampling) -> bool:
     return any(getattr(sampling, name) for name in PENALTIES)
 
@@ -312,6 +306,7 @@ def _has_occurrence_penalty(sampling: Sampling) -> bool:
 def _validate_params(params: ChatParams, vocab_size: int) -> None:
     # llama.cpp silently ignores out-of-range token IDs.
     check_tokens("logit_bias", (token for token, _ in params.logit_bias), vocab_size)
+    check_tokens("the prompt", params.prompt_token_ids or (), vocab_size)
     if params.json_schema is not None and _has_occurrence_penalty(params.sampling):
         # Penalties need stepwise requests, and a grammar cannot resume mid-output.
         reason = "the llamacpp engine cannot combine presence or frequency penalties with a JSON schema"

@@ -1,17 +1,15 @@
 """Read the chat template and special tokens from a GGUF header."""
 
 import mmap
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.gguf import CONTROL, USER_DEFINED, parse_gguf_metadata
-from exo_cli.engine.core.tasks import ChatMessage
-from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import (
     EngineError,
 )
-from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import (
     detect_reasoning_markers,
 )
@@ -29,7 +27,7 @@ class TokenizerMetadata:
     """
 
     def __init__(self, file: Path) -> None:
-        """Read the GGUF header. Raises EngineError if the file or its chat template is invalid."""
+        """Read the GGUF header. Raises EngineError if the file is invalid."""
         metadata = _read_metadata(file)
         tokens, token_types = _get_list(metadata, _TOKENS_KEY), _get_list(metadata, _TOKEN_TYPES_KEY)
         ids_by_name = {
@@ -55,36 +53,35 @@ class TokenizerMetadata:
             if special_token
         }
         self.special_tokens = tuple(self._special_token_ids)
-        self._template_source = source if isinstance(source := metadata.get("tokenizer.chat_template"), str) else ""
+        source, tool_source = (
+            value if isinstance(value := metadata.get(key), str) else ""
+            for key in ("tokenizer.chat_template", "tokenizer.chat_template.tool_use")
+        )
         vocab = frozenset(tokens)
-        self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, self._template_source)
+        self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, source)
+        self.infill_format = detect_infill_format(vocab.__contains__)
         variables: dict[str, object] = {
             variable: tokens[ids_by_name[name]] for name, variable in _TEMPLATE_VARIABLES.items() if name in ids_by_name
         }
-        variables["enable_thinking"] = {"<think>", "</think>"} <= vocab
-        self._template = ChatTemplate(self._template_source, variables) if self._template_source else None
+        self.template = ChatTemplate(source, variables | thinking_defaults(vocab.__contains__), tool_source)
+        self._bos_token = variables.get("bos_token")
         # SentencePiece tokens include a leading space, which must be stripped from the first one.
         is_sentencepiece = metadata.get("tokenizer.ggml.model") == "llama"
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
 
-    def render_prompt(self, messages: Sequence[ChatMessage], tools: Sequence[Tool], think: bool | None) -> str:
-        """Apply the chat template, or join the messages if there is none. Raises EngineError if they are rejected."""
-        if self._template is None:
-            return "\n".join(message.content for message in messages)
-        return self._template.render(messages, tools, think)
-
     def get_tool_format(self) -> ToolCallFormat | None:
         """Return the model's tool call format, or None if it does not support tools."""
-        return detect_tool_format(self._template_source)
+        return detect_tool_format(self.template.tool_source)
 
-    def split_leading_special_token(self, prompt: str) -> list[int | str]:
-        """Replace a leading special token with its ID, so that llama.cpp does not prepend a second BOS."""
-        special_token = None if self._template is None else next(filter(prompt.startswith, self.special_tokens), None)
-        return (
-            [prompt]
-            if special_token is None
-            else [self._special_token_ids[special_token], prompt.removeprefix(special_token)]
-        )
+    def split_leading_special_token(self, prompt: str, *, raw: bool = False) -> list[int | str]:
+        """Replace a leading special token with its ID, so that llama.cpp does not prepend a second BOS.
+
+        A `raw` prompt still needs BOS unless it starts with one.
+        """
+        special_token = next(filter(prompt.startswith, self.special_tokens), None)
+        if special_token is None or (raw and special_token != self._bos_token):
+            return [prompt]
+        return [self._special_token_ids[special_token], prompt.removeprefix(special_token)]
 
 
 def _read_metadata(file: Path) -> dict[str, object]:

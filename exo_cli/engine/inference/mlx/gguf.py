@@ -217,7 +217,7 @@ def _write_tokenizer(temp_dir: Path, metadata: _Metadata) -> None:
     tokenizer.add_tokens([AddedToken(t, special=False, normalized=False) for t, k in added_tokens if k == USER_DEFINED])
     tokenizer.save(str(temp_dir / "tokenizer.json"))
     eos_token = tokens[metadata.get_number("tokenizer.ggml.eos_token_id")]
-    tokenizer_config = {
+    tokenizer_config: dict[str, object] = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "bos_token": tokens[metadata.get_number("tokenizer.ggml.bos_token_id")],
         "eos_token": eos_token,
@@ -226,6 +226,9 @@ def _write_tokenizer(temp_dir: Path, metadata: _Metadata) -> None:
         "model_max_length": metadata.get_number("llama.context_length"),
         "clean_up_tokenization_spaces": False,
     }
+    if tool_template := metadata.get_string("tokenizer.chat_template.tool_use"):
+        templates = {"default": tokenizer_config["chat_template"] or tool_template, "tool_use": tool_template}
+        tokenizer_config["chat_template"] = [{"name": name, "template": source} for name, source in templates.items()]
     tokenizer_config = {name: value for name, value in tokenizer_config.items() if value is not None}
     (temp_dir / "tokenizer_config.json").write_text(json.dumps(tokenizer_config, indent=1))
 

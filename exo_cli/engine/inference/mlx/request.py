@@ -7,16 +7,17 @@ from collections.abc import Iterator
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.inference import Cancelled, ContextOverflowError, EngineError, GenerationResult, check_tokens
-from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
-from exo_cli.engine.inference.text.output_parser import (
-    MAX_MARKER_CHARACTERS,
-    OutputParser,
-    ParsedOutput,
-    annotate_last_delta,
-    create_output_parser,
-    resolve_enable_thinking,
+from exo_cli.engine.inference import (
+    Cancelled,
+    ContextOverflowError,
+    EngineError,
+    GenerationResult,
+    TextDelta,
+    check_tokens,
 )
+from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
+from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
+from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 from exo_cli.engine.system.random_ids import random_seed
 
@@ -41,14 +42,20 @@ class Request:
         self._start_time = time.perf_counter()
         self.task_id, self.cancelled = task_id, cancelled
         _precheck_length(params, tokenizer, context_tokens)
-        self.prompt, self._parser = (_prepare_raw_prompt if params.raw else _prepare_chat_prompt)(
-            task_id, params, tokenizer
+        prompt, self._parser = prepare_prompt(task_id, params, tokenizer)
+        self.prompt = (
+            tokenizer.encode(prompt.content, add_special_tokens=bool(params.raw))
+            if isinstance(prompt.content, str)
+            else list(prompt.content)
         )
+        self._report_prompt = params.report_prompt
         if tokenizer.vocab_size is not None:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
         self.output_tokens: list[int] = []
         self.cache_id = self.num_computed_tokens = self.cached_tokens = 0
-        self._max_tokens = _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
+        self._max_tokens = (
+            0 if params.count_only else _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
+        )
         self._seed = random_seed() if params.sampling.seed is None else params.sampling.seed
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
@@ -60,7 +67,8 @@ class Request:
         processors += () if self._grammar is None else (self._grammar,)
         self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
         self.error: Exception | None = None
-        self._eos_token_ids, self._detokenizer = tokenizer.eos_token_ids, tokenizer.create_detokenizer()
+        self._eos_token_ids = tokenizer.eos_token_ids
+        self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0
         self.finish_reason: FinishReason | None = None
@@ -78,13 +86,17 @@ class Request:
     def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
         self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
+        outputs: list[ParsedOutput] = []
+        if self._report_prompt and not self.output_tokens:
+            usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
+            outputs.append(TextDelta("", 0, prompt_usage=usage))
         self.output_tokens.append(token)
         if token in self._eos_token_ids:
             self.finish_reason = "stop"
-            return []
+            return outputs
         self._num_generated += 1
         text = self._detokenizer.add_token(token)
-        outputs = self._parser.feed_token(text)
+        outputs += self._parser.feed_token(text)
         if self._parser.is_finished or (self._grammar is not None and self._grammar.is_finished):
             self.finish_reason = "stop"
         elif self._num_generated == self._max_tokens:
@@ -117,6 +129,7 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
     from earlier turns is not counted, because templates drop it.
     """
     parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.enabled_tools]
+    parts += [params.suffix or "", json.dumps(params.template_kwargs, ensure_ascii=False)]
     for message in params.messages:
         parts.append(message.content.rpartition("</think>")[2] if message.role == "assistant" else message.content)
         parts.extend(call.arguments for call in message.calls)
@@ -130,17 +143,6 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
             raise EngineError(reason, "context_overflow")
 
 
-def _prepare_chat_prompt(task_id: str, params: ChatParams, tokenizer: ModelTokenizer) -> tuple[list[int], OutputParser]:
-    """Return the prompt tokens, including any forced start of the response, and the output parser."""
-    prompt = tokenizer.apply_chat_template(params.messages, params.enabled_tools, resolve_enable_thinking(params))
-    # Nearly every token has at least one character, so this many tokens cover a marker.
-    prompt_end = tokenizer.decode(prompt[-MAX_MARKER_CHARACTERS:])
-    prompt_suffix, parser = create_output_parser(
-        task_id, params, prompt_end, tokenizer.reasoning_markers, tokenizer.get_tool_format
-    )
-    return (prompt + tokenizer.encode(prompt_suffix) if prompt_suffix else prompt), parser
-
-
 def _max_output_tokens(prompt_tokens: int, context_tokens: int, max_tokens: int | None) -> int:
     """Cap `max_tokens` at the remaining context. Raises EngineError if the prompt is empty or too long."""
     if prompt_tokens == 0:
@@ -149,9 +151,3 @@ def _max_output_tokens(prompt_tokens: int, context_tokens: int, max_tokens: int 
     if remaining < 1:
         raise ContextOverflowError(prompt_tokens, context_tokens)
     return remaining if max_tokens is None else min(remaining, max_tokens)
-
-
-def _prepare_raw_prompt(_task_id: str, params: ChatParams, tokenizer: ModelTokenizer) -> tuple[list[int], OutputParser]:
-    """Return the prompt tokens without a chat template, and a parser that applies only stop strings."""
-    text = "".join(message.content for message in params.messages)
-    return tokenizer.encode(text, add_special_tokens=True), OutputParser(params.stop)

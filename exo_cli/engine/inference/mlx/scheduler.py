@@ -8,14 +8,15 @@ computed twice.
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
 
 import mlx.core as mx
 
-from exo_cli.engine.core.chunks import FinishReason
+from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
-from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GroupLostError, TextDelta
+from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.prefix_cache import CACHE_GROWTH_TOKENS, KVCacheManager
 from exo_cli.engine.inference.mlx.request import Request
@@ -277,6 +278,7 @@ class Scheduler:
         )
         self.restore_prefixes, self.save_prefixes = self._cache_manager.restore, self._cache_manager.save
         self._prefill_queue: deque[Request] = deque()
+        self._count_queue: deque[Request] = deque()
         self._reset_decode_batches()
         self._prefill_tokens_since_decode = 0
         self._steps = 0
@@ -284,11 +286,12 @@ class Scheduler:
     @property
     def has_unfinished_requests(self) -> bool:
         """Whether any request is waiting, prefilling or decoding."""
-        return bool(self._prefill_queue or self._decoding)
+        return bool(self._prefill_queue or self._count_queue or self._decoding)
 
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
-        self._prefill_queue.append(Request(task_id, params, cancelled, self._tokenizer, self._config.context_tokens))
+        request = Request(task_id, params, cancelled, self._tokenizer, self._config.context_tokens)
+        (self._count_queue if params.count_only else self._prefill_queue).append(request)
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one prefill or decode step and yield (task ID, output) pairs.
@@ -296,6 +299,9 @@ class Scheduler:
         Raises:
             GroupLostError: A rank was lost.
         """
+        while self._count_queue:
+            request = self._count_queue.popleft()
+            yield request.task_id, GenerationResult("stop", Usage(prompt_tokens=len(request.prompt)))
         prefill_batch: list[Request] = []
         try:
             yield from self._finish_cancelled()
@@ -435,12 +441,15 @@ def run_warmup(
         EngineError: The forward pass failed.
     """
     hello = ChatMessage(role="user", content="hello")
-    tokens = tokenizer.apply_chat_template((hello,)) or [0]
+    tokens = tokenizer.encode(hello.content) or [0]
+    with suppress(EngineError):  # Compile the template now, but leave its errors to chat requests.
+        tokens = tokenizer.apply_chat_template((hello,)) or tokens
     length = max(1, min(config.chunk_tokens + 1, config.context_tokens - 1))
     prompt = (tokens * (length // len(tokens) + 1))[:length]
-    scheduler = Scheduler(model_runner, tokenizer.without_eos().with_fixed_prompt(prompt), config)
+    scheduler = Scheduler(model_runner, tokenizer.without_eos(), config)
     sampling = Sampling(max_tokens=_WARMUP_TOKENS, seed=0)
-    scheduler.add_request("warm-up", ChatParams(messages=(hello,), sampling=sampling), cancelled)
+    params = ChatParams(messages=(hello,), sampling=sampling, raw=True, prompt_token_ids=tuple(prompt))
+    scheduler.add_request("warm-up", params, cancelled)
     while scheduler.has_unfinished_requests:
         for _, output in scheduler.step():
             if isinstance(output, Exception):

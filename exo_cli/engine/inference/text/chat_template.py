@@ -5,8 +5,9 @@ Templates are untrusted, so they run in Jinja's sandbox.
 
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
 from typing import Any, ClassVar, NoReturn
 
 import jinja2
@@ -18,8 +19,9 @@ from jinja2.runtime import Context
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from exo_cli.engine.core.tasks import ChatMessage
-from exo_cli.engine.core.tools import Tool
+from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.conversation import normalize_conversation
 from exo_cli.engine.inference.text.tool_parser import (
     CALL_ID_LENGTH,
     derive_call_id,
@@ -27,48 +29,107 @@ from exo_cli.engine.inference.text.tool_parser import (
     to_openai_tools,
 )
 
+THINKING_VARIABLES = ("enable_thinking", "thinking")
+"""The variable that switches reasoning has different names in different templates."""
 _MAX_RESULT_SIZE = 1 << 20
+_PREFILL_END = "EXO_END_OF_PREFILL"
+_RESERVED_KWARGS = frozenset({
+    "messages", "conversation", "tools", "chat_template", "continue_final_message", "tokenize",
+    "return_assistant_tokens_mask",
+})  # fmt: skip
+"""These would replace the conversation, or act as options of transformers' `apply_chat_template`."""
+
+RenderFunction = Callable[[dict[str, Any]], str]
+"""Renders a prompt from template variables."""
 
 
 class ChatTemplate:
-    """A compiled chat template and its default variables, such as special tokens."""
+    """A model's chat template and its default variables, such as special tokens.
 
-    def __init__(self, source: str, variables: Mapping[str, object]) -> None:
-        """Compile `source`. Raises EngineError if the template is invalid."""
-        environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag])
-        environment.filters["tojson"] = _tojson
-        environment.globals["raise_exception"] = _raise_template_error
-        environment.globals["strftime_now"] = time.strftime
-        self._variables = dict(variables)
-        try:
-            self._template = environment.from_string(source)
-        except jinja2.TemplateError as error:
-            raise EngineError(f"invalid chat template: {error}", "bad_model") from error
+    Templates compile on first use, so a model with a missing or invalid one still loads and serves raw prompts.
+    """
 
-    def render(self, messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None) -> str:
-        """Render the messages and the generation prompt. Raises EngineError if the template rejects them."""
-        # The variable's name differs between architectures.
-        variables = (
-            self._variables if think is None else {**self._variables, "enable_thinking": think, "thinking": think}
-        )
-        template_messages = to_template_messages(messages)
-        with convert_template_errors():
-            return self._template.render(
-                messages=template_messages,
-                tools=to_openai_tools(tools) or None,
-                documents=None,
-                add_generation_prompt=True,
-                **variables,
-            )
+    def __init__(
+        self,
+        source: str,
+        variables: Mapping[str, object],
+        tool_source: str = "",
+        override: RenderFunction | None = None,
+    ) -> None:
+        """Use `tool_source` for requests with tools. `override` replaces Jinja if the template is Python code."""
+        self.source, self.tool_source = source or tool_source, tool_source or source
+        self._variables, self._override = dict(variables), override
+
+    def render(
+        self,
+        messages: Sequence[ChatMessage],
+        tools: Sequence[Tool] = (),
+        think: bool | None = None,
+        *,
+        reasoning_effort: str | None = None,
+        template_kwargs: Mapping[str, object] | None = None,
+        prefill: bool = False,
+        normalize: bool = True,
+    ) -> str:
+        """Render the messages and the generation prompt, or with `prefill`, leave the last message open.
+
+        Raises:
+            EngineError: The template is missing or invalid (`bad_template`), or rejects the request.
+        """
+        if reserved := _RESERVED_KWARGS.intersection(template_kwargs or ()):
+            raise EngineError(f"chat template kwargs cannot set {min(reserved)!a}", "bad_request")
+        render_function = self._override or _compile(self.tool_source if tools else self.source).render
+        variables: dict[str, Any] = {
+            **self._variables,
+            **(template_kwargs or {}),
+            **({} if think is None else dict.fromkeys(THINKING_VARIABLES, think)),
+            "tools": to_openai_tools(tools) or None,
+            "add_generation_prompt": not prefill,
+        }
+
+        def render(turns: Sequence[ChatMessage], **defaults: object) -> str:
+            try:
+                return render_function({**defaults, **variables, "messages": to_template_messages(turns)})
+            except Exception as error:  # Templates can raise any exception.
+                raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
+
+        turns = normalize_conversation(messages, render, prefill=prefill) if normalize else list(messages)
+        if prefill:
+            turns[-1] = turns[-1].model_copy(update={"content": f"{turns[-1].content}{_PREFILL_END} "})
+        text = None
+        if reasoning_effort is not None:
+            with suppress(EngineError):  # Each template has its own levels, and clients send one regardless.
+                text = render(turns, reasoning_effort=reasoning_effort)
+        text = render(turns) if text is None else text
+        return _truncate_after_prefill(text) if prefill else text
 
 
-@contextmanager
-def convert_template_errors() -> Iterator[None]:
-    """Convert any exception from a template to a `bad_request` EngineError."""
+def thinking_defaults(has_token: Callable[[str], bool]) -> dict[str, bool]:
+    """Like mlx-lm, enable reasoning by default for a model with thinking tokens."""
+    return {"enable_thinking": True} if has_token("<think>") and has_token("</think>") else {}
+
+
+@lru_cache(maxsize=4)
+def _compile(source: str) -> jinja2.Template:
+    if not source:
+        raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
+    environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag])
+    environment.filters["tojson"] = _tojson
+    environment.globals.update(raise_exception=_raise_template_error, strftime_now=time.strftime, documents=None)
     try:
-        yield
-    except Exception as error:  # Templates can raise any exception.
-        raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
+        return environment.from_string(source)
+    except jinja2.TemplateSyntaxError as error:
+        raise EngineError(f"invalid chat template: line {error.lineno}: {error.message}", "bad_template") from error
+    except (SyntaxError, RecursionError, ValueError) as error:  # from the Python code that Jinja generates
+        raise EngineError(f"invalid chat template: {error}", "bad_template") from error
+
+
+def _truncate_after_prefill(text: str) -> str:
+    prompt, marker, rest = text.rpartition(_PREFILL_END)
+    if not marker:
+        raise EngineError("the chat template cannot continue an assistant message", "bad_request")
+    # If the template trimmed the space after the marker, it would also have trimmed the prefill.
+    return prompt if rest.startswith(" ") else prompt.rstrip()
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
@@ -108,36 +169,38 @@ class _GenerationTag(Extension):
 
 
 def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]]:
-    """Convert messages to the transformers format, adding the tool name to each tool result.
-
-    Raises:
-        EngineError: A tool call's arguments are not a JSON object.
-    """
+    """Convert messages to the transformers format, adding the tool name to each tool result."""
     tool_names = {call.id: call.name for message in messages for call in message.calls}
     return [_to_template_message(message, tool_names) for message in messages]
 
 
 def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:
-    # Templates do not support the developer role.
-    role = "system" if message.role == "developer" else message.role
-    fields: dict[str, Any] = {"role": role, "content": message.content}
+    fields: dict[str, Any] = {"role": message.role, "content": message.content}
     if message.reasoning:
         fields["reasoning_content"] = message.reasoning
-        if not message.content:
-            # gpt-oss uses this key, and its template rejects messages that also have content.
+        if not (message.content and message.calls):
+            # gpt-oss uses this key, and its template rejects a call that has both.
             fields["thinking"] = message.reasoning
     if message.calls:
         fields["tool_calls"] = [
             {
                 "id": _normalize_call_id(call.id),
                 "type": "function",
-                "function": {"name": call.name, "arguments": parse_call_arguments(call)},
+                "function": {"name": call.name, "arguments": _parse_replayed_arguments(call)},
             }
             for call in message.calls
         ]
     if message.call_id is not None:
         fields |= {"tool_call_id": _normalize_call_id(message.call_id), "name": tool_names.get(message.call_id, "")}
     return fields
+
+
+def _parse_replayed_arguments(call: ToolCall) -> dict[str, Any]:
+    """Keep malformed arguments as text. Clients resend their history, so an error would block every later turn."""
+    try:
+        return parse_call_arguments(call)
+    except EngineError:
+        return {"arguments": call.arguments} if call.arguments.strip() else {}
 
 
 def _normalize_call_id(call_id: str) -> str:
@@ -147,8 +210,14 @@ def _normalize_call_id(call_id: str) -> str:
     )
 
 
-def _tojson(value: Any, ensure_ascii: bool = False, indent: int | None = None, sort_keys: bool = False) -> str:
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, sort_keys=sort_keys)
+def _tojson(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: int | None = None,
+    separators: tuple[str, str] | None = None,
+    sort_keys: bool = False,
+) -> str:
+    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 
 def _raise_template_error(message: str) -> NoReturn:

@@ -5,6 +5,7 @@ transformers, which take over a second to import. Only that fallback runs remote
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,23 +16,15 @@ from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import EngineError, model_files
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.inference.model_files import load_optional_model_json
-from exo_cli.engine.inference.text.chat_template import ChatTemplate, convert_template_errors, to_template_messages
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.infill import InfillFormat, detect_infill_format
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, detect_reasoning_markers
 from exo_cli.engine.inference.text.structured_output import Grammar, GrammarCompiler, export_vocabulary
-from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, detect_tool_format, to_openai_tools
+from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, detect_tool_format
 
 _SPECIAL_TOKEN_KEYS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 _REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 _MAX_TOKENS_PER_CHARACTER = 16
-
-
-class ChatEncoder(Protocol):
-    """Applies the chat template and tokenizes the result. `think=None` keeps the model's default."""
-
-    def __call__(
-        self, messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None, /
-    ) -> list[int]:
-        """Return the prompt's token IDs. Raises EngineError if the template rejects the messages."""
 
 
 class TextEncoder(Protocol):
@@ -49,26 +42,34 @@ class ModelTokenizer:
     tokenizer.json. `vocab_size` comes from the model config and may differ from the tokenizer's.
     """
 
-    apply_chat_template: ChatEncoder
+    template: ChatTemplate
     encode: TextEncoder
     decode: Callable[[list[int]], str]
     eos_token_ids: frozenset[int]
     reasoning_markers: ReasoningMarkers | None
     get_tool_format: Callable[[], ToolCallFormat | None]
     grammar_compiler: GrammarCompiler | None
+    infill_format: InfillFormat | None = None
     vocab_size: int | None = None
 
     def without_eos(self) -> "ModelTokenizer":
         """Return a copy with no EOS tokens."""
         return replace(self, eos_token_ids=frozenset())
 
-    def with_fixed_prompt(self, prompt: list[int]) -> "ModelTokenizer":
-        """Return a copy that encodes every chat as `prompt`."""
-        return replace(self, apply_chat_template=lambda _messages, _tools=(), _think=None: list(prompt))
+    def apply_chat_template(
+        self, messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None
+    ) -> list[int]:
+        """Render and tokenize a conversation. Raises like `ChatTemplate.render`."""
+        return self.encode(self.template.render(messages, tools, think))
 
-    def create_detokenizer(self) -> "StreamingDetokenizer":
+    def create_detokenizer(self, *, continues_text: bool = False) -> "StreamingDetokenizer":
         """Create a streaming detokenizer for one request."""
-        return StreamingDetokenizer(self.decode)
+        detokenizer = StreamingDetokenizer(self.decode)
+        if continues_text:
+            # SentencePiece strips the leading space of the first token, so start with a discarded one.
+            for token in self.encode("a"):
+                detokenizer.add_token(token)
+        return detokenizer
 
     def decode_token(self, token: int) -> str:
         """Decode a token as it appears mid-text, keeping a leading space that some tokenizers would strip."""
@@ -134,19 +135,19 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
             folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code
         )
     eos_token_ids = _to_id_set(config.get("eos_token_id"))
-    source = _read_chat_template(folder, tokenizer_config)
-    is_native = not has_remote_code and "chat_template_type" not in tokenizer_config and is_known_architecture(config)
+    has_python_template = "chat_template_type" in tokenizer_config
+    is_native = not has_remote_code and not has_python_template and is_known_architecture(config)
     if is_native and (folder / "tokenizer.json").is_file():
-        tokenizer = _load_tokenizer_json(folder, tokenizer_config, source, eos_token_ids)
+        tokenizer = _load_tokenizer_json(folder, tokenizer_config, eos_token_ids)
     else:
-        tokenizer = _load_with_mlx_lm(folder, eos_token_ids, trust_remote_code=has_remote_code)
+        tokenizer = _load_with_mlx_lm(
+            folder, eos_token_ids, trust_remote_code=has_remote_code, has_python_template=has_python_template
+        )
     size = get_text_config(config).get("vocab_size")
     return replace(tokenizer, vocab_size=size if isinstance(size, int) else None)
 
 
-def _load_tokenizer_json(
-    folder: Path, tokenizer_config: dict[str, Any], source: str | None, eos_token_ids: set[int]
-) -> ModelTokenizer:
+def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_token_ids: set[int]) -> ModelTokenizer:
     from tokenizers import AddedToken, Tokenizer
 
     try:
@@ -159,76 +160,70 @@ def _load_tokenizer_json(
     for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():
         if tokenizer.token_to_id(added_token["content"]) is None:
             tokenizer.add_tokens([AddedToken(added_token["content"], special=added_token.get("special", False))])
+    token_config = load_optional_model_json(folder, "special_tokens_map.json") | tokenizer_config
     special_tokens = {
-        name: _token_content(tokenizer_config[name]) for name in _SPECIAL_TOKEN_KEYS if tokenizer_config.get(name)
+        name: _token_content(token_config[name]) for name in _SPECIAL_TOKEN_KEYS if token_config.get(name)
     }
     eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
     if eos_token_id is not None:
         eos_token_ids.add(eos_token_id)
-    # Like mlx-lm, enable reasoning by default if the model supports it.
-    supports_reasoning = tokenizer.token_to_id("<think>") is not None and tokenizer.token_to_id("</think>") is not None
-    template = ChatTemplate(source, {**special_tokens, "enable_thinking": supports_reasoning}) if source else None
+
+    def has_token(token: str) -> bool:
+        return tokenizer.token_to_id(token) is not None
+
+    source, tool_source = read_chat_templates(folder, tokenizer_config)
+    template = ChatTemplate(source, special_tokens | thinking_defaults(has_token), tool_source)
 
     def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
         has_bos = "bos_token" in special_tokens and text.startswith(special_tokens["bos_token"])
         return list(tokenizer.encode(text, add_special_tokens=add_special_tokens and not has_bos).ids)
 
-    def apply_chat_template(
-        messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None
-    ) -> list[int]:
-        if template is None:
-            return list(tokenizer.encode("\n".join(message.content for message in messages)).ids)
-        return encode(template.render(messages, tools, think))
-
     def decode(tokens: list[int]) -> str:
         return str(tokenizer.decode(tokens, skip_special_tokens=False))
 
-    reasoning_markers = detect_reasoning_markers(lambda token: tokenizer.token_to_id(token) is not None, source or "")
+    reasoning_markers = detect_reasoning_markers(has_token, template.source)
     compiler = GrammarCompiler(lambda: export_vocabulary(tokenizer, min(eos_token_ids)), eos_token_ids)
     return ModelTokenizer(
-        apply_chat_template,
+        template,
         encode,
         decode,
         frozenset(eos_token_ids),
         reasoning_markers,
-        lambda: detect_tool_format(source or ""),
+        lambda: detect_tool_format(template.tool_source),
         compiler,
+        detect_infill_format(has_token),
     )
 
 
-def _load_with_mlx_lm(folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool) -> ModelTokenizer:
+def _load_with_mlx_lm(
+    folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
+) -> ModelTokenizer:
     # Always pass this option, or transformers prompts on the terminal.
     trust = {"trust_remote_code": trust_remote_code}
     tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust, eos_token_ids=list(eos_token_ids) or None)
 
-    def apply_chat_template(
-        messages: Sequence[ChatMessage], tools: Sequence[Tool] = (), think: bool | None = None
-    ) -> list[int]:
-        if not tokenizer.has_chat_template:
-            return list(tokenizer.encode("\n".join(message.content for message in messages)))
-        template_kwargs = {} if think is None else {"enable_thinking": think}
-        template_messages = to_template_messages(messages)
-        with convert_template_errors():
-            return list(
-                tokenizer.apply_chat_template(
-                    template_messages,
-                    tools=to_openai_tools(tools) or None,
-                    add_generation_prompt=True,
-                    **template_kwargs,
-                )
-            )
+    def render_with_code(variables: dict[str, Any]) -> str:
+        variables.pop("thinking", None)  # mlx-lm translates enable_thinking to the model's own name.
+        return str(tokenizer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
+
+    source, tool_source = _select_templates(tokenizer.chat_template)
+    if tokenizer.has_chat_template and (trust_remote_code or has_python_template or not source):
+        template = ChatTemplate(source, {}, tool_source, render_with_code)
+    else:
+        defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
+        template = ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
 
     def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
         has_bos = bool(tokenizer.bos_token) and text.startswith(tokenizer.bos_token)
         return list(tokenizer.encode(text, add_special_tokens=add_special_tokens and not has_bos))
 
-    source = tokenizer.chat_template if isinstance(tokenizer.chat_template, str) else ""
-    reasoning_markers = detect_reasoning_markers(tokenizer.get_vocab().__contains__, source)
+    has_token = tokenizer.get_vocab().__contains__
+    reasoning_markers = detect_reasoning_markers(has_token, template.source)
 
     def get_tool_format() -> ToolCallFormat | None:
         if tokenizer.has_tool_calling:
             return ToolCallFormat(tokenizer.tool_call_start, tokenizer.tool_call_end, tokenizer.tool_parser)
-        return detect_tool_format(source)
+        return detect_tool_format(template.tool_source)
 
     all_eos_ids = frozenset(tokenizer.eos_token_ids)
     backend = getattr(tokenizer, "backend_tokenizer", None)
@@ -236,21 +231,39 @@ def _load_with_mlx_lm(folder: Path, eos_token_ids: set[int], *, trust_remote_cod
         None if backend is None else GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
     )
     return ModelTokenizer(
-        apply_chat_template, encode, tokenizer.decode, all_eos_ids, reasoning_markers, get_tool_format, compiler
+        template,
+        encode,
+        tokenizer.decode,
+        all_eos_ids,
+        reasoning_markers,
+        get_tool_format,
+        compiler,
+        detect_infill_format(has_token),
     )
 
 
-def _read_chat_template(folder: Path, tokenizer_config: dict[str, Any]) -> str | None:
-    """Read the default chat template from its own file or from the tokenizer config."""
-    if (file := folder / "chat_template.jinja").is_file():
-        return file.read_text("utf-8")
-    template = tokenizer_config.get("chat_template") or load_optional_model_json(folder, "chat_template.json").get(
-        "chat_template"
+def read_chat_templates(folder: Path, tokenizer_config: dict[str, Any]) -> tuple[str, str]:
+    """Read the `default` and `tool_use` templates from their files or the tokenizer config; "" if missing."""
+    default, tool_use = (
+        file.read_text("utf-8", "replace") if file.is_file() else ""
+        for file in (folder / "chat_template.jinja", folder / "additional_chat_templates" / "tool_use.jinja")
     )
-    if isinstance(template, list):
-        templates = {entry["name"]: entry["template"] for entry in template}
-        return templates.get("default")
-    return template
+    if default:
+        return default, tool_use
+    templates = tokenizer_config.get("chat_template")
+    if not templates:
+        with suppress(EngineError):  # An unreadable template must not prevent loading.
+            templates = load_optional_model_json(folder, "chat_template.json").get("chat_template")
+    return _select_templates(templates)
+
+
+def _select_templates(value: object) -> tuple[str, str]:
+    """Pick `default` and `tool_use` from a single template, or from a list or dict of named ones."""
+    if isinstance(value, list):
+        value = {str(entry.get("name")): entry.get("template") for entry in value if isinstance(entry, dict)}
+    templates = value if isinstance(value, dict) else {"default": value}
+    sources = {name: source for name, source in templates.items() if isinstance(source, str)}
+    return sources.get("default", ""), sources.get("tool_use", "")
 
 
 def _token_content(token: Any) -> str:

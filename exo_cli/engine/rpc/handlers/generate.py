@@ -1,14 +1,17 @@
 """RPC handlers for text and image generation."""
 
+import shlex
 from contextlib import aclosing
 
 import trio
 
-from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, TokenLogprob
+from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.limits import check_generation
+from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.forwarding import CATCH_UP_SECONDS
 from exo_cli.engine.rpc.context import RequestHost
@@ -30,7 +33,7 @@ class GenerationHandlers:
 
         Emits `waiting`, `started`, `chunk`, `reasoning` and `call`. Returns the usage, seed, finish reason and matched
         stop string (`stopped_by`). `timeout_seconds` bounds only the wait for a ready instance. With `place`, a model
-        that has no instance is placed on demand.
+        that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
         """
         fields = {name: value for name in ChatParams.model_fields if (value := params.get(name)) is not None}
         request = ChatParams.model_validate({"messages": None} | fields)
@@ -116,7 +119,7 @@ class GenerationHandlers:
                 async for frame in frames:
                     if isinstance(frame, Finish):
                         is_finished = True
-                        return _result_or_raise(frame, task_info)
+                        return _result_or_raise(frame, task_info, instance)
                     await emit(_chunk_event(frame))
         finally:
             if not is_finished:
@@ -131,6 +134,8 @@ def _client_name(params: Params) -> str:
 def _chunk_event(frame: Chunk) -> Item:
     if isinstance(frame, ImageChunk):
         return {"type": "image", "sequence": frame.sequence, **frame.image.model_dump()}
+    if isinstance(frame, PromptChunk):
+        return {"type": "prompt", **frame.usage.model_dump(include={"prompt_tokens", "cached_tokens"})}
     if isinstance(frame, CallChunk):
         return {"type": "call", "sequence": frame.sequence, **frame.call.model_dump()}
     kind = "chunk" if frame.kind == "text" else frame.kind
@@ -152,7 +157,15 @@ def _logprob_item(logprob: TokenLogprob) -> Item:
     return {"token": logprob.text, "token_id": logprob.token, "logprob": logprob.logprob, "bytes": data}
 
 
-def _result_or_raise(frame: Finish, task_info: Item) -> Item:
+def _overflow_hint(instance: Instance) -> str:
+    card = instance.model_card
+    if instance.context_tokens >= card.context_length:
+        return f"exo models search  # {card.model_id} is at its maximum context: shorten the prompt or switch models"
+    context_tokens = min(card.context_length, max(AGENT_CONTEXT_TOKENS, 2 * instance.context_tokens))
+    return f"exo place --context {context_tokens} {shlex.quote(card.path or card.model_id)}"
+
+
+def _result_or_raise(frame: Finish, task_info: Item, instance: Instance) -> Item:
     item: Item = {
         **task_info,
         "finish_reason": frame.reason,
@@ -163,7 +176,12 @@ def _result_or_raise(frame: Finish, task_info: Item) -> Item:
         item["stopped_by"] = frame.stopped_by
     if frame.reason in {"stop", "length"}:
         return {"item": item}
-    if frame.code in {"context_overflow", "busy", "bad_request"}:
+    if frame.code == "context_overflow":
+        raise UsageError(frame.error or frame.reason, _overflow_hint(instance), code=frame.code, details=item)
+    if frame.code == "bad_template":
+        hint = "exo models search instruct  # or put a valid chat_template.jinja in the model's directory"
+        raise UsageError(f"{task_info['model']}: {frame.error}", hint, code=frame.code, details=item)
+    if frame.code in {"busy", "bad_request"}:
         error_type: type[ExoError] = UsageError if frame.code != "busy" else UnavailableError
         raise error_type(frame.error or frame.reason, "exo chat --help", code=frame.code, details=item)
     # Cancellation is intentional and needs no hint.

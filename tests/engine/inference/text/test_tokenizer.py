@@ -31,7 +31,7 @@ def test_prompt_follows_chat_template(tmp_path):
     assert tokenizer.eos_token_ids == {255}
 
 
-def test_template_precedence_is_file_then_config_then_plain_text(tmp_path):
+def test_template_precedence_is_file_then_config(tmp_path):
     write_tokenizer(tmp_path)
     settings = json.loads((tmp_path / "tokenizer_config.json").read_text())
     settings["chat_template"] = [{"name": "tool", "template": "no"}, {"name": "default", "template": "named"}]
@@ -41,7 +41,9 @@ def test_template_precedence_is_file_then_config_then_plain_text(tmp_path):
     assert len(load_tokenizer(tmp_path, CONFIGS["llama"]).apply_chat_template(HELLO)) == len("file")
     (tmp_path / "chat_template.jinja").unlink()
     (tmp_path / "tokenizer_config.json").write_text("{}")
-    assert len(load_tokenizer(tmp_path, CONFIGS["llama"]).apply_chat_template(HELLO)) == len("hello")
+    tokenizer = load_tokenizer(tmp_path, CONFIGS["llama"])
+    with pytest.raises(EngineError, match="no chat template"):
+        tokenizer.apply_chat_template(HELLO)
 
 
 def test_tokenizer_truncation_setting_is_ignored(tmp_path):
@@ -92,7 +94,7 @@ def test_generation_tags_are_ignored():
     template = ChatTemplate(
         "{% for m in messages %}{% generation %}[{{ m.content }}]{% endgeneration %}{% endfor %}", {}
     )
-    assert template.render(HELLO * 2) == "[hello][hello]"
+    assert template.render(HELLO) == "[hello]"
 
 
 @pytest.mark.long

@@ -1,0 +1,49 @@
+"""The default context length of a new instance.
+
+The node that accepts a placement writes the default into the command. The master's own rule for a command without
+one (at most `CONTEXT_DEFAULT`) is unchanged, so recordings rerun and masters of every version decide alike.
+"""
+
+from bisect import bisect_left
+
+from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT
+from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.selection import choose_plan
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+
+AGENT_CONTEXT_TOKENS = 32_768
+"""The first request of a coding agent has 10,000 to 20,000 tokens."""
+_STEP_TOKENS = 4096
+
+
+def extend_context(plan: Plan) -> Plan:
+    """Replan with the longest comfortable context, without adding nodes, leaving a GPU or changing precision.
+
+    Up to `AGENT_CONTEXT_TOKENS`, the context only has to fit. Beyond that, the instance must leave half of each
+    node's usable memory to other models and concurrent requests.
+    """
+    problem, limit = plan.problem, plan.problem.card.context_length
+    if plan.missing_bytes or not CONTEXT_DEFAULT == plan.context_tokens < limit:
+        return plan
+
+    def replan(context_tokens: int) -> Plan | None:
+        longer = choose_plan(problem.state, with_context(problem.command, context_tokens))
+        if not isinstance(longer, Plan) or longer.missing_bytes or _layout(longer) != _layout(plan):
+            return None
+        leaves_room = all(
+            2 * shard.memory_bytes <= problem.memory[shard.node_id].usable_bytes for shard in longer.shards
+        )
+        return longer if leaves_room or context_tokens <= AGENT_CONTEXT_TOKENS else None
+
+    lengths = range(CONTEXT_DEFAULT + _STEP_TOKENS, limit + _STEP_TOKENS, _STEP_TOKENS)
+    n_feasible = bisect_left(lengths, True, key=lambda length: replan(min(length, limit)) is None)
+    return (replan(min(lengths[n_feasible - 1], limit)) if n_feasible else None) or plan
+
+
+def with_context(command: PlaceInstance, context_tokens: int) -> PlaceInstance:
+    """Return the command with an explicit context length."""
+    return command.model_copy(update={"context_tokens": context_tokens})
+
+
+def _layout(plan: Plan) -> list[tuple[bool, str]]:
+    return sorted((plan.problem.on_cpu(shard.node_id), shard.precision or "") for shard in plan.shards)

@@ -1,0 +1,151 @@
+"""Normalize a conversation so that a chat template renders all of it.
+
+Templates reject or silently drop messages that their authors did not expect, and do not declare which. Rewrites are
+therefore tried from least to most invasive, by rendering the conversation with a marker in place of each text.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+
+from exo_cli.engine.core.tasks import ChatMessage
+from exo_cli.engine.inference import EngineError
+
+Renderer = Callable[[Sequence[ChatMessage]], str]
+_MARKER = re.compile(r"exo\d+marker")
+
+
+def normalize_conversation(
+    messages: Sequence[ChatMessage], render: Renderer, *, prefill: bool = False
+) -> list[ChatMessage]:
+    """Return the least modified conversation of which `render` keeps every text, tool call and tool result.
+
+    `render` raises EngineError to reject a conversation. With `prefill`, the last message stays an assistant message.
+    """
+    merged = _merge_repeated_roles(
+        message.model_copy(update={"role": "system"}) if message.role == "developer" else message
+        for message in messages
+    )
+    if [message.role for message in merged] == ["user"]:
+        return merged
+    rejected: list[list[ChatMessage]] = []
+    for candidate in _generate_rewrites(merged):
+        if candidate not in rejected:
+            if _is_lossless(candidate, render):
+                return candidate
+            rejected.append(candidate)
+    history, tail = (merged[:-1], merged[-1:]) if prefill else (merged, [])
+    transcript = _join(f"{message.role}: {message.content}" for message in _inline_tool_history(history))
+    return [ChatMessage(role="user", content=transcript), *tail]
+
+
+def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage]]:
+    tool_rewrites: tuple[Callable[[list[ChatMessage]], list[ChatMessage]], ...] = (
+        list,
+        _separate_text_from_calls,
+        _serialize_calls,
+        lambda turns: _separate_text_from_calls(_serialize_calls(turns)),
+        _inline_tool_history,
+    )
+    for rewrite_tools in tool_rewrites:
+        # A later system message becomes user text in place: moving it to the top would invalidate the prefix cache.
+        for start in (len(messages), 1, 0):
+            candidate = rewrite_tools(_convert_system_to_user(messages, start))
+            yield candidate
+            yield _start_with_user(candidate)
+
+
+def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
+    """Check that every text and call reaches the prompt. Templates drop earlier reasoning by design."""
+    markers: list[str] = []
+
+    def add_marker() -> str:
+        markers.append(f"exo{len(markers)}marker")
+        return markers[-1]
+
+    probe = []
+    for message in messages:
+        calls = tuple(
+            call.model_copy(update={"arguments": json.dumps({"key": add_marker()})}) for call in message.calls
+        )
+        probe.append(message.model_copy(update={"content": message.content and add_marker(), "calls": calls}))
+    try:
+        return set(markers) <= set(_MARKER.findall(render(probe)))
+    except EngineError:
+        return False
+
+
+def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
+    merged: list[ChatMessage] = []
+    for role, group in groupby(messages, lambda message: message.role):
+        run = list(group)
+        if role == "tool" or len(run) == 1:
+            merged += run
+            continue
+        content = _join(message.content for message in run)
+        reasoning = _join(message.reasoning for message in run) or None
+        calls = tuple(call for message in run for call in message.calls)
+        merged.append(ChatMessage(role=role, content=content, reasoning=reasoning, calls=calls))
+    return merged
+
+
+def _convert_system_to_user(messages: list[ChatMessage], start: int) -> list[ChatMessage]:
+    return _merge_repeated_roles(
+        message.model_copy(update={"role": "user"}) if message.role == "system" and index >= start else message
+        for index, message in enumerate(messages)
+    )
+
+
+def _start_with_user(messages: list[ChatMessage]) -> list[ChatMessage]:
+    """Insert a placeholder user turn before an opening assistant message."""
+    index = int(messages[0].role == "system")
+    if index == len(messages) or messages[index].role == "user":
+        return messages
+    return [*messages[:index], ChatMessage(role="user", content="..."), *messages[index:]]
+
+
+def _separate_text_from_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
+    separated: list[ChatMessage] = []
+    for message in messages:
+        if message.calls and message.content:
+            separated.append(ChatMessage(role=message.role, content=message.content))
+            separated.append(message.model_copy(update={"content": ""}))
+        else:
+            separated.append(message)
+    return separated
+
+
+def _serialize_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
+    """Give each of several parallel calls its own turn, followed by its result."""
+    turns: list[list[ChatMessage]] = []
+    turn_by_call_id: dict[str | None, list[ChatMessage]] = {}
+    for message in messages:
+        for index, call in enumerate(message.calls):
+            base = ChatMessage(role=message.role, content="") if index else message
+            turns.append([base.model_copy(update={"calls": (call,)})])
+            turn_by_call_id[call.id] = turns[-1]
+        if message.role == "tool" and message.call_id in turn_by_call_id:
+            turn_by_call_id.pop(message.call_id).append(message)
+        elif not message.calls:
+            turns.append([message])
+    return [message for turn in turns for message in turn]
+
+
+def _inline_tool_history(messages: list[ChatMessage]) -> list[ChatMessage]:
+    """Report calls and results as user text. In assistant turns, the model would imitate a format we do not parse."""
+    inlined: list[ChatMessage] = []
+    for message in messages:
+        if message.role == "tool":
+            inlined.append(ChatMessage(role="user", content=f"Tool result: {message.content}"))
+        elif message.content or not message.calls:
+            inlined.append(message.model_copy(update={"calls": ()}))
+        inlined += (
+            ChatMessage(role="user", content=f"You called the tool {call.name} with {call.arguments}")
+            for call in message.calls
+        )
+    return _merge_repeated_roles(inlined)
+
+
+def _join(texts: Iterable[str | None]) -> str:
+    return "\n\n".join(filter(None, texts))

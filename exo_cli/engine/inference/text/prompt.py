@@ -1,0 +1,113 @@
+"""Build a request's prompt and the parser for its output, for any engine."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, ChatTemplate
+from exo_cli.engine.inference.text.infill import InfillFormat
+from exo_cli.engine.inference.text.output_parser import (
+    MAX_MARKER_CHARACTERS,
+    OutputParser,
+    ReasoningMarkers,
+    create_output_parser,
+    resolve_enable_thinking,
+)
+from exo_cli.engine.inference.text.tool_parser import ToolCallFormat
+
+
+class ModelFormats(Protocol):
+    """A model's input and output formats."""
+
+    @property
+    def template(self) -> ChatTemplate:
+        """The chat template."""
+
+    @property
+    def infill_format(self) -> InfillFormat | None:
+        """The fill-in-the-middle format, if the model has one."""
+
+    @property
+    def reasoning_markers(self) -> ReasoningMarkers | None:
+        """The delimiters of reasoning, if the model has them."""
+
+    @property
+    def get_tool_format(self) -> Callable[[], ToolCallFormat | None]:
+        """Detects the tool call format."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """Prompt text or token IDs. If the output continues text, it must keep its leading space."""
+
+    content: str | tuple[int, ...]
+    continues_text: bool
+
+
+def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> tuple[Prompt, OutputParser]:
+    """Return the prompt, including any forced start of the response, and the output parser.
+
+    Raises:
+        EngineError: The model cannot serve the request.
+    """
+    if params.raw:
+        return _prepare_raw_prompt(params, formats.infill_format)
+    if params.suffix or params.prompt_token_ids:
+        raise EngineError("a suffix or token IDs require a raw prompt", "bad_request")
+    params = params.model_copy(update={"think": _resolve_think(params)})
+    if len(params.messages) > 1 and params.messages[-1] == ChatMessage(role="assistant", content=""):
+        params = params.model_copy(update={"messages": params.messages[:-1]})
+    prefill = _get_prefill(params)
+    text = formats.template.render(
+        params.messages,
+        params.enabled_tools,
+        resolve_enable_thinking(params),
+        reasoning_effort=params.reasoning_effort,
+        template_kwargs=params.template_kwargs,
+        prefill=bool(prefill),
+    )
+    markers, prompt_end = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:]
+    if prefill and markers:
+        # The parser starts in the section that the prefill leaves open.
+        is_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
+        prompt_end = markers.start if is_reasoning else markers.content_start
+    forced_start, parser = create_output_parser(task_id, params, prompt_end, markers, formats.get_tool_format)
+    return Prompt(text + forced_start, continues_text=bool(prefill)), parser
+
+
+def _resolve_think(params: ChatParams) -> bool | None:
+    """Combine the ways to switch reasoning, so that the template and the parser agree."""
+    for value in (params.think, *map((params.template_kwargs or {}).get, THINKING_VARIABLES)):
+        if isinstance(value, bool):
+            return value
+    return False if params.reasoning_effort == "none" else None
+
+
+def _get_prefill(params: ChatParams) -> str:
+    """Return the text that the response continues. A grammar cannot start mid-text, so it needs a new turn."""
+    if (
+        params.json_schema is not None
+        or params.must_call
+        or (params.template_kwargs or {}).get("add_generation_prompt")
+    ):
+        return ""
+    for message in reversed(params.messages):
+        if message.role != "assistant":
+            break
+        if message.calls:
+            return ""
+    return params.messages[-1].content if params.messages[-1].role == "assistant" else ""
+
+
+def _prepare_raw_prompt(params: ChatParams, infill_format: InfillFormat | None) -> tuple[Prompt, OutputParser]:
+    content, stops = params.prompt_token_ids or "".join(message.content for message in params.messages), params.stop
+    if params.suffix:
+        if not isinstance(content, str):
+            raise EngineError("a suffix cannot be combined with a prompt of token IDs", "bad_request")
+        if infill_format is None:
+            reason = "this model has no fill-in-the-middle tokens: remove the suffix, or use a code model"
+            raise EngineError(reason, "bad_request")
+        content, stops = infill_format.render(content, params.suffix), stops + infill_format.stops
+    return Prompt(content, continues_text=True), OutputParser(stops)
