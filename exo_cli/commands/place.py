@@ -145,7 +145,7 @@ LayersOption = Annotated[
 ContextOption = Annotated[
     int | None,
     typer.Option(
-        min=1, metavar="TOKENS", help="Context length in tokens.", show_default="the largest that fits, up to 8192"
+        min=1, metavar="TOKENS", help="Context length in tokens.", show_default="the model's, as memory allows"
     ),
 ]
 NewOption = Annotated[bool, typer.Option("--new", help="Create another instance even if one exists.")]

@@ -9,7 +9,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
-from tests.engine.inference.tiny_models import TOOL_RESPONSE_TOKENS, write_gguf_model
+from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
 
 LAYERS, CONTEXT = 2, 512
@@ -24,7 +24,7 @@ def start_runner(tmp_path_factory):
     (directory / "script").write_text(SCRIPT)
     model = write_gguf_model(directory / "m.gguf", layers=LAYERS, context=CONTEXT)
 
-    def spawn(engine):
+    def spawn(engine, model=model):
         child = RunnerProcess(cache=directory / "cache", env=require_llamacpp_env() if engine == "llamacpp" else {})
         name = f"scripted:{directory / 'script'}" if engine == "scripted" else engine
         child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT)
@@ -131,6 +131,45 @@ def test_runner_opens_no_network_sockets(child):
     assert psutil.Process(child.pid).net_connections("inet") == []
 
 
+def run_request(child, task_id, text, **fields):
+    params = make_chat_params(text, temperature=0, max_tokens=4)
+    child.send(Generate(task_id=task_id, params=params.model_copy(update=fields)))
+    return child.wait_for_done(task_id)
+
+
+@every_engine
+def test_prompt_token_count_is_the_same_when_counted_reported_and_billed(child):
+    counted = run_request(child, "count", "one two", count_only=True)
+    assert (counted.reason, counted.usage.tokens, child.generated_text("count")) == ("stop", 0, "")
+    done = run_request(child, "t", "one two", report_prompt=True)
+    texts = [text for report in child.reports if isinstance(report, Step) for text in report.texts]
+    first, *rest = (text for text in texts if text.text or text.prompt_usage)
+    assert first.prompt_usage.prompt_tokens == counted.usage.prompt_tokens == done.usage.prompt_tokens
+    assert not any(text.prompt_usage for text in rest)
+    assert run_request(child, "long", "x " * 2 * CONTEXT, count_only=True).usage.prompt_tokens > CONTEXT
+
+
+@every_real_engine
+def test_raw_prompt_accepts_text_or_token_ids(child):
+    assert run_request(child, "text", "abc", raw=True).usage.prompt_tokens == 3
+    assert run_request(child, "ids", "", raw=True, prompt_token_ids=(5, 6)).usage.prompt_tokens == 2
+    assert run_request(child, "range", "", raw=True, prompt_token_ids=(10**6,)).code == "bad_request"
+    assert run_request(child, "empty", "", raw=True).code == "bad_request"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", REAL_ENGINES)
+def test_broken_template_fails_only_chat_requests(start_runner, tmp_path, engine):
+    model = write_gguf_model(tmp_path / "broken.gguf", layers=LAYERS, context=CONTEXT)
+    model.write_bytes(model.read_bytes().replace(b"endfor", b"endfox"))
+    child = start_runner(engine, model)
+    try:
+        assert run_request(child, "chat", "hi").code == "bad_template"
+        assert run_request(child, "raw", "hi", raw=True).error is None
+    finally:
+        child.close()
+
+
 @every_real_engine
 def test_context_overflow_reports_lengths_and_fails_only_that_request(child):
     child.submit("beside", temperature=0, max_tokens=30)
@@ -194,11 +233,31 @@ def test_output_is_split_into_reasoning_text_and_tool_calls(child):
     assert [(text.kind, text.text) for text in texts if text.text] == [("reasoning", "hm"), ("text", "Yes.")]
     [call] = [text.call for text in texts if text.call]
     assert (call.name, call.arguments) == ("look", '{"days": 3}')
-    _, texts = generate(child, tools=(LOOK_TOOL,), tool_choice="look")
-    outputs = [text.call.name if text.call else text.text for text in texts if text.call or text.text]
-    assert outputs == ["look"], "a forced tool call must not be preceded by text"
-    done, _ = generate(child, tools=(LOOK_TOOL,), json_schema="{}")
-    assert (done.code, "tools cannot be combined with a JSON schema" in done.error) == ("bad_request", True)
+
+
+@every_real_engine
+def test_tool_calls_are_constrained(child):
+    """Left alone, the model calls another tool with other arguments."""
+    parameters = {"properties": {"n": {"const": 7}}, "required": ["n"]}
+    tool, strict_tool = (Tool(name="go", parameters=parameters, strict=strict) for strict in (None, True))
+
+    def run(sampling=None, **params):
+        done, texts = generate(child, sampling={"max_tokens": 150, **(sampling or {})}, **params)
+        assert done.error is None
+        assert done.usage.tokens == sum(text.tokens for text in texts)
+        calls = [(text.call.name, text.call.arguments) for text in texts if text.call]
+        return "".join(text.text for text in texts), calls, done.reason
+
+    calls = [("go", '{"n": 7}')]
+    assert run(tools=(LOOK_TOOL, tool), tool_choice="go") == ("", calls, "stop")
+    assert run(tools=(strict_tool,)) == ("hmYes.", calls, "stop")
+    assert run({"presence_penalty": 0.1}, tools=(strict_tool,)) == ("hmYes.", calls, "stop")
+    assert run({"max_tokens": 5}, tools=(strict_tool,)) == ("hmYes.<tool_call>", [], "length")
+    either = {"tools": (tool,), "json_schema": '{"const": "a"}'}
+    assert run(**either, logit_bias=((GGUF_VOCAB.index("<tool_call>"), 100),)) == ("", calls, "stop")
+    assert run(**either, logit_bias=((GGUF_VOCAB.index('"'), 100),)) == ('"a"', [], "stop")
+    done, _ = generate(child, tools=(Tool(name="go", parameters={"not": {}}, strict=True),))
+    assert (done.code, "strict tool 'go'" in done.error) == ("bad_request", True)
 
 
 @every_real_engine

@@ -8,6 +8,7 @@ from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
+from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from exo_cli.engine.rpc.handlers.models import model_methods
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
@@ -40,6 +41,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **WatchHandlers(node, tasks.list_all).methods(),
         **DrainHandlers(node, instances).methods(),
         **LeadershipHandlers(node, instances).methods(),
+        "model_info": ModelInfoHandlers(node).show,
         "place": instances.place,
         "delete": instances.delete,
         "forget": instances.forget_runner,

@@ -1,19 +1,16 @@
 """Raw completions bypass the chat template and output parsing."""
 
 import json
-from pathlib import Path
 
 import pytest
 from tokenizers import Tokenizer
 from tokenizers.processors import TemplateProcessing
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.inference import EngineConfig, EngineError, TextDelta
-from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
+from exo_cli.engine.inference import TextDelta
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
-from tests.engine.runner.child_harness import make_instance
 
 
 @pytest.fixture(params=["llama", pytest.param("unlisted", marks=pytest.mark.long)])
@@ -47,11 +44,3 @@ def test_raw_output_is_not_parsed(model_tokenizer):
         "".join(output.text for output in [*deltas, *request.finish("stop")] if isinstance(output, TextDelta)) == text
     )
     assert {output.kind for output in deltas} == {"text"}
-
-
-def test_llamacpp_rejects_raw_prompts():
-    instance = make_instance("llamacpp", context=100)
-    engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
-    with pytest.raises(EngineError, match="does not support raw prompts: use --engine mlx") as raised:
-        engine.begin("t", make_raw_params("hi"), lambda: False)
-    assert raised.value.code == "unsupported"

@@ -5,10 +5,11 @@ one (at most `CONTEXT_DEFAULT`) is unchanged, so recordings rerun and masters of
 """
 
 from bisect import bisect_left
+from dataclasses import replace
 
 from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.plan import Plan
-from exo_cli.engine.core.placement.selection import choose_plan
+from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 
 AGENT_CONTEXT_TOKENS = 32_768
@@ -20,14 +21,15 @@ def extend_context(plan: Plan) -> Plan:
     """Replan with the longest comfortable context, without adding nodes, leaving a GPU or changing precision.
 
     Up to `AGENT_CONTEXT_TOKENS`, the context only has to fit. Beyond that, the instance must leave half of each
-    node's usable memory to other models and concurrent requests.
+    node's usable memory to other models and concurrent requests. An explicit context length is kept.
     """
     problem, limit = plan.problem, plan.problem.card.context_length
-    if plan.missing_bytes or not CONTEXT_DEFAULT == plan.context_tokens < limit:
+    if problem.command.context_tokens or plan.missing_bytes or not CONTEXT_DEFAULT == plan.context_tokens < limit:
         return plan
 
     def replan(context_tokens: int) -> Plan | None:
-        longer = choose_plan(problem.state, with_context(problem.command, context_tokens))
+        command = with_context(problem.command, context_tokens)
+        longer = choose_plan(problem.state, command) if command.layers else best_plan(replace(problem, command=command))
         if not isinstance(longer, Plan) or longer.missing_bytes or _layout(longer) != _layout(plan):
             return None
         leaves_room = all(

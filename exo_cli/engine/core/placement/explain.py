@@ -9,6 +9,7 @@ from pydantic import Field
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.units import format_bytes, format_duration
+from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, validate_sharding
@@ -211,6 +212,7 @@ def list_plan_options(state: State, command: PlaceInstance) -> Iterator[KindOfPl
 def _summarize_option(strategy: str, n_nodes: int, plan: Plan | Rejection) -> KindOfPlan:
     if isinstance(plan, Rejection):
         return KindOfPlan(strategy=strategy, n_nodes=n_nodes, why_not=plan.reason)
+    plan = extend_context(plan)
     fit = explain_plan(plan)
     return KindOfPlan(
         strategy=strategy,

@@ -86,6 +86,11 @@ def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_c
     return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
 
 
+def estimate_parameter_count(card: ModelCard) -> int:
+    """Estimate the number of weights from their stored size."""
+    return _embedding_elements(card) + int((card.storage_bytes - card.embedding_bytes) * 8 / _bits_per_weight(card))
+
+
 def _is_quantized(card: ModelCard) -> bool:
     return card.bits is not None and card.bits < 16
 

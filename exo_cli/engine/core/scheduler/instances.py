@@ -23,6 +23,7 @@ from exo_cli.engine.core.placement import (
     select_evictions,
     without_instances,
 )
+from exo_cli.engine.core.placement.context_length import extend_context, with_context
 from exo_cli.engine.core.placement.eligibility import is_expired, least_recently_used, prefer_not_draining
 from exo_cli.engine.core.placement.engines import has_gpu, runs_on, runs_on_cpu
 from exo_cli.engine.core.protocol.commands import (
@@ -95,6 +96,16 @@ def select_engine(state: State, command: PlaceInstance, *, mlx_supported: bool =
         for candidate in pool
     )
     return with_mlx if gpu_needs_mlx and plan.problem.on_cpu(plan.shards[0].node_id) else with_llamacpp
+
+
+def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
+    """Set the default context length on a command that creates an instance. It never causes an eviction."""
+    if command.context_tokens is not None or find_existing_instance(state, command):
+        return command
+    plan = plan_with_evictions(state, command)[1]
+    if isinstance(plan, Rejection) or (extended := extend_context(plan)) is plan:
+        return command
+    return with_context(command, extended.context_tokens)
 
 
 def _layer_counts(instance: Instance) -> dict[str, int]:

@@ -5,9 +5,8 @@ Templates are untrusted, so they run in Jinja's sandbox.
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any, ClassVar, NoReturn
 
 import jinja2
@@ -33,6 +32,7 @@ THINKING_VARIABLES = ("enable_thinking", "thinking")
 """The variable that switches reasoning has different names in different templates."""
 _MAX_RESULT_SIZE = 1 << 20
 _PREFILL_END = "EXO_END_OF_PREFILL"
+_PROBE_TEXT = "exo probe"
 _RESERVED_KWARGS = frozenset({
     "messages", "conversation", "tools", "chat_template", "continue_final_message", "tokenize",
     "return_assistant_tokens_mask",
@@ -59,6 +59,7 @@ class ChatTemplate:
         """Use `tool_source` for requests with tools. `override` replaces Jinja if the template is Python code."""
         self.source, self.tool_source = source or tool_source, tool_source or source
         self._variables, self._override = dict(variables), override
+        self._compiled: dict[str, RenderFunction] = {}
 
     def render(
         self,
@@ -78,7 +79,7 @@ class ChatTemplate:
         """
         if reserved := _RESERVED_KWARGS.intersection(template_kwargs or ()):
             raise EngineError(f"chat template kwargs cannot set {min(reserved)!a}", "bad_request")
-        render_function = self._override or _compile(self.tool_source if tools else self.source).render
+        render_function = self._override or self._get_compiled(self.tool_source if tools else self.source)
         variables: dict[str, Any] = {
             **self._variables,
             **(template_kwargs or {}),
@@ -103,21 +104,59 @@ class ChatTemplate:
         text = render(turns) if text is None else text
         return _truncate_after_prefill(text) if prefill else text
 
+    def _get_compiled(self, source: str) -> RenderFunction:
+        if source not in self._compiled:
+            self._compiled[source] = _adapt_inputs(_compile(source).render, self._variables)
+        return self._compiled[source]
+
 
 def thinking_defaults(has_token: Callable[[str], bool]) -> dict[str, bool]:
     """Like mlx-lm, enable reasoning by default for a model with thinking tokens."""
     return {"enable_thinking": True} if has_token("<think>") and has_token("</think>") else {}
 
 
-@lru_cache(maxsize=4)
-def _compile(source: str) -> jinja2.Template:
-    if not source:
-        raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
+def is_valid_template(source: str) -> bool:
+    """Check that a template exists and parses. Unlike compiling, this evaluates none of its expressions."""
+    try:
+        _create_environment().parse(source)
+    except (jinja2.TemplateSyntaxError, RecursionError, ValueError):
+        return False
+    return bool(source)
+
+
+def _create_environment() -> jinja2.Environment:
     environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag])
     environment.filters["tojson"] = _tojson
     environment.globals.update(raise_exception=_raise_template_error, strftime_now=time.strftime, documents=None)
+    return environment
+
+
+def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> RenderFunction:
+    """Adapt to a template that requires a list of tools, content as a list of parts, or a reasoning field."""
+
+    def render_with_tool_list(variables: dict[str, Any]) -> str:
+        return render({**variables, "tools": variables["tools"] or []})
+
+    def render_with_parts(variables: dict[str, Any]) -> str:
+        turns = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in variables["messages"]]
+        return render({**variables, "messages": turns})
+
+    def render_with_reasoning(variables: dict[str, Any]) -> str:
+        return render({**variables, "messages": [{"reasoning_content": "", **turn} for turn in variables["messages"]]})
+
+    messages = [{"role": role, "content": _PROBE_TEXT} for role in ("user", "assistant", "user")]
+    for candidate in (render, render_with_tool_list, render_with_parts, render_with_reasoning):
+        with suppress(Exception):  # Templates can raise any exception.
+            if _PROBE_TEXT in candidate({**defaults, "messages": messages, "tools": None}):
+                return candidate
+    return render
+
+
+def _compile(source: str) -> jinja2.Template:
+    if not source:
+        raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
     try:
-        return environment.from_string(source)
+        return _create_environment().from_string(source)
     except jinja2.TemplateSyntaxError as error:
         raise EngineError(f"invalid chat template: line {error.lineno}: {error.message}", "bad_template") from error
     except (SyntaxError, RecursionError, ValueError) as error:  # from the Python code that Jinja generates
@@ -217,6 +256,7 @@ def _tojson(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
+    value = list(value) if isinstance(value, Iterator) else value  # the result of a filter such as `map`
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 

@@ -47,6 +47,7 @@ from exo_cli.engine.core.scheduler.instances import (
     find_existing_instance,
     matching_instances,
     plan_with_evictions,
+    select_context,
     select_engine,
 )
 from exo_cli.engine.core.shards import Instance
@@ -284,16 +285,23 @@ class InstanceHandlers:
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, node_items(self._node), default_keep_alive)
-        command = resolve_engine(state, command, headers)
+        requested = resolve_engine(state, command, headers)
+        command = select_context(state, requested)
         if params.get("dry_run"):
             if params.get("all"):
-                return {"revision": state.index, "items": plan_alternative_items(state, command)}
+                return {"revision": state.index, "items": plan_alternative_items(state, requested)}
             return self._item_response(plan_item(state, command, name))
         shortfall, evicted = (
             memory_shortfall_bytes(state, command),
             plan_with_evictions(state, command)[0] if command.evict else (),
         )
-        result = await self.submit(command, params)
+        try:
+            result = await self.submit(command, params)
+        except InfeasibleError:
+            if command is requested:
+                raise
+            # Memory was taken after the default context was chosen, so let the master choose a shorter one.
+            result = await self.submit(requested, {**params, "command_id": None})
         await self.wait_applied(result)
         instance = self._get_placed_instance(result)
         item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}

@@ -13,6 +13,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, choose_plan, estimate_tokens_per_second
+from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.state import State
@@ -90,6 +91,7 @@ def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> Item:
     if isinstance(plan, Rejection):
         empty_fields = dict.fromkeys(("needed_bytes", "usable_bytes", "n_nodes", "context_tokens", "tokens_per_second"))
         return {**model_info, **empty_fields, "why_not": plan.reason}
+    plan = extend_context(plan)
     shortfall, speed = plan.missing_bytes, estimate_tokens_per_second(plan, entry.active_fraction)
     return {
         **model_info,

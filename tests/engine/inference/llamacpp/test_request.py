@@ -203,14 +203,17 @@ def test_leading_special_token_prevents_duplicate_bos(tokenizer_metadata):
     assert tokenizer_metadata.split_leading_special_token("[user]<end>") == ["[user]<end>"]
 
 
-def test_sentencepiece_leading_space_is_stripped(tmp_path):
-    (tmp_path / "m.gguf").write_bytes(make_gguf(make_metadata(tokenizer__ggml__model=(STRING, "llama"))))
+@pytest.mark.parametrize(("raw", "first"), [(None, "Hi"), (True, " Hi")])
+def test_sentencepiece_leading_space_is_stripped_only_in_a_new_turn(tmp_path, raw, first):
+    fields = make_metadata(
+        tokenizer__ggml__model=(STRING, "llama"), tokenizer__chat_template=(STRING, "{{ messages }}")
+    )
+    (tmp_path / "m.gguf").write_bytes(make_gguf(fields))
     metadata = TokenizerMetadata(tmp_path / "m.gguf")
-    assert metadata.render_prompt(HELLO, (), None) == "hello", "this model has no chat template"
-    request = Request("t-1", ChatParams(messages=HELLO), lambda: False, CONTEXT, metadata)
+    request = Request("t-1", ChatParams(messages=HELLO, raw=raw), lambda: False, CONTEXT, metadata)
     assert extract_deltas(
         feed_chunks(request, make_text_chunk(" Hi", 1), make_text_chunk(" you", 2), make_final_chunk("stop", 3))
-    ) == [("Hi", 1), (" you", 1)]
+    ) == [(first, 1), (" you", 1)]
 
 
 def test_truncated_gguf_error_names_file(tmp_path):

@@ -13,6 +13,7 @@ from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+from exo_cli.engine.inference.text.tool_formats import detect_tool_format
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 
 TEMPLATE = """\
@@ -55,7 +56,11 @@ def generate(model_tokenizer):
 def generate_harmony(folder):
     """Like `generate`, for a model that uses gpt-oss's Harmony format."""
     settings = json.loads((folder / "tokenizer_config.json").read_text())
-    template = "{% if tools %}tools{% endif %}{{ messages[0].content }}<|start|>assistant{# <|channel|> #}"
+    template = (
+        "{{ tools or '' }}{% for message in messages %}{{ message.content }}{% for call in message.tool_calls or () %}"
+        " to=functions.{{ call.function.name }}<|message|>{{ call.function.arguments | tojson }}{% endfor %}"
+        "{% endfor %}<|start|>assistant"
+    )
     (folder / "tokenizer_config.json").write_text(json.dumps({**settings, "chat_template": template}))
     tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
     tokenizer.add_tokens(["<|channel|>"])
@@ -156,7 +161,9 @@ def test_harmony_prompt_selects_channel_for_request(generate_harmony):
     prompt, texts, _, _ = generate_harmony([*'{"a":"<|end|>"}'], json_schema='{"type": "object"}')
     assert prompt.endswith("<|start|>assistant<|channel|>final<|message|>")
     assert texts == {"text": '{"a":"<|end|>"}'}
-    prompt, _, calls, _ = generate_harmony('weather<|message|>{"a": 1}', tools=(WEATHER,), tool_choice="required")
+    prompt, _, calls, _ = generate_harmony(
+        'weather <|constrain|>json<|message|>{"a": 1}', tools=(WEATHER,), tool_choice="required"
+    )
     assert prompt.endswith("<|start|>assistant<|channel|>commentary to=functions.")
     assert calls == [("weather", {"a": 1})]
 
@@ -219,14 +226,11 @@ def test_each_logprob_is_emitted_exactly_once(collect_logprobs, content, params)
     ("params", "message"),
     [
         ({"tool_choice": "weather"}, "does not match any tool"),
-        ({"json_schema": "{}", "tools": (WEATHER,)}, "tools cannot be combined with a JSON schema"),
-        ({"messages": (ChatMessage(role="assistant", content="", calls=(ToolCall(id="1", name="a", arguments="["),)),)},
-         "not a JSON object"),
     ],
 )  # fmt: skip
 def test_invalid_tool_parameters_are_rejected(generate, params, message):
     with pytest.raises(EngineError, match=message) as raised:
-        generate("", *params.pop("messages", ()), **params)
+        generate("", **params)
     assert raised.value.code == "bad_request"
 
 
@@ -242,11 +246,26 @@ def test_prompt_token_outside_model_vocabulary_is_rejected(model_tokenizer):
     assert Request("t", raw, lambda: False, replace(small, vocab_size=small.vocab_size + 1), 500).prompt
 
 
-def test_tools_are_rejected_without_template_support(tmp_path):
+def test_generic_format_is_used_without_template_support(tmp_path):
     write_tokenizer(tmp_path)
     tokenizer = load_tokenizer(tmp_path, CONFIGS["llama"])
-    with pytest.raises(EngineError, match="chat template does not support tools"):
-        Request("t", ChatParams(messages=(HELLO,), tools=(WEATHER,)), lambda: False, tokenizer, 500)
+    call = ChatMessage(role="assistant", content="", calls=(ToolCall(id="1", name="weather"),))
+    history = (HELLO, call, ChatMessage(role="tool", content="sunny", call_id="1"))
+    output = '<tool_call>\n{"name": "weather", "arguments": {}}\n</tool_call>'
+    prompt, texts, calls, _ = run_request(tokenizer, f"Again.{output}", *history, tools=(WEATHER,))
+    assert (texts, calls) == ({"text": "Again."}, [("weather", {})])
+    assert '"name": "weather"' in prompt.partition("[user]")[0]
+    turns = f"[assistant]{output}[user]<tool_response>\nsunny\n</tool_response>[assistant]"
+    assert prompt.endswith(turns)
+    assert run_request(tokenizer, "", *history)[0] == f"[user]{HELLO.content}{turns}"
+
+
+def test_harmony_allows_call_or_json_without_reasoning(generate_harmony):
+    params = {"tools": (WEATHER,), "json_schema": '{"type": "object"}'}
+    prompt, texts, calls, _ = generate_harmony('commentary to=functions.weather<|message|>{"a": 1}', **params)
+    assert prompt.endswith("analysis<|message|><|end|><|start|>assistant<|channel|>")
+    assert (texts, calls) == ({}, [("weather", {"a": 1})])
+    assert generate_harmony('final<|message|>{"a":"<|end|>"} more', **params)[1] == {"text": '{"a":"<|end|>"}'}
 
 
 @pytest.mark.long
@@ -260,6 +279,5 @@ def test_prompts_and_markers_match_mlx_lm(folder):
             messages, (WEATHER,), think
         )
     assert native.reasoning_markers == fallback.reasoning_markers
-    native_format, fallback_format = native.get_tool_format(), fallback.get_tool_format()
-    assert (native_format.start, native_format.end) == (fallback_format.start, fallback_format.end)
+    assert detect_tool_format(native.template) is detect_tool_format(fallback.template)
     assert native.encode("a<think>") == fallback.encode("a<think>")

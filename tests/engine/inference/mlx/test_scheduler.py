@@ -217,17 +217,18 @@ def test_next_turn_reuses_kv_cache(models, architecture):
     """Includes sliding-window caches, which are reusable only if the entire earlier request is a prefix."""
     stage, tokenizer = models(architecture)
     prompt = tokenizer.apply_chat_template((ChatMessage(role="user", content="tell me something " * 4),))
-    harness = SchedulerHarness((stage, tokenizer.with_fixed_prompt(prompt)))
-    harness.add_request("first", "-")
+    harness = SchedulerHarness((stage, tokenizer))
+    harness.add_request("first", "-", raw=True, prompt_token_ids=prompt)
     harness.finish()
     # Use the generated token IDs, because re-encoding the text may yield different tokens.
     generated = harness.requests["first"].output_tokens
     next_prompt = [*prompt, *generated, 5, 6, 7]
-    harness.scheduler._tokenizer = tokenizer.with_fixed_prompt(next_prompt)
-    harness.add_request("second", "-")
+    harness.add_request("second", "-", raw=True, prompt_token_ids=next_prompt)
     next_text = harness.finish()["second"]
     assert harness.result("second").usage.cached_tokens == len(next_prompt) - 4
-    assert next_text == generate_unbatched((stage, tokenizer.with_fixed_prompt(next_prompt)), {"second": "-"})["second"]
+    uncached = SchedulerHarness((stage, tokenizer))
+    uncached.add_request("second", "-", raw=True, prompt_token_ids=next_prompt)
+    assert next_text == uncached.finish()["second"]
 
 
 @parametrize_model_runner

@@ -7,8 +7,12 @@ import pytest
 from exo_cli.engine.core.chunks import Finish, TokenChunk
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UsageError
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
+from exo_cli.engine.core.protocol.messages import Ack, ErrorResponse, StartGeneration
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.dataplane.forwarding import RemoteRequests
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.server import discard_event
 from tests.support.builders import make_card, make_instance, make_record, make_state
 
 CHAT_PARAMS = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
@@ -75,6 +79,34 @@ async def test_request_fails_over_to_another_instance():
     node.state.runners["j-0"] = make_state(runners={"j-0": "Ready"}).runners["j-0"]
     assert await run_chat(node) == (["started", "started"], None)
     assert node.admitted == ["i", "j"]
+
+
+@pytest.mark.parametrize(("limit", "hint"), [(100_000, "exo place --context 32768 tiny"), (512, "maximum context")])
+async def test_context_overflow_suggests_a_longer_context_if_the_model_has_one(limit, hint):
+    node = FakeNode("Ready", streams=[[CONTEXT_OVERFLOW]])
+    node.state.instances["i"] = make_instance("i", ("a",), make_card(context_length=limit))
+    with pytest.raises(UsageError) as raised:
+        await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
+    assert hint in raised.value.hints[0]
+
+
+async def test_older_peer_gets_request_without_hints_but_never_without_constraints():
+    accepted = []
+
+    async def older_peer(_address, request, _timeout):
+        if {"report_prompt", "reasoning_effort", "suffix"} & request.params.model_dump().keys():
+            return ErrorResponse(code="malformed", reason="unknown field")
+        accepted.append(request.params)
+        return Ack()
+
+    async def send(**fields):
+        params = ChatParams(messages=CHAT_PARAMS["messages"], report_prompt=True, **fields)
+        await RemoteRequests(older_peer, None).open("b:1", StartGeneration(task_id="t", instance_id="i", params=params))
+
+    await send(reasoning_effort="none")
+    with pytest.raises(UsageError, match="upgrade exo"):
+        await send(suffix="x")
+    assert accepted == [ChatParams(messages=CHAT_PARAMS["messages"], think=False)]
 
 
 @pytest.mark.parametrize(("context_tokens", "error_code"), [(513, None), (512, "context_overflow")])

@@ -1,0 +1,43 @@
+"""Detect which kinds of request a stored model supports, without loading its weights or tokenizer."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
+from exo_cli.engine.inference.model_files import load_optional_model_json
+from exo_cli.engine.inference.text.chat_template import is_valid_template
+from exo_cli.engine.inference.text.infill import detect_infill_format
+from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
+from exo_cli.engine.inference.text.tokenizer import read_chat_templates
+
+
+def detect_capabilities(path: Path) -> list[str]:
+    """Return the capabilities of a model directory or GGUF file, named as in the Ollama API.
+
+    Any model that can chat can call tools, in the generic format if it has none of its own.
+
+    Raises:
+        EngineError, OSError: The files are unreadable.
+    """
+    if path.is_file():
+        metadata = TokenizerMetadata(path)
+        can_chat = is_valid_template(metadata.template.tool_source)
+        markers, infill_format = metadata.reasoning_markers, metadata.infill_format
+    else:
+        config = load_optional_model_json(path, "tokenizer_config.json")
+        source, tool_source = read_chat_templates(path, config)
+        can_chat = "chat_template_type" in config or is_valid_template(tool_source or source)
+        has_token = _create_token_lookup(path)
+        markers, infill_format = detect_reasoning_markers(has_token, source), detect_infill_format(has_token)
+    supported = {"completion": True, "tools": can_chat, "thinking": can_chat and markers, "insert": infill_format}
+    return [name for name, is_supported in supported.items() if is_supported]
+
+
+def _create_token_lookup(folder: Path) -> Callable[[str], bool]:
+    """Search the files as text: parsing a large vocabulary would hold the GIL and delay the node's heartbeats."""
+    files = (folder / "tokenizer_config.json", folder / "tokenizer.json")
+    content = b"".join(file.read_bytes() for file in files if file.is_file())
+    return lambda token: any(
+        spelling.encode() in content for spelling in {json.dumps(token), json.dumps(token, ensure_ascii=False)}
+    )

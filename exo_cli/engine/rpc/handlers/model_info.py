@@ -1,0 +1,72 @@
+"""The RPC handler that reports a model's size and capabilities."""
+
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import ExoError, NotFoundError
+from exo_cli.engine.core.placement.memory import estimate_parameter_count
+from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.rpc.context import ClusterModelContext
+from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
+from exo_cli.engine.rpc.params import str_param
+from exo_cli.engine.rpc.peers import call_peer, peer_address
+from exo_cli.engine.rpc.server import Emit, Params
+
+
+class ModelInfoHandlers:
+    """Describes models that are placed in the cluster or stored on this node."""
+
+    def __init__(self, node: ClusterModelContext) -> None:
+        self._node = node
+        self._capabilities = dict[Path, tuple[int, list[str]]]()
+
+    async def show(self, params: Params, _emit: Emit) -> Item:
+        """Describe `model`. `parameters` is an estimate; `capabilities` is only `completion` until its files exist.
+
+        If the files are elsewhere, rank 0's node is asked, unless `local` is set.
+        """
+        name = await resolve_model_name(self._node, str_param(params, "model") or "")
+        instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
+        card = instance.model_card if instance else await self._resolve_stored_model(name)
+        shard = instance.shards[0] if instance else None
+        capabilities = await trio.to_thread.run_sync(self._read_capabilities, card, shard.layers if shard else None)
+        if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
+            capabilities = await self._query_peer(shard.node_id, card)
+        item = card.model_dump(include={"storage_bytes", "bits", "family", "context_length"})
+        item |= {"parameters": estimate_parameter_count(card), "capabilities": capabilities or ["completion"]}
+        return {"item": item}
+
+    async def _resolve_stored_model(self, name: str) -> ModelCard:
+        stored = await trio.to_thread.run_sync(self._node.store.models, name) if name else []
+        if not any(model.is_complete for model in stored):
+            raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")
+        return await self._node.store.resolve(name)
+
+    def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
+        if card.source == "scripted":
+            return ["completion", "tools", "thinking"]
+        if (path := self._node.store.find(card, layers)) is None:
+            return None
+        from exo_cli.engine.inference.model_capabilities import detect_capabilities
+
+        try:
+            modified_ns = max(file.stat().st_mtime_ns for file in (path, *path.glob("*.j*")))
+            if path not in self._capabilities or self._capabilities[path][0] != modified_ns:
+                self._capabilities[path] = modified_ns, detect_capabilities(path)
+        except (EngineError, OSError):
+            return None
+        return self._capabilities[path][1]
+
+    async def _query_peer(self, node_id: str, card: ModelCard) -> list[str] | None:
+        with suppress(ExoError):
+            params = {"model": card.model_id, "local": True}
+            match await call_peer(self._node, peer_address(self._node, node_id), "model_info", params):
+                case {"item": {"capabilities": list(names)}}:
+                    return [name for name in names if isinstance(name, str)]
+                case _:
+                    pass
+        return None

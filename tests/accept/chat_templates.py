@@ -1,0 +1,63 @@
+"""Check that real chat templates lose no message and render as in transformers.
+
+Usage: python -m tests.accept.chat_templates DIRECTORY, e.g. llama.cpp's models/templates.
+"""
+
+import re
+import sys
+from collections import Counter
+from pathlib import Path
+
+from transformers.utils.chat_template_utils import render_jinja_template
+
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, to_template_messages
+from exo_cli.engine.inference.text.tool_parser import to_openai_tools
+from tests.support.conversations import SHAPES, TOOL, find_lost_texts, make_conversation
+
+TOKENS = {"bos_token": "<s>", "eos_token": "</s>"}
+
+
+def check(template, shape, tools):
+    messages, prefill = make_conversation(shape), shape.endswith("a")
+    try:
+        [expected], _ = render_jinja_template(
+            [to_template_messages(messages)],
+            tools=to_openai_tools(tools) or None,
+            chat_template=template.source,
+            add_generation_prompt=not prefill,
+            continue_final_message=prefill,
+            **TOKENS,
+        )
+    except Exception:
+        expected = ""
+    try:
+        actual = template.render(messages, tools, prefill=prefill)
+    except EngineError as error:
+        return f"FAIL: {error}" if expected else "rejected by both"
+    if find_lost_texts(messages, actual):
+        return "FAIL: lost a message"
+    if find_lost_texts(messages, expected):
+        return "repaired"
+    if re.search(r"d|ss|uu|aa", shape):
+        return "merged"
+    return "equal" if actual == expected else "FAIL: differs from transformers"
+
+
+def main():
+    totals = Counter()
+    files = sorted(Path(sys.argv[1]).glob("*.jinja"))
+    for file in files:
+        template, outcomes = ChatTemplate(file.read_text(), TOKENS), set()
+        for shape in SHAPES:
+            outcome = check(template, shape, (TOOL,) if "t" in shape else ())
+            totals[outcome.partition(":")[0]] += 1
+            if outcome.startswith(("FAIL", "rejected")) and outcome not in outcomes:
+                print(file.stem, shape, outcome)
+            outcomes.add(outcome)
+    print(f"{len(files)} templates: {dict(totals)}")
+    return 1 if totals["FAIL"] or not files else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
