@@ -151,7 +151,7 @@ def test_prompt_token_count_is_the_same_when_counted_reported_and_billed(child):
 
 @every_real_engine
 def test_raw_prompt_accepts_text_or_token_ids(child):
-    assert run_request(child, "text", "abc", raw=True).usage.prompt_tokens == 3
+    assert run_request(child, "text", "xyz", raw=True).usage.prompt_tokens == 3
     assert run_request(child, "ids", "", raw=True, prompt_token_ids=(5, 6)).usage.prompt_tokens == 2
     assert run_request(child, "range", "", raw=True, prompt_token_ids=(10**6,)).code == "bad_request"
     assert run_request(child, "empty", "", raw=True).code == "bad_request"
@@ -253,7 +253,7 @@ def test_tool_calls_are_constrained(child):
     assert run(tools=(strict_tool,)) == ("hmYes.", calls, "stop")
     assert run({"presence_penalty": 0.1}, tools=(strict_tool,)) == ("hmYes.", calls, "stop")
     assert run({"max_tokens": 5}, tools=(strict_tool,)) == ("hmYes.<tool_call>", [], "length")
-    either = {"tools": (tool,), "json_schema": '{"const": "a"}'}
+    either = {"tools": (tool,), "several_calls": False, "json_schema": '{"const": "a"}'}
     assert run(**either, logit_bias=((GGUF_VOCAB.index("<tool_call>"), 100),)) == ("", calls, "stop")
     assert run(**either, logit_bias=((GGUF_VOCAB.index('"'), 100),)) == ('"a"', [], "stop")
     done, _ = generate(child, tools=(Tool(name="go", parameters={"not": {}}, strict=True),))

@@ -90,10 +90,11 @@ def check_generation(params: "GenerationParams") -> None:
     check_structure(fields)
     check_size(len(params.model_dump_json(exclude_defaults=True).encode()))
     if "json_schema" in fields:
-        _check_schema(fields["json_schema"])
+        check_schema(fields["json_schema"])
 
 
-def _check_schema(text: str) -> None:
+def check_schema(text: str) -> None:
+    """Raise UsageError if a JSON schema is too complex to compile safely."""
     subject = "the JSON schema"
     try:
         schema = json.loads(text)

@@ -222,7 +222,7 @@ class ChatParams(ToolParams):
     Attributes:
         think: Enable or disable reasoning if the model supports that. None uses the model's default.
         logit_bias: Kept out of `sampling`, which is logged, because token IDs can reveal content.
-        json_schema: Constrain the output to this schema. Disables reasoning and tool calls.
+        json_schema: Constrain the output to this schema, or to a tool call. Disables reasoning.
         top_logprobs: Return each token's logprob and this many alternatives.
         raw: Continue the text of the messages without applying the chat template.
         reasoning_effort: Passed to the chat template, unless the template rejects the value.

@@ -58,7 +58,8 @@ from exo_cli.engine.inference import (
     TextDelta,
 )
 from exo_cli.engine.inference.text.output_parser import OutputParser, ReasoningMarkers
-from exo_cli.engine.inference.text.tool_parser import ToolCallParser, load_tool_format
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 
 _RENDEZVOUS_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.005
@@ -372,9 +373,7 @@ def _create_parser(task_id: str, params: GenerationParams) -> OutputParser:
     """Create a parser for the most common format: `<think>` tags and JSON tool calls."""
     if isinstance(params, ImageParams):
         return OutputParser(())
-    calls = (
-        ToolCallParser(task_id, load_tool_format("json_tools"), params.enabled_tools) if params.enabled_tools else None
-    )
+    calls = ToolCallParser(task_id, TOOL_FORMATS["hermes"], params.enabled_tools) if params.enabled_tools else None
     return OutputParser(params.stop, ReasoningMarkers(), calls, parallel_tool_calls=params.several_calls)
 
 

@@ -120,6 +120,11 @@ CONFIGS: dict[str, dict[str, Any]] = {
 }
 _ROLE_CHECK = "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
 _TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content }}{% endfor %}[assistant]"
+_TOOL_TEMPLATE = (
+    "{{ tools[0].function.name if tools }}{% for message in messages %}[{{ message.role }}]{{ message.content }}"
+    "{% for call in message.tool_calls or () %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}"
+    "{% endfor %}[assistant]"
+)
 
 
 def write_model(
@@ -250,6 +255,8 @@ TOOL_RESPONSE_TOKENS = (
 )
 """The tokens that a `write_gguf_model` model generates when the request has tools."""
 _TRIGGER_TOKEN, _CONTROL_TOKEN_TYPE = "<look>", 3
+_GGUF_TEXT_TOKENS = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
+GGUF_VOCAB = [*_GGUF_TEXT_TOKENS, _TRIGGER_TOKEN, *TOOL_RESPONSE_TOKENS, "<end>"]
 
 
 def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> Path:
@@ -257,8 +264,7 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
     import mlx.core as mx
 
     hidden, heads, kv_heads, intermediate = 32, 4, 2, 64
-    text_tokens = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
-    vocab = [*text_tokens, _TRIGGER_TOKEN, *TOOL_RESPONSE_TOKENS, "<end>"]
+    text_tokens, vocab = _GGUF_TEXT_TOKENS, GGUF_VOCAB
     mx.random.seed(7)
 
     def random_matrix(rows: int, columns: int = hidden) -> Any:
@@ -296,7 +302,7 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
         "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
         "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
         "tokenizer.chat_template":
-            f"{_ROLE_CHECK}{_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}{{# <tool_call> #}}",
+            f"{_ROLE_CHECK}{_TOOL_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}",
         "tokenizer.ggml.token_type": mx.array(token_types, mx.int32),
         "tokenizer.ggml.add_bos_token": mx.array(False),
         "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),

@@ -198,15 +198,20 @@ class LlamaCppEngine:
                     self._outputs.put((task_id, output))
             except Exception as error:  # Exceptions do not propagate through the server's callback.
                 request.failure = error
-            return request.is_finished
+            return request.is_finished or request.must_resume
+
+        def complete() -> None:
+            payload = request.build_payload()
+            if PENALTIES[0] in payload:
+                StepwiseCompletion(server.handle_completions, payload, on_chunk, self._context_tokens).run()
+            else:
+                server.handle_completions(payload, on_chunk)
 
         try:
             try:
-                payload = request.build_payload()
-                if PENALTIES[0] in payload:
-                    StepwiseCompletion(server.handle_completions, payload, on_chunk, self._context_tokens).run()
-                else:
-                    server.handle_completions(payload, on_chunk)
+                complete()
+                while request.must_resume:
+                    complete()
             except (RuntimeError, ValueError) as error:
                 raise EngineError(f"llama.cpp: {error}") from error
             for output in request.finish():

@@ -27,6 +27,7 @@ from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import Grammar, create_byte_grammar, to_llamacpp_grammar
+from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
 from exo_cli.engine.system.random_ids import random_seed
 
 Chunk = Mapping[str, Any]
@@ -111,7 +112,11 @@ _RANDOM_SEED_SENTINEL = 2**32 - 1
 
 
 class Request:
-    """A generation request. `reserved_tokens` is the most KV cache it can use."""
+    """A generation request. `reserved_tokens` is the most KV cache it can use.
+
+    The server takes one grammar per completion. When the constraint changes, as it does at each stage of a tool call,
+    the completion is stopped and another one resumes from the KV cache.
+    """
 
     def __init__(
         self,
@@ -149,6 +154,9 @@ class Request:
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
         self._output_bytes: list[int] = []
         self._grammar: Grammar | None = None
+        self._constraint, self._special_token_ids = self._parser.constraint, tokenizer_metadata.special_token_ids
+        self._output_texts: list[str] = []
+        self._resumed_tokens = 0
         self._usage = Usage()
         self._finish_reason: FinishReason | None = None
         self.failure: Exception | None = None
@@ -160,9 +168,14 @@ class Request:
         """Whether the request has finished or failed."""
         return self._finish_reason is not None or self.failure is not None
 
+    @property
+    def must_resume(self) -> bool:
+        """Whether the current completion is obsolete and the response continues with a new payload."""
+        return not self.is_finished and self._parser.constraint is not self._constraint
+
     @convert_panics()
     def build_payload(self) -> dict[str, object]:
-        """Build the completion request for the server or `StepwiseCompletion`.
+        """Build the next completion request for the server or `StepwiseCompletion`.
 
         Raises:
             EngineError: The schema is invalid. The server would silently ignore it.
@@ -170,9 +183,17 @@ class Request:
         if self._params.count_only:
             # The bindings expose no tokenizer, but the server rejects an oversized prompt with its exact length.
             return {"prompt": [*self._prompt, *[0] * self._context_tokens], "n_predict": 1, "stream": True}
-        sampling, schema = self._sampling, self._params.json_schema
+        sampling, prompt = self._sampling, self._prompt
+        if self.must_resume:
+            prompt = [*prompt[:-1], f"{prompt[-1]}{''.join(self._output_texts)}"]
+            self._constraint, self._resumed_tokens = self._parser.constraint, self._usage.tokens
+            self._grammar = self._pending_delta = None
+        else:
+            validate_strict_tools(self._params.enabled_tools)
+            if self._params.json_schema is not None:
+                to_llamacpp_grammar(self._params.json_schema, {})
         payload: dict[str, object] = {
-            "prompt": self._prompt,
+            "prompt": prompt,
             "logit_bias": self._params.logit_bias,
             "repeat_penalty": sampling.repetition_penalty,
             "repeat_last_n": sampling.repetition_context,
@@ -181,24 +202,29 @@ class Request:
             "top_p": sampling.top_p,
             "min_p": sampling.min_p,
             "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-            "seed": min(self._seed, _RANDOM_SEED_SENTINEL - 1),
-            "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens,
+            "seed": min(self._seed ^ self._resumed_tokens, _RANDOM_SEED_SENTINEL - 1),
+            "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens - self._resumed_tokens,
             "stream": True,
             "return_progress": True,
             "timings_per_token": True,
         }
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
-        if _has_occurrence_penalty(sampling):
+        if self._constraint is not None:
+            self._grammar = create_byte_grammar(self._constraint, self._output_bytes)
+            payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
+        elif _has_occurrence_penalty(sampling):
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
-        if schema is not None:
-            self._grammar = create_byte_grammar(schema, self._output_bytes)
-            payload["grammar"] = to_llamacpp_grammar(schema)
         return payload
 
     def process_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
         """Parse a server chunk into outputs. Raises EngineError for an error chunk."""
+        if self.must_resume:
+            return ()
         if (error := chunk.get("error")) is not None:
+            if self._resumed_tokens and "n_prompt_tokens" in error:  # The output so far fills the context.
+                self._finish_reason = "length"
+                return ()
             if not (self._params.count_only and "n_prompt_tokens" in error):
                 raise self._convert_error(error)
             self._usage = Usage(prompt_tokens=int(error["n_prompt_tokens"]) - self._context_tokens)
@@ -209,9 +235,10 @@ class Request:
             return ()
         if (progress := chunk.get("prompt_progress")) is not None:
             should_report = self._params.report_prompt and not self._usage.prompt_tokens
-            self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
+            if not self._resumed_tokens:
+                self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
             return (TextDelta("", 0, prompt_usage=self._usage if should_report else None),)
-        num_generated = int((chunk.get("timings") or {}).get("predicted_n", 0))
+        num_generated = self._resumed_tokens + int((chunk.get("timings") or {}).get("predicted_n", 0))
         return [output for choice in chunk.get("choices", ()) for output in self._process_choice(choice, num_generated)]
 
     def finish(self) -> Iterator[ParsedOutput | GenerationResult]:
@@ -236,7 +263,7 @@ class Request:
             delta = choice["text"], _parse_logprobs(choice, self._params.top_logprobs), num_generated
             if delta[0].endswith(self._special_tokens):
                 self._pending_delta = delta
-            elif not self.is_finished:
+            elif not self.is_finished and not self.must_resume:
                 yield from self._emit_text(*delta)
             return
         if reason == "length":
@@ -259,6 +286,7 @@ class Request:
         self._usage = self._usage.model_copy(
             update={"tokens": self._usage.tokens + tokens, "first_token_seconds": first_token_seconds}
         )
+        self._output_texts.append(text)
         if text and self._strip_leading_space:
             text, self._strip_leading_space = text.removeprefix(" "), False
         outputs, logprobs = list(self._parser.feed(text)), tuple[SampledTokenLogprob, ...]()
@@ -268,8 +296,10 @@ class Request:
             logprobs = self._logprobs.pop_ready(self._parser.buffered_characters)
         yield from annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
         self._output_bytes += text.encode()
-        if self._parser.is_finished or (self._grammar is not None and self._grammar.is_finished):
+        if self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished):
             self._finish_reason = "stop"
+        elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
+            self._finish_reason = "length"
 
     def _record_prompt_usage(self, prompt_tokens: int, cached_tokens: int) -> None:
         self._reserve_tokens(prompt_tokens)

@@ -13,7 +13,6 @@ from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import (
     detect_reasoning_markers,
 )
-from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, detect_tool_format
 
 _TOKENS_KEY, _TOKEN_TYPES_KEY = "tokenizer.ggml.tokens", "tokenizer.ggml.token_type"
 _TEMPLATE_VARIABLES = {"bos": "bos_token", "eos": "eos_token", "unknown": "unk_token", "padding": "pad_token"}
@@ -25,6 +24,8 @@ class TokenizerMetadata:
 
     Files do not always list every EOS token, so any of `special_tokens` may end a response.
     """
+
+    supports_grammar = True
 
     def __init__(self, file: Path) -> None:
         """Read the GGUF header. Raises EngineError if the file is invalid."""
@@ -47,12 +48,12 @@ class TokenizerMetadata:
         self.vocab_size = len(tokens)
         self.max_token_characters = max(map(len, tokens), default=0)
         # Longest first, because one token may be a prefix of another.
-        self._special_token_ids = {
+        self.special_token_ids = {
             special_token: special_token_ids[special_token]
             for special_token in sorted(special_token_ids, key=len, reverse=True)
             if special_token
         }
-        self.special_tokens = tuple(self._special_token_ids)
+        self.special_tokens = tuple(self.special_token_ids)
         source, tool_source = (
             value if isinstance(value := metadata.get(key), str) else ""
             for key in ("tokenizer.chat_template", "tokenizer.chat_template.tool_use")
@@ -69,10 +70,6 @@ class TokenizerMetadata:
         is_sentencepiece = metadata.get("tokenizer.ggml.model") == "llama"
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
 
-    def get_tool_format(self) -> ToolCallFormat | None:
-        """Return the model's tool call format, or None if it does not support tools."""
-        return detect_tool_format(self.template.tool_source)
-
     def split_leading_special_token(self, prompt: str, *, raw: bool = False) -> list[int | str]:
         """Replace a leading special token with its ID, so that llama.cpp does not prepend a second BOS.
 
@@ -81,7 +78,7 @@ class TokenizerMetadata:
         special_token = next(filter(prompt.startswith, self.special_tokens), None)
         if special_token is None or (raw and special_token != self._bos_token):
             return [prompt]
-        return [self._special_token_ids[special_token], prompt.removeprefix(special_token)]
+        return [self.special_token_ids[special_token], prompt.removeprefix(special_token)]
 
 
 def _read_metadata(file: Path) -> dict[str, object]:

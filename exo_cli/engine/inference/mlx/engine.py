@@ -134,7 +134,7 @@ class MlxEngine:
             self.seats = MAX_CONCURRENT_REQUESTS
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Add a request to the scheduler, or to the grammar queue if it has a JSON schema."""
+        """Add a request to the scheduler, or to the grammar queue if it has a JSON schema or tools."""
         self._tasks_received += 1
         try:
             if isinstance(params, ImageParams):
@@ -142,7 +142,7 @@ class MlxEngine:
             resolved_params = params.model_copy(
                 update={"sampling": params.sampling.with_defaults(self._default_sampling)}
             )
-            if resolved_params.json_schema is None:
+            if resolved_params.json_schema is None and not resolved_params.enabled_tools:
                 self._active_scheduler.add_request(task_id, resolved_params, cancelled)
             else:
                 self._grammar_queue.add(task_id, resolved_params, cancelled)

@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
@@ -20,6 +21,9 @@ from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_l
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 from exo_cli.engine.system.random_ids import random_seed
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.text.structured_output import Constraint, Grammar
 
 _SLICE_CHARACTERS = 1 << 14
 
@@ -60,11 +64,13 @@ class Request:
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
         )
-        self._grammar = (
-            None if params.json_schema is None else tokenizer.create_grammar(params.json_schema, self.output_tokens)
-        )
+        self._create_grammar = tokenizer.create_grammar
+        self._constraint: Constraint | None = None
+        self._grammar: Grammar | None = None
+        self._update_grammar()
         processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
-        processors += () if self._grammar is None else (self._grammar,)
+        if self._parser.uses_grammar:
+            processors.append(lambda logits: logits if self._grammar is None else self._grammar(logits))
         self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
         self.error: Exception | None = None
         self._eos_token_ids = tokenizer.eos_token_ids
@@ -97,6 +103,7 @@ class Request:
         self._num_generated += 1
         text = self._detokenizer.add_token(token)
         outputs += self._parser.feed_token(text)
+        self._update_grammar()
         if self._parser.is_finished or (self._grammar is not None and self._grammar.is_finished):
             self.finish_reason = "stop"
         elif self._num_generated == self._max_tokens:
@@ -120,6 +127,11 @@ class Request:
         )
         reason = "stop" if self._parser.is_finished else reason
         yield GenerationResult(reason, usage, self._seed, stopped_by=self._parser.stopped_by)
+
+    def _update_grammar(self) -> None:
+        if (constraint := self._parser.constraint) is not self._constraint:
+            self._constraint = constraint
+            self._grammar = None if constraint is None else self._create_grammar(constraint, self.output_tokens)
 
 
 def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_tokens: int) -> None:

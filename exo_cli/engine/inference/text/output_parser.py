@@ -5,13 +5,17 @@ The parsers work on text, not tokens. Their output does not depend on how the st
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.core.tools import ToolCall
+from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
-from exo_cli.engine.inference.text.tool_parser import TO_FUNCTIONS, ToolCallFormat, ToolCallParser
+from exo_cli.engine.inference.text.structured_output import Choice, Constraint
+from exo_cli.engine.inference.text.tool_formats import TO_FUNCTIONS, TOOL_FORMATS, get_harmony_recipient
+from exo_cli.engine.inference.text.tool_grammar import ConstrainedCalls, needs_tool_grammar, requires_tool_grammar
+from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
+from exo_cli.engine.inference.text.tool_prompt import select_tool_format
 
 
 class StopFilter:
@@ -88,13 +92,44 @@ _MARKERS_BY_TOKEN = {
     "<|think:start|>": ReasoningMarkers("<|think:start|>", "<|think:end|>"),
     "<|channel>": ReasoningMarkers("<|channel>thought", "<channel|>"),
     "<|end_of_msg|>": _KIMI3_MARKERS,
+    "<think:opensource>": ReasoningMarkers("<think:opensource>", "</think:opensource>"),
 }
 """Keyed by a token unique to each format. mlx-lm exposes these markers only through its tokenizers."""
+_MARKERS_BY_TEMPLATE_TEXT = {
+    "[THINK]": ReasoningMarkers("[THINK]", "[/THINK]"),
+    "<seed:think>": ReasoningMarkers("<seed:think>", "</seed:think>"),
+    "<mm:think>": ReasoningMarkers("<mm:think>", "</mm:think>", ignored=("</mm:think>",)),
+    "<ifm|think>": ReasoningMarkers("<ifm|think>", "</ifm|think>"),
+    "<|inner_prefix|>": ReasoningMarkers("<|inner_prefix|>", "<|inner_suffix|>"),
+    "<|START_THINKING|>": ReasoningMarkers(
+        "<|START_THINKING|>",
+        "<|END_THINKING|>",
+        ignored=("<|START_RESPONSE|>", "<|END_RESPONSE|>", "<|START_TEXT|>", "<|END_TEXT|>"),
+    ),
+    "[BEGIN FINAL RESPONSE]": ReasoningMarkers(
+        "Here are my reasoning steps:",
+        "[BEGIN FINAL RESPONSE]",
+        ignored=("[BEGIN FINAL RESPONSE]", "[END FINAL RESPONSE]"),
+    ),
+    "<|begin|>assistant<|think|>": ReasoningMarkers(
+        "<|think|>", "<|end|>", ignored=("<|begin|>assistant", "<|content|>", "<|end|>")
+    ),
+    "<|content_thinking|>": ReasoningMarkers(
+        "<|content_thinking|>", "<|end_message|>", ignored=("<|message_model|>", "<|content_text|>", "<|end_message|>")
+    ),
+    " to=self<|message|>": ReasoningMarkers(
+        " to=self<|message|>",
+        "<|eom|>",
+        ignored=("<|start|>assistant", " to=user<|message|>", " to=commentary<|message|>", "<|eom|>"),
+    ),
+}
+"""These take precedence, because a vocabulary can contain markers that the model does not use."""
 
 
 def detect_reasoning_markers(has_token: Callable[[str], bool], template: str) -> ReasoningMarkers | None:
     """Detect reasoning markers from the vocabulary or chat template. Return None for non-reasoning models."""
-    detected = next((markers for token, markers in _MARKERS_BY_TOKEN.items() if has_token(token)), None)
+    detected = next((markers for text, markers in _MARKERS_BY_TEMPLATE_TEXT.items() if text in template), None)
+    detected = detected or next((markers for token, markers in _MARKERS_BY_TOKEN.items() if has_token(token)), None)
     return detected or (ReasoningMarkers() if ReasoningMarkers().end in template else None)
 
 
@@ -117,6 +152,7 @@ class OutputParser:
         *,
         initial_state: ParserState = "text",
         parallel_tool_calls: bool = True,
+        json_schema: str | None = None,
     ) -> None:
         """Start in `initial_state`, the section that the prompt left open."""
         self._reasoning_markers, self._tool_parser, self._parallel_tool_calls = (
@@ -130,7 +166,25 @@ class OutputParser:
         self._call_parts = [tool_parser.call_prefix] if tool_parser and initial_state == "call" else []
         self._is_after_marker = initial_state == "reasoning"
         self._has_content = False
+        self._json_schema = json_schema
+        self._constrains_calls = tool_parser is not None and tool_parser.is_constrained
+        self._content_constraint: Constraint | None = json_schema
+        if tool_parser and json_schema is not None:
+            self._content_constraint = Choice(tool_parser.start_markers, json_schema)
+        self._constrained_calls: ConstrainedCalls | None = None
+        if initial_state == "call" and self._constrains_calls:
+            self._start_constrained_calls().feed("")
         self._marker_filter = self._create_marker_filter()
+
+    @property
+    def uses_grammar(self) -> bool:
+        """Whether any part of the response may have a `constraint`."""
+        return self._constrains_calls or self._json_schema is not None
+
+    @property
+    def constraint(self) -> Constraint | None:
+        """The constraint on the output. Whenever this becomes another object, the engine starts a new grammar."""
+        return self._constrained_calls.constraint if self._constrained_calls else self._content_constraint
 
     @property
     def buffered_characters(self) -> int:
@@ -139,6 +193,7 @@ class OutputParser:
             self._marker_filter.buffered_characters
             + self._stop_filter.buffered_characters
             + sum(map(len, self._call_parts))
+            + (len(self._constrained_calls.partial_call) if self._constrained_calls else 0)
         )
 
     @property
@@ -149,11 +204,17 @@ class OutputParser:
     def feed(self, text: str) -> Iterator[ParsedOutput]:
         """Consume `text` and yield the outputs it completes."""
         while not self.is_finished:
+            if self._constrained_calls:
+                yield from self._emit_calls(self._constrained_calls.feed(text))
+                self.is_finished |= self._constrained_calls.is_finished
+                return
             yield from self._on_text(self._marker_filter.feed(text))
             if not self._marker_filter.stopped:
                 return
             marker, text = self._marker_filter.matched_stop, self._marker_filter.remainder
-            yield from self._on_marker(marker)
+            # Markers inside JSON strings are data.
+            is_data = self._json_schema is not None and self._has_content
+            yield from self._on_text(marker) if is_data else self._on_marker(marker)
             self._marker_filter = self._create_marker_filter()
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
@@ -165,7 +226,9 @@ class OutputParser:
         if self.is_finished:
             return
         yield from self._on_text(self._marker_filter.flush())
-        if self._state == "call":
+        if self._constrained_calls:
+            yield from self._emit_content(self._constrained_calls.partial_call)
+        elif self._state == "call":
             yield from self._finish_tool_call(is_complete=is_complete)
         yield from self._flush_stop_filter()
 
@@ -174,9 +237,15 @@ class OutputParser:
         if self._reasoning_markers and self._state != "call":
             markers.add(self._reasoning_markers.start if self._state == "text" else self._reasoning_markers.end)
             markers.update(self._reasoning_markers.ignored)
-        if self._tool_parser:
-            markers.add(self._tool_parser.end if self._state == "call" else self._tool_parser.start)
+        # Reasoning that merely mentions the start marker must not force a call.
+        if self._tool_parser and not (self._constrains_calls and self._state == "reasoning"):
+            markers.update([self._tool_parser.end] if self._state == "call" else self._tool_parser.start_markers)
         return StopFilter(sorted(markers - {""}))
+
+    def _start_constrained_calls(self, tool: Tool | None = None) -> ConstrainedCalls:
+        assert self._tool_parser is not None, "the call state requires a tool parser"
+        self._call_parts, self._constrained_calls = [], ConstrainedCalls(self._tool_parser, tool)
+        return self._constrained_calls
 
     def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
         """Apply the state transition for `marker`."""
@@ -187,8 +256,10 @@ class OutputParser:
             return
         yield from self._flush_stop_filter()
         self._is_after_marker = True
-        if self._tool_parser and marker == self._tool_parser.start:
+        if self._tool_parser and marker in self._tool_parser.start_markers:
             self._state, self._call_parts = "call", [marker]
+            if self._constrains_calls:
+                self._start_constrained_calls()
         elif self._reasoning_markers and marker in self._reasoning_markers.ignored:
             self._state = "text"
         else:
@@ -206,13 +277,12 @@ class OutputParser:
             return
         if self._state == "reasoning":
             yield TextDelta(text, 0, "reasoning")
-        elif (
-            self._tool_parser
-            and not self._tool_parser.start
-            and not self._has_content
-            and text.startswith(self._tool_parser.call_prefix)
-        ):
-            self._state, self._call_parts = "call", [text]
+        elif self._tool_parser and not self._tool_parser.start and not self._has_content:
+            text = text.lstrip("\n")
+            if text.startswith("{"):
+                self._state, self._call_parts = "call", [text]
+            elif text:
+                yield from self._emit_content(text)
         else:
             yield from self._emit_content(text)
 
@@ -232,11 +302,12 @@ class OutputParser:
         assert self._tool_parser is not None, "the call state requires a tool parser"
         tool_calls = self._tool_parser.parse(text) if is_complete else []
         self._is_after_marker = bool(tool_calls)
-        if not tool_calls:
-            yield from self._emit_content(text)
-        elif self._parallel_tool_calls:
+        yield from self._emit_calls(tool_calls) if tool_calls else self._emit_content(text)
+
+    def _emit_calls(self, tool_calls: Sequence[ToolCall]) -> Iterator[ParsedOutput]:
+        if self._parallel_tool_calls:
             yield from tool_calls
-        else:
+        elif tool_calls:
             yield tool_calls[0]
             self.is_finished = True
 
@@ -271,10 +342,11 @@ class HarmonyParser(OutputParser):
         *,
         header: str | None = "",
         parallel_tool_calls: bool = True,
+        json_schema: str | None = None,
     ) -> None:
         """Continue the partial `header` that ends the prompt. None means that content comes next."""
-        super().__init__(stops, None, tool_parser, parallel_tool_calls=parallel_tool_calls)
-        self._header = header
+        super().__init__(stops, None, tool_parser, parallel_tool_calls=parallel_tool_calls, json_schema=json_schema)
+        self._header, self._content_constraint = header, None
 
     @property
     def buffered_characters(self) -> int:
@@ -309,8 +381,12 @@ class HarmonyParser(OutputParser):
         self._header, self._is_after_marker = None, True
         if self._tool_parser and TO_FUNCTIONS in header:
             self._state, self._call_parts = "call", [header]
+            if self._constrains_calls and (tool := self._tool_parser.tools.get(get_harmony_recipient(header))):
+                self._start_constrained_calls(tool)
+        elif "<|channel|>analysis" in header:
+            self._state = "reasoning"
         else:
-            self._state = "reasoning" if "<|channel|>analysis" in header else "text"
+            self._state, self._content_constraint = "text", self._json_schema
 
     def _on_text(self, text: str) -> Iterator[ParsedOutput]:
         if self._header is None:
@@ -338,7 +414,9 @@ def create_output_parser(
     params: ChatParams,
     prompt_end: str,
     reasoning_markers: ReasoningMarkers | None,
-    get_tool_format: Callable[[], ToolCallFormat | None],
+    get_tool_format: Callable[[], ToolCallFormat],
+    *,
+    supports_grammar: bool = True,
 ) -> tuple[str, OutputParser]:
     """Return a suffix to append to the prompt and the parser for the response.
 
@@ -347,7 +425,7 @@ def create_output_parser(
     Raises:
         EngineError: The requested tools cannot be used.
     """
-    tool_parser = _create_tool_parser(task_id, params, get_tool_format)
+    tool_parser = _create_tool_parser(task_id, params, get_tool_format, supports_grammar)
     if reasoning_markers == HARMONY_MARKERS:
         return _create_harmony_parser(params, prompt_end, tool_parser)
     initial_state: ParserState = "text"
@@ -360,41 +438,48 @@ def create_output_parser(
             initial_state, prompt_suffix = "text", f"\n{reasoning_markers.end}\n\n{reasoning_markers.content_start}"
     if tool_parser is not None and params.must_call:
         initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.call_prefix
-    # Markers inside JSON strings are data.
     markers = None if params.json_schema is not None else reasoning_markers
     return prompt_suffix, OutputParser(
-        params.stop, markers, tool_parser, initial_state=initial_state, parallel_tool_calls=params.several_calls
+        params.stop,
+        markers,
+        tool_parser,
+        initial_state=initial_state,
+        parallel_tool_calls=params.several_calls,
+        json_schema=params.json_schema,
     )
 
 
 def _create_tool_parser(
-    task_id: str, params: ChatParams, get_tool_format: Callable[[], ToolCallFormat | None]
+    task_id: str, params: ChatParams, get_tool_format: Callable[[], ToolCallFormat], supports_grammar: bool
 ) -> ToolCallParser | None:
     if params.must_call and not params.enabled_tools:
         raise EngineError(f"tool_choice {params.tool_choice!a} does not match any tool", "bad_request")
     if not params.enabled_tools:
         return None
-    if params.json_schema is not None:
-        raise EngineError("tools cannot be combined with a JSON schema", "bad_request")
-    if (tool_format := get_tool_format()) is None:
-        raise EngineError("this model's chat template does not support tools", "bad_request")
-    return ToolCallParser(task_id, tool_format, params.enabled_tools)
+    if requires_tool_grammar(params) and not supports_grammar:
+        raise EngineError("this model's tokenizer does not support strict tools or JSON schemas", "bad_request")
+    tool_format = select_tool_format(params, get_tool_format())
+    is_constrained = supports_grammar and needs_tool_grammar(params, tool_format)
+    return ToolCallParser(task_id, tool_format, params.enabled_tools, is_constrained=is_constrained)
 
 
 def _create_harmony_parser(
     params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None
 ) -> tuple[str, OutputParser]:
-    parallel_tool_calls = params.several_calls
+    is_in_content = prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start)
+    content_start = "" if is_in_content else HARMONY_MARKERS.content_start
+    has_native_tools = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
+    options: dict[str, Any] = {"parallel_tool_calls": params.several_calls, "json_schema": params.json_schema}
     if tool_parser is not None and params.must_call:
-        return tool_parser.call_prefix, HarmonyParser(
-            params.stop, tool_parser, header=tool_parser.call_prefix, parallel_tool_calls=parallel_tool_calls
-        )
-    if prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start):
-        prompt_suffix = ""
-    elif resolve_enable_thinking(params) is False:
-        prompt_suffix = HARMONY_MARKERS.content_start
-    else:
-        return "", HarmonyParser(params.stop, tool_parser, parallel_tool_calls=parallel_tool_calls)
-    if params.json_schema is not None:
-        return prompt_suffix, OutputParser(params.stop)
-    return prompt_suffix, HarmonyParser(params.stop, tool_parser, header=None, parallel_tool_calls=parallel_tool_calls)
+        prompt_suffix = ("" if has_native_tools else content_start) + tool_parser.call_prefix
+        return prompt_suffix, OutputParser(params.stop, None, tool_parser, initial_state="call", **options)
+    has_schema = params.json_schema is not None
+    if (has_schema and is_in_content) or (not has_native_tools and (has_schema or tool_parser is not None)):
+        return content_start, OutputParser(params.stop, None, tool_parser, **options)
+    if not is_in_content and resolve_enable_thinking(params) is not False:
+        return "", HarmonyParser(params.stop, tool_parser, **options)
+    if has_native_tools and not is_in_content:
+        # Skip reasoning, but let the model choose between the channels for calls and content.
+        prompt_suffix = f"{HARMONY_MARKERS.start}{HARMONY_MARKERS.end}<|start|>assistant<|channel|>"
+        return prompt_suffix, HarmonyParser(params.stop, tool_parser, header="<|channel|>", **options)
+    return content_start, HarmonyParser(params.stop, tool_parser, header=None, **options)

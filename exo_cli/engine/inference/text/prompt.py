@@ -1,7 +1,7 @@
 """Build a request's prompt and the parser for its output, for any engine."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -15,7 +15,8 @@ from exo_cli.engine.inference.text.output_parser import (
     create_output_parser,
     resolve_enable_thinking,
 )
-from exo_cli.engine.inference.text.tool_parser import ToolCallFormat
+from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_prompt import inline_tools
 
 
 class ModelFormats(Protocol):
@@ -34,8 +35,8 @@ class ModelFormats(Protocol):
         """The delimiters of reasoning, if the model has them."""
 
     @property
-    def get_tool_format(self) -> Callable[[], ToolCallFormat | None]:
-        """Detects the tool call format."""
+    def supports_grammar(self) -> bool:
+        """Whether the engine can constrain this model's output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +61,11 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if len(params.messages) > 1 and params.messages[-1] == ChatMessage(role="assistant", content=""):
         params = params.model_copy(update={"messages": params.messages[:-1]})
     prefill = _get_prefill(params)
+    get_tool_format = partial(detect_tool_format, formats.template)
+    template_params = inline_tools(params, get_tool_format)
     text = formats.template.render(
-        params.messages,
-        params.enabled_tools,
+        template_params.messages,
+        template_params.enabled_tools,
         resolve_enable_thinking(params),
         reasoning_effort=params.reasoning_effort,
         template_kwargs=params.template_kwargs,
@@ -73,7 +76,9 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         # The parser starts in the section that the prefill leaves open.
         is_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
         prompt_end = markers.start if is_reasoning else markers.content_start
-    forced_start, parser = create_output_parser(task_id, params, prompt_end, markers, formats.get_tool_format)
+    forced_start, parser = create_output_parser(
+        task_id, params, prompt_end, markers, get_tool_format, supports_grammar=formats.supports_grammar
+    )
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
 
 

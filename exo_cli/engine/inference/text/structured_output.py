@@ -1,4 +1,4 @@
-"""Constrain decoding to a JSON schema with llguidance, which is imported on first use.
+"""Constrain decoding to a JSON schema or a choice of strings with llguidance, which is imported on first use.
 
 Output can end only where the value is complete and valid. Whitespace is bounded so that a model cannot emit it forever.
 Unsupported keywords and unsatisfiable schemas are rejected.
@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from functools import cache, cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
-from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS
-from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS, check_schema
+from exo_cli.engine.core.tasks import MAX_SCHEMA_CHARS, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.panics import convert_panics
 
@@ -188,8 +189,9 @@ class GrammarQueue:
 
 
 _NEG_INF = -float("inf")
-_GRAMMAR_CACHE_SIZE = 16
-"""Equals the engine's concurrency, so that no grammar is evicted before its request is admitted."""
+_GRAMMAR_CACHE_SIZE = 48
+"""Three grammars (answer, tool name, arguments) for each request that the engine runs concurrently."""
+_VALIDATION_CACHE_SIZE = 512
 # These override a schema's own "x-guidance" options.
 _COMPILE_OPTIONS: "JsonCompileOptions" = {
     "whitespace_flexible": True,
@@ -199,11 +201,28 @@ _COMPILE_OPTIONS: "JsonCompileOptions" = {
 }
 
 
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """One of `literals`, which may contain special tokens, or a value that matches `schema`.
+
+    `before` and `after` are regular expressions for optional text around it.
+    """
+
+    literals: tuple[str, ...] = ()
+    schema: str | None = None
+    before: str = ""
+    after: str = ""
+
+
+Constraint = str | Choice
+"""A JSON schema or a `Choice`."""
+
+
 class Grammar:
-    """A logits processor that enforces a JSON schema. The caller appends to `output_tokens` while decoding."""
+    """A logits processor that enforces a constraint. The caller appends to `output_tokens` while decoding."""
 
     def __init__(self, matcher: "LLMatcher", output_tokens: Sequence[int]) -> None:
-        self._matcher, self._output_tokens, self._num_consumed = matcher, output_tokens, 0
+        self._matcher, self._output_tokens, self._num_consumed = matcher, output_tokens, len(output_tokens)
 
     @property
     def is_finished(self) -> bool:
@@ -237,11 +256,12 @@ class Grammar:
 
 
 class GrammarCompiler:
-    """Compiles and caches JSON schema grammars for one vocabulary."""
+    """Compiles and caches grammars for one vocabulary."""
 
     def __init__(self, get_vocabulary: Callable[[], ByteLevelVocabulary | str], eos_token_ids: Iterable[int]) -> None:
         self._get_vocabulary, self._eos_token_ids = get_vocabulary, sorted(eos_token_ids)
         self._compile_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_uncached)
+        self._compile_choice_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_choice)
 
     @cached_property
     def _tokenizer(self) -> "LLTokenizer":
@@ -254,13 +274,16 @@ class GrammarCompiler:
         # Slices make masking five times faster. A separate call lets other threads run in between.
         return tokenizer.with_slices(LLTokenizer.json_slices())
 
-    def create_grammar(self, schema: str, output_tokens: Sequence[int]) -> Grammar:
-        """Create one request's grammar. Raises EngineError if the schema is rejected."""
-        return Grammar(self.compile(schema).deep_copy(), output_tokens)
+    def create_grammar(self, constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
+        """Create a grammar for the tokens appended from now on. Raises EngineError if the schema is rejected."""
+        return Grammar(self.compile(constraint).deep_copy(), output_tokens)
 
-    def compile(self, schema: str) -> "LLMatcher":
-        """Compile and cache a schema, from any thread. Raises EngineError if the schema is rejected."""
-        return self._compile_cached(schema)[0]
+    @convert_panics()
+    def compile(self, constraint: Constraint) -> "LLMatcher":
+        """Compile and cache a constraint, from any thread. Raises EngineError if the schema is rejected."""
+        if isinstance(constraint, Choice):
+            return self._compile_choice_cached(constraint)
+        return self._compile_cached(constraint)[0]
 
     def effective_schema(self, schema: str) -> str:
         """Return the schema as compiled, with any added format patterns. Raises EngineError if it is rejected."""
@@ -270,17 +293,20 @@ class GrammarCompiler:
         """Compile the schema with tightened formats, falling back to the original if that fails."""
         try:
             tightened = tighten_formats(schema)
-            return self._build_matcher(tightened), tightened
+            return self._build_matcher(_to_json_grammar(tightened)), tightened
         except (EngineError, ValueError, RecursionError):
-            return self._build_matcher(schema), schema
+            return self._build_matcher(_to_json_grammar(schema)), schema
 
-    def _build_matcher(self, schema: str) -> "LLMatcher":
+    def _compile_choice(self, choice: Choice) -> "LLMatcher":
+        tokens = set(self._tokenizer.tokenize_str(" ".join(choice.literals), parse_special=True))
+        special_token_ids = {
+            self._tokenizer.decode_str([token]): token for token in tokens if self._tokenizer.is_special_token(token)
+        }
+        return self._build_matcher(_to_lark(choice, special_token_ids, _COMPILE_OPTIONS))
+
+    def _build_matcher(self, grammar: str) -> "LLMatcher":
         from llguidance import LLMatcher, LLParserLimits
 
-        try:
-            grammar = LLMatcher.grammar_from_json_schema(schema, overrides=_COMPILE_OPTIONS)
-        except ValueError as error:
-            raise _schema_error(str(error)) from None
         # Verbose errors would include the whole schema and the output so far.
         matcher = LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
         if not _compute_token_mask(matcher):
@@ -288,9 +314,9 @@ class GrammarCompiler:
         return matcher
 
 
-def create_byte_grammar(schema: str, output_tokens: Sequence[int]) -> Grammar:
+def create_byte_grammar(constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
     """Create a grammar over bytes, to track output sampled elsewhere. Raises EngineError if the schema is rejected."""
-    return _get_byte_compiler().create_grammar(schema, output_tokens)
+    return _get_byte_compiler().create_grammar(constraint, output_tokens)
 
 
 @cache
@@ -298,31 +324,77 @@ def _get_byte_compiler() -> GrammarCompiler:
     return GrammarCompiler(lambda: "byte", ())
 
 
-def to_llamacpp_grammar(schema: str) -> str:
-    """Validate a schema and convert it for llama.cpp, which bundles a different llguidance version."""
-    from llguidance import LLMatcher
+@lru_cache(_VALIDATION_CACHE_SIZE)
+def validate_schema(schema: str) -> None:
+    """Raise EngineError unless a schema is within the limits and can be enforced."""
+    if len(schema) > MAX_SCHEMA_CHARS:
+        raise _schema_error(f"longer than {MAX_SCHEMA_CHARS} characters")
+    try:
+        check_schema(schema)
+    except UsageError as error:
+        raise EngineError(str(error), "bad_request") from error
+    _get_byte_compiler().compile(schema)
 
-    compiled = LLMatcher.grammar_from_json_schema(
-        _get_byte_compiler().effective_schema(schema), overrides=_COMPILE_OPTIONS
-    )
-    [grammar] = json.loads(compiled)["grammars"]
-    if _sum_array_bounds(grammar["json_schema"]) > MAX_LLAMACPP_ARRAY_ITEMS:
+
+def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, int]) -> str:
+    """Validate a constraint and convert it for llama.cpp, which bundles a different llguidance version."""
+    choice = constraint if isinstance(constraint, Choice) else Choice(schema=constraint)
+    if choice.schema is not None and sum_array_bounds(_load_schema(choice.schema)) > MAX_LLAMACPP_ARRAY_ITEMS:
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
         raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
     # That version allows unbounded whitespace unless the separators are fixed.
     whitespace = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
     options = {name: value for name, value in _COMPILE_OPTIONS.items() if name != "whitespace_pattern"} | whitespace
-    annotated_schema = {**grammar["json_schema"], "x-guidance": options}
-    return f"%llguidance {{}}\nstart: %json {json.dumps(annotated_schema)}"
+    return _to_lark(choice, special_token_ids, options)
 
 
-def _sum_array_bounds(schema: object) -> float:
+def _to_json_grammar(schema: str) -> str:
+    from llguidance import LLMatcher
+
+    try:
+        return LLMatcher.grammar_from_json_schema(schema, overrides=_COMPILE_OPTIONS)
+    except ValueError as error:
+        raise _schema_error(str(error)) from None
+
+
+def _load_schema(schema: str) -> Any:
+    """Validate a schema and return it as llguidance compiles it."""
+    [grammar] = json.loads(_to_json_grammar(_get_byte_compiler().effective_schema(schema)))["grammars"]
+    return grammar["json_schema"]
+
+
+def _to_lark(choice: Choice, special_token_ids: Mapping[str, int], options: Mapping[str, object]) -> str:
+    """Write a choice in llguidance's Lark syntax."""
+    text = " ".join(choice.literals)
+    used_token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
+    alternatives = [_to_lark_literal(literal, used_token_ids) for literal in choice.literals]
+    if choice.schema is not None:
+        alternatives.append(f"%json {json.dumps({**_load_schema(choice.schema), 'x-guidance': options})}")
+    rules = " | ".join(alternatives)
+    if choice.before or choice.after:
+        before, after = (f"/{pattern}/?" if pattern else "" for pattern in (choice.before, choice.after))
+        rules = f"{before} choice {after}\nchoice: {rules}"
+    return f"%llguidance {{}}\nstart: {rules}"
+
+
+def _to_lark_literal(literal: str, special_token_ids: Mapping[str, int]) -> str:
+    """Quote a literal. A Lark string never matches a special token, so accept those by ID as well."""
+    pattern = "|".join(map(re.escape, sorted(special_token_ids, key=len, reverse=True)))
+    terms = []
+    for part in filter(None, re.split(f"({pattern})", literal) if pattern else [literal]):
+        quoted = json.dumps(part, ensure_ascii=False)
+        terms.append(f"({quoted} | <[{special_token_ids[part]}]>)" if part in special_token_ids else quoted)
+    return " ".join(terms)
+
+
+def sum_array_bounds(schema: object) -> float:
+    """Add up the larger of minItems and maxItems over all arrays in a schema."""
     if isinstance(schema, list):
-        return sum(map(_sum_array_bounds, schema))
+        return sum(map(sum_array_bounds, schema))
     if not isinstance(schema, dict):
         return 0
     bounds = [bound for key in ("minItems", "maxItems") if isinstance(bound := schema.get(key), int | float)]
-    return max([0, *bounds]) + sum(map(_sum_array_bounds, schema.values()))
+    return max([0, *bounds]) + sum(map(sum_array_bounds, schema.values()))
 
 
 def _schema_error(reason: str) -> EngineError:

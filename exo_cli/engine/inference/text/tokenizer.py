@@ -19,8 +19,9 @@ from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
 from exo_cli.engine.inference.text.infill import InfillFormat, detect_infill_format
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, detect_reasoning_markers
-from exo_cli.engine.inference.text.structured_output import Grammar, GrammarCompiler, export_vocabulary
-from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, detect_tool_format
+from exo_cli.engine.inference.text.structured_output import Constraint, Grammar, GrammarCompiler, export_vocabulary
+from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_grammar import needs_tool_grammar, validate_strict_tools
 
 _SPECIAL_TOKEN_KEYS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 _REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
@@ -38,8 +39,8 @@ class TextEncoder(Protocol):
 class ModelTokenizer:
     """A model's tokenizer, chat template and output formats.
 
-    `get_tool_format` returns None if the model does not support tools. `grammar_compiler` is None without a
-    tokenizer.json. `vocab_size` comes from the model config and may differ from the tokenizer's.
+    `grammar_compiler` is None without a tokenizer.json. `vocab_size` comes from the model config and may differ from
+    the tokenizer's.
     """
 
     template: ChatTemplate
@@ -47,10 +48,14 @@ class ModelTokenizer:
     decode: Callable[[list[int]], str]
     eos_token_ids: frozenset[int]
     reasoning_markers: ReasoningMarkers | None
-    get_tool_format: Callable[[], ToolCallFormat | None]
     grammar_compiler: GrammarCompiler | None
     infill_format: InfillFormat | None = None
     vocab_size: int | None = None
+
+    @property
+    def supports_grammar(self) -> bool:
+        """Whether output can be constrained with this tokenizer."""
+        return self.grammar_compiler is not None and bool(self.eos_token_ids)
 
     def without_eos(self) -> "ModelTokenizer":
         """Return a copy with no EOS tokens."""
@@ -75,23 +80,30 @@ class ModelTokenizer:
         """Decode a token as it appears mid-text, keeping a leading space that some tokenizers would strip."""
         return self.decode([token, token])[len(self.decode([token])) :]
 
-    def create_grammar(self, schema: str, output_tokens: Sequence[int]) -> Grammar:
-        """Create a grammar that constrains the growing `output_tokens` to `schema`.
+    def create_grammar(self, constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
+        """Create a grammar that applies `constraint` to the tokens appended to `output_tokens` from now on.
 
         Raises:
             EngineError: The schema is rejected, or the tokenizer does not support structured output.
         """
-        return self._compile_schema(schema).create_grammar(schema, output_tokens)
+        return self._compile(constraint).create_grammar(constraint, output_tokens)
 
     def precompile_grammar(self, params: ChatParams) -> None:
-        """Compile the request's schema ahead of time, from any thread. Raises like `create_grammar`."""
+        """Compile the request's schemas ahead of time, from any thread. Raises like `create_grammar`."""
         if params.json_schema is not None:
-            self._compile_schema(params.json_schema)
+            self._compile(params.json_schema)
+        validate_strict_tools(params.enabled_tools)
+        if (
+            params.enabled_tools
+            and self.supports_grammar
+            and needs_tool_grammar(params, detect_tool_format(self.template))
+        ):
+            self._compile("{}")  # The first grammar is slow because it indexes the vocabulary.
 
-    def _compile_schema(self, schema: str) -> GrammarCompiler:
+    def _compile(self, constraint: Constraint) -> GrammarCompiler:
         if self.grammar_compiler is None or not self.eos_token_ids:
             raise EngineError("this model's tokenizer does not support JSON schemas", "bad_request")
-        self.grammar_compiler.compile(schema)
+        self.grammar_compiler.compile(constraint)
         return self.grammar_compiler
 
 
@@ -189,7 +201,6 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
         decode,
         frozenset(eos_token_ids),
         reasoning_markers,
-        lambda: detect_tool_format(template.tool_source),
         compiler,
         detect_infill_format(has_token),
     )
@@ -220,11 +231,6 @@ def _load_with_mlx_lm(
     has_token = tokenizer.get_vocab().__contains__
     reasoning_markers = detect_reasoning_markers(has_token, template.source)
 
-    def get_tool_format() -> ToolCallFormat | None:
-        if tokenizer.has_tool_calling:
-            return ToolCallFormat(tokenizer.tool_call_start, tokenizer.tool_call_end, tokenizer.tool_parser)
-        return detect_tool_format(template.tool_source)
-
     all_eos_ids = frozenset(tokenizer.eos_token_ids)
     backend = getattr(tokenizer, "backend_tokenizer", None)
     compiler = (
@@ -236,7 +242,6 @@ def _load_with_mlx_lm(
         tokenizer.decode,
         all_eos_ids,
         reasoning_markers,
-        get_tool_format,
         compiler,
         detect_infill_format(has_token),
     )

@@ -1,16 +1,16 @@
-"""Parse tool calls with mlx-lm's parsers, imported on demand, and coerce their arguments to the tool's schema."""
+"""Parse tool calls in a given format and coerce their arguments to the tool's schema."""
 
+import ast
 import hashlib
 import json
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from exo_cli.engine.core.lib.json_values import replace_lone_surrogates
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
 
 _JSON_TYPES: Mapping[str, tuple[type, ...]] = {
     "array": (list,),
@@ -82,24 +82,23 @@ def _convert_type(value: Any, json_type: str) -> Any:
     return int(value) if json_type == "integer" and isinstance(value, float) and value.is_integer() else value
 
 
-_PARSER_SIGNATURES = (
-    ("<|channel|>", "channels"),
-    ("<minimax:tool_call>", "minimax_m2"),
-    ("<|tool_call>", "gemma4"),
-    ("<start_function_call>", "function_gemma"),
-    ("<longcat_tool_call>", "longcat"),
-    ("<arg_key>", "glm47"),
-    ("<|tool_call_start|>", "pythonic"),
-    ("<function=", "qwen3_coder"),
-    ("<|tool_calls_section_begin|>", "kimi_k2"),
-    ("<|open|>", "kimi_k3"),
-    ('<function name="', "minicpm5"),
-    ("[TOOL_CALLS]", "mistral"),
-    ("<atem:function_calls>", "muse_spark"),
-    ("<tool_call>", "json_tools"),
-)
-"""Pairs of (chat template substring, mlx-lm parser name). "channels" is our own Harmony parser."""
-TO_FUNCTIONS = "to=functions."
+def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any]) -> Any:
+    """Decode an argument from a format that does not quote strings, using the tool's `schema`."""
+    allowed_types = _iter_allowed_types(schema.get("properties", {}).get(key), schema, set())
+    json_types = {json_type for json_type, _ in allowed_types}
+    is_null = text == "null" and "null" in json_types
+    if is_null or "string" not in json_types:
+        with suppress(ValueError):
+            return json.loads(text, strict=False)
+        if json_types:
+            with suppress(ValueError, SyntaxError):  # Some templates print values with Python's `str`.
+                return ast.literal_eval(text.strip())
+    return text
+
+
+NAME = "$name"
+"""The placeholder for a tool's name in a `ToolCallFormat`."""
+PYTHON_TAG = "<|python_tag|>"
 CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 
@@ -109,70 +108,69 @@ class ToolCallFormat:
     """A model's tool call delimiters and the parser for the text between them.
 
     An empty `end` means the end of the response. With an empty `start`, a response that begins with "{" is a call.
+
+    Attributes:
+        header: The text between `start` and the JSON arguments of a constrained call.
+        recipient: A message header that may precede `start`.
+        is_generic: Tools are described by our own prompt instead of the chat template.
     """
 
     start: str
     end: str
     parse: Callable[[str, Any], Any]
+    header: str = f'{{"name": "{NAME}", "arguments":'
+    recipient: str = ""
+    is_generic: bool = False
 
-
-def detect_tool_format(template: str) -> ToolCallFormat | None:
-    """Detect the tool call format from a chat template. Return None if it does not support tools."""
-    if "tools" not in template:
-        return None
-    name = next((name for signature, name in _PARSER_SIGNATURES if signature in template), None)
-    return ToolCallFormat("", "", load_tool_format("json_tools").parse) if name is None else load_tool_format(name)
-
-
-def load_tool_format(parser: str) -> ToolCallFormat:
-    """Load the format for an mlx-lm parser name, or Harmony for "channels"."""
-    if parser == "channels":
-        return ToolCallFormat(f"<|channel|>commentary {TO_FUNCTIONS}", "", _parse_harmony_call)
-    module = import_mlx_lm_isolated(f"tool_parsers.{parser}")
-    return ToolCallFormat(module.tool_call_start, module.tool_call_end, module.parse_tool_call)
-
-
-def _parse_harmony_call(text: str, _tools: object) -> dict[str, Any]:
-    """Parse a Harmony tool call, whose header may start directly at the function name."""
-    header, _, arguments = text.partition("<|message|>")
-    name = re.match(r"[^\s<]+", header.rpartition(TO_FUNCTIONS)[2])
-    return {"name": name and name[0], "arguments": json.loads(arguments)}
+    def format_header(self, name: str) -> str:
+        """Return the header of a call to the tool `name`."""
+        return self.header.replace(NAME, json.dumps(name, ensure_ascii=False)[1:-1])
 
 
 class ToolCallParser:
     """Parses the tool calls of one response, accepting only the request's tools."""
 
-    def __init__(self, task_id: str, tool_format: ToolCallFormat, tools: Sequence[Tool]) -> None:
+    def __init__(
+        self, task_id: str, tool_format: ToolCallFormat, tools: Sequence[Tool], *, is_constrained: bool = False
+    ) -> None:
+        self.format, self.is_constrained = tool_format, is_constrained
         self.start, self.end = tool_format.start, tool_format.end
-        self.call_prefix = tool_format.start or "{"
-        self._task_id, self._parse = task_id, tool_format.parse
-        self._tools = {tool.name: tool for tool in tools}
+        self.call_prefix = self.start or ("" if is_constrained else "{")
+        self.tools = {tool.name: tool for tool in tools}
+        recipients = {"", *(tool_format.recipient.replace(NAME, name) for name in self.tools)}
+        self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
+        self._task_id = task_id
         self._openai_tools = to_openai_tools(tools)
         self._count = 0
 
     def parse(self, text: str) -> list[ToolCall]:
         """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""
+        body = text.removeprefix(next(filter(text.startswith, self.start_markers), "")).removesuffix(self.end)
         try:
-            parsed = self._parse(text.removeprefix(self.start).removesuffix(self.end), self._openai_tools)
-            return [self._build_call(item) for item in (parsed if isinstance(parsed, list) else [parsed])]
+            parsed = self.format.parse(body, self._openai_tools)
+            return [self._coerce_call(item) for item in (parsed if isinstance(parsed, list) else [parsed])]
         except Exception:  # Parsers can raise any exception on malformed model output.
             return []
 
-    def _build_call(self, parsed: dict[str, Any]) -> ToolCall:
+    def create_call(self, name: str, arguments: object, call_id: str | None = None) -> ToolCall:
+        """Create the response's next call. Raises ValueError if `arguments` is not a valid JSON object."""
+        arguments_json = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
+        if not arguments_json.encode().startswith(b"{"):  # Encoding rejects lone surrogates.
+            raise ValueError("the arguments are not an object")
+        self._count += 1
+        return ToolCall(
+            id=call_id or derive_call_id(f"{self._task_id} {self._count}"), name=name, arguments=arguments_json
+        )
+
+    def _coerce_call(self, parsed: dict[str, Any]) -> ToolCall:
         name = parsed["name"]
-        schema = self._tools[name].parameters
+        schema = self.tools[name].parameters
         arguments = parsed.get("arguments") or parsed.get("parameters") or {}
         if isinstance(arguments, str):
             arguments = json.loads(arguments)
         arguments = coerce_to_schema(arguments, {"type": "object", **schema}, schema)
-        arguments_json = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
-        arguments_json.encode()  # Reject lone surrogates.
-        self._count += 1
         # Some models generate call IDs and expect them back in later turns.
-        call_id = parsed.get("id") or derive_call_id(f"{self._task_id} {self._count}")
-        call = ToolCall(id=call_id, name=name, arguments=arguments_json)
-        parse_call_arguments(call)
-        return call
+        return self.create_call(name, arguments, parsed.get("id"))
 
 
 def parse_call_arguments(call: ToolCall) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import pytest
 
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import TextDelta
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.output_parser import (
     HARMONY_MARKERS,
     HarmonyParser,
@@ -14,7 +15,8 @@ from exo_cli.engine.inference.text.output_parser import (
     ReasoningMarkers,
     detect_reasoning_markers,
 )
-from exo_cli.engine.inference.text.tool_parser import ToolCallParser, detect_tool_format, load_tool_format
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 
 WEATHER = Tool(
     name="weather",
@@ -22,12 +24,17 @@ WEATHER = Tool(
 )
 CALL = '<tool_call>\n{"name": "weather", "arguments": {"city": "Rome", "days": "3"}}\n</tool_call>'
 DEFAULT_MARKERS = ReasoningMarkers()
+ARGUMENTS = '{"city": "Rome", "days": 3}'
+JSON_CALL = f'{{"name": "weather", "arguments": {ARGUMENTS}}}'
+INVOKE = (
+    '<@invoke name="weather"><@parameter name="city">Rome</@parameter><@parameter name="days">3</@parameter></@invoke>'
+)
 PARSED_CALL = ("weather", {"city": "Rome", "days": 3})
 
 
-def parse_pieces(pieces, *, tool_format="json_tools", stops=(), is_complete=True, markers=DEFAULT_MARKERS, **options):
+def parse_pieces(pieces, *, tool_format="hermes", stops=(), is_complete=True, markers=DEFAULT_MARKERS, **options):
     """Return the parsed output, with adjacent deltas of the same kind merged, and whether the parser finished."""
-    tool_format = load_tool_format(tool_format) if isinstance(tool_format, str) else tool_format
+    tool_format = TOOL_FORMATS[tool_format] if isinstance(tool_format, str) else tool_format
     tool_parser = tool_format and ToolCallParser("t-1", tool_format, [WEATHER])
     parser = (
         HarmonyParser(stops, tool_parser, **options)
@@ -104,47 +111,72 @@ def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_
 
 
 @pytest.mark.parametrize(
-    ("template", "text"),
+    ("name", "text"),
     [
-        ("{% if tools %}<tool_call>", CALL),
+        ("hermes", CALL),
         (
-            "{% if tools %}<tool_call>\n<function=",
+            "qwen3_coder",
             "<tool_call>\n<function=weather>\n<parameter=city>\nRome\n</parameter>\n"
             "<parameter=days>\n3\n</parameter>\n</function>\n</tool_call>",
         ),
         (
-            "{% if tools %}<tool_call> <arg_key>",
+            "glm",
             "<tool_call>weather<arg_key>city</arg_key><arg_value>Rome</arg_value>"
             "<arg_key>days</arg_key><arg_value>3</arg_value></tool_call>",
         ),
-        ("{% if tools %}[TOOL_CALLS]", '[TOOL_CALLS][{"name": "weather", "arguments": {"city": "Rome", "days": 3}}]'),
-        ("{% if tools %}[TOOL_CALLS]", '[TOOL_CALLS]weather[ARGS]{"city": "Rome", "days": 3}'),
+        ("mistral_nemo", '[TOOL_CALLS][{"name": "weather", "arguments": {"city": "Rome", "days": 3}}]'),
+        ("mistral", '[TOOL_CALLS]weather[ARGS]{"city": "Rome", "days": 3}'),
         (
-            "{% if tools %}<start_function_call>",
+            "function_gemma",
             "<start_function_call>call:weather{city:<escape>Rome<escape>,days:3}<end_function_call>",
         ),
-        ("{% if tools %}<|tool_call_start|>", '<|tool_call_start|>[weather(city="Rome", days=3)]<|tool_call_end|>'),
+        ("pythonic", '<|tool_call_start|>[weather(city="Rome", days=3)]<|tool_call_end|>'),
         (
-            '{% if tools %}<function name="',
+            "minicpm5",
             '<function name="weather"><param name="city">Rome</param><param name="days">3</param></function>',
         ),
         (
-            "{% if tools %}<|tool_calls_section_begin|>",
+            "kimi_k2",
             "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
             '{"city": "Rome", "days": 3}<|tool_call_end|><|tool_calls_section_end|>',
         ),
+        ("mistral", f"[TOOL_CALLS]weather[CALL_ID]abc123XYZ[ARGS]{ARGUMENTS}"),
+        ("nemotron", f"<TOOLCALL>[{JSON_CALL}]</TOOLCALL>"),
+        ("apriel", f"<tool_calls>\n{JSON_CALL}\n</tool_calls>"),
+        ("apertus", f'<|tools_prefix|>[{{"weather": {ARGUMENTS}}}]<|tools_suffix|>'),
+        ("cohere", f'<|START_ACTION|>[{{"tool_name": "weather", "parameters": {ARGUMENTS}}}]<|END_ACTION|>'),
+        ("functionary", f"<function=weather>{ARGUMENTS}</function>"),
+        ("solar", f"<|tool_calls|><|tool_call:name|>weather<|tool_call:args|>{ARGUMENTS}<|tool_call:end|>"),
+        ("inkling", f'weather<|content_invoke_tool_json|>{{"name":"weather","args":{ARGUMENTS}}}<|end_message|>'),
+        ("deepseek_v4", f"<@tool_calls>{INVOKE}</@tool_calls>".replace("@", "\uff5cDSML\uff5c")),
+        ("minimax_m2", f"<minimax:tool_call>{INVOKE}</minimax:tool_call>".replace("@", "")),
+        ("muse", f" to=weather<|message|><@function_calls>{INVOKE}</@function_calls>".replace("@", "atem:")),
+        (
+            "seed",
+            "<seed:tool_call><function=weather><parameter=city>Rome</parameter><parameter=days>3</parameter>"
+            "</function></seed:tool_call>",
+        ),
+        ("llama", f"\n{JSON_CALL}"),
+        ("llama", f"<|python_tag|>{JSON_CALL}"),
         # Llama has no tool-call marker.
-        ("{% if tools %}", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
+        ("llama", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
     ],
 )
-def test_known_tool_formats_are_detected_and_parsed(template, text):
-    tool_format = detect_tool_format(template)
+def test_known_tool_formats_are_detected_and_parsed(name, text):
+    source = (
+        "{{ tools }}{% for message in messages %}{{ message.content }}{% for call in message.tool_calls or () %}"
+        "{{ text.replace('weather', call.function.name).replace('Rome', call.function.arguments.city) }}"
+        "{% endfor %}{% endfor %}"
+    )
+    tool_format = detect_tool_format(ChatTemplate(source, {"text": text}))
+    assert tool_format is TOOL_FORMATS[name]
     assert parse_all_splits(text, tool_format=tool_format) == ([PARSED_CALL], False)
-    assert parse_pieces([text], tool_format=tool_format, is_complete=False)[0] in ([PARSED_CALL], [("text", text)])
+    truncated, _ = parse_pieces([text], tool_format=tool_format, is_complete=False)
+    assert truncated in ([PARSED_CALL], [("text", text.lstrip("\n"))])
 
 
 def test_markerless_format_leaves_other_json_as_text():
-    tool_format = detect_tool_format("tools")
+    tool_format = "llama"
     assert parse_all_splits('As {"name": "weather"}', tool_format=tool_format)[0] == [
         ("text", 'As {"name": "weather"}')
     ]
@@ -154,12 +186,44 @@ def test_markerless_format_leaves_other_json_as_text():
     assert parse_all_splits("<think>a</think>\n{}", tool_format=tool_format)[0] == [("reasoning", "a"), ("text", "{}")]
 
 
-def test_template_without_tools_has_no_tool_format():
-    assert detect_tool_format("{% for message in messages %}") is None
+@pytest.mark.parametrize(
+    "source",
+    [
+        "{{ messages }}",
+        "{{ tools }}{{ messages }}",
+        "{{ tools }}{{ raise_exception('no') }}",
+        "{{ tools }}<tool_call>{% for message in messages %}{{ message.content }}{% endfor %}",
+    ],
+)
+def test_template_that_does_not_round_trip_a_call_uses_generic_format(source):
+    assert detect_tool_format(ChatTemplate(source, {})).is_generic
+
+
+@pytest.mark.parametrize("value", ["    if a < b:\n", "1.10", "null", '"quoted"'])
+def test_unquoted_string_arguments_are_kept_exactly(value):
+    text = f"<tool_call>weather<arg_key>city</arg_key><arg_value>{value}</arg_value></tool_call>"
+    assert parse_pieces([text], tool_format="glm")[0] == [("weather", {"city": value})]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[THINK]hm[/THINK]Yes",
+        "<seed:think>hm</seed:think>Yes",
+        "<|START_THINKING|>hm<|END_THINKING|><|START_RESPONSE|>Yes<|END_RESPONSE|>",
+        "Here are my reasoning steps:\nhm[BEGIN FINAL RESPONSE]\nYes[END FINAL RESPONSE]",
+        "<|begin|>assistant<|think|>hm<|end|><|begin|>assistant<|content|>Yes<|end|>",
+        "<|content_thinking|>hm<|end_message|><|message_model|><|content_text|>Yes<|end_message|>",
+        " to=self<|message|>hm<|eom|><|start|>assistant to=user<|message|>Yes",
+    ],
+)
+def test_reasoning_formats_are_detected_and_parsed(text):
+    markers = detect_reasoning_markers({"<think>"}.__contains__, text)
+    assert parse_all_splits(text, markers=markers)[0] == [("reasoning", "hm"), ("text", "Yes")]
 
 
 def test_call_ids_are_unique_and_template_compatible():
-    tool_parser = ToolCallParser("t-1", load_tool_format("json_tools"), [WEATHER])
+    tool_parser = ToolCallParser("t-1", TOOL_FORMATS["hermes"], [WEATHER])
     ids = [tool_parser.parse(CALL)[0].id for _ in range(3)]
     assert len(set(ids)) == 3
     assert all(len(call_id) == 9 and call_id.isalnum() for call_id in ids)
@@ -202,14 +266,14 @@ HARMONY_CALL = '<|channel|>commentary to=functions.weather <|constrain|>json<|me
     ],
 )
 def test_harmony_output_is_split_by_channel(text, options, expected):
-    assert parse_all_splits(text, **{"tool_format": "channels", "markers": HARMONY_MARKERS, **options}) == (
+    assert parse_all_splits(text, **{"tool_format": "harmony", "markers": HARMONY_MARKERS, **options}) == (
         expected,
         False,
     )
 
 
 def test_stop_string_or_call_limit_finishes_harmony_parsing():
-    options = {"tool_format": "channels", "markers": HARMONY_MARKERS}
+    options = {"tool_format": "harmony", "markers": HARMONY_MARKERS}
     text = f"{ANALYSIS}a. b<|end|><|start|>assistant{FINAL}c. d"
     assert parse_all_splits(text, stops=[". "], **options) == ([("reasoning", "a. b"), ("text", "c")], True)
     assert parse_all_splits(f"{HARMONY_CALL}<|call|>{HARMONY_CALL}", parallel_tool_calls=False, **options) == (
