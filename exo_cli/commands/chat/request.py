@@ -96,7 +96,11 @@ def load_tools(file: str) -> list[Message]:
     ]
     if not tools or not all(isinstance(tool.get("name"), str) for tool in tools):
         raise BadDataError(f"--tools: {file} does not contain valid tool definitions", _TOOLS_HINT)
-    return [{name: tool[name] for name in _TOOL_FIELDS if tool.get(name) is not None} for tool in tools]
+    return [
+        {name: tool[name] for name in _TOOL_FIELDS if tool.get(name) is not None}
+        | ({"strict": True} if tool.get("strict") is True else {})
+        for tool in tools
+    ]
 
 
 def _unwrap_tool(entry: object) -> Message:
