@@ -7,7 +7,7 @@ the error.
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 CLIENT_NAME = "exo serve"
 # Buffer size for a slow client. A full buffer applies backpressure to the node.
 MAX_BUFFERED_EVENTS = 64
+# The remaining choices wait here, so that one request cannot overflow a runner's queue.
+MAX_CONCURRENT_CHOICES = 8
 JsonObject = dict[str, Any]
 _LOG = logging.getLogger(__name__)
 
@@ -69,18 +71,19 @@ class Generation:
         self.has_output = False
         """Whether any choice has produced output."""
         self._error: ExoError | None = None
-        self._scopes = [trio.CancelScope() for _ in request.choices]
+        self._scopes = [trio.CancelScope() for _ in request.choices[:MAX_CONCURRENT_CHOICES]]
         self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Start one streaming task per choice."""
+        """Start the tasks that stream the choices."""
+        pending = iter(range(len(self.request.choices)))
         with self._send:
-            for choice in range(len(self._scopes)):
-                nursery.start_soon(self._stream_choice, choice, self._send.clone())
+            for scope in self._scopes:
+                nursery.start_soon(self._stream_choices, pending, scope, self._send.clone())
 
     def abort(self, error: ExoError) -> bool:
         """Cancel all choices, keeping the first error. Return False, with no effect, if all have already finished."""
-        if len(self.results) == len(self._scopes):
+        if len(self.results) == len(self.request.choices):
             return False
         self._error = self._error or error
         for scope in self._scopes:
@@ -106,23 +109,29 @@ class Generation:
         return []
 
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
-        with self._scopes[choice], send:
+        async with self._node.stream(self.request.method, client=CLIENT_NAME, **self.request.choices[choice]) as events:
+            async for event in events:
+                if event.get("type") in {"waiting", "started"}:
+                    continue
+                self.has_output = True
+                try:
+                    # Avoid a checkpoint, so events that arrive together are written together.
+                    send.send_nowait(ChoiceDelta(choice, event))
+                except trio.WouldBlock:
+                    await send.send(ChoiceDelta(choice, event))
+            result = ChoiceResult(choice, events.result["item"])
+            if self.request.choices[choice].get("count_only"):  # the client set a limit of zero tokens
+                result.item["finish_reason"] = "length"
+            self.results.append(result)
+            await send.send(result)
+
+    async def _stream_choices(
+        self, pending: Iterator[int], scope: trio.CancelScope, send: "trio.MemorySendChannel[GenerationEvent]"
+    ) -> None:
+        with scope, send:
             try:
-                async with self._node.stream(
-                    self.request.method, client=CLIENT_NAME, **self.request.choices[choice]
-                ) as events:
-                    async for event in events:
-                        if event.get("type") in {"waiting", "started"}:
-                            continue
-                        self.has_output = True
-                        try:
-                            # Avoid a checkpoint, so events that arrive together are written together.
-                            send.send_nowait(ChoiceDelta(choice, event))
-                        except trio.WouldBlock:
-                            await send.send(ChoiceDelta(choice, event))
-                    result = ChoiceResult(choice, events.result["item"])
-                    self.results.append(result)
-                    await send.send(result)
+                for choice in pending:
+                    await self._stream_choice(choice, send)
             except ExoError as error:
                 self.abort(error)
             except Exception as error:

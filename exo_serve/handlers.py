@@ -6,7 +6,7 @@ The state and events are passed through from the node. They contain no prompts o
 import os
 from typing import Annotated
 
-from pydantic import Field, WithJsonSchema
+from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
 from exo_cli.api import ExoError, NotFoundError, UsageError
@@ -30,25 +30,36 @@ async def list_models(context: ServerContext, exchange: Exchange, _id: str) -> N
 
 async def list_tags(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """List placed models, presets and aliases in Ollama format."""
-    await exchange.reply(200, {"models": [ollama.format_tag(name) for name in await _fetch_instances_by_name(context)]})
+    models = [
+        ollama.format_tag(name, await _fetch_model_info(context, instance))
+        for name, instance in (await _fetch_instances_by_name(context)).items()
+    ]
+    await exchange.reply(200, {"models": models})
 
 
 async def list_running(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """List ready models in the format of Ollama's `/api/ps`."""
-    ready = {
-        name: instance
+    models = [
+        ollama.format_running_model(name, instance, await _fetch_model_info(context, instance))
         for name, instance in (await _fetch_instances_by_name(context)).items()
         if instance["status"] == "ready"
-    }
-    await exchange.reply(
-        200, {"models": [ollama.format_running_model(name, instance) for name, instance in ready.items()]}
-    )
+    ]
+    await exchange.reply(200, {"models": models})
+
+
+async def _fetch_model_info(context: ServerContext, instance: JsonObject) -> JsonObject:
+    """Return a model's size and capabilities, or nothing if it was just deleted or the node predates the method."""
+    try:
+        return dict((await context.node.call("model_info", model=instance["model"]))["item"])
+    except ExoError:
+        return {}
 
 
 async def show_tag(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Describe a placed model in Ollama format."""
     model = parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model
-    await exchange.reply(200, ollama.format_model_details(await find_instance(context, model)))
+    instance = await find_instance(context, model)
+    await exchange.reply(200, ollama.format_model_details(instance, await _fetch_model_info(context, instance)))
 
 
 async def pull_tag(context: ServerContext, exchange: Exchange, _id: str) -> None:
@@ -57,7 +68,9 @@ async def pull_tag(context: ServerContext, exchange: Exchange, _id: str) -> None
     await exchange.reply(200, {"status": "success"})
 
 
-async def handle_ollama_load(context: ServerContext, exchange: Exchange, body: ollama.GenerateRequest) -> None:
+async def handle_ollama_load(
+    context: ServerContext, exchange: Exchange, body: ollama.ChatRequest | ollama.GenerateRequest
+) -> None:
     """Handle Ollama's empty-prompt request: confirm a load if the model is placed, and reject an unload."""
     await find_instance(context, context.aliases.get(body.model, body.model))
     if str(body.keep_alive).rstrip("smh") in {"0", "0.0"}:
@@ -72,8 +85,8 @@ async def show_banner(_context: ServerContext, exchange: Exchange, _id: str) -> 
 
 
 async def show_version(_context: ServerContext, exchange: Exchange, _id: str) -> None:
-    """Report the exo version on Ollama's version endpoint."""
-    await exchange.reply(200, {"version": __version__})
+    """Report the emulated Ollama API version and the exo version."""
+    await exchange.reply(200, {"version": ollama.API_VERSION, "exo_version": __version__})
 
 
 async def show_model(context: ServerContext, exchange: Exchange, model: str) -> None:
@@ -133,6 +146,8 @@ _MAX_LOG_INDEX = 1 << 52
 class EventsQuery(RequestModel):
     """Query of `GET /events`. Streaming starts after index `after` (-1: all retained records; default: the latest)."""
 
+    model_config = ConfigDict(extra="forbid", json_schema_extra=None)
+
     after: Annotated[
         int | None,
         Field(ge=-1, le=_MAX_LOG_INDEX),
@@ -147,7 +162,7 @@ async def show_state(context: ServerContext, exchange: Exchange, _id: str) -> No
 
 async def follow_events(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
-    query = dict(exchange.request.query)
+    query = dict(exchange.request.query_params)
     if last_event_id := exchange.request.headers.get("last-event-id"):
         query["after"] = last_event_id
     after = parse_query(query, EventsQuery).after

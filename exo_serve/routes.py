@@ -7,9 +7,12 @@ route's API.
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pydantic.json_schema import JsonSchemaMode, models_json_schema
+from starlette import routing
+from starlette.convertors import PathConvertor, register_url_convertor
 
 from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, NotFoundError, UsageError
@@ -18,7 +21,7 @@ from exo_serve.apis import anthropic, ollama, openai, openai_responses
 from exo_serve.apis.openai_responses import ResponsesApiSerializer
 from exo_serve.context import ServerContext
 from exo_serve.generation import Generation, JsonObject, report_internal_error
-from exo_serve.http import ClientDisconnectedError, Exchange
+from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, send_error, send_generation
 from exo_serve.validation import RequestModel, parse_body
 
@@ -80,13 +83,6 @@ class Route:
     format_error: ErrorFormatter = openai.format_openai_error
     query: type[RequestModel] | None = None
 
-    def match(self, path: str) -> str | None:
-        """Return the `{id}` value in `path` (empty if the route has none), or None if the path does not match."""
-        fixed = self.path.removesuffix("{id}")
-        if fixed == self.path:
-            return "" if path == fixed else None
-        return path.removeprefix(fixed) if path.startswith(fixed) and path != fixed else None
-
 
 def make_generation_handler(
     body_type: type[Any], make_serializer: Callable[[str, Any], ResponseSerializer], id_prefix: str
@@ -111,16 +107,31 @@ async def _generate(
     exchange.headers["x-request-id"] = generation.generation_id
     with context.track(generation):
         await send_generation(exchange, generation, make_serializer(generation.generation_id, body), stream=body.stream)
-        context.metrics.record_usage(generation.results)
+        if not generation.request.choices[0].get("count_only"):
+            context.metrics.record_usage(generation.results)
 
 
-async def generate_or_load(context: ServerContext, exchange: Exchange, _id: str) -> None:
-    """Handle Ollama's `/api/generate`, where an empty prompt is a request to load the model."""
-    body = parse_body(await exchange.read_body(), ollama.GenerateRequest)
-    if body.prompt:
-        await _generate(context, exchange, body, ollama.create_generate_serializer, "ollama-")
-    else:
-        await handlers.handle_ollama_load(context, exchange, body)
+def make_ollama_handler(
+    body_type: type[ollama.ChatRequest | ollama.GenerateRequest],
+    make_serializer: Callable[[str, Any], ResponseSerializer],
+) -> RouteHandler:
+    """Create a handler for an Ollama endpoint, where an empty prompt is a request to load the model."""
+
+    async def handle(context: ServerContext, exchange: Exchange, _id: str) -> None:
+        body: ollama.ChatRequest | ollama.GenerateRequest = parse_body(await exchange.read_body(), body_type)
+        if body.is_load:
+            await handlers.handle_ollama_load(context, exchange, body)
+        else:
+            await _generate(context, exchange, body, make_serializer, "ollama-")
+
+    return handle
+
+
+async def count_tokens(context: ServerContext, exchange: Exchange, _id: str) -> None:
+    """Count the prompt tokens of an Anthropic request by running it with no output."""
+    body = parse_body(await exchange.read_body(), anthropic.MessagesRequest)
+    body = body.model_copy(update={"max_tokens": 0, "stream": False})
+    await _generate(context, exchange, body, anthropic.TokenCountSerializer, "count_")
 
 
 async def cancel_generation(context: ServerContext, exchange: Exchange, generation_id: str) -> None:
@@ -183,9 +194,17 @@ ROUTES = (
     ),
     Route(
         "POST",
+        "/v1/messages/count_tokens",
+        "Count the tokens of a prompt (Anthropic)",
+        count_tokens,
+        anthropic.MessagesRequest,
+        anthropic.format_anthropic_error,
+    ),
+    Route(
+        "POST",
         "/api/chat",
         "Create a chat completion (Ollama)",
-        make_generation_handler(ollama.ChatRequest, ollama.create_chat_serializer, "ollama-"),
+        make_ollama_handler(ollama.ChatRequest, ollama.create_chat_serializer),
         ollama.ChatRequest,
         ollama.format_ollama_error,
     ),
@@ -193,7 +212,7 @@ ROUTES = (
         "POST",
         "/api/generate",
         "Create a text completion (Ollama)",
-        generate_or_load,
+        make_ollama_handler(ollama.GenerateRequest, ollama.create_generate_serializer),
         ollama.GenerateRequest,
         ollama.format_ollama_error,
     ),
@@ -244,9 +263,33 @@ ROUTES = (
 )
 
 
-async def handle_request(context: ServerContext, exchange: Exchange) -> None:
-    """Dispatch one request and record it in the metrics. Raises ClientDisconnectedError."""
-    routes = _match_routes(exchange.request.path)
+class _IdConvertor(PathConvertor):
+    """Matches the rest of the path, if it is not empty."""
+
+    regex = "(?s:.+)"
+
+
+def create_app(context: ServerContext) -> routing.Router:
+    """Create the ASGI application.
+
+    Each path accepts every method, because access checks precede 404 and 405 responses.
+    """
+    register_url_convertor("id", _IdConvertor())
+    routes_by_path = dict[str, dict[str, Route]]()
+    for route in ROUTES:
+        routes_by_path.setdefault(route.path, {})[route.method] = route
+    return routing.Router(
+        [
+            routing.Route(path.replace("{id}", "{id:id}"), Endpoint(partial(_handle_request, context, routes)))
+            for path, routes in routes_by_path.items()
+        ],
+        redirect_slashes=False,
+        default=Endpoint(partial(_handle_request, context, {})),
+    )
+
+
+async def _handle_request(context: ServerContext, routes: Mapping[str, Route], exchange: Exchange) -> None:
+    """Dispatch a request to the route for its method and record it in the metrics. Raises ClientDisconnectedError."""
     try:
         await _dispatch(context, exchange, routes)
     finally:
@@ -254,8 +297,8 @@ async def handle_request(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[str, Route]) -> None:
-    request = exchange.request
-    default_formatter = ollama.format_ollama_error if request.path.startswith("/api/") else openai.format_openai_error
+    request, path = exchange.request, exchange.request["path"]
+    default_formatter = ollama.format_ollama_error if path.startswith("/api/") else openai.format_openai_error
     format_error = next((route.format_error for route in routes.values()), default_formatter)
     try:
         exchange.headers.update(context.access_policy.check_origin(request.headers))
@@ -266,8 +309,8 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
         context.access_policy.check_key(request.headers)
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
-            raise _no_route_error(request.method, request.path, routes)
-        await route.handler(context, exchange, route.match(request.path) or "")
+            raise _no_route_error(exchange, routes)
+        await route.handler(context, exchange, request.path_params.get("id", ""))
     except ExoError as error:
         await send_error(exchange, error, format_error)
     except ClientDisconnectedError:
@@ -278,12 +321,8 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
             await send_error(exchange, internal_error, format_error)
 
 
-def _match_routes(path: str) -> dict[str, Route]:
-    """Return the routes that match a path, keyed by HTTP method."""
-    return {route.method: route for route in ROUTES if route.match(path) is not None}
-
-
-def _no_route_error(method: str, path: str, routes: Mapping[str, Route]) -> ExoError:
+def _no_route_error(exchange: Exchange, routes: Mapping[str, Route]) -> ExoError:
+    method, path = exchange.request.method, exchange.request["path"]
     if routes:
         allow = ", ".join(routes)
         return UsageError(
@@ -291,6 +330,9 @@ def _no_route_error(method: str, path: str, routes: Mapping[str, Route]) -> ExoE
             code="method_not_allowed",
             details={"allow": allow},
         )
+    if path in {"/v1/embeddings", "/api/embed", "/api/embeddings"}:
+        return NotFoundError("embeddings are not supported", code="unknown_url")
     # The usual cause is a base URL without `/v1`.
-    hint = f"/v1{path}" if _match_routes(f"/v1{path}") else "/openapi.json"
+    lacks_prefix = any(route.path_regex.match(f"/v1{path}") for route in exchange.request["router"].routes)
+    hint = f"/v1{path}" if lacks_prefix else "/openapi.json"
     return NotFoundError(f"unknown path {path!a}", hint, code="unknown_url")

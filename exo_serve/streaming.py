@@ -30,6 +30,7 @@ _RETRYABLE_STATUSES = frozenset({429, 503})
 _STREAM_HEADERS = {"cache-control": "no-cache", "x-accel-buffering": "no"}
 # Error codes take precedence over exit codes. Clients retry 429 and 5xx automatically.
 _STATUS_BY_ERROR_CODE = {
+    "unsupported": 400,
     "no_key": 401,
     "wrong_key": 401,
     "foreign_page": 403,

@@ -1,84 +1,165 @@
-"""Strict parsing of JSON bodies, multipart forms and query strings.
+"""Parse and validate request bodies and query strings.
 
-An unsupported field is rejected by name instead of ignored, unless its value would have no effect.
+Clients add fields with every release, so unknown fields are ignored and null means absent. An unsupported field that
+would constrain the answer is rejected by name.
 """
 
+import logging
 import re
-from collections.abc import Mapping, Sequence
-from email.message import Message
-from email.parser import BytesParser
-from email.policy import HTTP
-from typing import Annotated, Any, ClassVar, Literal, TypeVar, cast
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, TypeVar, get_args
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, WithJsonSchema
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    GetCoreSchemaHandler,
+    GetJsonSchemaHandler,
+    ValidationError,
+    model_validator,
+)
+from pydantic.json_schema import JsonSchemaValue
+from pydantic_core import core_schema
 
 from exo_cli.api import UsageError
-
-
-def parse_multipart_form(data: bytes, content_type: str) -> dict[str, str | bytes]:
-    """Parse a multipart form into its fields: bytes for files, strings otherwise.
-
-    Raises:
-        UsageError: the body is not valid multipart/form-data.
-    """
-    if not content_type.lower().startswith("multipart/form-data"):
-        raise UsageError("request body must be multipart/form-data")
-    head = f"Content-Type: {content_type}\r\n\r\n".encode("latin-1", "replace")
-    form = BytesParser(policy=HTTP).parsebytes(head + data)
-    if not form.is_multipart() or form.defects:
-        raise UsageError("invalid multipart form: missing or malformed boundary")
-    return dict(_parse_form_field(part) for part in cast("list[Message]", form.get_payload()))
-
-
-def _parse_form_field(part: Message) -> tuple[str, str | bytes]:
-    name = part.get_param("name", header="content-disposition")
-    data = part.get_payload(decode=True)
-    if not isinstance(name, str) or not isinstance(data, bytes):
-        raise UsageError("invalid multipart form: a part has no name")
-    try:
-        return name, data if part.get_filename() is not None else data.decode()
-    except UnicodeDecodeError:
-        raise UsageError(f"{name}: invalid UTF-8") from None
-
+from exo_serve.multipart import parse_multipart_form
 
 Body = TypeVar("Body", bound="RequestModel")
-MAX_CHOICES = 8
+MAX_CHOICES = 128
 # Matches the union branch labels that pydantic puts between field names in an error location.
-_UNION_BRANCH_PATTERN = re.compile(r"str$|constrained-str$|list\[")
+_UNION_BRANCH_PATTERN = re.compile(r"(constrained-)?(str|int|float|bool)$|[a-z-]+\[|[A-Z]")
 SEED_LIMIT = 1 << 32
 """Exclusive upper bound for seeds."""
+MAX_WARNINGS = 1024
+_LOG = logging.getLogger(__name__)
+_warned = set[tuple[str, str]]()
+
+RESEND_HISTORY = "conversations are not stored; resend the full history with each request"
+_UNSUPPORTED_CONSTRAINTS = {
+    **dict.fromkeys(("previous_response_id", "conversation"), RESEND_HISTORY),
+    **dict.fromkeys(("functions", "function_call"), "not supported; use tools and tool_choice"),
+    **dict.fromkeys(
+        (
+            *("response_format", "output_format", "json_schema", "structured_outputs", "grammar", "regex", "ebnf"),
+            *("guided_json", "guided_regex", "guided_choice", "guided_grammar"),
+        ),
+        "not supported; use this API's own field for a JSON schema",
+    ),
+    **dict.fromkeys(
+        (
+            *("stop", "stop_sequences", "stop_token_ids", "ignore_eos", "min_tokens"),
+            *("max_tokens", "max_completion_tokens", "max_output_tokens", "max_new_tokens", "n_predict"),
+            *("logit_bias", "allowed_token_ids", "bad_words", "logprobs", "top_logprobs"),
+            *("messages", "prompt", "system", "instructions", "suffix", "chat_template", "tools", "images"),
+            *("audio", "background", "mask"),
+        ),
+        "not supported on this endpoint",
+    ),
+}
+"""Fields of the emulated APIs and of other servers that cannot be ignored, and the error if an endpoint lacks one."""
+
+
+def warn_ignored(kind: str, name: str) -> None:
+    """Log once that part of a request was ignored. Names come from clients, so their size and number are bounded."""
+    key = (kind, name[:64])
+    if key not in _warned and len(_warned) < MAX_WARNINGS:
+        _warned.add(key)
+        _LOG.warning("warning: ignoring %s %a", *key)
+
+
+def field_error(param: str, reason: str) -> UsageError:
+    """Build the error for an invalid or unsupported field."""
+    return UsageError(f"{param or 'request body'}: {reason}", details={"param": param or None})
+
+
+def _allow_null(schema: dict[str, Any]) -> None:
+    """Mark the optional properties of a JSON schema as nullable."""
+    null = {"type": "null"}
+    for name, field in schema["properties"].items():
+        if name not in schema.get("required", ()) and null not in field.get("anyOf", ()):
+            schema["properties"][name] = {"anyOf": [field, null]}
 
 
 class RequestModel(BaseModel):
-    """Base class for request models: strict types and no unknown fields."""
+    """Base class for request models: types are strict, null means absent, and unknown fields are logged."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+    model_config = ConfigDict(extra="allow", frozen=True, strict=True, json_schema_extra=_allow_null)
     media_type: ClassVar[str] = "application/json"
 
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_nulls(cls, data: object) -> object:
+        return drop_none(**data) if isinstance(data, dict) else data
 
-class TextPart(RequestModel):
-    """A text part of a message."""
-
-    type: Literal["text", "input_text", "output_text"]
-    text: str
-
-
-def _require_false(value: bool) -> bool:
-    if value:
-        raise ValueError("should be false")
-    return value
+    def model_post_init(self, _context: object, /) -> None:
+        """Log unknown fields."""
+        for name in self.model_extra or ():
+            warn_ignored("unknown field", name)
 
 
-AlwaysFalse = Annotated[bool, AfterValidator(_require_false), WithJsonSchema({"const": False})]
-Zero = Annotated[float, Field(ge=0, le=0)]
-Content = str | list[TextPart]
+class GenerationRequest(RequestModel):
+    """Base class for the body of an inference request."""
+
+    model: str
+
+    def model_post_init(self, context: object, /) -> None:
+        """Raise UsageError for an unknown field that would constrain the answer."""
+        for name, value in (self.model_extra or {}).items():
+            if name in _UNSUPPORTED_CONSTRAINTS and value and value != -1:
+                raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
+        super().model_post_init(context)
+
+
+class OpaqueItem(RequestModel):
+    """A content part, input item or tool of any other type."""
+
+    type: str
+
+    def model_post_init(self, _context: object, /) -> None:
+        """Log nothing: a skipped item is reported by its type."""
+
+
+class ByType:
+    """Annotates a union of request models that is discriminated by `type`.
+
+    Unlike with pydantic's discriminator, a missing type selects the first member and an unknown type the last.
+    """
+
+    def __get_pydantic_core_schema__(self, union: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
+        """Build a tagged union, so that errors come only from the selected member."""
+        members = get_args(union)
+        names = {tag: member.__name__ for member in members for tag in get_args(member.model_fields["type"].annotation)}
+
+        def select(value: object) -> str:
+            tag = value.get("type") if isinstance(value, dict) else getattr(value, "type", None)
+            return str(names.get(tag, members[-1].__name__) if isinstance(tag, str) else members[0].__name__)
+
+        return core_schema.tagged_union_schema(
+            {member.__name__: handler.generate_schema(member) for member in members}, select
+        )
+
+    def __get_pydantic_json_schema__(
+        self, schema: core_schema.CoreSchema, handler: GetJsonSchemaHandler
+    ) -> JsonSchemaValue:
+        """Use `anyOf`, because the last member may overlap the others."""
+        return {"anyOf": handler(schema)["oneOf"]}
+
+
+_WHOLE_FLOATS = BeforeValidator(lambda value: int(value) if isinstance(value, float) and value.is_integer() else value)
+Integer = Annotated[int, _WHOLE_FLOATS]
+Limit = Annotated[
+    Annotated[int, Field(ge=-1), _WHOLE_FLOATS] | None, AfterValidator(lambda value: None if value == -1 else value)
+]
+"""A count, where -1 selects the default."""
+Seed = Annotated[Integer | None, AfterValidator(lambda seed: None if seed in {None, -1} else seed % SEED_LIMIT)]
+"""Any integer, reduced to the node's range. -1 selects a random seed."""
 Penalty = Annotated[float, Field(ge=-2, le=2)]
 Temperature = Annotated[float, Field(ge=0, le=10)]
 Probability = Annotated[float, Field(ge=0, le=1)]
-Seed = Annotated[int, Field(ge=0, lt=SEED_LIMIT)]
-Count = Annotated[int, Field(ge=1)]
-Stop = Annotated[str, Field(min_length=1, max_length=256)]
-Stops = Stop | Annotated[list[Stop], Field(max_length=16)]
+Stop = Annotated[str, Field(max_length=1024)]
+Stops = Stop | Annotated[list[Stop], Field(max_length=256)]
 
 
 def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Body:
@@ -105,23 +186,16 @@ def parse_query(query: Mapping[str, str], query_type: type[Body]) -> Body:
 
 def _to_usage_error(error: ValidationError) -> UsageError:
     errors = error.errors(include_url=False, include_input=False)
-    # For a `str | list` field, report the error inside the list instead of "not a string".
-    first = next((detail for detail in errors if detail["type"] != "string_type"), errors[0])
-    param = ".".join(str(part) for part in first["loc"] if not _UNION_BRANCH_PATTERN.match(str(part)))
-    reason = "unknown field" if first["type"] == "extra_forbidden" else _normalize_error_message(first["msg"])
-    return UsageError(f"{param or 'request body'}: {reason}", details={"param": param or None})
-
-
-def flatten_content(content: str | Sequence[TextPart] | None) -> str:
-    """Join a message's content parts into one string."""
-    if content is None or isinstance(content, str):
-        return content or ""
-    return "".join(part.text for part in content)
+    # Of the branches of a union, report the one that matched furthest.
+    branches = [detail for detail in errors if detail["loc"][:1] == errors[0]["loc"][:1]]
+    best = max(branches, key=lambda detail: (len(detail["loc"]), not detail["type"].endswith("_type")))
+    param = ".".join(str(part) for part in best["loc"] if not _UNION_BRANCH_PATTERN.match(str(part)))
+    return field_error(param, _normalize_error_message(best["msg"]))
 
 
 def normalize_stops(stops: Stops | None) -> list[str]:
-    """Return the stop sequences as a list."""
-    return [stops] if isinstance(stops, str) else stops or []
+    """Return the non-empty stop sequences as a list."""
+    return [stop for stop in ([stops] if isinstance(stops, str) else stops or ()) if stop]
 
 
 def drop_none(**fields: Any) -> dict[str, Any]:

@@ -1,13 +1,24 @@
 """The Anthropic Messages API: request models and response serialization."""
 
 import json
+import re
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import Field
+from pydantic import Field, JsonValue
 
 from exo_cli.api import ExoError
-from exo_serve.apis.chat_types import build_message, build_tool, build_tool_call, build_tool_result
+from exo_serve.apis.chat_types import (
+    Arguments,
+    SchemaText,
+    build_message,
+    build_tool,
+    build_tool_call,
+    build_tool_params,
+    build_tool_result,
+    to_json_schema,
+)
+from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, flatten_content
 from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
 from exo_serve.streaming import (
     SSE_CONTENT_TYPE,
@@ -17,14 +28,18 @@ from exo_serve.streaming import (
     merge_content_blocks,
 )
 from exo_serve.validation import (
-    Count,
+    ByType,
+    GenerationRequest,
+    Limit,
+    OpaqueItem,
     Probability,
     RequestModel,
-    Stop,
-    TextPart,
+    Stops,
+    Temperature,
     build_sampling_params,
     drop_none,
-    flatten_content,
+    normalize_stops,
+    warn_ignored,
 )
 
 _BlockT = TypeVar("_BlockT", bound=RequestModel)
@@ -39,25 +54,15 @@ _ERROR_TYPES = {
     504: "timeout_error",
 }
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
-
-
-class Block(TextPart):
-    """A text content block."""
-
-    type: Literal["text"]
-    # Ignored: prefix caching is always on.
-    cache_control: dict[str, str] | None = None
-    citations: None = None
-
-
-Text = str | list[Block]
+# Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
+_BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
 
 
 class ThinkingBlock(RequestModel):
     """A content block with the model's reasoning."""
 
     type: Literal["thinking"]
-    thinking: str
+    thinking: str = ""
     signature: str = ""
 
 
@@ -67,9 +72,9 @@ class CallBlock(RequestModel):
     type: Literal["tool_use"]
     id: str
     name: str
-    input: dict[str, Any]
-    cache_control: dict[str, str] | None = None
-    caller: dict[str, str] | None = None
+    input: Arguments = ""
+    cache_control: dict[str, JsonValue] | None = None
+    caller: dict[str, JsonValue] | None = None
 
 
 class ResultBlock(RequestModel):
@@ -77,23 +82,22 @@ class ResultBlock(RequestModel):
 
     type: Literal["tool_result"]
     tool_use_id: str
-    content: Text = ""
+    content: Content = ""
     is_error: bool = False
-    cache_control: dict[str, str] | None = None
+    cache_control: dict[str, JsonValue] | None = None
 
 
-AnyBlock = Annotated[Block | ThinkingBlock | CallBlock | ResultBlock, Field(discriminator="type")]
+AnyBlock = Annotated[TextPart | ThinkingBlock | CallBlock | ResultBlock | OpaqueItem, ByType()]
 
 
 class Message(RequestModel):
     """A message in the conversation."""
 
-    role: Literal["user", "assistant"]
-    content: str | list[AnyBlock]
+    role: Literal["user", "assistant", "system", "developer"]
+    content: str | list[AnyBlock] = ""
 
-    @property
-    def node_messages(self) -> list[JsonObject]:
-        """This message in the node's format: one message per tool result, then one for the other blocks."""
+    def to_node_messages(self, fallback: Fallback) -> list[JsonObject]:
+        """Return this message in the node's format: one message per tool result, then one for the other blocks."""
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
         results = [
@@ -104,7 +108,9 @@ class Message(RequestModel):
         calls = [
             build_tool_call(block.id, block.name, block.input) for block in _filter_blocks(self.content, CallBlock)
         ]
-        text = flatten_content(_filter_blocks(self.content, Block))
+        parts = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
+        # Agents attach the files that a tool read next to its result.
+        text = flatten_content(parts, "placeholder" if results else fallback)
         return [*results, build_message(self.role, text, reasoning, calls)] if text or calls or not results else results
 
 
@@ -115,20 +121,20 @@ def _filter_blocks(blocks: Sequence[Any], block_type: type[_BlockT]) -> list[_Bl
 class Thinking(RequestModel):
     """Enables or disables reasoning. `budget_tokens` is ignored."""
 
-    type: Literal["disabled", "enabled", "adaptive"]
-    budget_tokens: Count | None = None
-    display: Literal["summarized"] | None = None
+    type: Literal["disabled", "enabled", "adaptive"] | str
+    budget_tokens: Limit = None
+    display: Literal["summarized", "omitted"] | str | None = None
 
 
 class Tool(RequestModel):
     """A tool that the model can call."""
 
     name: str
-    type: Literal["custom"] | None = None
+    type: Literal["custom", "function"] = "custom"
     description: str | None = None
     input_schema: dict[str, Any]
     strict: bool | None = None
-    cache_control: dict[str, str] | None = None
+    cache_control: dict[str, JsonValue] | None = None
 
 
 class ToolChoice(RequestModel):
@@ -138,55 +144,89 @@ class ToolChoice(RequestModel):
     name: str | None = None
     disable_parallel_tool_use: bool | None = None
 
-    @property
-    def node_params(self) -> JsonObject:
-        """The equivalent parameters of the node's `chat` RPC."""
-        tool_choice = {"any": "required", "tool": self.name or ""}.get(self.type, self.type)
-        return {"tool_choice": tool_choice, "several_calls": not self.disable_parallel_tool_use}
+    def to_node_params(self, tools: list[JsonObject]) -> JsonObject:
+        """Build the tool parameters of the node's `chat` RPC."""
+        mode = "required" if self.type in {"any", "tool"} else self.type
+        params = build_tool_params(tools, mode, [self.name or ""] if self.type == "tool" else None)
+        return params | {"several_calls": not self.disable_parallel_tool_use}
 
 
-class MessagesRequest(RequestModel):
-    """Request body of `POST /v1/messages`."""
+class OutputConfig(RequestModel):
+    """The reasoning effort and the JSON schema of the output."""
 
-    model: str
-    max_tokens: Count
+    effort: str | int | None = None
+    format: SchemaText | None = None
+
+
+class MessagesRequest(GenerationRequest):
+    """Request body of `POST /v1/messages` and `/v1/messages/count_tokens`."""
+
+    max_tokens: Limit = None
     messages: list[Message] = Field(min_length=1)
-    system: Text | None = None
+    system: Content = ""
     stream: bool = False
-    stop_sequences: Annotated[list[Stop], Field(max_length=16)] | None = None
-    temperature: Annotated[float, Field(ge=0, le=1)] | None = None
+    stop_sequences: Stops | None = None
+    temperature: Temperature | None = None
     top_p: Probability | None = None
-    top_k: int | None = Field(default=None, ge=0)
+    top_k: Limit = None
     thinking: Thinking | None = None
-    tools: list[Tool] | None = None
+    tools: list[Annotated[Tool | OpaqueItem, ByType()]] | None = None
     tool_choice: ToolChoice | None = None
+    output_config: OutputConfig | None = None
+    output_format: SchemaText | None = None
     # Accepted but ignored.
-    metadata: dict[str, str | None] | None = None
-    service_tier: Literal["auto", "standard_only"] | None = None
+    metadata: dict[str, JsonValue] | None = None
+    service_tier: Literal["auto", "standard_only"] | str | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        system = [] if self.system is None else [{"role": "system", "content": flatten_content(self.system)}]
-        messages = [entry for message in self.messages for entry in message.node_messages]
+        system = _BILLING_HEADER.sub("", flatten_content(self.system))
+        messages = [build_message("system", system)] if system else []
+        fallbacks = choose_fallbacks([message.role for message in self.messages])
+        for message, fallback in zip(self.messages, fallbacks, strict=True):
+            messages += message.to_node_messages(fallback)
         sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
-            top_k=self.top_k, max_tokens=self.max_tokens
+            top_k=self.top_k, max_tokens=self.max_tokens or None
         )
-        chat = {"model": model, "messages": system + messages, "sampling": sampling, "stop": self.stop_sequences or []}
-        tools = [build_tool(entry.name, entry.description, entry.input_schema) for entry in self.tools or ()]
-        tool_params = self.tool_choice.node_params if self.tool_choice else {}
-        think = None if self.thinking is None else self.includes_thinking
-        return NodeRequest("chat", [chat | tool_params | drop_none(tools=tools or None, think=think)])
+        chat = {
+            "model": model,
+            "messages": messages,
+            "sampling": sampling,
+            "stop": normalize_stops(self.stop_sequences),
+        }
+        output = self.output_config or OutputConfig()
+        params = drop_none(
+            think=None if self.thinking is None else self.thinking.type != "disabled",
+            reasoning_effort=str(output.effort) if output.effort else None,
+            json_schema=to_json_schema(output.format or self.output_format),
+            count_only=self.max_tokens == 0 or None,
+            report_prompt=self.stream or None,
+        )
+        return NodeRequest("chat", [chat | params | self._build_tool_params()])
+
+    def _build_tool_params(self) -> JsonObject:
+        tools = list[JsonObject]()
+        for tool in self.tools or ():
+            if isinstance(tool, Tool):
+                tools.append(build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict))
+            else:
+                warn_ignored("tool of type", tool.type)
+        return self.tool_choice.to_node_params(tools) if self.tool_choice else build_tool_params(tools, None)
 
     @property
     def includes_thinking(self) -> bool:
         """Whether the response includes thinking blocks. Clients expect them only if they enabled thinking."""
-        return self.thinking is not None and self.thinking.type != "disabled"
+        return self.thinking is not None and self.thinking.type != "disabled" and self.thinking.display != "omitted"
 
 
 def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
     """Build an Anthropic error body."""
     error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    return {"type": "error", "error": {"type": error_type, "message": format_error_message(error)}}
+    message = format_error_message(error)
+    # This API has no error codes, so clients recognize an overflow by these words.
+    if error.code == "context_overflow" and "prompt is too long" not in message:
+        message = f"prompt is too long: {message}"
+    return {"type": "error", "error": {"type": error_type, "message": message}}
 
 
 class MessageSerializer:
@@ -202,15 +242,29 @@ class MessageSerializer:
         self._block_index = -1
         self._open_block_type: str | None = None
         self._has_tool_calls = False
+        self._has_started = False
 
     def serialize_start(self) -> bytes:
-        """Encode the `message_start` event."""
-        placeholders = {"stop_reason": None, "stop_sequence": None, "usage": {"input_tokens": 0, "output_tokens": 0}}
-        return _encode_event("message_start", message={**self._common_fields, "content": [], **placeholders})
+        """Return no bytes: `message_start` waits for the prompt's token count."""
+        return b""
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
+        """Encode the prompt's token count or a content delta. Some engines report the count only in the result."""
+        if piece.event["type"] == "prompt":
+            return self._start_message(piece.event)
+        return self._start_message({}) + self._encode_content(piece.event)
+
+    def _start_message(self, counts: JsonObject) -> bytes:
+        """Encode the `message_start` event, unless it was already sent."""
+        if self._has_started:
+            return b""
+        self._has_started = True
+        usage = _format_usage({"prompt_tokens": 0, "cached_tokens": 0, **counts, "tokens": 0})
+        fields: JsonObject = {"content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
+        return _encode_event("message_start", message=self._common_fields | fields)
+
+    def _encode_content(self, output: JsonObject) -> bytes:
         """Encode a content delta, starting a new block for a tool call or when the content type changes."""
-        output = piece.event
         if output["type"] == "reasoning" and not self._includes_thinking:
             return b""
         start_events = (
@@ -234,9 +288,10 @@ class MessageSerializer:
         # Even an empty message needs one content block.
         start_events = self._start_block({"type": "chunk", "text": ""}) if self._block_index < 0 else b""
         return (
-            start_events
+            self._start_message(end.item["usage"])
+            + start_events
             + self._close_block()
-            + _encode_event("message_delta", delta=delta, usage=_format_usage(end.item))
+            + _encode_event("message_delta", delta=delta, usage=_format_usage(end.item["usage"]))
         )
 
     def serialize_done(self) -> bytes:
@@ -255,7 +310,7 @@ class MessageSerializer:
         ]
         blocks = [_format_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
         stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
-        return {**self._common_fields, "content": blocks, **stop_fields, "usage": _format_usage(end.item)}
+        return {**self._common_fields, "content": blocks, **stop_fields, "usage": _format_usage(end.item["usage"])}
 
     def _start_block(self, output: JsonObject) -> bytes:
         self._block_index += 1
@@ -268,6 +323,14 @@ class MessageSerializer:
     def _close_block(self) -> bytes:
         was_open, self._open_block_type = self._open_block_type, None
         return _encode_event("content_block_stop", index=self._block_index) if was_open else b""
+
+
+class TokenCountSerializer(MessageSerializer):
+    """Serializes the response of `POST /v1/messages/count_tokens`."""
+
+    def build_response(self, _pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
+        """Report the token count of the rendered prompt."""
+        return {"input_tokens": ends[0].item["usage"]["prompt_tokens"]}
 
 
 def _format_block(output: JsonObject) -> JsonObject:
@@ -297,9 +360,8 @@ def _encode_event(name: str, **fields: object) -> bytes:
     return encode_sse({"type": name, **fields}, name)
 
 
-def _format_usage(item: JsonObject) -> JsonObject:
+def _format_usage(counts: JsonObject) -> JsonObject:
     """Convert token usage to Anthropic's format, where `input_tokens` excludes cached tokens."""
-    counts = item["usage"]
     cached_tokens = counts["cached_tokens"]
     uncached_tokens = counts["prompt_tokens"] - cached_tokens
     return {

@@ -5,15 +5,19 @@ The names of the request models in this package are published as schema names in
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field
 
+from exo_serve.apis.content import Content, Fallback, choose_fallbacks, flatten_content, replace_unsupported
 from exo_serve.generation import ChoiceDelta, JsonObject, NodeRequest
 from exo_serve.validation import (
     MAX_CHOICES,
     SEED_LIMIT,
-    Count,
+    ByType,
+    GenerationRequest,
+    Limit,
+    OpaqueItem,
     Penalty,
     Probability,
     RequestModel,
@@ -22,7 +26,9 @@ from exo_serve.validation import (
     Temperature,
     build_sampling_params,
     drop_none,
+    field_error,
     normalize_stops,
+    warn_ignored,
 )
 
 ANY_OBJECT_SCHEMA = '{"type": "object"}'
@@ -31,7 +37,7 @@ ANY_OBJECT_SCHEMA = '{"type": "object"}'
 class NamedSchema(RequestModel):
     """A named JSON schema. It is always enforced, regardless of `strict`."""
 
-    name: str
+    name: str = ""
     schema_: dict[str, Any] | None = Field(default=None, alias="schema")
     description: str | None = None
     strict: bool | None = None
@@ -44,9 +50,16 @@ class TextFormat(RequestModel):
 
 
 class ObjectFormat(RequestModel):
-    """Response format for any JSON object."""
+    """Response format for any JSON object. llama.cpp clients may add a schema."""
 
     type: Literal["json_object"]
+    schema_: dict[str, Any] | None = Field(default=None, alias="schema")
+
+
+class SchemaText(NamedSchema):
+    """Response format with an inline schema, as in the Responses and Anthropic APIs."""
+
+    type: Literal["json_schema"]
 
 
 class SchemaFormat(RequestModel):
@@ -62,11 +75,14 @@ ResponseFormat = Annotated[TextFormat | ObjectFormat | SchemaFormat, Field(discr
 def to_json_schema(response_format: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> str | None:
     """Return the serialized JSON schema for a response format, or None if the output is unconstrained."""
     match response_format:
-        case ObjectFormat():
+        case ObjectFormat(schema_=None):
             return ANY_OBJECT_SCHEMA
         case SchemaFormat():
             return to_json_schema(response_format.json_schema)
-        case NamedSchema():
+        case NamedSchema(schema_=None) if response_format.model_extra:
+            # The schema is probably among the unknown fields, at the wrong nesting level.
+            raise field_error("schema", "field required in a json_schema format")
+        case NamedSchema() | ObjectFormat():
             return json.dumps(response_format.schema_ or {}, ensure_ascii=False)
         case _:
             return None
@@ -83,24 +99,24 @@ class StreamOptions(RequestModel):
     include_obfuscation: bool = False
 
 
-class SamplingRequest(RequestModel):
+class SamplingRequest(GenerationRequest):
     """Fields shared by chat completion and text completion requests. `user` is ignored."""
 
-    model: str
     stream: bool = False
     stream_options: StreamOptions | None = None
     n: int = Field(default=1, ge=1, le=MAX_CHOICES)
     temperature: Temperature | None = None
     top_p: Probability | None = None
-    top_k: int | None = Field(default=None, ge=0)
+    top_k: Limit = None
     min_p: float | None = Field(default=None, ge=0, le=1)
-    max_tokens: Count | None = None
-    seed: Seed | None = None
+    max_tokens: Limit = None
+    seed: Seed = None
     stop: Stops | None = None
     frequency_penalty: Penalty | None = None
     presence_penalty: Penalty | None = None
     repetition_penalty: float | None = Field(default=None, gt=0, le=10)
     logit_bias: dict[TokenId, LogitBias] | None = Field(default=None, max_length=1024)
+    response_format: ResponseFormat | None = None
     user: str | None = None
 
     def build_chat_requests(self, model: str | None, max_tokens: int | None, extra_params: JsonObject) -> NodeRequest:
@@ -114,85 +130,232 @@ class SamplingRequest(RequestModel):
             frequency_penalty=self.frequency_penalty,
             presence_penalty=self.presence_penalty,
             repetition_penalty=self.repetition_penalty,
-            max_tokens=max_tokens,
+            max_tokens=max_tokens or None,
         )
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
-        chat = {"model": model, "stop": normalize_stops(self.stop), **drop_none(logit_bias=biases), **extra_params}
+        constraints = drop_none(logit_bias=biases, json_schema=to_json_schema(self.response_format))
+        chat = {"model": model, "stop": normalize_stops(self.stop), **constraints, **extra_params}
         seeds = [None if self.seed is None else (self.seed + choice) % SEED_LIMIT for choice in range(self.n)]
         return NodeRequest("chat", [{**chat, "sampling": sampling | drop_none(seed=seed)} for seed in seeds])
 
 
 Schema = dict[str, Any]
 ToolChoiceMode = Literal["none", "auto", "required"]
-ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh"]
+ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh"] | str
+Arguments = str | dict[str, Any] | list[Any]
+_MAX_NAME_CHARS = 256
 
 
 class Function(RequestModel):
-    """A function that the model can call. Arguments are fitted to its schema where possible."""
+    """A function that the model can call. With `strict`, the arguments always match its schema."""
 
     name: str
     description: str | None = None
     parameters: Schema | None = None
     strict: bool | None = None
 
+    def to_node_tool(self) -> JsonObject:
+        """Convert this definition to the node's format."""
+        return build_tool(self.name, self.description, self.parameters, strict=self.strict)
+
+
+class Custom(RequestModel):
+    """A tool with free-form text input. Its grammar is shown to the model but not enforced."""
+
+    name: str
+    description: str = ""
+    format: dict[str, Any] = Field(default_factory=dict)
+
+    def to_node_tool(self) -> JsonObject:
+        """Convert this definition to a function with one string argument, `input`."""
+        description = self.description
+        match self.format:
+            case {"definition": str(grammar)} | {"grammar": {"definition": str(grammar)}}:
+                warn_ignored("the grammar, except as a prompt, of custom tool", self.name)
+                description += f"\nThe input must match this grammar:\n{grammar}"
+        schema = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+        return build_tool(self.name, description, schema)
+
+
+def extract_custom_input(arguments: str) -> str:
+    """Return the text input of a custom tool from the arguments that the model generated."""
+    text = json.loads(arguments).get("input")
+    return text if isinstance(text, str) else arguments
+
 
 class FunctionTool(RequestModel):
-    """A tool definition in the OpenAI and Ollama format."""
+    """A function tool, or a reference to one, in the OpenAI and Ollama format."""
 
     type: Literal["function"] = "function"
     function: Function
 
 
-class CalledFunction(RequestModel):
-    """The function name and JSON-encoded arguments of a tool call."""
+class CustomTool(RequestModel):
+    """A custom tool, or a reference to one, in the OpenAI format."""
 
-    name: str
-    arguments: str
+    type: Literal["custom"]
+    custom: Custom
+
+
+AnyTool = Annotated[FunctionTool | CustomTool | OpaqueItem, ByType()]
+
+
+class ToolSubset(RequestModel):
+    """The tools that the model may call."""
+
+    mode: ToolChoiceMode = "auto"
+    tools: list[AnyTool]
+
+
+class AllowedTools(RequestModel):
+    """A `tool_choice` that restricts the model to some of the tools."""
+
+    type: Literal["allowed_tools"]
+    allowed_tools: ToolSubset
+
+
+ToolChoice = ToolChoiceMode | Annotated[FunctionTool | CustomTool | AllowedTools | OpaqueItem, ByType()]
+
+
+def build_tool(
+    name: str, description: str | None, parameters: Schema | None, *, strict: bool | None = None
+) -> JsonObject:
+    """Build a tool definition in the node's format."""
+    return {"name": name, **drop_none(description=description, parameters=parameters, strict=strict or None)}
+
+
+def build_tool_params(tools: list[JsonObject], mode: str | None, allowed: Sequence[str] | None = None) -> JsonObject:
+    """Build the node's `tools` and `tool_choice`. Raises UsageError if a required call is impossible."""
+    enabled = [tool for tool in tools if allowed is None or tool["name"] in allowed]
+    if mode == "required" and not enabled:
+        raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
+    if mode == "required" and allowed and len(allowed) == 1 and allowed[0] not in get_args(ToolChoiceMode):
+        return {"tools": tools, "tool_choice": allowed[0]}
+    return drop_none(tools=enabled or None, tool_choice=mode)
+
+
+def convert_tool_params(tools: Iterable[AnyTool], choice: ToolChoice | None) -> JsonObject:
+    """Convert OpenAI or Ollama `tools` and `tool_choice` to the node's parameters."""
+    if choice is None or isinstance(choice, str):
+        return build_tool_params(_convert_tools(tools), choice)
+    subset = choice.allowed_tools if isinstance(choice, AllowedTools) else ToolSubset(mode="required", tools=[choice])
+    return build_tool_params(
+        _convert_tools(tools), subset.mode, [tool["name"] for tool in _convert_tools(subset.tools)]
+    )
+
+
+def _convert_tools(tools: Iterable[AnyTool]) -> list[JsonObject]:
+    converted = list[JsonObject]()
+    for tool in tools:
+        if isinstance(tool, OpaqueItem):
+            warn_ignored("tool of type", tool.type)
+        else:
+            converted.append((tool.function if isinstance(tool, FunctionTool) else tool.custom).to_node_tool())
+    return converted
+
+
+class CalledFunction(RequestModel):
+    """The name and arguments of a tool call. A custom tool has `input` instead of `arguments`."""
+
+    name: str = ""
+    arguments: Arguments = ""
+    input: str | None = None
+    index: int | None = None
 
 
 class Call(RequestModel):
     """A tool call made by the model."""
 
-    id: str
-    type: Literal["function"] = "function"
-    function: CalledFunction
+    id: str | int = ""
+    type: Literal["function", "custom"] | str = "function"
+    function: CalledFunction | None = None
+    custom: CalledFunction | None = None
 
 
-class ChosenFunction(RequestModel):
-    """The function named by `tool_choice`."""
+class Message(RequestModel):
+    """A message in the OpenAI or Ollama format, which clients often mix. Responses can be sent back unchanged."""
 
-    name: str
+    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
+    content: Content = ""
+    refusal: str = ""
+    images: list[Any] | None = None
+    reasoning_content: str | None = None
+    reasoning: Any = None
+    thinking: Any = None
+    tool_calls: list[Call] | None = None
+    function_call: CalledFunction | None = None
+    tool_call_id: str | int = ""
+    tool_name: str | None = None
+    name: str | None = None
+    # Accepted but ignored.
+    annotations: list[Any] | None = None
+    audio: Any = None
+
+    def to_text(self, fallback: Fallback) -> str:
+        """Return the content as text."""
+        images = [replace_unsupported("image", fallback) for _ in self.images or ()]
+        return "\n".join(filter(None, [*images, flatten_content(self.content, fallback), self.refusal]))
+
+    def to_node_calls(self, message_index: int) -> list[JsonObject]:
+        """Convert the tool calls, deriving missing IDs from their position."""
+        return [
+            build_tool_call(
+                str(call.id) or f"{message_index}.{call_index}",
+                function.name,
+                function.arguments if function.input is None else {"input": function.input},
+            )
+            for call_index, call in enumerate(self.tool_calls or [Call(function=self.function_call)])
+            if (function := call.function or call.custom)
+        ]
 
 
-class ChosenTool(RequestModel):
-    """A `tool_choice` that forces a call to a specific tool."""
-
-    type: Literal["function"]
-    function: ChosenFunction
+def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
+    """Convert messages to the node's format. A tool result without an ID answers the first matching open call."""
+    converted, open_calls = list[JsonObject](), dict[str, str]()
+    fallbacks = choose_fallbacks([message.role for message in messages])
+    for index, message in enumerate(messages):
+        text = message.to_text(fallbacks[index])
+        if message.role in {"tool", "function"}:
+            name = message.tool_name or message.name
+            matches = (call_id for call_id, called in open_calls.items() if not name or name == called)
+            result_id = str(message.tool_call_id) or next(matches, "")
+            open_calls.pop(result_id, None)
+            converted.append(build_tool_result(result_id, text))
+        else:
+            calls = message.to_node_calls(index)
+            open_calls |= {call["id"]: call["name"] for call in calls}
+            reasoning = message.reasoning_content or message.reasoning or message.thinking
+            converted.append(
+                build_message(message.role, text, reasoning if isinstance(reasoning, str) else None, calls)
+            )
+    return converted
 
 
 class TemplateWishes(RequestModel):
-    """Chat template arguments (`chat_template_kwargs`), as accepted by other inference servers."""
+    """Chat template variables (`chat_template_kwargs`), as accepted by other inference servers."""
 
     enable_thinking: bool | None = None
 
-
-def build_tool(name: str, description: str | None, parameters: Schema | None) -> JsonObject:
-    """Build a tool definition in the node's format."""
-    return {"name": name, **drop_none(description=description, parameters=parameters)}
+    def model_post_init(self, _context: object, /) -> None:
+        """Log nothing: unknown fields are passed to the template."""
 
 
-def convert_tools(tools: Iterable[FunctionTool] | None) -> list[JsonObject] | None:
-    """Convert tool definitions to the node's format. Return None if there are none."""
-    if not tools:
-        return None
-    return [build_tool(entry.function.name, entry.function.description, entry.function.parameters) for entry in tools]
+class Reasoning(RequestModel):
+    """Reasoning options. `summary` is ignored."""
+
+    effort: ReasoningEffort | None = None
+    summary: Literal["auto"] | str | None = None
 
 
-def build_tool_call(call_id: str, name: str, arguments: str | Mapping[str, Any]) -> JsonObject:
+def build_tool_call(call_id: str, name: str, arguments: Arguments) -> JsonObject:
     """Build a tool call in the node's format, with JSON-encoded arguments."""
     arguments_json = arguments if isinstance(arguments, str) else json.dumps(arguments)
-    return {"id": call_id, "name": name, "arguments": arguments_json or "{}"}
+    return {"id": _fit_name(call_id), "name": _fit_name(name), "arguments": arguments_json or "{}"}
+
+
+def _fit_name(name: str) -> str:
+    """Fit a replayed name or ID to the node's length limits. Some proxies append long signatures to IDs."""
+    return name[:_MAX_NAME_CHARS] or "unknown"
 
 
 def build_message(
@@ -204,7 +367,7 @@ def build_message(
 
 def build_tool_result(call_id: str, content: str) -> JsonObject:
     """Build a tool result message in the node's format."""
-    return {"role": "tool", "content": content, "call_id": call_id}
+    return {"role": "tool", "content": content, "call_id": _fit_name(call_id)}
 
 
 def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[JsonObject]:
@@ -212,13 +375,10 @@ def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[J
     return [piece.event for piece in pieces if piece.choice == choice and piece.event["type"] == "call"]
 
 
-def convert_tool_choice(choice: ToolChoiceMode | ChosenTool | None) -> str | None:
-    """Convert `tool_choice` to the node's format: a mode or a tool name."""
-    return choice.function.name if isinstance(choice, ChosenTool) else choice
-
-
-def resolve_thinking(effort: ReasoningEffort | None, template_kwargs: TemplateWishes | None = None) -> bool | None:
-    """Return whether to enable reasoning, or None for the model's default. `template_kwargs` overrides `effort`."""
-    if template_kwargs is not None:
-        return template_kwargs.enable_thinking
-    return None if effort is None else effort not in {"none", "minimal"}
+def build_template_params(effort: str | None, template_kwargs: Mapping[str, Any]) -> JsonObject:
+    """Build the node's reasoning and template parameters. A switch in `template_kwargs` overrides `effort`."""
+    variables = drop_none(**template_kwargs)
+    think = variables.pop("enable_thinking", variables.get("thinking"))
+    if not isinstance(think, bool):
+        think = effort not in {"none", "minimal"} if effort else None
+    return drop_none(think=think, reasoning_effort=effort or None, template_kwargs=variables or None)

@@ -10,29 +10,35 @@ from pydantic import Field, ValidationInfo, field_validator
 from exo_cli.api import ExoError
 from exo_serve.apis.chat_types import (
     ANY_OBJECT_SCHEMA,
-    FunctionTool,
-    build_message,
-    build_tool_call,
-    build_tool_result,
+    AnyTool,
+    Message,
+    ToolChoice,
+    build_template_params,
     collect_tool_calls,
-    convert_tools,
+    convert_messages,
+    convert_tool_params,
 )
 from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
 from exo_serve.streaming import format_error_message, join_delta_text, now_rfc3339
 from exo_serve.validation import (
-    Count,
+    RESEND_HISTORY,
+    GenerationRequest,
+    Integer,
+    Limit,
     Penalty,
     Probability,
     RequestModel,
     Seed,
     Stops,
     Temperature,
-    Zero,
     build_sampling_params,
     drop_none,
+    field_error,
     normalize_stops,
 )
 
+API_VERSION = "0.14.0"
+"""The Ollama release whose API is emulated. Clients compare it with their minimum version."""
 _NANOSECONDS_PER_SECOND = 1_000_000_000
 _WHOLE_CONTEXT = 1 << 30
 """A token count larger than any context length."""
@@ -43,85 +49,38 @@ class Options(RequestModel):
 
     temperature: Temperature | None = None
     top_p: Probability | None = None
-    top_k: int | None = Field(default=None, ge=0)
+    top_k: Limit = None
     min_p: float | None = Field(default=None, ge=0, le=1)
-    seed: Seed | None = None
-    num_predict: Count | Literal[-1, -2] | None = None
-    """Negative values mean no limit."""
+    seed: Seed = None
+    num_predict: Integer | Literal[-1, -2] | None = None
+    """Values below 1 mean no limit."""
+    max_tokens: Limit = None
     stop: Stops | None = None
-    repeat_penalty: float | None = Field(default=None, gt=0, le=10)
+    repeat_penalty: float | None = Field(default=None, ge=0, le=10)
     repeat_last_n: int | None = Field(default=None, ge=-1)
     """0 disables the repetition penalty; -1 applies it to the whole context."""
     presence_penalty: Penalty | None = None
     frequency_penalty: Penalty | None = None
-    # Unsupported: only the no-op value is accepted.
-    mirostat: Zero | None = None
+    # Ignored, as in Ollama.
+    mirostat: Any = None
     # Ignored: placement determines the hardware and the context length.
-    num_ctx: int | None = None
-    num_batch: int | None = None
-    num_gpu: int | None = None
-    num_thread: int | None = None
-    num_keep: int | None = None
-    use_mmap: bool | None = None
+    num_ctx: Any = None
+    num_batch: Any = None
+    num_gpu: Any = None
+    num_thread: Any = None
+    num_keep: Any = None
+    use_mmap: Any = None
 
 
-class CalledFunction(RequestModel):
-    """The function name and arguments of a tool call."""
-
-    name: str
-    arguments: dict[str, Any]
-    index: int | None = None
-
-
-class Call(RequestModel):
-    """A tool call made by the model."""
-
-    function: CalledFunction
-    id: str | None = None
-
-
-class Message(RequestModel):
-    """A message in the conversation."""
-
-    role: Literal["system", "user", "assistant", "tool"]
-    content: str | None = None
-    thinking: str | None = None
-    images: list[Any] | None = Field(default=None, max_length=0)
-    tool_calls: list[Call] | None = None
-    tool_name: str | None = None
-    tool_call_id: str | None = None
-
-
-def _convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
-    """Convert messages to the node's format.
-
-    Call IDs are optional in Ollama, so a tool result without one is paired with the first matching unanswered call.
-    """
-    converted, pending_calls = list[JsonObject](), list[JsonObject]()
-    for message_index, message in enumerate(messages):
-        if message.role == "tool":
-            matches = [tool_call for tool_call in pending_calls if message.tool_name in {None, tool_call["name"]}]
-            call_id = message.tool_call_id or (matches[0]["id"] if matches else "")
-            pending_calls = [tool_call for tool_call in pending_calls if tool_call["id"] != call_id]
-            converted.append(build_tool_result(call_id, message.content or ""))
-            continue
-        calls = [
-            build_tool_call(
-                tool_call.id or f"{message_index}.{call_index}", tool_call.function.name, tool_call.function.arguments
-            )
-            for call_index, tool_call in enumerate(message.tool_calls or ())
-        ]
-        pending_calls += calls
-        converted.append(build_message(message.role, message.content or "", message.thinking, calls))
-    return converted
-
-
-class _BaseRequest(RequestModel):
-    model: str
+class _BaseRequest(GenerationRequest):
     stream: bool = True
     options: Options | None = None
-    think: bool | Literal["low", "medium", "high"] | None = None
+    think: bool | Literal["low", "medium", "high"] | str | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
+    # Some clients send these outside `options`.
+    max_tokens: Limit = None
+    stop: Stops | None = None
+    system: str | None = None
     # Ignored: a model stays loaded for as long as it is placed.
     keep_alive: float | str | None = None
 
@@ -134,11 +93,11 @@ class _BaseRequest(RequestModel):
         self, model: str | None, messages: Sequence[JsonObject], **extra_params: object
     ) -> NodeRequest:
         options = self.options or Options()
-        limit, repeat_window = options.num_predict, options.repeat_last_n
+        limit, repeat_window = options.num_predict or options.max_tokens or self.max_tokens, options.repeat_last_n
         sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
             min_p=options.min_p,
-            repetition_penalty=None if repeat_window == 0 else options.repeat_penalty,
+            repetition_penalty=None if repeat_window == 0 else options.repeat_penalty or None,
             repetition_context=_WHOLE_CONTEXT if repeat_window == -1 else repeat_window or None,
             presence_penalty=options.presence_penalty,
             frequency_penalty=options.frequency_penalty,
@@ -147,32 +106,46 @@ class _BaseRequest(RequestModel):
         )
         schema = json.dumps(self.format, ensure_ascii=False) if isinstance(self.format, dict) else None
         schema = ANY_OBJECT_SCHEMA if self.format == "json" else schema
-        chat = {"model": model, "messages": list(messages), "sampling": sampling, "stop": normalize_stops(options.stop)}
-        think = None if self.think is None else bool(self.think)
-        return NodeRequest("chat", [chat | drop_none(think=think, json_schema=schema, **extra_params)])
+        system = [{"role": "system", "content": self.system}] if self.system else []
+        stops = normalize_stops(options.stop) + normalize_stops(self.stop)
+        chat = {"model": model, "messages": [*system, *messages], "sampling": sampling, "stop": stops}
+        reasoning = build_template_params(self.think, {}) if isinstance(self.think, str) else {"think": self.think}
+        return NodeRequest("chat", [chat | drop_none(json_schema=schema, **reasoning, **extra_params)])
 
 
 class ChatRequest(_BaseRequest):
     """Request body of `POST /api/chat`."""
 
-    messages: list[Message] = Field(min_length=1)
-    tools: list[FunctionTool] | None = None
+    messages: list[Message] = Field(default_factory=list)
+    tools: list[AnyTool] | None = None
+    tool_choice: ToolChoice | None = None
+
+    @property
+    def is_load(self) -> bool:
+        """Whether the request only loads the model."""
+        return not self.messages
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        return self._build_chat_request(model, _convert_messages(self.messages), tools=convert_tools(self.tools))
+        tool_params = convert_tool_params(self.tools or (), self.tool_choice)
+        return self._build_chat_request(model, convert_messages(self.messages), **tool_params)
 
 
 class GenerateRequest(_BaseRequest):
-    """Request body of `POST /api/generate`: a single-turn chat, or a text completion if `raw` is set."""
+    """Request body of `POST /api/generate`: a single-turn chat, or a completion if `raw` or `suffix` is set."""
 
     prompt: str = ""
-    """An empty prompt only loads the model."""
-    system: str | None = None
     raw: bool | None = None
-    suffix: Literal[""] | None = None
-    template: Literal[""] | None = None
-    images: list[Any] | None = Field(default=None, max_length=0)
+    suffix: Literal[""] | str = ""
+    # Unsupported: only empty values are accepted.
+    template: Literal[""] | str = ""
+    images: list[Any] | None = None
+    context: list[int] | None = None
+
+    @property
+    def is_load(self) -> bool:
+        """Whether the request only loads the model."""
+        return not (self.prompt or self.suffix or self.images)
 
     @field_validator("raw")
     @classmethod
@@ -183,9 +156,15 @@ class GenerateRequest(_BaseRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        system = [{"role": "system", "content": self.system}] if self.system else []
+        if self.context:
+            raise field_error("context", f"{RESEND_HISTORY} to /api/chat")
+        if self.template:
+            raise field_error("template", "not supported; render the prompt yourself and set raw")
+        if self.suffix and self.system:
+            raise field_error("suffix", "cannot be combined with system")
+        messages = convert_messages([Message(role="user", content=self.prompt, images=self.images)])
         return self._build_chat_request(
-            model, [*system, {"role": "user", "content": self.prompt}], raw=self.raw or None
+            model, messages, raw=bool(self.raw or self.suffix) or None, suffix=self.suffix or None
         )
 
 
@@ -280,9 +259,12 @@ def _format_stats(item: JsonObject) -> JsonObject:
     }
 
 
-def format_load_response(body: GenerateRequest) -> JsonObject:
-    """Build the response to an empty prompt, which only loads the model."""
-    return {"model": body.model, "created_at": now_rfc3339(), "response": "", "done": True, "done_reason": "load"}
+def format_load_response(body: ChatRequest | GenerateRequest) -> JsonObject:
+    """Build the response to a request that only loads the model."""
+    content: JsonObject = (
+        {"message": {"role": "assistant", "content": ""}} if isinstance(body, ChatRequest) else {"response": ""}
+    )
+    return {"model": body.model, "created_at": now_rfc3339(), **content, "done": True, "done_reason": "load"}
 
 
 _NEVER_EXPIRES = "2318-01-01T00:00:00Z"
@@ -310,23 +292,44 @@ class ShowRequest(RequestModel):
         return (self.model or self.name).removesuffix(":latest")
 
 
-def format_tag(name: str) -> JsonObject:
-    """Describe a placed model for `GET /api/tags`."""
+def format_tag(name: str, info: JsonObject) -> JsonObject:
+    """Describe a placed model for `GET /api/tags`. `info` is the node's `model_info`, or empty if unavailable."""
     digest = hashlib.sha256(name.encode()).hexdigest()  # clients display a prefix of the digest
-    return {"name": name, "model": name, "modified_at": now_rfc3339(), "size": 0, "digest": digest, "details": {}}
+    return {
+        "name": name,
+        "model": name,
+        "modified_at": now_rfc3339(),
+        "size": info.get("storage_bytes", 0),
+        "digest": digest,
+        "details": _format_details(info),
+    }
 
 
-def format_running_model(name: str, instance: JsonObject) -> JsonObject:
+def format_running_model(name: str, instance: JsonObject, info: JsonObject) -> JsonObject:
     """Describe a ready model for `GET /api/ps`."""
-    return {**format_tag(name), "context_length": instance["context_tokens"], "expires_at": _NEVER_EXPIRES}
+    return {**format_tag(name, info), "context_length": instance["context_tokens"], "expires_at": _NEVER_EXPIRES}
 
 
-def format_model_details(instance: JsonObject) -> JsonObject:
+def format_model_details(instance: JsonObject, info: JsonObject) -> JsonObject:
     """Describe a placed model for `POST /api/show`. Clients read `<architecture>.context_length`."""
     model_info = {"general.architecture": "exo", "exo.context_length": instance["context_tokens"]}
+    if info:
+        model_info["general.parameter_count"] = info["parameters"]
     return {
         "modified_at": now_rfc3339(),
-        "details": {},
+        "details": _format_details(info),
         "model_info": model_info,
-        "capabilities": ["completion", "tools"],
+        "capabilities": info.get("capabilities", ["completion", "tools"]),
+    }
+
+
+def _format_details(info: JsonObject) -> JsonObject:
+    if not info:
+        return {}
+    count, bits = info["parameters"], info["bits"] or 16
+    return {
+        "family": info["family"],
+        "families": [info["family"]],
+        "parameter_size": f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.0f}M",
+        "quantization_level": f"Q{bits}" if bits < 16 else f"F{bits}",
     }

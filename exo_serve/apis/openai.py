@@ -3,28 +3,25 @@
 import base64
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, cast
 
-from pydantic import BeforeValidator, Field, ValidationInfo, WithJsonSchema, field_validator
+from pydantic import BeforeValidator, Field, JsonValue, ValidationInfo, WithJsonSchema, field_validator
 
 from exo_cli.api import ExoError
 from exo_serve.apis.chat_types import (
-    Call,
-    ChosenTool,
-    FunctionTool,
+    AnyTool,
+    CustomTool,
+    Message,
+    Reasoning,
     ReasoningEffort,
-    ResponseFormat,
     SamplingRequest,
     TemplateWishes,
-    ToolChoiceMode,
-    build_message,
-    build_tool_call,
-    build_tool_result,
+    ToolChoice,
+    build_template_params,
     collect_tool_calls,
-    convert_tool_choice,
-    convert_tools,
-    resolve_thinking,
-    to_json_schema,
+    convert_messages,
+    convert_tool_params,
+    extract_custom_input,
 )
 from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
 from exo_serve.streaming import (
@@ -36,8 +33,16 @@ from exo_serve.streaming import (
     join_delta_text,
     now_seconds,
 )
-from exo_serve.validation import AlwaysFalse, Content, Count, RequestModel, Seed, drop_none, flatten_content
+from exo_serve.validation import (
+    GenerationRequest,
+    Limit,
+    Seed,
+    drop_none,
+    field_error,
+)
 
+Flag = Annotated[bool, WithJsonSchema({"type": "boolean", "enum": [False, True]})]
+"""A boolean that the OpenAPI document of 0.1.0 published as an enum."""
 DONE = b"data: [DONE]\n\n"
 _ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
 # Maps our error codes to those that OpenAI clients check for.
@@ -49,52 +54,26 @@ _ERROR_CODES = {
 }
 
 
-class Message(RequestModel):
-    """A message in the conversation. Response messages can be sent back unchanged."""
-
-    role: Literal["system", "developer", "user", "assistant", "tool"]
-    content: Content | None = None
-    name: str | None = None
-    refusal: None = None
-    reasoning_content: str | None = None
-    tool_calls: list[Call] | None = None
-    tool_call_id: str | None = None
-    # The OpenAI client includes these fields in every message.
-    annotations: Annotated[list[Any], Field(max_length=0)] | None = None
-    audio: None = None
-    function_call: None = None
-
-    @property
-    def node_message(self) -> JsonObject:
-        """This message in the node's format."""
-        if self.role == "tool":
-            return build_tool_result(self.tool_call_id or "", flatten_content(self.content))
-        calls = [
-            build_tool_call(tool_call.id, tool_call.function.name, tool_call.function.arguments)
-            for tool_call in self.tool_calls or ()
-        ]
-        return build_message(self.role, flatten_content(self.content), self.reasoning_content, calls)
-
-
 class ChatRequest(SamplingRequest):
     """Request body of `POST /v1/chat/completions`. OpenAI's bookkeeping fields are ignored."""
 
     messages: list[Message] = Field(min_length=1)
-    max_completion_tokens: Count | None = None
+    max_completion_tokens: Limit = None
     logprobs: bool | None = None
     top_logprobs: int | None = Field(default=None, ge=0, le=20)
-    response_format: ResponseFormat | None = None
-    tools: list[FunctionTool] | None = None
-    tool_choice: ToolChoiceMode | ChosenTool | None = None
+    tools: list[AnyTool] | None = None
+    tool_choice: ToolChoice | None = None
     parallel_tool_calls: bool | None = None
     reasoning_effort: ReasoningEffort | None = None
+    reasoning: Reasoning | bool | str | None = None
+    add_generation_prompt: bool | None = None
     chat_template_kwargs: TemplateWishes | None = None
     # Unsupported: only the no-op value is accepted.
     modalities: list[Literal["text"]] | None = None
     # Accepted but ignored.
-    metadata: dict[str, str] | None = None
-    store: AlwaysFalse | None = None
-    service_tier: Literal["auto", "default"] | None = None
+    metadata: dict[str, JsonValue] | None = None
+    store: Flag | None = None
+    service_tier: Literal["auto", "default"] | str | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
 
@@ -107,18 +86,20 @@ class ChatRequest(SamplingRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to one `chat` RPC request per choice."""
+        max_tokens = self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens
+        if max_tokens == 0:
+            raise field_error("max_tokens", "should be greater than or equal to 1")
         params = drop_none(
+            messages=convert_messages(self.messages),
             top_logprobs=(self.top_logprobs or 0) if self.logprobs else None,
-            json_schema=to_json_schema(self.response_format),
-            tools=convert_tools(self.tools),
-            tool_choice=convert_tool_choice(self.tool_choice),
             several_calls=self.parallel_tool_calls,
-            think=resolve_thinking(self.reasoning_effort, self.chat_template_kwargs),
         )
-        messages = [message.node_message for message in self.messages]
-        return self.build_chat_requests(
-            model, self.max_completion_tokens or self.max_tokens, {"messages": messages, **params}
+        params |= convert_tool_params(self.tools or (), self.tool_choice)
+        params |= build_template_params(
+            self.reasoning_effort or (self.reasoning.effort if isinstance(self.reasoning, Reasoning) else None),
+            {"add_generation_prompt": self.add_generation_prompt, **dict(self.chat_template_kwargs or {})},
         )
+        return self.build_chat_requests(model, max_tokens, params)
 
 
 def format_openai_error(status: int, error: ExoError) -> JsonObject:
@@ -151,7 +132,8 @@ class ChatSerializer:
         self._common_fields = {"id": generation_id, "created": now_seconds(), "model": body.model}
         self._includes_usage = body.stream_options is not None and body.stream_options.include_usage
         self._n_choices = body.n
-        self._usage = list[JsonObject]()
+        self._results = list[ChoiceResult]()
+        self._custom_tools = {tool.custom.name for tool in body.tools or () if isinstance(tool, CustomTool)}
         self._n_calls = Counter[int]()
 
     def serialize_start(self) -> bytes:
@@ -166,7 +148,9 @@ class ChatSerializer:
             case "call":
                 call_index = self._n_calls[piece.choice]
                 self._n_calls[piece.choice] += 1
-                delta: JsonObject = {"tool_calls": [{"index": call_index, **_format_tool_call(piece.event)}]}
+                delta: JsonObject = {
+                    "tool_calls": [{"index": call_index, **_format_tool_call(piece.event, self._custom_tools)}]
+                }
             case "reasoning":
                 delta = {"reasoning_content": piece.event["text"]}
             case _:
@@ -175,14 +159,18 @@ class ChatSerializer:
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Record a choice's token usage and encode its finish reason."""
-        self._usage.append(end.item["usage"])
+        self._results.append(end)
         return self._encode_chunk(end.choice, {}, _finish_reason(end, self._n_calls[end.choice]))
 
     def serialize_done(self) -> bytes:
         """Encode the usage chunk, if requested, followed by `[DONE]`."""
         if not self._includes_usage:
             return DONE
-        counts = {"object": "chat.completion.chunk", "choices": [], "usage": aggregate_usage(self._usage)}
+        counts = {
+            "object": "chat.completion.chunk",
+            "choices": [],
+            "usage": aggregate_usage(self._results, self._n_choices),
+        }
         return encode_sse({**self._common_fields, **counts}) + DONE
 
     def serialize_error(self, error: ExoError) -> bytes:
@@ -194,13 +182,13 @@ class ChatSerializer:
         choices = [
             {
                 "index": end.choice,
-                "message": _format_message(pieces, end.choice),
+                "message": _format_message(pieces, end.choice, self._custom_tools),
                 "logprobs": _format_chat_logprobs(collect_logprobs(pieces, end.choice)),
                 "finish_reason": _finish_reason(end, len(collect_tool_calls(pieces, end.choice))),
             }
             for end in sorted(ends, key=lambda end: end.choice)
         ]
-        counts = aggregate_usage([end.item["usage"] for end in ends])
+        counts = aggregate_usage(ends, self._n_choices)
         return {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": counts}
 
     def _encode_chunk(
@@ -221,17 +209,20 @@ def collect_logprobs(pieces: Sequence[ChoiceDelta], choice: int) -> list[JsonObj
     return [entry for piece in pieces if piece.choice == choice for entry in piece.event.get("logprobs", ())]
 
 
-def _format_message(pieces: Sequence[ChoiceDelta], choice: int) -> JsonObject:
+def _format_message(pieces: Sequence[ChoiceDelta], choice: int, custom_tools: set[str]) -> JsonObject:
     text, calls = (
         join_delta_text(pieces, choice),
-        [_format_tool_call(tool_call) for tool_call in collect_tool_calls(pieces, choice)],
+        [_format_tool_call(tool_call, custom_tools) for tool_call in collect_tool_calls(pieces, choice)],
     )
     reasoning = join_delta_text(pieces, choice, "reasoning")
     message = {"role": "assistant", "content": text or None if calls else text, "refusal": None}
     return message | drop_none(reasoning_content=reasoning or None, tool_calls=calls or None)
 
 
-def _format_tool_call(event: JsonObject) -> JsonObject:
+def _format_tool_call(event: JsonObject, custom_tools: set[str]) -> JsonObject:
+    if event["name"] in custom_tools:
+        custom = {"name": event["name"], "input": extract_custom_input(event["arguments"])}
+        return {"id": event["id"], "type": "custom", "custom": custom}
     return {
         "id": event["id"],
         "type": "function",
@@ -245,11 +236,14 @@ def _finish_reason(end: ChoiceResult, n_calls: int) -> str:
     return "tool_calls" if n_calls and reason == "stop" else reason
 
 
-def aggregate_usage(counts: Sequence[JsonObject]) -> JsonObject:
-    """Sum token usage over all choices. The shared prompt counts once, with the lowest cached token count."""
-    prompt_tokens = max((entry["prompt_tokens"] for entry in counts), default=0)
-    cached_tokens = min((entry["cached_tokens"] for entry in counts), default=0)
-    tokens = sum(entry["tokens"] for entry in counts)
+def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) -> JsonObject:
+    """Sum token usage over all choices. Each prompt counts once, with its lowest cached token count."""
+    by_prompt = dict[int, list[JsonObject]]()
+    for result in results:
+        by_prompt.setdefault(result.choice // choices_per_prompt, []).append(result.item["usage"])
+    prompt_tokens = sum(max(usage["prompt_tokens"] for usage in group) for group in by_prompt.values())
+    cached_tokens = sum(min(usage["cached_tokens"] for usage in group) for group in by_prompt.values())
+    tokens = sum(result.item["usage"]["tokens"] for result in results)
     totals = {"prompt_tokens": prompt_tokens, "completion_tokens": tokens, "total_tokens": prompt_tokens + tokens}
     return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
@@ -262,26 +256,54 @@ def format_model_entry(name: str) -> JsonObject:
 
 DEFAULT_COMPLETION_TOKENS = 16
 """OpenAI's default `max_tokens`. A raw completion may never emit a stop token."""
-Prompt = Annotated[str, Field(min_length=1)]
+MAX_COMPLETIONS = 2048
+TokenIds = Annotated[list[Annotated[int, Field(ge=0)]], Field(min_length=1)]
 
 
 class CompletionRequest(SamplingRequest):
     """Request body of `POST /v1/completions`. The prompt bypasses the chat template."""
 
-    prompt: Prompt | Annotated[list[Prompt], Field(min_length=1, max_length=1)]
+    prompt: str | Annotated[list[str | TokenIds], Field(min_length=1)] | TokenIds
     logprobs: int | None = Field(default=None, ge=0, le=20)
-    # Unsupported: only the no-op values are accepted.
-    echo: AlwaysFalse | None = None
-    best_of: Literal[1] | None = None
-    suffix: Literal[""] | None = None
+    echo: Flag = False
+    best_of: Literal[1] | int = 1
+    suffix: Literal[""] | str = ""
+
+    @property
+    def prompts(self) -> list[str | list[int]]:
+        """Each prompt, as text or token IDs."""
+        is_single = isinstance(self.prompt, str) or isinstance(self.prompt[0], int)
+        return cast("list[str | list[int]]", [self.prompt] if is_single else self.prompt)
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to one raw `chat` RPC request per choice."""
-        text = self.prompt if isinstance(self.prompt, str) else self.prompt[0]
-        params = {"messages": [{"role": "user", "content": text}], "raw": True}
-        return self.build_chat_requests(
-            model, self.max_tokens or DEFAULT_COMPLETION_TOKENS, params | drop_none(top_logprobs=self.logprobs)
-        )
+        """Convert this request to `n` raw `chat` RPC requests per prompt."""
+        self._check_supported()
+        max_tokens = DEFAULT_COMPLETION_TOKENS if self.max_tokens is None else self.max_tokens
+        choices = list[Mapping[str, object]]()
+        for prompt in self.prompts:
+            text, token_ids = (prompt, None) if isinstance(prompt, str) else ("", prompt)
+            params = drop_none(
+                messages=[{"role": "user", "content": text}],
+                raw=True,
+                prompt_token_ids=token_ids,
+                suffix=self.suffix or None,
+                top_logprobs=self.logprobs,
+                count_only=max_tokens == 0 or None,
+            )
+            choices += self.build_chat_requests(model, max_tokens, params).choices
+        return NodeRequest("chat", choices)
+
+    def _check_supported(self) -> None:
+        if len(self.prompts) * self.n > MAX_COMPLETIONS:
+            raise field_error("prompt", f"at most {MAX_COMPLETIONS} completions per request")
+        if not self.suffix and not all(self.prompts):
+            raise field_error("prompt", "should not be empty")
+        if self.best_of > self.n:
+            raise field_error("best_of", "values above n are not supported")
+        if self.echo and self.logprobs is not None:
+            raise field_error("echo", "logprobs of the prompt are not supported")
+        if (self.echo or self.suffix) and not all(isinstance(prompt, str) for prompt in self.prompts):
+            raise field_error("echo" if self.echo else "suffix", "requires a text prompt")
 
 
 class CompletionSerializer:
@@ -300,13 +322,17 @@ class CompletionSerializer:
             "model": body.model,
         }
         self._includes_usage = body.stream_options is not None and body.stream_options.include_usage
-        self._usage = list[JsonObject]()
+        self._results = list[ChoiceResult]()
+        self._n_choices = body.n
+        self._echoes = [str(prompt) if body.echo else "" for prompt in body.prompts for _ in range(body.n)]
         self._text_lengths = Counter[int]()
         """Characters sent so far, by choice."""
 
     def serialize_start(self) -> bytes:
-        """Return no bytes: completion streams have no opening event."""
-        return b""
+        """Encode the echoed prompts, if requested."""
+        return b"".join(
+            self._encode_chunk(choice, text, None, None) for choice, text in enumerate(self._echoes) if text
+        )
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a text delta with its logprobs."""
@@ -318,13 +344,13 @@ class CompletionSerializer:
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Record a choice's token usage and encode its finish reason."""
-        self._usage.append(end.item["usage"])
+        self._results.append(end)
         return self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
     def serialize_done(self) -> bytes:
         """Encode the usage chunk, if requested, followed by `[DONE]`."""
         counts = (
-            encode_sse({**self._common_fields, "choices": [], "usage": aggregate_usage(self._usage)})
+            encode_sse({**self._common_fields, "choices": [], "usage": aggregate_usage(self._results, self._n_choices)})
             if self._includes_usage
             else b""
         )
@@ -336,11 +362,14 @@ class CompletionSerializer:
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
+        deltas = {end.choice: list[ChoiceDelta]() for end in ends}
+        for piece in pieces:
+            deltas[piece.choice].append(piece)
         choices = [
             _format_completion_choice(
                 end.choice,
-                join_delta_text(pieces, end.choice),
-                _format_completion_logprobs(collect_logprobs(pieces, end.choice)),
+                self._echoes[end.choice] + join_delta_text(deltas[end.choice], end.choice),
+                _format_completion_logprobs(collect_logprobs(deltas[end.choice], end.choice)),
                 end.item["finish_reason"],
             )
             for end in sorted(ends, key=lambda end: end.choice)
@@ -348,7 +377,7 @@ class CompletionSerializer:
         return {
             **self._common_fields,
             "choices": choices,
-            "usage": aggregate_usage([end.item["usage"] for end in ends]),
+            "usage": aggregate_usage(ends, self._n_choices),
         }
 
     def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:
@@ -381,16 +410,15 @@ def _top_logprobs_by_token(sampled: Mapping[str, Sequence[JsonObject]]) -> JsonO
     return {candidate["token"]: candidate["logprob"] for candidate in sampled["top_logprobs"]}
 
 
-class ImageRequest(RequestModel):
+class ImageRequest(GenerationRequest):
     """Request body of `POST /v1/images/generations`. The node validates `size` against its engine."""
 
     event_name: ClassVar[str] = "image_generation"
 
-    model: str
     prompt: str = Field(min_length=1, max_length=32_000)
     n: int = Field(default=1, ge=1, le=10)
     size: str | None = None
-    seed: Seed | None = None
+    seed: Seed = None
     stream: bool = False
     # Unsupported: only the no-op values are accepted.
     response_format: Literal["b64_json"] | None = None

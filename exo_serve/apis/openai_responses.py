@@ -6,23 +6,27 @@ Responses are not stored, so each request must include the whole conversation.
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, JsonValue
 
 from exo_cli.api import ExoError
 from exo_serve.apis.chat_types import (
+    Arguments,
+    Custom,
     Function,
-    NamedSchema,
     ObjectFormat,
-    ReasoningEffort,
+    Reasoning,
+    SchemaText,
     TextFormat,
     ToolChoiceMode,
     build_message,
-    build_tool,
+    build_template_params,
     build_tool_call,
+    build_tool_params,
     build_tool_result,
-    resolve_thinking,
+    extract_custom_input,
     to_json_schema,
 )
+from exo_serve.apis.content import Content, Fallback, choose_fallbacks, flatten_content
 from exo_serve.apis.openai import format_openai_error
 from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
 from exo_serve.streaming import (
@@ -34,92 +38,136 @@ from exo_serve.streaming import (
     now_seconds,
 )
 from exo_serve.validation import (
-    Count,
+    RESEND_HISTORY,
+    ByType,
+    GenerationRequest,
+    Limit,
+    OpaqueItem,
     Probability,
     RequestModel,
+    Seed,
+    Stops,
     Temperature,
-    TextPart,
     build_sampling_params,
     drop_none,
-    flatten_content,
+    field_error,
+    normalize_stops,
+    warn_ignored,
 )
 
 
-class Part(TextPart):
-    """A text content part. Annotations and logprobs are ignored."""
+class Tool(Function):
+    """A function that the model can call."""
 
-    annotations: list[Any] | None = None
-    logprobs: list[Any] | None = None
+    type: Literal["function"]
 
 
-class Turn(RequestModel):
+class FreeformTool(Custom):
+    """A custom tool, which takes text instead of JSON."""
+
+    type: Literal["custom"]
+
+
+class Namespace(RequestModel):
+    """A named group of tools."""
+
+    type: Literal["namespace"]
+    name: str
+    description: str = ""
+    tools: list[Annotated[Tool | FreeformTool | OpaqueItem, ByType()]]
+
+
+AnyTool = Annotated[Tool | FreeformTool | Namespace | OpaqueItem, ByType()]
+
+
+def _qualify(namespace: str | None, name: str) -> str:
+    """Return the name that the model sees for a tool. Chat templates have no namespaces."""
+    return f"{namespace.removesuffix('__')}__{name}" if namespace else name
+
+
+class _Item(RequestModel):
+    id: str | int | None = None
+    status: str | None = None
+
+
+class Turn(_Item):
     """A message input item. Output messages can be sent back unchanged."""
 
     type: Literal["message"] = "message"
     role: Literal["system", "developer", "user", "assistant"]
-    content: str | list[Part]
-    id: str | None = None
-    status: str | None = None
+    content: Content = ""
 
 
-class CallTurn(RequestModel):
-    """An input item with a tool call made by the model."""
+class CallTurn(_Item):
+    """An input item with a tool call made by the model. A custom tool has `input` instead of `arguments`."""
 
-    type: Literal["function_call"]
-    call_id: str
+    type: Literal["function_call", "custom_tool_call"]
+    call_id: str = ""
     name: str
-    arguments: str
-    id: str | None = None
-    status: str | None = None
+    namespace: str | None = None
+    arguments: Arguments = ""
+    input: str = ""
 
 
-class ResultTurn(RequestModel):
+class ResultTurn(_Item):
     """An input item with a tool result."""
 
-    type: Literal["function_call_output"]
-    call_id: str
-    output: str | list[Part]
-    id: str | None = None
-    status: str | None = None
+    type: Literal["function_call_output", "custom_tool_call_output"]
+    call_id: str = ""
+    output: Content = ""
 
 
 class ReasoningPart(RequestModel):
     """Reasoning text or a summary of it."""
 
-    type: Literal["reasoning_text", "summary_text"]
-    text: str
+    type: Literal["reasoning_text", "summary_text"] | str
+    text: str = ""
 
 
-class ReasoningTurn(RequestModel):
+class ReasoningTurn(_Item):
     """An input item with the model's reasoning for the items that follow it."""
 
     type: Literal["reasoning"]
-    id: str | None = None
     summary: list[ReasoningPart] | None = None
     content: list[ReasoningPart] | None = None
-    encrypted_content: None = None
-    status: str | None = None
+    encrypted_content: Any = None
 
 
-InputItem = Turn | CallTurn | ResultTurn | ReasoningTurn
+class ToolsTurn(_Item):
+    """An input item that makes more tools available."""
+
+    type: Literal["additional_tools", "tool_search_output"]
+    tools: list[AnyTool]
+
+
+InputItem = Annotated[Turn | CallTurn | ResultTurn | ReasoningTurn | ToolsTurn | OpaqueItem, ByType()]
+
+
+def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
+    """Convert an input item to a node message. Return None if it has nothing that the model can read."""
+    match item:
+        case Turn():
+            return build_message(item.role, flatten_content(item.content, fallback))
+        case ResultTurn():
+            return build_tool_result(item.call_id, flatten_content(item.output))
+        case CallTurn():
+            arguments = item.arguments if item.type == "function_call" else {"input": item.input}
+            call = build_tool_call(item.call_id, _qualify(item.namespace, item.name), arguments)
+            return build_message("assistant", "", None, [call])
+        case ReasoningTurn() if item.content:
+            return build_message("assistant", "", "\n".join(part.text for part in item.content))
+        case OpaqueItem(type="item_reference"):
+            raise field_error("input", f"cannot resolve an item_reference: {RESEND_HISTORY}")
+        case OpaqueItem():
+            warn_ignored("input item of type", item.type)
+    return None
 
 
 def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
     """Convert input items to node messages, merging consecutive assistant reasoning, text and tool calls."""
     messages = list[JsonObject]()
-    for item in items:
-        match item:
-            case ResultTurn():
-                messages.append(build_tool_result(item.call_id, flatten_content(item.output)))
-                continue
-            case CallTurn():
-                message = build_message(
-                    "assistant", "", None, [build_tool_call(item.call_id, item.name, item.arguments)]
-                )
-            case ReasoningTurn():
-                message = build_message("assistant", "", "".join(part.text for part in item.content or ()))
-            case _:
-                message = build_message(item.role, flatten_content(item.content))
+    fallbacks = choose_fallbacks([item.role if isinstance(item, Turn) else "" for item in items])
+    for message in filter(None, map(_convert_item, items, fallbacks)):
         previous = messages[-1] if messages else message
         if (
             message["role"] == previous["role"] == "assistant"
@@ -134,84 +182,103 @@ def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
     return messages
 
 
-class SchemaText(NamedSchema):
-    """Response format for JSON that matches a schema."""
-
-    type: Literal["json_schema"]
-
-
 class TextOptions(RequestModel):
     """Options for the text output."""
 
     format: Annotated[TextFormat | ObjectFormat | SchemaText, Field(discriminator="type")] | None = None
-    verbosity: Literal["medium"] | None = None
-
-
-class Tool(Function):
-    """A function that the model can call."""
-
-    type: Literal["function"]
+    verbosity: Literal["low", "medium", "high"] | str | None = None
 
 
 class ChosenTool(RequestModel):
-    """A `tool_choice` that forces a call to a specific tool."""
+    """A reference to a tool. As `tool_choice`, it forces a call."""
 
-    type: Literal["function"]
-    name: str
-
-
-class Reasoning(RequestModel):
-    """Reasoning options. `effort` only enables or disables reasoning."""
-
-    effort: ReasoningEffort | None = None
-    summary: Literal["auto"] | None = None
+    type: Literal["function", "custom"] | str
+    name: str = ""
+    namespace: str | None = None
 
 
-class ResponseRequest(RequestModel):
+class ChosenTools(RequestModel):
+    """A `tool_choice` that restricts the model to some of the tools."""
+
+    type: Literal["allowed_tools"]
+    mode: ToolChoiceMode = "auto"
+    tools: list[ChosenTool]
+
+
+class ResponseRequest(GenerationRequest):
     """Request body of `POST /v1/responses`."""
 
-    model: str
     input: str | list[InputItem] = Field(min_length=1)
     instructions: str | None = None
-    max_output_tokens: Count | None = None
+    max_output_tokens: Limit = None
+    stop: Stops | None = None
+    seed: Seed = None
+    top_k: Limit = None
     temperature: Temperature | None = None
     top_p: Probability | None = None
     stream: bool = False
-    tools: list[Tool] | None = None
-    tool_choice: ToolChoiceMode | ChosenTool | None = None
+    tools: list[AnyTool] | None = None
+    tool_choice: ToolChoiceMode | Annotated[ChosenTools | ChosenTool, ByType()] | None = None
     parallel_tool_calls: bool | None = None
     reasoning: Reasoning | None = None
     text: TextOptions | None = None
-    # Unsupported: only the no-op values are accepted.
-    truncation: Literal["disabled"] | None = None
-    include: list[Any] | None = Field(default=None, max_length=0)
+    chat_template_kwargs: dict[str, Any] | None = None
     # Accepted but ignored.
+    truncation: Literal["auto", "disabled"] | None = None
+    include: list[Any] | None = None
     store: bool | None = None
-    metadata: dict[str, str] | None = None
+    metadata: dict[str, JsonValue] | None = None
     user: str | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
+        if self.max_output_tokens == 0:
+            raise field_error("max_output_tokens", "should be greater than or equal to 1")
         items: Sequence[InputItem] = (
             [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
         )
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
         messages = system + _convert_input(items)
-        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(max_tokens=self.max_output_tokens)
+        if not messages:
+            raise field_error("input", "contains no messages")
+        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
+            max_tokens=self.max_output_tokens, seed=self.seed, top_k=self.top_k
+        )
+        # This API has no prefill: a final assistant message is a finished turn.
+        variables = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
         params = drop_none(
-            tools=[
-                build_tool(definition.name, definition.description, definition.parameters)
-                for definition in self.tools or ()
-            ]
-            or None,
-            tool_choice=self.tool_choice.name if isinstance(self.tool_choice, ChosenTool) else self.tool_choice,
+            stop=normalize_stops(self.stop),
             several_calls=self.parallel_tool_calls,
-            think=resolve_thinking(self.reasoning.effort) if self.reasoning else None,
             json_schema=to_json_schema(self.text.format if self.text else None),
         )
-        return NodeRequest("chat", [{"model": model, "messages": messages, "sampling": sampling, "stop": [], **params}])
+        params |= self._build_tool_params()
+        params |= build_template_params(
+            self.reasoning.effort if self.reasoning else None, variables | (self.chat_template_kwargs or {})
+        )
+        return NodeRequest("chat", [{"model": model, "messages": messages, "sampling": sampling, **params}])
+
+    def flatten_tools(self) -> dict[str, tuple[str | None, Tool | FreeformTool]]:
+        """Map each qualified tool name to its namespace and definition, skipping hosted tools."""
+        added = [tool for item in self.input if isinstance(item, ToolsTurn) for tool in item.tools]
+        tools = dict[str, tuple[str | None, Tool | FreeformTool]]()
+        for entry in (self.tools or []) + added:
+            namespace = entry.name if isinstance(entry, Namespace) else None
+            for tool in entry.tools if isinstance(entry, Namespace) else [entry]:
+                if isinstance(tool, OpaqueItem):
+                    warn_ignored("tool of type", tool.type)
+                else:
+                    tools[_qualify(namespace, tool.name)] = namespace, tool
+        return tools
+
+    def _build_tool_params(self) -> JsonObject:
+        tools = [tool.to_node_tool() | {"name": name} for name, (_, tool) in self.flatten_tools().items()]
+        choice = self.tool_choice
+        if choice is None or isinstance(choice, str):
+            return build_tool_params(tools, choice)
+        mode, chosen = (choice.mode, choice.tools) if isinstance(choice, ChosenTools) else ("required", [choice])
+        return build_tool_params(tools, mode, [_qualify(tool.namespace, tool.name) for tool in chosen])
 
 
 _EMPTY_TEXT: JsonObject = {"type": "chunk", "text": ""}
@@ -238,11 +305,17 @@ class ResponsesApiSerializer:
             "temperature": body.temperature,
             "top_p": body.top_p,
             "parallel_tool_calls": body.parallel_tool_calls is not False,
-            "tool_choice": body.model_dump(include={"tool_choice"})["tool_choice"] or "auto",
-            "tools": [{"strict": False, **definition.model_dump(exclude_none=True)} for definition in body.tools or ()],
+            "tool_choice": body.model_dump(include={"tool_choice"}, exclude_none=True).get("tool_choice", "auto"),
+            "tools": [
+                ({"strict": False} if isinstance(tool, Tool) else {}) | tool.model_dump(exclude_unset=True)
+                for tool in body.tools or ()
+                if not isinstance(tool, OpaqueItem)
+            ],
+            "store": False,
             "error": None,
             "incomplete_details": None,
         }
+        self._tools = body.flatten_tools()
         self._output = list[JsonObject]()
         self._open_block: JsonObject | None = None
         self._text_deltas = list[str]()
@@ -279,9 +352,11 @@ class ResponsesApiSerializer:
         return b""
 
     def serialize_error(self, error: ExoError) -> bytes:
-        """Encode an `error` event, which ends the stream."""
+        """End the stream with `response.failed`, which Codex reads, and `error`, which the SDKs read."""
         details = format_openai_error(get_http_status(error), error)["error"]
-        return self._encode_event("error", **{name: details[name] for name in ("code", "message", "param")})
+        response = {**self._response, "status": "failed", "error": details, "output": self._output, "usage": None}
+        failed = self._encode_event("response.failed", response=response)
+        return failed + self._encode_event("error", **{name: details[name] for name in ("code", "message", "param")})
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
@@ -324,13 +399,13 @@ class ResponsesApiSerializer:
         """Encode all events of a function call item at once, because the node sends only complete calls."""
         item = self._format_item(len(self._output), block, "completed")
         location = {"item_id": item["id"], "output_index": len(self._output)}
-        empty_item = {**item, "arguments": "", "status": "in_progress"}
+        field = "arguments" if item["type"] == "function_call" else "input"
+        event = f"response.{item['type']}_{field}"
+        empty_item = {**item, field: "", "status": "in_progress"}
         return (
             self._encode_event("response.output_item.added", output_index=len(self._output), item=empty_item)
-            + self._encode_event("response.function_call_arguments.delta", **location, delta=block["arguments"])
-            + self._encode_event(
-                "response.function_call_arguments.done", **location, name=block["name"], arguments=block["arguments"]
-            )
+            + self._encode_event(f"{event}.delta", **location, delta=item[field])
+            + self._encode_event(f"{event}.done", **location, name=item["name"], **{field: item[field]})
             + self._finish_item(item)
         )
 
@@ -353,8 +428,13 @@ class ResponsesApiSerializer:
         id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{index}" if index else "")
         match block["type"]:
             case "call":
-                call = {"call_id": block["id"], "name": block["name"], "arguments": block["arguments"]}
-                return {"id": f"fc_{id_suffix}", "type": "function_call", "status": status, **call}
+                namespace, tool = self._tools.get(block["name"], (None, None))
+                name = tool.name if tool else block["name"]
+                call = drop_none(status=status, call_id=block["id"], name=name, namespace=namespace)
+                if isinstance(tool, FreeformTool):
+                    text = extract_custom_input(block["arguments"])
+                    return {"id": f"ctc_{id_suffix}", "type": "custom_tool_call", **call, "input": text}
+                return {"id": f"fc_{id_suffix}", "type": "function_call", **call, "arguments": block["arguments"]}
             case "reasoning":
                 parts = [_format_content_part("reasoning", block["text"])]
                 return {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": [], "content": parts}

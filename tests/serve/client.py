@@ -19,6 +19,15 @@ CHAT_PATH = "/v1/chat/completions"
 RESPONSE_TIMEOUT_SECONDS = 30
 MESSAGES = [{"role": "user", "content": "hi"}]
 MODELS = {"items": [{"model": "org/m", "presets": ["m"], "status": "ready", "context_tokens": 4096}]}
+MODEL_INFO = {
+    "item": {
+        "capabilities": ["completion", "insert"],
+        "storage_bytes": 900,
+        "parameters": 1_710_000_000,
+        "bits": 4,
+        "family": "llama",
+    }
+}
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from hypothesis.strategies import one_of
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
 from exo_serve.auth import AccessPolicy
 from exo_serve.routes import ROUTES
-from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas, serve_in_thread
+from tests.serve.client import CHAT_PATH, MESSAGES, MODEL_INFO, join_deltas, serve_in_thread
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
     STARTED,
@@ -181,7 +181,7 @@ def openapi_url(node, context):
     record = {"type": "record", "record": {"index": 7}}
     events = reply_with_events({"type": "begun", "after": 6}, record, outcome={"item": {}})
     queries = {"instances": reply_with(MODELS), "status": reply_with({"item": {}}), "state": reply_with({"item": {}})}
-    node(chat=reply_with_chat("a"), image=images, events=events, **queries)
+    node(chat=reply_with_chat("a"), image=images, events=events, model_info=reply_with(MODEL_INFO), **queries)
     with serve_in_thread(context) as url:
         yield url.replace("/v1", "/openapi.json")
 

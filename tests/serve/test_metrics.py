@@ -28,7 +28,7 @@ async def test_metrics_count_requests_and_tokens(node, api):
     node(chat=reply_with_chat("a"), status=reply_with(STATUS))
     await api.chat(n=2)
     await api.chat(stream=True)
-    await api.chat(bogus=1)
+    await api.chat(n=0)
     await api.request("GET", "/a/secret/of/mine")
     values = await scrape_metrics(api)
     assert values["exo_requests_total", CHAT_PATH, "200"] == 2

@@ -43,15 +43,17 @@ async def test_stream_ends_with_api_specific_terminator(node, api, path, is_dele
     assert response.status == 200
     text = response.data.decode()
     assert TERMINATORS[path][is_deleted] in text.strip().splitlines()[-1]
-    assert text.count("instance deleted") == is_deleted
+    has_failed_event = "event: response.failed" in text
+    assert has_failed_event == (is_deleted and path == "/v1/responses")
+    assert text.count("instance deleted") == is_deleted + has_failed_event
 
 
 @pytest.mark.parametrize("path", REQUEST_BODIES)
 async def test_validation_error_uses_api_format(api, path):
-    response = await api.request("POST", path, {"model": "m", **REQUEST_BODIES[path], "bogus": 1})
+    response = await api.request("POST", path, {"model": "m", **REQUEST_BODIES[path], "stream": 1})
     assert response.status == 400
     error = json.loads(response.data)["error"]
-    assert (error if path.startswith("/api") else error["message"]) == "bogus: unknown field"
+    assert (error if path.startswith("/api") else error["message"]) == "stream: should be a valid boolean"
 
 
 @pytest.mark.parametrize(

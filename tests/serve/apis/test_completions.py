@@ -69,12 +69,12 @@ async def test_completion_logprobs_are_parallel_arrays(node, api):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"echo": True}, "echo: should be false"),
+        ({"echo": True, "logprobs": 0}, "echo: logprobs of the prompt are not supported"),
+        ({"echo": True, "prompt": [1, 2]}, "echo: requires a text prompt"),
         ({"best_of": 2}, "best_of: "),
-        ({"prompt": ["a", "b"]}, "prompt: "),
-        ({"prompt": [1, 2]}, "prompt: "),
-        ({"suffix": "end"}, "suffix: "),
-        ({"messages": []}, "messages: unknown field"),
+        ({"prompt": []}, "prompt: "),
+        ({"prompt": ["a", ""]}, "prompt: "),
+        ({"prompt": ["a"] * 17, "n": 128}, "prompt: at most 2048"),
     ],
 )
 async def test_unsupported_field_is_rejected_by_name(api, fields, message):
@@ -90,3 +90,19 @@ async def test_ollama_raw_mode_is_forwarded_and_rejects_system_prompt(node, api)
     assert fake.requests[0]["params"]["raw"] is True
     rejected = await api.request("POST", "/api/generate", {**params, "system": "be brief"})
     assert rejected.body == {"error": "raw: cannot be combined with system"}
+
+
+async def test_prompt_array_returns_n_echoed_choices_per_prompt(node, api):
+    def shout(params):
+        yield from make_chunk_events(params["messages"][0]["content"].upper())
+        return {"item": CHAT_RESULT}
+
+    node(chat=shout)
+    fields, expected = {"prompt": ["a", "b"], "n": 5, "echo": True}, ["aA"] * 5 + ["bB"] * 5
+    body = (await complete(api, **fields)).body
+    assert [choice["text"] for choice in body["choices"]] == expected
+    assert (body["usage"]["prompt_tokens"], body["usage"]["completion_tokens"]) == (18, 30)
+    streamed = [""] * 10
+    for event in (await complete(api, stream=True, **fields)).events:
+        streamed[event["choices"][0]["index"]] += event["choices"][0]["text"]
+    assert streamed == expected

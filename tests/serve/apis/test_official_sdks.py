@@ -10,7 +10,7 @@ import pytest
 from pydantic import BaseModel
 
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
-from tests.serve.client import MESSAGES, MODELS, serve_in_thread
+from tests.serve.client import MESSAGES, MODEL_INFO, MODELS, serve_in_thread
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
     STARTED,
@@ -129,7 +129,7 @@ def test_ollama_chat_and_generate_return_text(node, ollama_client):
 def test_ollama_client_lists_and_shows_models(node, ollama_client):
     import ollama
 
-    node(instances=reply_with(MODELS))
+    node(instances=reply_with(MODELS), model_info=reply_with(MODEL_INFO))
     assert [model.model for model in ollama_client.list().models] == ["org/m", "m"]
     assert [(model.model, model.context_length) for model in ollama_client.ps().models] == [
         ("org/m", 4096),

@@ -2,16 +2,17 @@
 
 import pytest
 
-from tests.serve.client import MODELS
-from tests.support.fake_rpc_server import reply_with
+from exo_cli.api import UsageError
+from tests.serve.client import MODEL_INFO, MODELS
+from tests.support.fake_rpc_server import fail_with, reply_with
 
 # As `ollama run` sends it.
 SHOW_REQUEST = {"model": "", "system": "", "template": "", "verbose": False, "options": None, "name": "m:latest"}
 
 
 @pytest.fixture(autouse=True)
-def _node(node):
-    node(instances=reply_with(MODELS))
+def fake(node):
+    return node(instances=reply_with(MODELS), model_info=reply_with(MODEL_INFO))
 
 
 async def test_a_model_is_shown_and_listed(api):
@@ -35,9 +36,31 @@ async def test_load_and_pull_succeed_for_placed_model(api):
         ("/api/show", {**SHOW_REQUEST, "name": "n"}, 404, "model 'n' is not placed"),
         ("/api/pull", {"name": "n"}, 404, "model 'n' is not placed"),
         ("/api/generate", {"model": "m", "keep_alive": "0s"}, 400, "cannot unload m: it stays loaded until deleted"),
+        ("/api/embed", {}, 404, "embeddings are not supported"),
         ("/api/copy", {}, 404, "unknown path '/api/copy'"),
     ],
 )
 async def test_ollama_errors_are_plain_strings(api, path, body, status, message):
     response = await api.request("POST", path, body)
     assert (response.status, response.body["error"].splitlines()[0]) == (status, message)
+
+
+async def test_empty_chat_loads_the_model(api):
+    body = (await api.request("POST", "/api/chat", {"model": "m", "messages": []})).body
+    assert (body["done_reason"], body["message"]["content"]) == ("load", "")
+
+
+async def test_size_and_capabilities_come_from_the_node(api):
+    assert (await api.request("POST", "/api/show", SHOW_REQUEST)).body["capabilities"] == ["completion", "insert"]
+    tag = (await api.request("GET", "/api/tags")).body["models"][0]
+    assert (tag["size"], tag["details"]["parameter_size"], tag["details"]["quantization_level"]) == (900, "1.7B", "Q4")
+
+
+async def test_models_of_an_older_node_are_listed(fake, api):
+    fake.methods["model_info"] = fail_with(UsageError("unknown method"))
+    assert [tag["name"] for tag in (await api.request("GET", "/api/tags")).body["models"]] == ["org/m", "m"]
+
+
+async def test_version_meets_the_minimum_of_copilot(api):
+    version = (await api.request("GET", "/api/version")).body["version"]
+    assert tuple(map(int, version.split("."))) >= (0, 6, 4)

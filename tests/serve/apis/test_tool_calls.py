@@ -60,6 +60,15 @@ async def test_chat_tool_call_round_trips(node, api):
     )
 
 
+async def test_chat_custom_tool_call_round_trips(node, api):
+    arguments = '{"input": "Rome"}'
+    fake = node(chat=reply_with_events(TOOL_CALL_EVENT | {"arguments": arguments}, outcome={"item": CHAT_RESULT}))
+    message = (await api.chat(tools=[{"type": "custom", "custom": {"name": "weather"}}])).body["choices"][0]["message"]
+    assert message["tool_calls"] == [{"id": "c1", "type": "custom", "custom": {"name": "weather", "input": "Rome"}}]
+    await api.chat(messages=[message])
+    assert fake.requests[-1]["params"]["messages"][0]["calls"][0]["arguments"] == arguments
+
+
 async def test_streamed_tool_calls_are_indexed(node, api):
     node(
         chat=reply_with_events(
@@ -98,8 +107,9 @@ def test_tool_call_round_trips_through_openai_sdk(node, url):
         assert json.loads(response.tool_calls[0].function.arguments) == {"city": "Rome"}
         message = client.chat.completions.create(model="m", messages=MESSAGES, tools=[FUNCTION]).choices[0].message
         result = {"role": "tool", "tool_call_id": "c1", "content": "sunny"}
-        client.chat.completions.create(model="m", messages=[*MESSAGES, message, result], tools=[FUNCTION])
-        assert fake.requests[-1]["params"]["messages"] == FOLLOW_UP_MESSAGES
+        for replayed in (message, response, response.model_dump()):
+            client.chat.completions.create(model="m", messages=[*MESSAGES, replayed, result], tools=[FUNCTION])
+            assert fake.requests[-1]["params"]["messages"] == FOLLOW_UP_MESSAGES
 
 
 @pytest.mark.long
@@ -112,7 +122,8 @@ def test_tool_call_round_trips_through_responses_api(node, url):
         response = client.responses.create(model="m", input=MESSAGES, tools=tools, tool_choice="required")
         assert [item.type for item in response.output] == ["reasoning", "message", "function_call"]
         assert (response.output_text, response.output[2].arguments) == ("Let me see", '{"city": "Rome"}')
-        assert (fake.requests[0]["params"]["tools"], fake.requests[0]["params"]["tool_choice"]) == ([TOOL], "required")
+        params = fake.requests[0]["params"]
+        assert (params["tools"], params["tool_choice"]) == ([{**TOOL, "strict": True}], "required")
         with client.responses.stream(model="m", input=MESSAGES, tools=tools) as stream:
             event_types = {event.type for event in stream}
             streamed = stream.get_final_response()

@@ -1,0 +1,138 @@
+"""Tool round trips with requests shaped like those of Claude Code 2.1 and Codex 0.177."""
+
+import json
+
+from exo_cli.api import UsageError
+from tests.serve.client import MESSAGES
+from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
+    STARTED,
+    TOOL_CALL_EVENT,
+    TOOL_USE_EVENTS,
+    fail_with,
+    reply_with_chat,
+    reply_with_events,
+)
+
+SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}}, "additionalProperties": False}
+CACHED = {"cache_control": {"type": "ephemeral"}}
+CALL = {"id": "c1", "name": "weather", "arguments": '{"city": "Rome"}'}
+RESULT = {"role": "tool", "content": "sunny", "call_id": "c1"}
+CLAUDE_CODE = {
+    "model": "m",
+    "system": [
+        {"type": "text", "text": "x-anthropic-billing-header: cch=1f2e;"},
+        {"type": "text", "text": "You plan trips.", **CACHED},
+        {"type": "text", "text": "Be brief.", **CACHED},
+    ],
+    "messages": [
+        {"role": "user", "content": [{"type": "text", "text": "I am in Rome."}, {"type": "text", "text": "Coat?"}]},
+        {"role": "system", "content": "It is May."},
+    ],
+    "tools": [
+        {"name": "weather", "input_schema": SCHEMA, "eager_input_streaming": True},
+        {"name": "trains", "input_schema": SCHEMA, "defer_loading": True},
+        {"type": "web_search_20250305", "name": "web_search"},
+    ],
+    "metadata": {"user_id": "u"},
+    "max_tokens": 32000,
+    "thinking": {"type": "adaptive", "display": "omitted"},
+    "context_management": {"edits": [{"type": "clear_thinking_20251015", "keep": "all"}]},
+    "output_config": {"effort": "high"},
+    "stream": True,
+}
+CODEX_TURNS = [("developer", "You plan trips."), ("developer", "Be brief."), ("user", "In Rome."), ("user", "Coat?")]
+CODEX = {
+    "model": "m",
+    "input": [
+        {"type": "message", "id": "msg_1", "role": role, "content": [{"type": "input_text", "text": text}]}
+        for role, text in CODEX_TURNS
+    ],
+    "tools": [
+        {"type": "function", "name": "weather", "strict": False, "parameters": SCHEMA},
+        {"type": "namespace", "name": "sea", "tools": [{"type": "function", "name": "weather", "parameters": SCHEMA}]},
+        {"type": "custom", "name": "note", "format": {"type": "grammar", "syntax": "lark", "definition": "start: W"}},
+        {"type": "web_search", "external_web_access": False},
+    ],
+    "tool_choice": "auto",
+    "parallel_tool_calls": True,
+    "reasoning": {"summary": "auto"},
+    "store": False,
+    "include": ["reasoning.encrypted_content"],
+    "prompt_cache_key": "k",
+    "client_metadata": {"session": "s"},
+    "stream": True,
+}
+
+
+async def stream(api, path, body):
+    response = await api.request("POST", path, body)
+    assert response.status == 200, response
+    return [json.loads(line[6:]) for line in response.data.splitlines() if line.startswith(b"data: ")]
+
+
+async def test_claude_code_tool_round_trip(node, api):
+    prompt = {"type": "prompt", "prompt_tokens": 9, "cached_tokens": 4}
+    fake = node(chat=reply_with_events(STARTED, prompt, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT}))
+    events = await stream(api, "/v1/messages?beta=true", CLAUDE_CODE)
+    assert events[0]["message"]["usage"] == {"input_tokens": 5, "cache_read_input_tokens": 4, "output_tokens": 0}
+    assert events[-2]["delta"]["stop_reason"] == "tool_use"
+    blocks = [event["content_block"] for event in events if "content_block" in event]
+    assert [block["type"] for block in blocks] == ["text", "tool_use"]
+
+    history = [
+        *CLAUDE_CODE["messages"],
+        {"role": "assistant", "content": [{**blocks[1], "input": {"city": "Rome"}}]},
+        {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c1", "content": "sunny", **CACHED}]},
+    ]
+    await stream(api, "/v1/messages?beta=true", {**CLAUDE_CODE, "messages": history})
+    params = fake.requests[-1]["params"]
+    assert params["messages"] == [
+        {"role": "system", "content": "You plan trips.\nBe brief."},
+        {"role": "user", "content": "I am in Rome.\nCoat?"},
+        {"role": "system", "content": "It is May."},
+        {"role": "assistant", "content": "", "calls": [CALL]},
+        RESULT,
+    ]
+    assert [tool["name"] for tool in params["tools"]] == ["weather", "trains"]
+    assert (params["think"], params["reasoning_effort"], params["report_prompt"]) == (True, "high", True)
+
+
+async def test_count_tokens_includes_cached_tokens(node, api):
+    fake = node(chat=reply_with_chat())
+    response = await api.request("POST", "/v1/messages/count_tokens?beta=true", {"model": "m", "messages": MESSAGES})
+    assert (response.body, fake.requests[0]["params"]["count_only"]) == ({"input_tokens": 9}, True)
+
+
+async def test_overflow_error_has_anthropic_wording_and_the_hint(node, api):
+    node(chat=fail_with(UsageError("9000 tokens", "exo place m --context 16384", code="context_overflow")))
+    response = await api.request("POST", "/v1/messages", CLAUDE_CODE)
+    assert response.error["message"] == "prompt is too long: 9000 tokens\ntry: exo place m --context 16384"
+
+
+async def test_codex_tool_round_trip(node, api):
+    calls = [
+        CALL,
+        {**CALL, "id": "c2", "name": "sea__weather"},
+        {"id": "c3", "name": "note", "arguments": '{"input": "go"}'},
+    ]
+    outputs = [TOOL_USE_EVENTS[0], *(TOOL_CALL_EVENT | call for call in calls)]
+    fake = node(chat=reply_with_events(STARTED, *outputs, outcome={"item": CHAT_RESULT}))
+    events = await stream(api, "/v1/responses", CODEX)
+    items = [event["item"] for event in events if event["type"] == "response.output_item.done"]
+    assert [(item["type"], item.get("namespace"), item["name"], item.get("input")) for item in items[1:]] == [
+        ("function_call", None, "weather", None),
+        ("function_call", "sea", "weather", None),
+        ("custom_tool_call", None, "note", "go"),
+    ]
+
+    results = [{"type": f"{item['type']}_output", "call_id": item["call_id"], "output": "sunny"} for item in items[1:]]
+    await stream(api, "/v1/responses", {**CODEX, "input": [*CODEX["input"], *items, *results]})
+    params = fake.requests[-1]["params"]
+    assert params["messages"] == [
+        *({"role": role, "content": text} for role, text in CODEX_TURNS),
+        {"role": "assistant", "content": "", "reasoning": "so", "calls": calls},
+        *({**RESULT, "call_id": call["id"]} for call in calls),
+    ]
+    assert [tool["name"] for tool in params["tools"]] == ["weather", "sea__weather", "note"]
+    assert "start: W" in params["tools"][2]["description"]

@@ -1,0 +1,181 @@
+"""What each API ignores, forwards and rejects."""
+
+import json
+
+import pytest
+
+from exo_cli.api import UsageError
+from exo_cli.engine.core.tasks import ChatParams
+from exo_serve import validation
+from exo_serve.apis import anthropic, ollama, openai, openai_responses
+from tests.serve.client import MESSAGES
+
+APIS = {
+    "chat": (openai.ChatRequest, {"messages": MESSAGES}),
+    "completions": (openai.CompletionRequest, {"prompt": "hi"}),
+    "responses": (openai_responses.ResponseRequest, {"input": MESSAGES}),
+    "messages": (anthropic.MessagesRequest, {"messages": MESSAGES}),
+    "ollama": (ollama.ChatRequest, {"messages": MESSAGES}),
+    "generate": (ollama.GenerateRequest, {"prompt": "hi"}),
+}
+IMAGES = {
+    "chat": {"content": [{"type": "image_url", "image_url": {"url": "data:image/png;base64,YQ=="}}]},
+    "responses": {"content": [{"type": "input_image", "image_url": "data:image/png;base64,YQ=="}]},
+    "messages": {"content": [{"type": "image", "source": {"type": "base64", "data": "YQ=="}}]},
+    "ollama": {"images": ["YQ=="]},
+}
+PLACEHOLDER = "[image omitted: this model reads only text]"
+SCHEMA = {"type": "object", "properties": {"a": {"const": None}}}
+FORMAT = {"type": "json_schema", "schema": SCHEMA}
+FUNCTIONS = [{"type": "function", "function": {"name": name}} for name in ("f", "none")]
+STOPS = [str(number) for number in range(20)]
+
+
+def convert(api, **fields):
+    """Return the RPC parameters for a request, after checking that a node would accept them."""
+    body_type, minimal = APIS[api]
+    body = validation.parse_body(json.dumps({"model": "m", **minimal, **fields}).encode(), body_type)
+    [params] = body.to_node_request("m").choices
+    del params["model"]
+    ChatParams.model_validate(params)
+    return params
+
+
+def convert_history(api, *messages):
+    return convert(api, **{"input" if api == "responses" else "messages": messages})["messages"]
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_null_unknown_and_default_values_change_nothing(api):
+    body_type, minimal = APIS[api]
+    nulls = dict.fromkeys(body_type.model_fields.keys() - {"model", *minimal})
+    defaults = {"seed": -1, "top_k": -1, "max_tokens": -1, "stop": ""}
+    assert convert(api, **nulls, chat_id="x") == convert(api, **defaults, options=defaults) == convert(api)
+
+
+@pytest.mark.parametrize("api", IMAGES)
+def test_nested_unknown_fields_are_logged_once(api, caplog, monkeypatch):
+    monkeypatch.setattr(validation, "_warned", set())
+    message = {"role": "user", "x\n": 7, "content": [{"type": "text", "text": text, "y": 1} for text in "ab"]}
+    for _ in range(2):
+        assert convert_history(api, message) == [{"role": "user", "content": "a\nb"}]
+    assert sorted(caplog.messages) == [f"warning: ignoring unknown field '{name}'" for name in ("x\\n", "y")]
+    convert(api, **{f"field{number}": 1 for number in range(validation.MAX_WARNINGS)})
+    assert len(caplog.messages) == validation.MAX_WARNINGS
+
+
+@pytest.mark.parametrize(
+    ("api", "fields"),
+    [
+        ("chat", {"store": True, "verbosity": "low", "service_tier": "flex", "metadata": {"a": [1]}}),
+        ("chat", {"tools": [{"type": "web_search"}], "reasoning": False}),
+        ("responses", {"truncation": "auto", "background": False, "store": True, "text": {"verbosity": "low"}}),
+        ("responses", {"input": [*MESSAGES, {"type": "reasoning", "encrypted_content": "x"}, {"type": "mcp_call"}]}),
+        ("messages", {"system": "x-anthropic-billing-header: cch=1;"}),
+        ("ollama", {"options": {"tfs_z": 1, "mirostat": 2, "mirostat_tau": 5.0, "num_predict": -2}}),
+        ("generate", {"context": [], "images": [], "suffix": "", "template": ""}),
+    ],
+)
+def test_hints_are_ignored(api, fields):
+    assert convert(api, **fields) == convert(api)
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "name", "expected"),
+    [
+        *((api, {"stop": STOPS}, "stop", STOPS) for api in APIS if api != "messages"),
+        ("messages", {"stop_sequences": STOPS}, "stop", STOPS),
+        ("chat", {"seed": 2**40 + 5}, "sampling", {"seed": 5}),
+        ("ollama", {"options": {"max_tokens": 5, "top_k": 4.0}}, "sampling", {"max_tokens": 5, "top_k": 4}),
+        ("messages", {"output_config": {"format": FORMAT}}, "json_schema", json.dumps(SCHEMA)),
+        ("messages", {"output_format": FORMAT}, "json_schema", json.dumps(SCHEMA)),
+        ("completions", {"response_format": FORMAT | {"type": "json_object"}}, "json_schema", json.dumps(SCHEMA)),
+        ("chat", {"chat_template_kwargs": {"thinking": False}}, "think", False),
+        ("chat", {"chat_template_kwargs": {"tone": "dry"}}, "template_kwargs", {"tone": "dry"}),
+        ("chat", {"reasoning_effort": "max"}, "reasoning_effort", "max"),
+        ("responses", {"reasoning": {"effort": "low"}}, "reasoning_effort", "low"),
+        ("ollama", {"think": "low"}, "reasoning_effort", "low"),
+        ("ollama", {"tools": FUNCTIONS, "tool_choice": "required"}, "tool_choice", "required"),
+        ("chat", {"tools": FUNCTIONS, "tool_choice": FUNCTIONS[1]}, "tool_choice", "required"),
+        (
+            "chat",
+            {"tools": FUNCTIONS, "tool_choice": {"type": "allowed_tools", "allowed_tools": {"tools": FUNCTIONS[:1]}}},
+            "tools",
+            [{"name": "f"}],
+        ),
+        ("responses", {"input": [{"role": "assistant"}]}, "template_kwargs", {"add_generation_prompt": True}),
+        ("completions", {"prompt": [1, 2]}, "prompt_token_ids", [1, 2]),
+        ("completions", {"prompt": [[1, 2]]}, "prompt_token_ids", [1, 2]),
+        ("completions", {"prompt": "", "suffix": "end"}, "suffix", "end"),
+        ("generate", {"suffix": "end"}, "suffix", "end"),
+    ],
+)
+def test_constraints_are_forwarded(api, fields, name, expected):
+    assert convert(api, **fields)[name] == expected
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "message"),
+    [
+        *((api, {"guided_regex": "a+"}, "^guided_regex: not supported") for api in APIS),
+        ("chat", {"functions": [{"name": "f"}]}, "use tools"),
+        ("chat", {"response_format": {"type": "json_schema", "json_schema": SCHEMA}}, "^schema: field required"),
+        ("messages", {"response_format": FORMAT}, "^response_format: not supported"),
+        ("messages", {"tools": [{"name": "f"}]}, "^tools.0.input_schema: field required"),
+        ("responses", {"input": [{"type": "function_call"}]}, "^input.0.name: field required"),
+        ("responses", {"previous_response_id": "resp_1"}, "resend the full history"),
+        ("responses", {"input": [{"type": "item_reference", "id": "msg_1"}]}, "resend the full history"),
+        ("responses", {"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "hosted tools"),
+        ("generate", {"context": [1]}, "resend the full history"),
+        ("generate", {"images": ["YQ=="]}, "^image input is not supported"),
+    ],
+)
+def test_unsupported_constraints_are_rejected(api, fields, message):
+    with pytest.raises(UsageError, match=message):
+        convert(api, **fields)
+
+
+@pytest.mark.parametrize("api", IMAGES)
+def test_image_is_rejected_but_does_not_block_later_turns(api):
+    message = {"role": "user", **IMAGES[api]}
+    with pytest.raises(UsageError, match="image input is not supported"):
+        convert_history(api, message)
+    assert convert_history(api, message, *MESSAGES)[0]["content"] == PLACEHOLDER
+
+
+@pytest.mark.parametrize("api", IMAGES)
+def test_image_in_tool_result_becomes_placeholder(api):
+    result = {
+        "messages": {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", **IMAGES[api]}]},
+        "responses": {"type": "function_call_output", "call_id": "c", "output": IMAGES[api].get("content")},
+    }.get(api, {"role": "tool", "tool_call_id": "c", **IMAGES[api]})
+    assert convert_history(api, result) == [{"role": "tool", "content": PLACEHOLDER, "call_id": "c"}]
+
+
+@pytest.mark.parametrize(
+    ("api", "part"),
+    [
+        ("messages", {"type": "document", "title": "a", "source": {"type": "text", "data": "b"}}),
+        ("messages", {"type": "search_result", "title": "a", "content": [{"type": "text", "text": "b"}]}),
+        ("chat", {"type": "file", "file": {"file_data": "data:text/plain;base64,YQpi"}}),
+        ("responses", {"type": "input_file", "file_data": "data:text/plain;base64,YQpi"}),
+    ],
+)
+def test_text_documents_are_inlined(api, part):
+    assert convert_history(api, {"role": "user", "content": [part]})[0]["content"] == "a\nb"
+
+
+@pytest.mark.parametrize("api", IMAGES)
+def test_opaque_assistant_parts_are_skipped(api):
+    parts = [{"type": "redacted_thinking", "data": "x"}, {"type": "refusal", "refusal": "No."}]
+    assert convert_history(api, {"role": "assistant", "content": parts})[0]["content"] == "No."
+
+
+@pytest.mark.parametrize("api", ["chat", "ollama"])
+@pytest.mark.parametrize("call_id", [None, "", 7, "x" * 300], ids=["null", "empty", "number", "long"])
+def test_replayed_call_stays_paired_with_its_result(api, call_id):
+    call = {"id": call_id, "index": 0, "function": {"name": "f", "arguments": '{"a":"Os', "parsed_arguments": {}}}
+    turn, result = convert_history(
+        api, {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "tool_call_id": call_id}
+    )
+    assert turn["calls"] == [{"id": result["call_id"], "name": "f", "arguments": '{"a":"Os'}]
