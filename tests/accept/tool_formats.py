@@ -1,0 +1,70 @@
+"""Check that a tool call rendered by each real chat template is parsed back, in its own format or the generic one.
+
+Usage: python -m tests.accept.tool_formats DIRECTORY, e.g. llama.cpp's models/templates.
+"""
+
+import json
+import sys
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tools import Tool, ToolCall
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS
+from exo_cli.engine.inference.text.prompt import prepare_prompt
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
+
+TYPES = {"path": "string", "code": "string", "line": "integer", "force": "boolean", "options": "object"}
+ARGUMENTS = {"path": "12", "code": "  if a < b: é} ", "line": 3, "force": True, "options": {"k": ["v"]}}
+PROPERTIES = {name: {"type": json_type, "description": name} for name, json_type in TYPES.items()}
+TOOL = Tool(
+    name="mcp__fs-edit",
+    description="Edit a file",
+    parameters={"type": "object", "properties": PROPERTIES, "required": ["path"]},
+)
+CALL = ToolCall(id="abc123XYZ", name=TOOL.name, arguments=json.dumps(ARGUMENTS))
+QUESTION = ChatMessage(role="user", content="Fix the typo")
+ANSWER = ChatMessage(role="assistant", content="", reasoning="Easy", calls=(CALL,))
+RESULT = ChatMessage(role="tool", content="File saved", call_id=CALL.id)
+
+
+def check(source):
+    template = ChatTemplate(source, {"bos_token": "<s>", "eos_token": "</s>"})
+    tool_format = detect_tool_format(template)
+    markers = HARMONY_MARKERS if tool_format is TOOL_FORMATS["harmony"] else None
+    model = SimpleNamespace(template=template, reasoning_markers=markers, supports_grammar=True)
+    try:
+        template.render([QUESTION])
+    except EngineError as error:
+        return f"cannot chat: {error}"
+    prompt, parser = prepare_prompt("t", ChatParams(messages=(QUESTION,), tools=(TOOL,)), model)
+    history, _ = prepare_prompt("t", ChatParams(messages=(QUESTION, ANSWER, RESULT), tools=(TOOL,)), model)
+    turn, result, _ = history.content.partition(QUESTION.content)[2].partition(RESULT.content)
+    if TOOL.description not in prompt.content or not result:
+        return "FAIL: lost the tool or its result"
+    output = turn.removeprefix(prompt.content.partition(QUESTION.content)[2])
+    if not tool_format.end:  # Cut at the end-of-turn token, where generation would stop.
+        output = output[: output.index("<", output.index('["v"]'))]
+    outputs = [item for character in output for item in parser.feed(character)] + list(parser.close(is_complete=True))
+    calls = [(item.name, json.loads(item.arguments)) for item in outputs if isinstance(item, ToolCall)]
+    if calls != [(TOOL.name, ARGUMENTS)]:
+        return f"FAIL: parsed {calls} from {output!r}"
+    return "generic" if tool_format.is_generic else "native"
+
+
+def main():
+    totals = Counter()
+    for file in sorted(Path(sys.argv[1]).glob("*.jinja")):
+        outcome = check(file.read_text())
+        totals[outcome.partition(":")[0]] += 1
+        if outcome != "native":
+            print(file.stem, outcome)
+    print(f"{totals.total()} templates: {dict(totals)}")
+    return 1 if totals["FAIL"] or not totals else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
