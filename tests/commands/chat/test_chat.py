@@ -534,8 +534,8 @@ def test_reasoning_is_separate_from_response_text(exo, node):
 
 def test_tool_calls_are_printed_as_json_lines(exo, node, tmp_path):
     requests = node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT})).requests
-    tool = {"name": "weather", "parameters": {"type": "object"}}
-    (tmp_path / "tools").write_text(json.dumps([{"type": "function", "function": {**tool, "strict": True}}]))
+    tool = {"name": "weather", "parameters": {"type": "object"}, "strict": True}
+    (tmp_path / "tools").write_text(json.dumps([{"type": "function", "function": {**tool, "unknown": 1}}]))
     outcome = exo("chat", "hi", "--tools", tmp_path / "tools", "--no-think")
     text, call = outcome.out.splitlines()
     assert (outcome.code, text) == (0, "Let me see")

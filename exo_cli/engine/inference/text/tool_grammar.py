@@ -84,6 +84,8 @@ def _relax_schema(schema: Any) -> Any:
                 relaxed[keyword] = value
             case "$ref", str() if value.startswith("#"):
                 relaxed[keyword] = value
+            case _:
+                pass
     return relaxed
 
 
