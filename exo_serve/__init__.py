@@ -43,7 +43,10 @@ def serve(
     try:
         # Check that the optional dependencies are installed.
         import h11  # noqa: F401
+        import hypercorn  # noqa: F401
         import prometheus_client  # noqa: F401
+        import python_multipart  # noqa: F401
+        import starlette  # noqa: F401
     except ImportError as error:
         raise FailedError(
             f"exo serve requires {error.name}, which is not installed", install_command("serve")

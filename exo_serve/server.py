@@ -4,15 +4,14 @@ import errno
 import os
 import signal
 from collections.abc import AsyncIterator
-from functools import partial
 
 import trio
 
 from exo_cli.api import ConflictError, ExoError, Host, UsageError
 from exo_serve.auth import is_loopback
 from exo_serve.context import ServerContext
-from exo_serve.http import Server
-from exo_serve.routes import handle_request
+from exo_serve.routes import create_app
+from exo_serve.worker import serve_app
 
 SHUTDOWN_GRACE_SECONDS = 2.0
 NODE_CHECK_TIMEOUT_SECONDS = 2.0
@@ -54,18 +53,16 @@ async def _main(host: Host, address: str, port: int, context: ServerContext) -> 
 
 async def serve(context: ServerContext, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
     """Serve until `stopping` is set, then give open responses a grace period to send their final error."""
-    server = Server(partial(handle_request, context))
 
     async def stop() -> None:
         await stopping.wait()
-        server.stop()
         context.stop()
         await trio.sleep(SHUTDOWN_GRACE_SECONDS)
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop)
-        await server.run(listeners)
+        await serve_app(create_app(context), listeners, stopping)
         nursery.cancel_scope.cancel()
 
 

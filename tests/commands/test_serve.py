@@ -124,7 +124,7 @@ def test_serve_exits_11_for_non_local_listen_address(exo, tmp_path):
     assert outcome.err.startswith("error: cannot listen on 192.0.2.1:8000: ")
 
 
-@pytest.mark.parametrize("library", ["h11", "prometheus_client"])
+@pytest.mark.parametrize("library", ["h11", "hypercorn", "prometheus_client", "python_multipart", "starlette"])
 def test_missing_serve_dependency_prints_install_command(exo, monkeypatch, library):
     monkeypatch.setitem(sys.modules, library, None)
     outcome = exo("serve")

@@ -4,15 +4,8 @@ import pytest
 import trio
 
 from exo_cli.api import ExoError
-from exo_serve.http import (
-    BODY_TIMEOUT_SECONDS,
-    IDLE_TIMEOUT_SECONDS,
-    MAX_BODY_BYTES,
-    MAX_HEADER_BYTES,
-    WRITE_TIMEOUT_SECONDS,
-    Exchange,
-    Server,
-)
+from exo_serve.http import BODY_TIMEOUT_SECONDS, MAX_BODY_BYTES, Endpoint, Exchange
+from exo_serve.worker import IDLE_TIMEOUT_SECONDS, MAX_HEADER_BYTES, WRITE_TIMEOUT_SECONDS, serve_app
 from tests.serve.client import Connection
 
 GET = b"GET /a%20b?c HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -21,30 +14,33 @@ POST = b"POST / HTTP/1.1\r\nHost: h\r\n"
 
 async def echo(exchange: Exchange) -> None:
     """Echo the method, path and body size. `/flood` streams forever and `/bug` raises."""
-    request = exchange.request
-    if request.path == "/bug":
+    request, path = exchange.request, exchange.request["path"]
+    if path == "/bug":
         raise RuntimeError("handler bug")
-    if request.path == "/flood":
+    if path == "/flood":
         exchange.start_response(200)
         while True:
             await exchange.write(b"x" * 100_000)
+    if path == "/unread":
+        await trio.testing.wait_all_tasks_blocked()  # let the body fill the server's queue
     try:
-        data = b"" if request.path == "/unread" else await exchange.read_body()
+        data = b"" if path == "/unread" else await exchange.read_body()
     except ExoError as error:
         await exchange.reply(400, error.code)
     else:
-        await exchange.reply(200, f"{request.method} {request.path} {len(data)}")
+        await exchange.reply(200, f"{request.method} {path} {len(data)}")
 
 
-class EchoServer(Server):
+class EchoServer:
     """An echo server that sets an event when it stops."""
 
     def __init__(self, port):
-        super().__init__(echo)
-        self.port, self.stopped = port, trio.Event()
+        self.port, self.stopping, self.stopped = port, trio.Event(), trio.Event()
+        self.scope = trio.CancelScope()
 
     async def run(self, listeners):
-        await super().run(listeners)
+        with self.scope:
+            await serve_app(Endpoint(echo), listeners, self.stopping)
         self.stopped.set()
 
     async def connect(self):
@@ -78,7 +74,7 @@ async def send_raw(stream, data: bytes) -> tuple[int, str]:
     await stream.send_all(data)
     response = await read_to_eof(stream)
     assert response.count(b"HTTP/1.1 ") == 1, response
-    return int(response.split()[1]), response.decode().rpartition("\r\n")[2].partition(": bytearray")[0].strip()
+    return int(response.split()[1]), response.decode().rpartition("\r\n")[2]
 
 
 @pytest.mark.parametrize(
@@ -87,19 +83,19 @@ async def send_raw(stream, data: bytes) -> tuple[int, str]:
         (b"GET /a%20b?c HTTP/1.0\r\n\r\n", 200, '"GET /a b 0"'),
         (b"GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n", 200, '"GET / 0"'),
         (b"HEAD / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n", 200, ""),
-        (b"nonsense\r\n\r\n", 400, "illegal request line"),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 400, "illegal request line"),
-        (b"GET / HTTP/1.1\r\n\r\n", 400, "Missing mandatory Host: header"),
-        (b"GET / HTTP/1.1\r\nHost: h\r\nBig: " + b"x" * 100_000 + b"\r\n\r\n", 431, "Receive buffer too long"),
-        (POST + b"Content-Length: many\r\n\r\n", 400, "bad Content-Length"),
-        (POST + b"Content-Length: -1\r\n\r\n", 400, "bad Content-Length"),
-        (POST + b"Content-Length: " + b"9" * 5000 + b"\r\n\r\n", 400, "bad Content-Length"),
-        (POST + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n", 400, "conflicting Content-Length headers"),
-        (POST + b"Transfer-Encoding: gzip\r\n\r\n", 501, "Only Transfer-Encoding: chunked is supported"),
+        (b"nonsense\r\n\r\n", 400, ""),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 400, ""),
+        (b"GET / HTTP/1.1\r\n\r\n", 400, ""),
+        (b"GET / HTTP/1.1\r\nHost: h\r\nBig: " + b"x" * 100_000 + b"\r\n\r\n", 431, ""),
+        (POST + b"Content-Length: many\r\n\r\n", 400, ""),
+        (POST + b"Content-Length: -1\r\n\r\n", 400, ""),
+        (POST + b"Content-Length: " + b"9" * 5000 + b"\r\n\r\n", 400, ""),
+        (POST + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n", 400, ""),
+        (POST + b"Transfer-Encoding: gzip\r\n\r\n", 501, ""),
         (
             POST + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
             400,
-            "both Content-Length and Transfer-Encoding",
+            "",
         ),
         (POST + b"Transfer-Encoding: chunked\r\n\r\nnonsense\r\n", 400, '"bad_body"'),
         (POST + b"Content-Length: %d\r\n\r\n" % (MAX_BODY_BYTES + 1) + b"x" * (MAX_BODY_BYTES + 1), 400, '"too_large"'),
@@ -109,6 +105,7 @@ async def send_raw(stream, data: bytes) -> tuple[int, str]:
             '"too_large"',
         ),
     ],
+    ids=lambda value: repr(value)[:70],
 )
 async def test_raw_request_gets_expected_status_and_body(stream, data, status, text):
     assert await send_raw(stream, data) == (status, text)
@@ -149,17 +146,51 @@ async def test_pipelined_requests_are_served_in_order(stream):
     ]  # fmt: skip
 
 
-async def test_connection_is_reusable_after_unread_body(stream):
+@pytest.mark.parametrize("size", [5, MAX_BODY_BYTES])
+async def test_unread_body_gets_response_and_closes_connection(stream, size):
     client = Connection(stream)
-    await client.request("POST", "/unread", "small")
-    assert (await client.read_response()).headers.get("connection") is None
+    await client.send("POST", "/unread", b"x" * size)
+    response = await client.read_response()
+    assert (response.body, response.headers["connection"]) == ("POST /unread 0", "close")
+    assert await read_to_eof(stream) == b""
+
+
+@pytest.mark.parametrize("protocol", ["h2c", "websocket"])
+async def test_upgrade_request_is_served_over_http1(stream, protocol):
+    client = Connection(stream)
+    for _ in range(2):
+        await client.request("GET", "/", connection="upgrade", upgrade=protocol)
+        assert (await client.read_response()).body == "GET / 0"
+    head = f"GET / HTTP/1.1\r\nHost: h\r\nConnection: upgrade, close\r\nUpgrade: {protocol}\r\n\r\n"
+    assert await send_raw(stream, head.encode()) == (200, '"GET / 0"')
+
+
+async def test_socket_is_released_when_idle_client_closes(stream):
+    client = Connection(stream)
     await client.request("GET", "/")
-    assert (await client.read_response()).body == "GET / 0"
+    await client.read_response()
+    await trio.testing.wait_all_tasks_blocked()
+    await stream.send_eof()
+    assert await read_to_eof(stream) == b""
+
+
+async def test_truncated_body_is_reported(stream):
+    await stream.send_all(POST + b"Content-Length: 3\r\n\r\na")
+    await stream.send_eof()
+    assert (await read_to_eof(stream)).endswith(b'"bad_body"')
+
+
+async def test_blocked_write_can_be_canceled(server, stream):
+    await stream.send_all(GET.replace(b"a%20b", b"flood"))
+    await trio.testing.wait_all_tasks_blocked()
+    server.scope.cancel()
+    with trio.fail_after(10):
+        await server.stopped.wait()
+    assert (await read_to_eof(stream)).startswith(b"HTTP/1.1 200 ")
 
 
 async def test_handler_exception_closes_only_its_connection(server, stream, caplog):
-    await stream.send_all(GET.replace(b"a%20b", b"bug"))
-    assert await read_to_eof(stream) == b""
+    assert await send_raw(stream, GET.replace(b"a%20b", b"bug")) == (500, "")
     await trio.testing.wait_all_tasks_blocked()
     assert "handler bug" in caplog.text
     async with await server.connect() as other:
@@ -187,8 +218,9 @@ async def test_incomplete_body_times_out(stream, autojump_clock):
 
 async def test_write_times_out_when_client_stops_reading(server, stream, autojump_clock):
     await stream.send_all(GET.replace(b"a%20b", b"flood"))
+    await stream.receive_some(1)
     start = trio.current_time()
-    server.stop()
+    server.stopping.set()
     await server.stopped.wait()
     assert trio.current_time() - start == pytest.approx(WRITE_TIMEOUT_SECONDS)
 
@@ -197,7 +229,7 @@ async def test_shutdown_closes_idle_connections_and_drains_active_requests(serve
     async with await server.connect() as busy:
         await busy.send_all(POST + b"Content-Length: 3\r\n\r\na")
         await trio.testing.wait_all_tasks_blocked()
-        server.stop()
+        server.stopping.set()
         assert await stream.receive_some() == b""
         with pytest.raises(OSError, match="failed"):
             await server.connect()

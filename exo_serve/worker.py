@@ -1,0 +1,160 @@
+"""Run an ASGI application on the connection handler of Hypercorn's trio worker.
+
+`hypercorn.trio.serve` cannot take a connection subclass, and Hypercorn 0.18 needs one:
+
+- Writes have no timeout and cannot be canceled, so a client that stops reading blocks shutdown.
+- A connection that the client closed keeps its file descriptor until the keep-alive timeout.
+- Closing with unread input resets the connection, which can discard an early error response.
+- An exception in one connection stops the server.
+"""
+
+import logging
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import h11
+import trio
+from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.config import Config
+from hypercorn.events import Closed, Event, RawData, Updated
+from hypercorn.protocol.h11 import H11Protocol
+from hypercorn.trio.task_group import TaskGroup
+from hypercorn.trio.tcp_server import TCPServer
+from hypercorn.trio.worker_context import WorkerContext
+from hypercorn.typing import ConnectionState
+from starlette.types import ASGIApp
+
+from exo_serve.http import ClientDisconnectedError
+
+if TYPE_CHECKING:
+    from hypercorn.protocol import ProtocolWrapper
+    from hypercorn.typing import ASGIFramework
+
+MAX_HEADER_BYTES = 64 << 10
+IDLE_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, LINGER_SECONDS = 75.0, 60.0, 2.0
+_LOG = logging.getLogger(__name__)
+
+
+async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
+    """Serve until `stopping` is set, then close idle connections and wait for in-flight requests."""
+    config = Config()
+    config.errorlog = _LOG
+    config.h11_max_incomplete_size = MAX_HEADER_BYTES
+    config.keep_alive_timeout = IDLE_TIMEOUT_SECONDS
+    config.keep_alive_max_requests = sys.maxsize
+    config.include_date_header = config.include_server_header = False
+    wrapper, context = ASGIWrapper(cast("ASGIFramework", app)), WorkerContext(max_requests=None)
+
+    async def serve_connection(stream: trio.SocketStream) -> None:
+        try:
+            await _Connection(wrapper, config, context, {}, stream).run()
+        except* ClientDisconnectedError:
+            pass
+        except* Exception:
+            _LOG.exception("connection failed")
+
+    async with trio.open_nursery() as clients:
+        async with trio.open_nursery() as acceptors:
+            acceptors.start_soon(partial(trio.serve_listeners, serve_connection, listeners, handler_nursery=clients))
+            await stopping.wait()
+            acceptors.cancel_scope.cancel()
+        await context.terminated.set()
+
+
+class _Http1Protocol(H11Protocol):
+    """HTTP/1 without upgrades to HTTP/2 or WebSocket, where the limits and timeouts would not apply."""
+
+    async def _check_protocol(self, event: h11.Request) -> None:
+        """Ignore requests to switch to HTTP/2."""
+
+    async def _create_stream(self, request: h11.Request) -> None:
+        headers = request.headers.raw_items()
+        names = {name.lower() for name, _ in headers}
+        # h11 applies its size limit only while the headers are incomplete.
+        if len(request.target) + sum(len(name) + len(value) for name, value in headers) > MAX_HEADER_BYTES:
+            await self._reject(431)
+        elif names >= {b"content-length", b"transfer-encoding"}:
+            # Prevent request smuggling: an upstream proxy may have honored the other header.
+            await self._reject(400)
+        else:
+            if b"upgrade" in names:
+                headers = [(name, value) for name, value in headers if name.lower() != b"upgrade"]
+                request = h11.Request(
+                    method=request.method, target=request.target, headers=headers, http_version=request.http_version
+                )
+            await super()._create_stream(request)
+
+    async def _send_error_response(self, status_code: int) -> None:
+        # The application reports a malformed body itself, in its API's error format.
+        if self.stream is None:
+            await super()._send_error_response(status_code)
+
+    async def _reject(self, status: int) -> None:
+        await self._send_error_response(status)
+        await self.send(Closed())
+
+
+class _Connection(TCPServer):
+    """A Hypercorn connection with a write timeout and a lingering close."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._read_scope = trio.CancelScope()
+
+    async def run(self) -> None:
+        """Serve requests until either side ends the connection. The caller closes the socket."""
+        async with TaskGroup() as self._task_group:
+            protocol = _Http1Protocol(
+                self.app,
+                self.config,
+                self.context,
+                self._task_group,
+                ConnectionState(self.state),
+                ssl=False,
+                client=None,
+                server=None,
+                send=self.protocol_send,
+            )
+            self.protocol = cast("ProtocolWrapper", protocol)
+            await self.protocol_send(Updated(idle=True))
+            with self._read_scope:
+                await self._read_data()
+            self._read_scope.cancel()  # keeps the idle timer from restarting
+            await self.idle_task.stop()
+        if protocol.connection.their_state in {h11.SEND_BODY, h11.ERROR}:
+            await self._linger()
+
+    async def protocol_send(self, event: Event) -> None:
+        """Apply a protocol event to the socket. Raises ClientDisconnectedError if a write fails."""
+        if isinstance(event, RawData):
+            if event.data:
+                await self._write(event.data)
+        elif isinstance(event, Closed):
+            await self.protocol.handle(event)
+            self._read_scope.cancel()
+        elif not self._read_scope.cancel_called:
+            await super().protocol_send(event)
+
+    async def _write(self, data: bytes) -> None:
+        if not self.send_lock.locked():
+            # The socket buffer usually has room. A non-blocking write saves a timer and two checkpoints per token.
+            with suppress(OSError):
+                data = data[os.write(self.stream.socket.fileno(), data) :]
+            if not data:
+                return
+        with trio.move_on_after(WRITE_TIMEOUT_SECONDS), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            async with self.send_lock:
+                await self.stream.send_all(data)
+            return
+        await self.protocol_send(Closed())
+        raise ClientDisconnectedError
+
+    async def _linger(self) -> None:
+        """Briefly drain unread input, so that a TCP reset does not discard the response."""
+        with trio.move_on_after(LINGER_SECONDS), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            await self.stream.send_eof()
+            while await self.stream.receive_some():
+                pass
