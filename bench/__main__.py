@@ -1,9 +1,10 @@
 """Run the named benchmarks (default: all), print the results and save them under bench/results/."""
 
+import argparse
 import importlib
 import json
 import platform
-import sys
+import shutil
 from pathlib import Path
 
 BENCH_DIR = Path(__file__).parent
@@ -11,7 +12,18 @@ BENCH_DIR = Path(__file__).parent
 
 def main() -> None:
     """Call `run()` in each selected benchmark module and report its results."""
-    names = sys.argv[1:] or sorted(path.stem for path in BENCH_DIR.glob("*.py") if not path.stem.startswith("_"))
+    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="benchmark to run")
+    parser.add_argument("--baseline", metavar="EXO", help="compare with another exo executable (serve only)")
+    args = parser.parse_args()
+    options = {}
+    if args.baseline is not None:
+        if args.names != ["serve"]:
+            parser.error("--baseline applies only to the serve benchmark")
+        if (program := shutil.which(args.baseline)) is None:
+            parser.error(f"{args.baseline} is not an executable")
+        options["baseline"] = Path(program).absolute()
+    names = args.names or sorted(path.stem for path in BENCH_DIR.glob("*.py") if not path.stem.startswith("_"))
     machine = f"{platform.node()}: {platform.machine()}, {platform.system()}, Python {platform.python_version()}"
     print(machine)
     report: dict[str, object] = {"machine": machine}
@@ -19,7 +31,7 @@ def main() -> None:
         run = getattr(importlib.import_module(f"bench.{name}"), "run", None)
         if run is None:
             continue
-        rows = run()
+        rows = run(**options)
         for row in rows:
             threshold = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {row.bar:g}"
             print(f"{name:10} {row.what:45} {row.value:12,.2f} {row.unit:6} {threshold:8} {row.verdict}", flush=True)

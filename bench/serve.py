@@ -1,7 +1,8 @@
 """Benchmark `exo serve` against the node's RPC socket and against other inference servers.
 
 The RPC comparison uses the unthrottled scripted engine to isolate transport overhead. `mlx_lm.server` (with exo's BLAS)
-and llama.cpp's server run the same model as exo, in interleaved rounds at increasing concurrency.
+and llama.cpp's server run the same model as exo, in interleaved rounds at increasing concurrency. With
+`--baseline`, the comparison is with another installation of exo instead.
 """
 
 import http.client
@@ -27,7 +28,7 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.resources import usable_cpu_count
-from tests.e2e.cluster import Home, free_port, wait_until
+from tests.e2e.cluster import PROGRAM, Home, free_port, wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.engine.inference.smollm import gguf_file
 
@@ -119,16 +120,16 @@ class BenchServer(NamedTuple):
     model: str
     pids: tuple[int, ...]
 
-    def time_concurrent_chats(self, count: int, round_index: int) -> tuple[float, list[float]]:
+    def time_concurrent_chats(
+        self, count: int, round_index: int, tokens: int = MODEL_TOKENS
+    ) -> tuple[float, list[float]]:
         """Run `count` clients with unique prompts. Return seconds per token and each client's time to first token."""
 
         def run_client(connection: http.client.HTTPConnection) -> float:
             text = f"{round_index} ships and {connections.index(connection)} birds: tell a long story."
             messages = [{"role": "user", "content": text}]
             start = time.perf_counter()
-            chunks = stream_http_chat(
-                connection, model=self.model, messages=messages, max_tokens=MODEL_TOKENS, temperature=0
-            )
+            chunks = stream_http_chat(connection, model=self.model, messages=messages, max_tokens=tokens, temperature=0)
             next(chunk for chunk in chunks if chunk)
             ttft = time.perf_counter() - start
             for _ in chunks:
@@ -140,7 +141,7 @@ class BenchServer(NamedTuple):
         start = time.perf_counter()
         with ThreadPoolExecutor(count) as clients:
             ttfts = [*clients.map(run_client, connections)]
-        return (time.perf_counter() - start) / (count * MODEL_TOKENS), ttfts
+        return (time.perf_counter() - start) / (count * tokens), ttfts
 
     @property
     def memory_bytes(self) -> int:
@@ -276,8 +277,73 @@ def _summarize_rounds(
     ]
 
 
-def run() -> list[Measurement]:
-    """Run each server comparison on a fresh node."""
+# Comparison with another installation.
+
+
+class Workload(NamedTuple):
+    """A model to place, the tokens per request, and how long to measure at each concurrency level."""
+
+    name: str
+    placement: dict[str, str]
+    tokens: int
+    seconds: float
+
+
+def compare_with_installation(program: Path, folder: Path) -> list[Measurement]:
+    """Compare throughput with another exo executable. Each installation runs its own node and server."""
+    script = folder / "script"
+    script.write_text(f"repeat forever token {TOKEN}\n")
+    workloads = (
+        Workload("scripted", {"model": "m", "engine": f"scripted:{script}"}, 500, 8),
+        Workload("SmolLM2", {"model": str(make_model_without_eos(folder)), "engine": "mlx"}, MODEL_TOKENS, 12),
+    )
+    rows = list[Measurement]()
+    with ExitStack() as stack:
+        installations = list[tuple[Home, int, int]]()
+        for name, executable in (("current", PROGRAM), ("baseline", program)):
+            home = Home(folder / name / "home", folder / name / "scratch")
+            stack.callback(home.close)
+            home.program = executable
+            home.environment |= {"PYTHONPATH": "", "PYTHONSAFEPATH": "1"}  # each must import its own code
+            home.start()
+            installations.append((home, *stack.enter_context(start_exo_serve(home))))
+        for workload in workloads:
+            servers = [
+                BenchServer(port, place_and_wait(home, **workload.placement), (pid,))
+                for home, port, pid in installations
+            ]
+            for count in (1, 16):
+                rows += _compare_throughput(workload, count, *servers)
+            for home, _, _ in installations:
+                home.clear()
+    return rows
+
+
+def _compare_throughput(workload: Workload, count: int, exo: BenchServer, baseline: BenchServer) -> list[Measurement]:
+    """Run interleaved rounds after one warmup round, alternating which server goes first."""
+    timings = {server: list[float]() for server in (exo, baseline)}
+    deadline = time.monotonic() + workload.seconds
+    for server in timings:
+        server.time_concurrent_chats(count, 0, workload.tokens)
+    rounds = 0
+    while rounds < 4 or time.monotonic() < deadline:
+        rounds += 1
+        for server in (exo, baseline) if rounds % 2 else (baseline, exo):
+            timings[server].append(server.time_concurrent_chats(count, rounds, workload.tokens)[0])
+    # Use the interquartile range, because the full range grows with the number of rounds.
+    noise = relative_spread(statistics.quantiles(timings[baseline]))
+    label = f"{count} clients, {workload.name}"
+    return [
+        Measurement(f"{label}, baseline tokens/s", 1 / statistics.median(timings[baseline]), unit="1/s"),
+        Measurement(f"{label}, exo / baseline", median_ratio(timings[baseline], timings[exo]), 0.97, spread=noise),
+    ]
+
+
+def run(baseline: Path | None = None) -> list[Measurement]:
+    """Run each server comparison on a fresh node, or compare with the exo executable `baseline`."""
+    if baseline is not None:
+        with tempfile.TemporaryDirectory() as name:
+            return compare_with_installation(baseline, Path(name))
     rows = list[Measurement]()
     for compare in (compare_with_rpc, compare_with_mlx_lm, compare_with_llamacpp):
         with tempfile.TemporaryDirectory() as name, ExitStack() as stack:

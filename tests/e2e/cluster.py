@@ -145,6 +145,7 @@ class Home:
         overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
         self.environment = inherited | overrides | {"TERM": "dumb"}
         self.paths = find_paths(self.environment)
+        self.program = PROGRAM
         self.port = free_port()
         self.node: RunningCommand | None = None
         self._commands: list[RunningCommand] = []
@@ -165,11 +166,11 @@ class Home:
 
     def spawn(self, *argv: object, stdin: str | None = None, **environment: str) -> RunningCommand:
         """Start an `exo` command without waiting for it."""
-        return self._spawn((str(PROGRAM), *map(str, argv)), stdin, environment)
+        return self._spawn((str(self.program), *map(str, argv)), stdin, environment)
 
     def spawn_shell(self, script: str) -> RunningCommand:
         """Start a bash script with `exo` on PATH."""
-        path = f"{PROGRAM.parent}:{self.environment['PATH']}"
+        path = f"{self.program.parent}:{self.environment['PATH']}"
         return self._spawn(("bash", "-c", script), None, {"PATH": path})
 
     def shell(self, script: str, seconds: float = 30.0) -> CommandResult:
