@@ -6,6 +6,7 @@ REGRESSIONS maps seeds that once violated an invariant to the bug they exposed.
 import pytest
 
 from exo_cli.engine.core.protocol.commands import DeleteInstance
+from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.planner import KeyedBackoff
 from tests.sim.scenario import make_world, run
 from tests.sim.workload import Clients
@@ -41,6 +42,19 @@ def place_on_single_node(model_id: str) -> tuple[World, Clients]:
     clients = Clients(world)
     clients.send(make_place_command(make_card(model_id)))
     return world, clients
+
+
+def test_concurrent_placements_with_default_context_create_one_instance():
+    world = make_world(1, n_nodes=3)
+    for node in world.nodes.values():
+        node.start()
+    world.run(10.0)
+    clients, command = Clients(world), make_place_command(make_card("good", context_length=32_768))
+    for node in world.nodes.values():
+        clients.send(select_context(node.replica.state, command))
+    world.run(20.0)
+    for node in world.nodes.values():
+        assert [instance.context_tokens for instance in node.replica.state.instances.values()] == [32_768]
 
 
 def test_log_is_bounded_when_model_never_loads():

@@ -35,7 +35,7 @@ def detect_capabilities(path: Path) -> list[str]:
 
 
 def _create_token_lookup(folder: Path) -> Callable[[str], bool]:
-    """Search the files as text: parsing a large vocabulary would hold the GIL and delay the node's heartbeats."""
+    """Search the files as text, which is faster than parsing a large vocabulary."""
     files = (folder / "tokenizer_config.json", folder / "tokenizer.json")
     content = b"".join(file.read_bytes() for file in files if file.is_file())
     return lambda token: any(

@@ -1,6 +1,6 @@
-"""One-shot jobs of the runner program (probe, convert, quantize), and process diagnostics.
+"""One-shot jobs of the runner program (probe, inspect, convert, quantize), and process diagnostics.
 
-The jobs need MLX, which only the runner program may import. Each prints at most one line.
+The jobs need inference libraries, which only the runner program may import. Each prints at most one line.
 """
 
 import json
@@ -29,6 +29,13 @@ def run_probe() -> int:
     return 0
 
 
+def run_inspect(model: str) -> int:
+    """Print a model's capabilities, separated by spaces, and return the exit code. Errors go to stderr."""
+    from exo_cli.engine.inference.model_capabilities import detect_capabilities
+
+    return _run_model_job(lambda: sys.stdout.write(" ".join(detect_capabilities(Path(model))) + "\n"))
+
+
 def run_convert(source: str, target: str) -> int:
     """Convert a GGUF file to the mlx-lm directory `target` and return the exit code. Errors go to stderr."""
     from exo_cli.engine.inference.mlx.gguf import convert_gguf
@@ -50,7 +57,7 @@ def run_quantize(source: str, target: str, bits: str) -> int:
     return _run_model_job(lambda: quantize_model(Path(source), Path(target), int(bits)))
 
 
-def _run_model_job(job: Callable[[], Path]) -> int:
+def _run_model_job(job: Callable[[], object]) -> int:
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     try:
         job()
@@ -67,7 +74,12 @@ def _exit_with_parent(parent_pid: int) -> None:
     os._exit(1)
 
 
-JOBS: Mapping[str, Callable[..., int]] = {"--probe": run_probe, "--convert": run_convert, "--pack": run_quantize}
+JOBS: Mapping[str, Callable[..., int]] = {
+    "--probe": run_probe,
+    "--inspect": run_inspect,
+    "--convert": run_convert,
+    "--pack": run_quantize,
+}
 """Jobs by their first command-line argument. The remaining arguments are passed to the job."""
 
 

@@ -9,12 +9,13 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError, NotFoundError
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol.views import Item
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.probe import PROBE_TIMEOUT_SECONDS
 from exo_cli.engine.rpc.context import ClusterModelContext
 from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params
+from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 
 
 class ModelInfoHandlers:
@@ -23,6 +24,7 @@ class ModelInfoHandlers:
     def __init__(self, node: ClusterModelContext) -> None:
         self._node = node
         self._capabilities = dict[Path, tuple[int, list[str]]]()
+        self._lock = trio.Lock()
 
     async def show(self, params: Params, _emit: Emit) -> Item:
         """Describe `model`. `parameters` is an estimate; `capabilities` is only `completion` until its files exist.
@@ -33,7 +35,7 @@ class ModelInfoHandlers:
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
         shard = instance.shards[0] if instance else None
-        capabilities = await trio.to_thread.run_sync(self._read_capabilities, card, shard.layers if shard else None)
+        capabilities = await self._read_capabilities(card, shard.layers if shard else None)
         if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
             capabilities = await self._query_peer(shard.node_id, card)
         item = card.model_dump(include={"storage_bytes", "bits", "family", "context_length"})
@@ -46,20 +48,22 @@ class ModelInfoHandlers:
             raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")
         return await self._node.store.resolve(name)
 
-    def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
+    async def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
         if card.source == "scripted":
             return ["completion", "tools", "thinking"]
-        if (path := self._node.store.find(card, layers)) is None:
+        if (path := await trio.to_thread.run_sync(self._node.store.find, card, layers)) is None:
             return None
-        from exo_cli.engine.inference.model_capabilities import detect_capabilities
-
-        try:
-            modified_ns = max(file.stat().st_mtime_ns for file in (path, *path.glob("*.j*")))
-            if path not in self._capabilities or self._capabilities[path][0] != modified_ns:
-                self._capabilities[path] = modified_ns, detect_capabilities(path)
-        except (EngineError, OSError):
-            return None
-        return self._capabilities[path][1]
+        with suppress(OSError), trio.move_on_after(PROBE_TIMEOUT_SECONDS):
+            modified_ns = await trio.to_thread.run_sync(_last_modified_ns, path)
+            async with self._lock:
+                if path not in self._capabilities or self._capabilities[path][0] != modified_ns:
+                    command = [*RUNNER_ARGV, "--inspect", str(path)]
+                    process = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+                    if process.returncode:
+                        return None
+                    self._capabilities[path] = modified_ns, process.stdout.decode().split()
+                return self._capabilities[path][1]
+        return None
 
     async def _query_peer(self, node_id: str, card: ModelCard) -> list[str] | None:
         with suppress(ExoError):
@@ -70,3 +74,7 @@ class ModelInfoHandlers:
                 case _:
                     pass
         return None
+
+
+def _last_modified_ns(path: Path) -> int:
+    return max(file.stat().st_mtime_ns for file in (path, *path.glob("*.json"), *path.glob("*.jinja")))
