@@ -226,7 +226,7 @@ async def test_instance_deletion_interrupts_image_stream(home, homes_root, api, 
         await client.read_until("partial_image")
         await call_node(home, "delete", instance_id=instance_id)
         with trio.fail_after(10):
-            [last] = (await client.read_response()).events
+            [last] = [event for event in (await client.read_response()).events if event != ": keep-alive"]
     assert last["error"]["code"] == "instance_deleted"
 
 
