@@ -173,6 +173,8 @@ class Custom(RequestModel):
             case {"definition": str(grammar)} | {"grammar": {"definition": str(grammar)}}:
                 warn_ignored("the grammar, except as a prompt, of custom tool", self.name)
                 description += f"\nThe input must match this grammar:\n{grammar}"
+            case _:
+                pass
         schema = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
         return build_tool(self.name, description, schema)
 

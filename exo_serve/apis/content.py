@@ -16,7 +16,7 @@ Fallback = Literal["reject", "placeholder", "skip"]
 class TextPart(RequestModel):
     """A text part of a message."""
 
-    type: Literal["text", "input_text", "output_text"] = "text"
+    type: Literal["text", "input_text", "output_text"]
     text: str = ""
     # Accepted but ignored.
     annotations: list[Any] | None = None
@@ -47,7 +47,7 @@ def flatten_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fa
     return _join(*(part.text if isinstance(part, TextPart) else _render(dict(part), fallback) for part in content))
 
 
-def _render(part: object, fallback: Fallback) -> str:
+def _render(part: Any, fallback: Fallback) -> str:
     match part:
         case {"type": "document", "source": {"type": "text", "data": body} | {"type": "content", "content": body}}:
             return _join(part.get("title"), part.get("context"), _render(body, fallback))

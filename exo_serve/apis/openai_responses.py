@@ -160,6 +160,8 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
             raise field_error("input", f"cannot resolve an item_reference: {RESEND_HISTORY}")
         case OpaqueItem():
             warn_ignored("input item of type", item.type)
+        case _:
+            pass
     return None
 
 

@@ -194,7 +194,7 @@ async def test_idle_stream_sends_keep_alives(mock_clock, node, api):
     [
         ({"messages": []}, "messages", "at least 1 item"),
         ({"messages": [{"role": "king", "content": "x"}]}, "messages.0.role", "should be 'system'"),
-        ({"messages": [{"role": "user", "content": [{"text": 1}]}]}, "messages.0.content.0.text", "valid string"),
+        ({"messages": [{"role": "user", "content": [{"image_url": "x"}]}]}, "messages.0.content.0.type", "required"),
         ({"temperature": 11}, "temperature", "less than or equal to 10"),
         ({"n": 129}, "n", "less than or equal to 128"),
         ({"seed": "x"}, "seed", "valid integer"),
