@@ -41,7 +41,7 @@ def peer():
 
 @pytest.fixture
 def remote(peer, nursery):
-    return RemoteRequests(peer.ask, nursery)
+    return RemoteRequests(peer.send_request, nursery)
 
 
 async def read_texts(stream, after=-1):
