@@ -61,13 +61,13 @@ def get_cluster(program, model_cache, tmp_path_factory):
         return node
 
     @cache
-    def get(size, engine):
+    def get(size, engine, n_nodes):
         if engine == "llamacpp":
             return [start_node(require_llamacpp_env())]
         # exo downloads the small model itself, which covers its own store. It reads the large one from the cache.
         env = {} if size == "135m" else {"HF_HUB_CACHE": str(model_cache.hub)}
-        first = start_node(env)
-        return [first, start_node(env, peer=first)]
+        others = get(size, engine, n_nodes - 1) if n_nodes > 1 else []
+        return [*others, start_node(env, peer=others[0] if others else None)]
 
     with ExitStack() as stack:
         yield get

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -48,6 +49,20 @@ class Node:
         assert result.returncode == 0, f"{' '.join(command)} exited with {result.returncode}:\n{result.stderr[-2000:]}"
         document = json.loads(result.stdout)
         return document["item"] if "item" in document else document["items"]
+
+    @contextmanager
+    def serve(self):
+        """Run `exo serve` on a free port and yield its URL."""
+        command = [self._program, "serve", "--listen", "127.0.0.1:0"]
+        with subprocess.Popen(command, cwd=self._home, env=self._env, stderr=subprocess.PIPE, text=True) as server:
+            try:
+                line = server.stderr.readline()
+                url = re.search(r"http://[\d.:]+", line)
+                assert url, f"exo serve did not start: {line}"
+                yield url[0]
+            finally:
+                server.terminate()
+                server.communicate()
 
     def runner_libraries(self):
         """Return the names of the files mapped by the runner, which is the node's largest child (Linux only)."""

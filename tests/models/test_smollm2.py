@@ -110,7 +110,7 @@ def prepare_model(case, model_cache, node):
 
 @pytest.fixture(scope="module")
 def run(case, model_cache, get_cluster):
-    nodes = get_cluster(case.size, case.engine)[: case.n_nodes]
+    nodes = get_cluster(case.size, case.engine, case.n_nodes)
     exo, backends = nodes[0].exo, nodes[0].backends
     model, path = prepare_model(case, model_cache, nodes[0])
     place = ["place", model, "--engine", case.engine, "--context", CONTEXT_TOKENS, "--min-nodes", case.n_nodes]
