@@ -295,14 +295,7 @@ class InstanceHandlers:
             memory_shortfall_bytes(state, command),
             plan_with_evictions(state, command)[0] if command.evict else (),
         )
-        try:
-            result = await self.submit(command, params)
-        except InfeasibleError:
-            if command is requested:
-                raise
-            # Memory was taken after the default context was chosen, so let the master choose a shorter one.
-            result = await self.submit(requested, {**params, "command_id": None})
-        await self.wait_applied(result)
+        result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
         item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}
         item |= {"preset": preset.name} if preset else {}
@@ -316,6 +309,30 @@ class InstanceHandlers:
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._item_response(item)
+
+    async def _submit_placement(
+        self, requested: PlaceInstance, command: PlaceInstance, params: Params
+    ) -> CommandResult:
+        """Submit `command`, which may add a default context to `requested`, and wait until it is applied.
+
+        The master cannot tell that default from a requirement, so races with other placements are resolved here.
+        """
+        followup_params = {**params, "command_id": None}
+        try:
+            result = await self.submit(command, params)
+        except InfeasibleError:
+            if command is requested:
+                raise
+            # Memory was taken after the default context was chosen, so let the master choose a shorter one.
+            result = await self.submit(requested, followup_params)
+        await self.wait_applied(result)
+        placed, first = self._get_placed_instance(result), find_existing_instance(self._node.state, requested)
+        if command is requested or first is None or first.context_tokens >= placed.context_tokens:
+            return result
+        # A concurrent placement with a shorter context came first, which makes this instance a duplicate.
+        if result.changed == "created":
+            await self.wait_applied(await self.submit(DeleteInstance(instance_id=placed.instance_id), followup_params))
+        return result.model_copy(update={"subject": first.instance_id, "changed": "unchanged"})
 
     async def wait_applied(self, result: CommandResult) -> None:
         """Wait up to 5 seconds for the local state to reach a command's commit index."""
