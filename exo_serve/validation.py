@@ -43,7 +43,7 @@ _UNSUPPORTED_CONSTRAINTS = {
     **dict.fromkeys(
         (
             *("response_format", "output_format", "json_schema", "structured_outputs", "grammar", "regex", "ebnf"),
-            *("guided_json", "guided_regex", "guided_choice", "guided_grammar"),
+            *("guided_json", "guided_regex", "guided_choice", "guided_grammar", "format"),
         ),
         "not supported; use this API's own field for a JSON schema",
     ),
@@ -109,6 +109,11 @@ class GenerationRequest(RequestModel):
         for name, value in (self.model_extra or {}).items():
             if name in _UNSUPPORTED_CONSTRAINTS and value and value != -1:
                 raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
+            match name, value:
+                case "text" | "output_config", {"format": {"type": "json_object" | "json_schema"}}:
+                    raise field_error(f"{name}.format", _UNSUPPORTED_CONSTRAINTS["format"])
+                case _:
+                    pass
         super().model_post_init(context)
 
 

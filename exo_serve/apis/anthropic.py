@@ -12,6 +12,7 @@ from exo_serve.apis.chat_types import (
     Arguments,
     SchemaText,
     build_message,
+    build_template_params,
     build_tool,
     build_tool_call,
     build_tool_params,
@@ -163,7 +164,7 @@ class MessagesRequest(GenerationRequest):
 
     max_tokens: Limit = None
     messages: list[Message] = Field(min_length=1)
-    system: Content = ""
+    system: Content | None = None
     stream: bool = False
     stop_sequences: Stops | None = None
     temperature: Temperature | None = None
@@ -174,14 +175,16 @@ class MessagesRequest(GenerationRequest):
     tool_choice: ToolChoice | None = None
     output_config: OutputConfig | None = None
     output_format: SchemaText | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
     # Accepted but ignored.
     metadata: dict[str, JsonValue] | None = None
     service_tier: Literal["auto", "standard_only"] | str | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
-        system = _BILLING_HEADER.sub("", flatten_content(self.system))
-        messages = [build_message("system", system)] if system else []
+        system = _BILLING_HEADER.sub("", flatten_content(self.system or ""))
+        # An explicitly empty system prompt replaces the default of the template or preset.
+        messages = [build_message("system", system)] if system or self.system in ("", []) else []
         fallbacks = choose_fallbacks([message.role for message in self.messages])
         for message, fallback in zip(self.messages, fallbacks, strict=True):
             messages += message.to_node_messages(fallback)
@@ -202,6 +205,7 @@ class MessagesRequest(GenerationRequest):
             count_only=self.max_tokens == 0 or None,
             report_prompt=self.stream or None,
         )
+        params |= build_template_params(None, self.chat_template_kwargs)
         return NodeRequest("chat", [chat | params | self._build_tool_params()])
 
     def _build_tool_params(self) -> JsonObject:

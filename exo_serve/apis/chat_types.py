@@ -333,7 +333,7 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
     return converted
 
 
-class TemplateWishes(RequestModel):
+class TemplateKwargs(RequestModel):
     """Chat template variables (`chat_template_kwargs`), as accepted by other inference servers."""
 
     enable_thinking: bool | None = None
@@ -346,6 +346,7 @@ class Reasoning(RequestModel):
     """Reasoning options. `summary` is ignored."""
 
     effort: ReasoningEffort | None = None
+    enabled: bool | None = None
     summary: Literal["auto"] | str | None = None
 
 
@@ -377,10 +378,15 @@ def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[J
     return [piece.event for piece in pieces if piece.choice == choice and piece.event["type"] == "call"]
 
 
-def build_template_params(effort: str | None, template_kwargs: Mapping[str, Any]) -> JsonObject:
-    """Build the node's reasoning and template parameters. A switch in `template_kwargs` overrides `effort`."""
-    variables = drop_none(**template_kwargs)
-    think = variables.pop("enable_thinking", variables.get("thinking"))
+def build_template_params(
+    reasoning: Reasoning | bool | str | None, template_kwargs: Mapping[str, Any] | None
+) -> JsonObject:
+    """Build the node's reasoning and template parameters. A switch in `template_kwargs` overrides `reasoning`."""
+    if not isinstance(reasoning, Reasoning):
+        reasoning = Reasoning(effort=reasoning) if isinstance(reasoning, str) else Reasoning(enabled=reasoning)
+    effort = reasoning.effort
+    variables = drop_none(**(template_kwargs or {}))
+    think = variables.pop("enable_thinking", variables.get("thinking", reasoning.enabled))
     if not isinstance(think, bool):
         think = effort not in {"none", "minimal"} if effort else None
     return drop_none(think=think, reasoning_effort=effort or None, template_kwargs=variables or None)

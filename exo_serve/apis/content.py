@@ -44,7 +44,9 @@ def flatten_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fa
     """Join content parts with newlines. Raises UsageError for a rejected part."""
     if isinstance(content, str):
         return content
-    return _join(*(part.text if isinstance(part, TextPart) else _render(dict(part), fallback) for part in content))
+    return _join(
+        *(part.text if isinstance(part, TextPart) else _render(part.model_dump(), fallback) for part in content)
+    )
 
 
 def _render(part: Any, fallback: Fallback) -> str:

@@ -77,6 +77,7 @@ class _BaseRequest(GenerationRequest):
     options: Options | None = None
     think: bool | Literal["low", "medium", "high"] | str | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
     # Some clients send these outside `options`.
     max_tokens: Limit = None
     stop: Stops | None = None
@@ -93,6 +94,9 @@ class _BaseRequest(GenerationRequest):
         self, model: str | None, messages: Sequence[JsonObject], **extra_params: object
     ) -> NodeRequest:
         options = self.options or Options()
+        for name in ("format", "grammar", "json_schema"):
+            if (options.model_extra or {}).get(name) and not self.format:
+                raise field_error(f"options.{name}", "not supported; use the top-level format field")
         limit, repeat_window = options.num_predict or options.max_tokens or self.max_tokens, options.repeat_last_n
         sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
@@ -109,7 +113,7 @@ class _BaseRequest(GenerationRequest):
         system = [{"role": "system", "content": self.system}] if self.system else []
         stops = normalize_stops(options.stop) + normalize_stops(self.stop)
         chat = {"model": model, "messages": [*system, *messages], "sampling": sampling, "stop": stops}
-        reasoning = build_template_params(self.think, {}) if isinstance(self.think, str) else {"think": self.think}
+        reasoning = build_template_params(self.think, self.chat_template_kwargs)
         return NodeRequest("chat", [chat | drop_none(json_schema=schema, **reasoning, **extra_params)])
 
 

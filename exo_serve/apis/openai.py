@@ -15,7 +15,7 @@ from exo_serve.apis.chat_types import (
     Reasoning,
     ReasoningEffort,
     SamplingRequest,
-    TemplateWishes,
+    TemplateKwargs,
     ToolChoice,
     build_template_params,
     collect_tool_calls,
@@ -67,7 +67,7 @@ class ChatRequest(SamplingRequest):
     reasoning_effort: ReasoningEffort | None = None
     reasoning: Reasoning | bool | str | None = None
     add_generation_prompt: bool | None = None
-    chat_template_kwargs: TemplateWishes | None = None
+    chat_template_kwargs: TemplateKwargs | None = None
     # Unsupported: only the no-op value is accepted.
     modalities: list[Literal["text"]] | None = None
     # Accepted but ignored.
@@ -95,9 +95,10 @@ class ChatRequest(SamplingRequest):
             several_calls=self.parallel_tool_calls,
         )
         params |= convert_tool_params(self.tools or (), self.tool_choice)
+        template_kwargs = self.chat_template_kwargs.model_dump() if self.chat_template_kwargs else {}
         params |= build_template_params(
-            self.reasoning_effort or (self.reasoning.effort if isinstance(self.reasoning, Reasoning) else None),
-            {"add_generation_prompt": self.add_generation_prompt, **dict(self.chat_template_kwargs or {})},
+            self.reasoning_effort or self.reasoning,
+            {"add_generation_prompt": self.add_generation_prompt, **template_kwargs},
         )
         return self.build_chat_requests(model, max_tokens, params)
 

@@ -256,9 +256,7 @@ class ResponseRequest(GenerationRequest):
             json_schema=to_json_schema(self.text.format if self.text else None),
         )
         params |= self._build_tool_params()
-        params |= build_template_params(
-            self.reasoning.effort if self.reasoning else None, variables | (self.chat_template_kwargs or {})
-        )
+        params |= build_template_params(self.reasoning, variables | (self.chat_template_kwargs or {}))
         return NodeRequest("chat", [{"model": model, "messages": messages, "sampling": sampling, **params}])
 
     def flatten_tools(self) -> dict[str, tuple[str | None, Tool | FreeformTool]]:

@@ -68,7 +68,7 @@ def test_nested_unknown_fields_are_logged_once(api, caplog, monkeypatch):
     ("api", "fields"),
     [
         ("chat", {"store": True, "verbosity": "low", "service_tier": "flex", "metadata": {"a": [1]}}),
-        ("chat", {"tools": [{"type": "web_search"}], "reasoning": False}),
+        ("chat", {"tools": [{"type": "web_search"}]}),
         ("responses", {"truncation": "auto", "background": False, "store": True, "text": {"verbosity": "low"}}),
         ("responses", {"input": [*MESSAGES, {"type": "reasoning", "encrypted_content": "x"}, {"type": "mcp_call"}]}),
         ("messages", {"system": "x-anthropic-billing-header: cch=1;"}),
@@ -179,3 +179,32 @@ def test_replayed_call_stays_paired_with_its_result(api, call_id):
         api, {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "tool_call_id": call_id}
     )
     assert turn["calls"] == [{"id": result["call_id"], "name": "f", "arguments": '{"a":"Os'}]
+
+
+@pytest.mark.parametrize("api", ["chat", "responses", "messages", "ollama"])
+def test_every_chat_api_forwards_template_kwargs(api):
+    params = convert(api, chat_template_kwargs={"keys": 1, "enable_thinking": False})
+    assert (params["template_kwargs"], params["think"]) == ({"keys": 1}, False)
+
+
+def test_unknown_part_may_have_a_field_named_keys():
+    [message] = convert_history("chat", {"role": "user", "content": [{"type": "new", "text": "a", "keys": [1]}]})
+    assert message["content"] == "a"
+
+
+@pytest.mark.parametrize("reasoning", [False, "none", {"enabled": False}, {"effort": "none"}])
+def test_every_form_of_the_reasoning_switch_is_honored(reasoning):
+    assert convert("chat", reasoning=reasoning)["think"] is False
+
+
+@pytest.mark.parametrize(
+    ("api", "fields"),
+    [("chat", {"format": SCHEMA}), ("chat", {"text": {"format": FORMAT}}), ("ollama", {"options": {"format": "json"}})],
+)
+def test_misplaced_output_format_is_rejected(api, fields):
+    with pytest.raises(UsageError, match="format: not supported"):
+        convert(api, **fields)
+
+
+def test_empty_system_prompt_is_kept():
+    assert convert("messages", system="")["messages"][0] == {"role": "system", "content": ""}
