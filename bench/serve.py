@@ -294,8 +294,8 @@ def compare_with_installation(program: Path, folder: Path) -> list[Measurement]:
     script = folder / "script"
     script.write_text(f"repeat forever token {TOKEN}\n")
     workloads = (
-        Workload("scripted", {"model": "m", "engine": f"scripted:{script}"}, 500, 8),
-        Workload("SmolLM2", {"model": str(make_model_without_eos(folder)), "engine": "mlx"}, MODEL_TOKENS, 12),
+        Workload("scripted", {"model": "m", "engine": f"scripted:{script}"}, 500, 7),
+        Workload("SmolLM2", {"model": str(make_model_without_eos(folder)), "engine": "mlx"}, MODEL_TOKENS, 10),
     )
     rows = list[Measurement]()
     with ExitStack() as stack:
@@ -326,7 +326,7 @@ def _compare_throughput(workload: Workload, count: int, exo: BenchServer, baseli
     for server in timings:
         server.time_concurrent_chats(count, 0, workload.tokens)
     rounds = 0
-    while rounds < 4 or time.monotonic() < deadline:
+    while rounds < 3 or time.monotonic() < deadline:
         rounds += 1
         for server in (exo, baseline) if rounds % 2 else (baseline, exo):
             timings[server].append(server.time_concurrent_chats(count, rounds, workload.tokens)[0])

@@ -124,6 +124,7 @@ class _Connection(TCPServer):
                 await self._read_data()
             self._read_scope.cancel()  # keeps the idle timer from restarting
             await self.idle_task.stop()
+        del self.protocol  # break the reference cycle, so that buffers are freed at once
         if protocol.connection.their_state in {h11.SEND_BODY, h11.ERROR}:
             await self._linger()
 
