@@ -19,6 +19,15 @@ CHAT_PATH = "/v1/chat/completions"
 RESPONSE_TIMEOUT_SECONDS = 30
 MESSAGES = [{"role": "user", "content": "hi"}]
 MODELS = {"items": [{"model": "org/m", "presets": ["m"], "status": "ready", "context_tokens": 4096}]}
+MODEL_INFO = {
+    "item": {
+        "capabilities": ["completion", "insert"],
+        "storage_bytes": 900,
+        "parameters": 1_710_000_000,
+        "bits": 4,
+        "family": "llama",
+    }
+}
 
 
 @dataclass(frozen=True)
@@ -53,6 +62,8 @@ def parse_sse(data: bytes) -> list[Any]:
     assert rest == "", "truncated event"
     assert events.pop() == "data: [DONE]", "the stream must end with [DONE]"
     assert "data: [DONE]" not in events, "[DONE] must appear only once"
+    while events[-1:] == [": keep-alive"]:  # tests that shorten the interval can get these after the result
+        events.pop()
     return [event if event.startswith(":") else json.loads(event.removeprefix("data: ")) for event in events]
 
 

@@ -44,7 +44,7 @@ from typing import cast
 
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.images import Image
-from exo_cli.engine.core.tasks import GenerationParams, ImageParams
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
     Cancelled,
@@ -58,7 +58,8 @@ from exo_cli.engine.inference import (
     TextDelta,
 )
 from exo_cli.engine.inference.text.output_parser import OutputParser, ReasoningMarkers
-from exo_cli.engine.inference.text.tool_parser import ToolCallParser, load_tool_format
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 
 _RENDEZVOUS_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.005
@@ -315,7 +316,10 @@ class ScriptedEngine:
         self._run_phase("stop", _never_cancelled)
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Schedule the directives for the next request."""
+        """Schedule the directives for the next request. Counting tokens does not advance the script."""
+        if isinstance(params, ChatParams) and params.count_only:
+            self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, ()))
+            return
         self._request_count += 1
         self._scheduler.add_task(
             task_id, self._generate(task_id, params, cancelled, self._script.request_directives(self._request_count))
@@ -331,6 +335,8 @@ class ScriptedEngine:
         """Run a request's directives and yield the parsed output, then the result."""
         interpreter = _Interpreter(_build_script_request(params), cancelled, _ignore_progress)
         parser = _create_parser(task_id, params)
+        if isinstance(params, ChatParams) and params.report_prompt:
+            yield TextDelta("", 0, prompt_usage=interpreter.usage())
         reason: FinishReason = "stop"
         try:
             for output in interpreter.run(body):
@@ -367,9 +373,7 @@ def _create_parser(task_id: str, params: GenerationParams) -> OutputParser:
     """Create a parser for the most common format: `<think>` tags and JSON tool calls."""
     if isinstance(params, ImageParams):
         return OutputParser(())
-    calls = (
-        ToolCallParser(task_id, load_tool_format("json_tools"), params.enabled_tools) if params.enabled_tools else None
-    )
+    calls = ToolCallParser(task_id, TOOL_FORMATS["hermes"], params.enabled_tools) if params.enabled_tools else None
     return OutputParser(params.stop, ReasoningMarkers(), calls, parallel_tool_calls=params.several_calls)
 
 

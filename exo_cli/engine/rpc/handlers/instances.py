@@ -47,6 +47,7 @@ from exo_cli.engine.core.scheduler.instances import (
     find_existing_instance,
     matching_instances,
     plan_with_evictions,
+    select_context,
     select_engine,
 )
 from exo_cli.engine.core.shards import Instance
@@ -289,17 +290,17 @@ class InstanceHandlers:
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, node_items(self._node), default_keep_alive)
-        command = resolve_engine(state, command, headers)
+        requested = resolve_engine(state, command, headers)
+        command = select_context(state, requested)
         if params.get("dry_run"):
             if params.get("all"):
-                return {"revision": state.index, "items": plan_alternative_items(state, command)}
+                return {"revision": state.index, "items": plan_alternative_items(state, requested)}
             return self._item_response(plan_item(state, command, name) | warning)
         shortfall, evicted = (
             memory_shortfall_bytes(state, command),
             plan_with_evictions(state, command)[0] if command.evict else (),
         )
-        result = await self.submit(command, params)
-        await self.wait_applied(result)
+        result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
         item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}
         item |= {"preset": preset.name} if preset else {}
@@ -313,6 +314,30 @@ class InstanceHandlers:
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._item_response(item | warning)
+
+    async def _submit_placement(
+        self, requested: PlaceInstance, command: PlaceInstance, params: Params
+    ) -> CommandResult:
+        """Submit `command`, which may add a default context to `requested`, and wait until it is applied.
+
+        The master cannot tell that default from a requirement, so races with other placements are resolved here.
+        """
+        followup_params = {**params, "command_id": None}
+        try:
+            result = await self.submit(command, params)
+        except InfeasibleError:
+            if command is requested:
+                raise
+            # Memory was taken after the default context was chosen, so let the master choose a shorter one.
+            result = await self.submit(requested, followup_params)
+        await self.wait_applied(result)
+        placed, first = self._get_placed_instance(result), find_existing_instance(self._node.state, requested)
+        if command is requested or first is None or first.context_tokens >= placed.context_tokens:
+            return result
+        # A concurrent placement with a shorter context came first, which makes this instance a duplicate.
+        if result.changed == "created":
+            await self.wait_applied(await self.submit(DeleteInstance(instance_id=placed.instance_id), followup_params))
+        return result.model_copy(update={"subject": first.instance_id, "changed": "unchanged"})
 
     async def wait_applied(self, result: CommandResult) -> None:
         """Wait up to 5 seconds for the local state to reach a command's commit index."""
