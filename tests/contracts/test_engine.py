@@ -204,11 +204,17 @@ def test_repeated_prompt_hits_prefix_cache(child):
 
 @every_real_engine
 def test_chat_template_error_is_bad_request(child):
-    params = ChatParams(messages=(ChatMessage(role="assistant", content="me first"),))
+    params = ChatParams(messages=(ChatMessage(role="user", content="forbidden"),))
     child.send(Generate(task_id="t", params=params))
     done = child.wait_for_done("t")
     assert (done.reason, done.code) == ("error", "bad_request")
-    assert "a user speaks first" in done.error
+    assert "forbidden content" in done.error
+
+
+@every_real_engine
+def test_role_order_rejected_by_template_is_normalized(child):
+    done, _ = generate(child, (ChatMessage(role="assistant", content="me first"), *HELLO), sampling={"max_tokens": 1})
+    assert done.reason in {"stop", "length"}
 
 
 HELLO = (ChatMessage(role="user", content="hello"),)

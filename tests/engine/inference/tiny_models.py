@@ -118,7 +118,10 @@ CONFIGS: dict[str, dict[str, Any]] = {
     "gemma3_text": _GEMMA3_TEXT,
     "gemma3": {"model_type": "gemma3", "vocab_size": 256, "text_config": _GEMMA3_TEXT, "eos_token_id": 255},
 }
-_ROLE_CHECK = "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
+_INPUT_CHECKS = (
+    "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
+    "{% if messages[0].content == 'forbidden' %}{{ raise_exception('forbidden content') }}{% endif %}"
+)
 _TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content }}{% endfor %}[assistant]"
 _TOOL_TEMPLATE = (
     "{{ tools[0].function.name if tools }}{% for message in messages %}[{{ message.role }}]{{ message.content }}"
@@ -302,7 +305,7 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
         "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
         "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
         "tokenizer.chat_template":
-            f"{_ROLE_CHECK}{_TOOL_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}",
+            f"{_INPUT_CHECKS}{_TOOL_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}",
         "tokenizer.ggml.token_type": mx.array(token_types, mx.int32),
         "tokenizer.ggml.add_bos_token": mx.array(False),
         "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),

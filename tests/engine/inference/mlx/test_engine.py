@@ -157,15 +157,16 @@ def test_chat_template_exception_is_bad_request(tmp_path, folder):
     model_dir = tmp_path / "m"
     shutil.copytree(folder, model_dir)
     (model_dir / "chat_template.jinja").write_text(
-        "{% if messages[0].role == 'assistant' %}{{ raise_exception('first role must be user') }}{% endif %}hi"
+        "{% if messages[0].content == 'forbidden' %}{{ raise_exception('forbidden content') }}{% endif %}"
+        "{{ messages[0].content }}"
     )
     with RunnerProcess() as child:
         child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
-        params = ChatParams(messages=(ChatMessage(role="assistant", content="me first"),))
+        params = ChatParams(messages=(ChatMessage(role="user", content="forbidden"),))
         child.send(Generate(task_id="t", params=params))
         done = child.wait_for_done("t")
         assert (done.reason, done.code) == ("error", "bad_request")
-        assert "first role must be user" in done.error
+        assert "forbidden content" in done.error
 
 
 @pytest.mark.long

@@ -105,7 +105,7 @@ def test_schema_beyond_limits_is_not_compiled():
     definitions = {str(index): {"$ref": f"#/$defs/{index + 1}"} for index in range(1500)}
     parameters = {"$ref": "#/$defs/0", "$defs": definitions}
     assert build_argument_schema(Tool(name="f", parameters=parameters)) == '{"type": "object"}'
-    with pytest.raises(EngineError, match=r"too many \$ref targets"):
+    with pytest.raises(EngineError, match=r"\$ref chain that could nest over"):
         build_argument_schema(Tool(name="f", parameters=parameters, strict=True))
 
 
