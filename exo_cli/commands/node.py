@@ -14,7 +14,6 @@ from typing import Annotated, Any
 
 import typer
 
-from exo_cli import watch as exo_cli_watch
 from exo_cli.api import (
     EndpointOption,
     Format,
@@ -36,12 +35,11 @@ from exo_cli.engine.client.service import (
 )
 from exo_cli.engine.core.lib.units import parse_bytes
 from exo_cli.engine.options import CPU_DTYPES, NodeOptions
-from exo_cli.engine.system.log_files import read_lines_after
 from exo_cli.engine.system.paths import path_error
 from exo_cli.settings import NO_CONFIG_ENV
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.")]
 
@@ -163,6 +161,8 @@ def _stream_node_logs(host: Host, node: str | None, count: int, follow: bool) ->
 
 def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
     """Yield lines from the local log file, which works even if the node is stopped."""
+    from exo_cli.engine.system.log_files import read_lines_after  # imported lazily for start-up time
+
     path = host.config.output()
     try:
         lines, position = read_lines_after(path, None, include_partial=not follow)
@@ -505,7 +505,7 @@ def list_nodes(
     """List the nodes of the cluster."""
     host = Host.of(ctx)
     if watch:
-        exo_cli_watch.watch_resource(host, views.NODE, "nodes", reconnect_timeout)
+        watch_resource(host, views.NODE, "nodes", reconnect_timeout)
     with host.connect() as client:
         host.show_list(views.NODE, client.call("nodes"), "no nodes")
 

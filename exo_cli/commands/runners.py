@@ -5,12 +5,11 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import watch as exo_cli_watch
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import sanitize
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
@@ -53,7 +52,7 @@ def list_runners(
 
 def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
     if watching:
-        exo_cli_watch.watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
+        watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
     with host.connect() as client:
         host.show_list(views.RUNNER, client.call("runners"), "no runners")
 

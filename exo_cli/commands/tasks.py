@@ -4,11 +4,10 @@ from typing import Annotated
 
 import typer
 
-from exo_cli import watch as exo_cli_watch
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, UsageError
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption
+from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
@@ -46,7 +45,7 @@ def list_tasks(
 
 def _print_tasks(host: Host, watching: bool, reconnect_seconds: float) -> None:
     if watching:
-        exo_cli_watch.watch_resource(host, views.TASK, "tasks", reconnect_seconds)
+        watch_resource(host, views.TASK, "tasks", reconnect_seconds)
     with host.connect() as client:
         reply = client.call("tasks")
     if reply["silent"]:

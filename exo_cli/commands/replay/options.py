@@ -193,16 +193,16 @@ DEPENDENT_OPTIONS: Final = {
     "node": (("why",), "--why ID --node NODE"),
     "first": (("events", "filters", "explain", "stats"), "--events --from INDEX"),
 }
-COMPARE_MODE: Final = ReplayMode("report:run_compare", (), ("explain", "check", "strict", "output", *_SKIP_OPTIONS))
+COMPARE_MODE: Final = ReplayMode("compare:run_compare", (), ("explain", "check", "strict", "output", *_SKIP_OPTIONS))
 MODES: Final = (
     ReplayMode("report:run_show", ("show",), ("at", "last", "strict", "output", *_SKIP_OPTIONS)),
-    ReplayMode("report:run_follow", ("follow",), ("first", "events", "filters", "output")),
+    ReplayMode("follow:run_follow", ("follow",), ("first", "events", "filters", "output")),
     ReplayMode("debug:run_edit", ("without", "added"), ("output",)),
     ReplayMode("debug:run_shrink", ("shrink",), ()),
     ReplayMode("debug:run_bisect", ("bisect",), ()),
     ReplayMode("debug:run_reducer_diff", ("reducer",), ("output", *_SKIP_OPTIONS)),
     ReplayMode("timeline:run_stepper", ("step",), ("at", *_SKIP_OPTIONS)),
-    ReplayMode("report:run_export", ("export",), ("redact", "first", "last", *_SKIP_OPTIONS)),
+    ReplayMode("export:run_export", ("export",), ("redact", "first", "last", *_SKIP_OPTIONS)),
     ReplayMode("debug:run_rerun", ("rerun",), ("output",)),
     ReplayMode(
         "timeline:run_timeline", ("timeline", "html"),

@@ -1,4 +1,4 @@
-"""Reporting modes of `exo replay`: summary and queries, log comparison, export and follow."""
+"""The default mode of `exo replay`: the summary and queries."""
 
 from collections.abc import Callable
 
@@ -7,51 +7,10 @@ from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.lib.json_values import get_json_path
-from exo_cli.engine.replay import follow as replay_follow
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.compare import compare_logs, explain_across_logs
-from exo_cli.engine.replay.export import export_log
 from exo_cli.engine.replay.query import ReplayQuery
-from exo_cli.engine.replay.source import SkipPolicy
 from exo_cli.ui import replay as ui_replay
 from exo_cli.ui import views
-from exo_cli.ui.console import sanitize
-
-
-def run_compare(args: ReplayArgs) -> int:
-    """Print each log's lag, divergence and unreported failures, or with --explain an entity's history."""
-    skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown or not args.strict)
-    if args.explain is not None:
-        return _print_history_across_logs(args, args.explain, skip_policy)
-    result: Message = compare_logs(args.logs, check=args.check, skip_policy=skip_policy)
-    item: Message = result["item"]
-    if args.output is ReplayFormat.TEXT:
-        _print_comparison(args, item)
-    else:
-        args.print_json(views.item_document("Alignment", result["revision"], item))
-    return int(result["exit_code"])
-
-
-def _print_history_across_logs(args: ReplayArgs, name: str, skip_policy: SkipPolicy) -> int:
-    result: Message = explain_across_logs(args.logs, name, check=args.check, skip_policy=skip_policy)
-    if args.output is not ReplayFormat.TEXT:
-        args.print_json(views.item_document("Replay", result["revision"], result["item"]))
-        return int(result["exit_code"])
-    for line in ui_replay.format_event_trace(result["item"]["story"]):
-        args.host.console.data(line)
-    return int(result["exit_code"])
-
-
-def _print_comparison(args: ReplayArgs, item: Message) -> None:
-    console = args.host.console
-    # Hide the empty log that a node abandons when it first joins a cluster.
-    visible_logs = [log for log in item["logs"] if log["kept"] or log["last_index"] >= 0]
-    console.table(views.build_table(ui_replay.LOG_ALIGNMENT, visible_logs))
-    console.data("")
-    for line in ui_replay.format_alignment(item):
-        console.data(line)
-    for line in ui_replay.format_findings(item["findings"], args.logs, item["history"]):
-        console.data(line)
 
 
 def run_report(args: ReplayArgs) -> int:
@@ -152,33 +111,3 @@ def _print_text_report(args: ReplayArgs, item: Message) -> None:
         *ui_replay.format_suggestions(item, args.logs),
     ):
         console.data(line)
-
-
-def run_export(args: ReplayArgs) -> int:
-    """Export the log and report the number of events written."""
-    file = args.export or ""
-    skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown)
-    item = export_log(args.path, file, redact=args.redact, first=args.first, last=args.last, skip_policy=skip_policy)
-    warn_of_torn_tail(args.host, item)
-    args.host.console.info(f"{item['events']} events written to {'stdout' if file == '-' else file}")
-    return 0
-
-
-def run_follow(args: ReplayArgs) -> int:
-    """Print new events, and findings as they start and resolve, until interrupted."""
-    host, output = args.host, ReplayFormat.TEXT if args.output is ReplayFormat.TEXT else ReplayFormat.JSONL
-
-    def print_finding(finding: Message) -> None:
-        if output is ReplayFormat.JSONL:
-            host.console.json_line({"finding": finding})
-            return
-        # A single-record finding is never resolved, so it is printed once, with its remedy.
-        state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
-        host.console.data(f"{state:>8}{ui_replay.format_finding(finding)}")
-        if state == "finding":
-            for line in ui_replay.format_remedy(finding):
-                host.console.data(sanitize(line))
-
-    query = ReplayQuery(filters=args.filters, first=args.first, on_event=lambda row: print_event(host, row, output))
-    replay_follow.follow_log(args.path, query, print_finding)
-    return 0

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Protocol
 
 from exo_cli.engine.core.errors import ExitCode, FailedError
-from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
 COMMAND_TIMEOUT_SECONDS = 60.0
@@ -95,6 +94,8 @@ def install_service(service: Service) -> bool:
 
     A newly created file is removed if the service fails to start. Raises FailedError, UsageError or AuthError.
     """
+    from exo_cli.engine.system.files import atomic_write  # imported lazily for start-up time
+
     file = service.file
     is_new = not file.exists()
     try:

@@ -1,0 +1,29 @@
+"""`exo replay --follow`: print events and findings as a log grows."""
+
+from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
+from exo_cli.commands.replay.report import print_event
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.replay import follow as replay_follow
+from exo_cli.engine.replay.query import ReplayQuery
+from exo_cli.ui import replay as ui_replay
+from exo_cli.ui.console import sanitize
+
+
+def run_follow(args: ReplayArgs) -> int:
+    """Print new events, and findings as they start and resolve, until interrupted."""
+    host, output = args.host, ReplayFormat.TEXT if args.output is ReplayFormat.TEXT else ReplayFormat.JSONL
+
+    def print_finding(finding: Message) -> None:
+        if output is ReplayFormat.JSONL:
+            host.console.json_line({"finding": finding})
+            return
+        # A single-record finding is never resolved, so it is printed once, with its remedy.
+        state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
+        host.console.data(f"{state:>8}{ui_replay.format_finding(finding)}")
+        if state == "finding":
+            for line in ui_replay.format_remedy(finding):
+                host.console.data(sanitize(line))
+
+    query = ReplayQuery(filters=args.filters, first=args.first, on_event=lambda row: print_event(host, row, output))
+    replay_follow.follow_log(args.path, query, print_finding)
+    return 0
