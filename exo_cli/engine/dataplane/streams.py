@@ -24,6 +24,7 @@ from exo_cli.engine.core.chunks import (
     Usage,
 )
 from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.tools import ToolCall
 
 # The worst case for JSON-escaped text. Base64 needs no escaping.
@@ -52,25 +53,28 @@ def merge_chunks(previous: Frame | None, chunk: TokenChunk, sequence: int) -> To
         return None
     if len(previous.text) + len(previous.logprobs) >= MAX_COALESCED_LENGTH:
         return None
-    combined = {"text": previous.text + chunk.text, "logprobs": previous.logprobs + chunk.logprobs}
-    return previous.model_copy(update={**combined, "sequence": sequence})
+    text, logprobs = previous.text + chunk.text, previous.logprobs + chunk.logprobs
+    return copy_with(previous, {"text": text, "logprobs": logprobs, "sequence": sequence})
 
 
 def estimate_frame_bytes(frame: Frame) -> int:
     """Estimate the serialized size of a frame's payload, erring high."""
+    if isinstance(frame, TokenChunk):
+        return estimate_text_bytes(frame.text, frame.logprobs)
     if isinstance(frame, ImageChunk):
         return len(frame.image.data)
     if isinstance(frame, CallChunk):
         return MAX_JSON_BYTES_PER_CHAR * len(frame.call.arguments)
-    return estimate_text_bytes(frame.text, frame.logprobs) if isinstance(frame, TokenChunk) else 0
+    return 0
 
 
 def estimate_text_bytes(text: str, logprobs: tuple[SampledTokenLogprob, ...]) -> int:
     """Estimate the serialized size of text and its logprobs, erring high."""
-    entries = (entry for sampled in logprobs for entry in (sampled, *sampled.top))
-    return MAX_JSON_BYTES_PER_CHAR * len(text) + sum(
-        LOGPROB_OVERHEAD_BYTES + MAX_JSON_BYTES_PER_CHAR * len(entry.text) for entry in entries
-    )
+    size = MAX_JSON_BYTES_PER_CHAR * len(text)
+    for sampled in logprobs:
+        for entry in (sampled, *sampled.top):
+            size += LOGPROB_OVERHEAD_BYTES + MAX_JSON_BYTES_PER_CHAR * len(entry.text)
+    return size
 
 
 # A stream's whole buffer, plus one more image, must fit in one message to a remote reader.
@@ -108,7 +112,7 @@ class Stream:
     _frames: deque[Frame] = field(default_factory=deque[Frame])
     _next_sequence: int = 0
     _delivered_sequence: int = -1
-    _updated: trio.Event = field(default_factory=trio.Event)
+    _readers: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
 
     @property
     def is_open(self) -> bool:
@@ -214,8 +218,8 @@ class Stream:
         self._next_sequence += 1
 
     def _notify_readers(self) -> None:
-        self._updated.set()
-        self._updated = trio.Event()
+        if self._readers:
+            self._readers.unpark_all()
         if self.on_update is not None:
             self.on_update()
 
@@ -232,7 +236,7 @@ class Stream:
         while not (frames := self.read_nowait(after)):
             if self.failure is not None:
                 raise self.failure
-            await self._updated.wait()
+            await self._readers.park()
         return frames
 
 
@@ -253,7 +257,7 @@ class StreamRegistry:
     def __init__(self) -> None:
         """Start with no streams."""
         self._streams: dict[str, Stream] = {}
-        self._updated = trio.Event()
+        self._readers = trio.lowlevel.ParkingLot()
 
     def open(self, task_id: str, instance_id: str) -> Stream:
         """Create the stream for a new task ID."""
@@ -263,8 +267,8 @@ class StreamRegistry:
         return stream
 
     def _notify_readers(self) -> None:
-        self._updated.set()
-        self._updated = trio.Event()
+        if self._readers:
+            self._readers.unpark_all()
 
     def record_poll(self, streams: Mapping[str, Stream], now: float) -> None:
         """Mark streams as polled by a remote reader, superseding any earlier long poll."""
@@ -275,7 +279,7 @@ class StreamRegistry:
     async def wait_for_frames(self, streams: Mapping[str, Stream], after: Mapping[str, int], polled_at: float) -> bool:
         """Wait until any stream has frames beyond `after`. Return False if a newer poll supersedes this one."""
         while not any(stream.read_nowait(after[task_id]) for task_id, stream in streams.items()):
-            await self._updated.wait()
+            await self._readers.park()
             if any(stream.polled_at != polled_at for stream in streams.values()):
                 return False
         return True

@@ -300,15 +300,22 @@ class Worker:
         self._engine.follow()
 
     def _send_outputs(self, outputs: list[tuple[str, EngineOutput]]) -> None:
-        pieces = [(task_id, output) for task_id, output in outputs if isinstance(output, TextDelta | ToolCall)]
-        images = [StepImage(task_id=task_id, image=output) for task_id, output in outputs if isinstance(output, Image)]
-        if pieces or images:
-            texts = tuple(_to_step_text(task_id, output) for task_id, output in pieces)
-            self._writer.send(Step(texts=texts, images=tuple(images)))
+        texts: list[StepText] = []
+        images: list[StepImage] = []
+        results: list[tuple[str, GenerationResult | Exception]] = []
         for task_id, output in outputs:
+            if isinstance(output, TextDelta | ToolCall):
+                texts.append(_to_step_text(task_id, output))
+            elif isinstance(output, Image):
+                images.append(StepImage(task_id=task_id, image=output))
+            else:
+                results.append((task_id, output))
+        if texts or images:
+            self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
+        for task_id, result in results:
             # A step that fails after a task has finished reports that task twice.
-            if isinstance(output, GenerationResult | Exception) and task_id in self._digests:
-                self._finish_task(task_id, output)
+            if task_id in self._digests:
+                self._finish_task(task_id, result)
 
     def _finish_task(self, task_id: str, result: GenerationResult | Exception) -> None:
         """Update the usage counters and send the task's Done."""

@@ -4,7 +4,7 @@ The parsers work on text, not tokens. Their output does not depend on how the st
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob
@@ -27,6 +27,7 @@ class StopFilter:
     def __init__(self, stops: Sequence[str]) -> None:
         self._stops = tuple(stops)
         self._max_stop_length = max(map(len, stops), default=0)
+        self._first_characters = frozenset(stop[:1] for stop in stops)
         self._buffer = ""
         self.stopped = False
         self.matched_stop = self.remainder = ""
@@ -41,6 +42,8 @@ class StopFilter:
         """Return the text that is safe to emit. A match sets `stopped` and suppresses all later text."""
         if self.stopped or not self._stops:
             return "" if self.stopped else text
+        if not self._buffer and self._first_characters.isdisjoint(text):
+            return text  # Most tokens cannot start a match.
         pending = self._buffer + text
         matches = [(index + len(stop), index) for stop in self._stops if (index := pending.find(stop)) >= 0]
         if matches:
@@ -317,7 +320,8 @@ def annotate_last_delta(
 ) -> list[ParsedOutput]:
     """Attach a token count and logprobs to the final text delta, appending an empty delta if needed."""
     if outputs and isinstance(last := outputs[-1], TextDelta):
-        return [*outputs[:-1], replace(last, tokens=last.tokens + tokens, logprobs=logprobs)]
+        # This runs for every token, and `dataclasses.replace` is much slower than the constructor.
+        return [*outputs[:-1], TextDelta(last.text, last.tokens + tokens, last.kind, logprobs, last.prompt_usage)]
     return [*outputs, TextDelta("", tokens, logprobs=logprobs)]
 
 
