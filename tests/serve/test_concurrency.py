@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from functools import partial
 
 import psutil
 import pytest
@@ -55,11 +56,7 @@ class LoadRound:
 
     async def send_chat(self, number):
         """Send a streaming request and store the response."""
-        async with self.api.connect() as client:
-            messages = [{"role": "user", "content": make_prompt(number)}]
-            await client.request("POST", CHAT_PATH, {"model": MODELS[number], "messages": messages, "stream": True})
-            response = await client.read_response()
-        self.responses[number] = response
+        self.responses[number] = await stream_chat(self.api, MODELS[number], number)
         if sum(MODELS[index] == "doomed" for index in self.responses) == N_BEFORE_DELETE:
             self.half_done.set()
 
@@ -82,6 +79,14 @@ class LoadRound:
                 await self.half_done.wait()
                 await trio.to_thread.run_sync(delete)
         assert self.responses.keys() >= set(range(len(MODELS))) - disconnecting
+
+
+async def stream_chat(api, model, number):
+    """Send a streaming request as client `number` and return the complete response."""
+    async with api.connect() as client:
+        messages = [{"role": "user", "content": make_prompt(number)}]
+        await client.request("POST", CHAT_PATH, {"model": model, "messages": messages, "stream": True})
+        return await client.read_response()
 
 
 def make_prompt(number):
@@ -107,8 +112,26 @@ def count_tasks(home):
     return counts["TaskCreated"] - counts["TaskDeleted"]
 
 
+async def reach_peak_concurrency(home, api):
+    """Hold a round's worth of streams open at once.
+
+    RSS follows the highest number of simultaneous streams so far, which otherwise varies from round to round.
+    """
+    script = home.script.with_name("blocked.txt")
+    script.write_text(ECHO + "block\n")
+    models = [f"blocked-{number}" for number in range(4)]
+    instance_ids = [await trio.to_thread.run_sync(home.place, model, script) for model in models]
+    async with trio.open_nursery() as nursery:
+        for number in range(len(MODELS)):
+            nursery.start_soon(stream_chat, api, models[number % len(models)], number)
+        await trio.to_thread.run_sync(wait_until, lambda: count_tasks(home) == len(MODELS), "all streams to open", 60)
+        for instance_id in instance_ids:
+            await trio.to_thread.run_sync(partial(home.call, "delete", instance_id=instance_id))
+
+
 async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(home, server):
     command, api = server
+    await reach_peak_concurrency(home, api)
     rng, process, rss_samples = random.Random(SEED), psutil.Process(command.process.pid), []
     for _ in range(ROUNDS):
         doomed = await trio.to_thread.run_sync(home.place, "doomed", home.script)
