@@ -21,7 +21,7 @@ from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.json_values import get_json_path
-from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.system.installation import backend_install_command, upgrade_command
 from exo_cli.settings import get_settings
 from exo_cli.ui import views
@@ -458,7 +458,7 @@ def check_versions(client: Client) -> Iterator[CheckResult]:
         listing = ", ".join(f"{member['name']} {member['version']}" for member in nodes)
         yield CheckResult("versions", UNHEALTHY, f"version mismatch: {listing}", upgrade_command())
     else:
-        yield CheckResult("versions", HEALTHY, f"{len(nodes)} node{'s' * (len(nodes) != 1)}, exo {', '.join(distinct)}")
+        yield CheckResult("versions", HEALTHY, f"{format_count(len(nodes), 'node')}, exo {', '.join(distinct)}")
 
 
 def check_cluster_health(client: Client) -> Iterator[CheckResult]:

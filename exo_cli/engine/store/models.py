@@ -125,9 +125,12 @@ class ModelStore:
         """Return a warning if the local copy of a model may be a corrupt GGUF import."""
         if card.family != "llama" or card.commit or card.source not in {"hub", "folder"}:
             return None
-        folder = await trio.to_thread.run_sync(self.find, card)
-        is_suspect = folder is not None and await trio.to_thread.run_sync(legacy_imports.may_be_corrupt, folder)
-        return legacy_imports.WARNING if is_suspect else None
+
+        def is_suspect() -> bool:
+            folder = self.find(card)
+            return folder is not None and legacy_imports.may_be_corrupt(folder)
+
+        return legacy_imports.WARNING if await trio.to_thread.run_sync(is_suspect) else None
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of a partial download, or None for a complete model. Blocks on disk I/O."""

@@ -38,8 +38,9 @@ def write_safetensors(headers: Mapping[Path, Header], target: Path) -> None:
     with target.open("wb") as out:
         data_start = out.write(struct.pack("<Q", len(encoded)) + encoded)
         for file, tensor in tensors:
+            outputs = parameters(tensor)
             for blocks in _read_blocks(file, headers[file], tensor):
-                for parameter, array in zip(parameters(tensor), _convert_blocks(blocks, tensor), strict=True):
+                for parameter, array in zip(outputs, _convert_blocks(blocks, tensor), strict=True):
                     out.seek(data_start + offsets[parameter.name])
                     offsets[parameter.name] += out.write(array.tobytes())
 

@@ -86,24 +86,23 @@ class ModelTokenizer:
         Raises:
             EngineError: The schema is rejected, or the tokenizer does not support structured output.
         """
-        return self._compile(constraint).create_grammar(constraint, output_tokens)
+        return self._require_compiler().create_grammar(constraint, output_tokens)
 
     def precompile_grammar(self, params: ChatParams) -> None:
         """Compile the request's schemas ahead of time, from any thread. Raises like `create_grammar`."""
         if params.json_schema is not None:
-            self._compile(params.json_schema)
+            self._require_compiler().compile(params.json_schema)
         validate_strict_tools(params.enabled_tools)
         if (
             params.enabled_tools
             and self.supports_grammar
             and needs_tool_grammar(params, detect_tool_format(self.template))
         ):
-            self._compile("{}")  # The first grammar is slow because it indexes the vocabulary.
+            self._require_compiler().compile("{}")  # The first grammar is slow because it indexes the vocabulary.
 
-    def _compile(self, constraint: Constraint) -> GrammarCompiler:
+    def _require_compiler(self) -> GrammarCompiler:
         if self.grammar_compiler is None or not self.eos_token_ids:
             raise EngineError("this model's tokenizer does not support JSON schemas", "bad_request")
-        self.grammar_compiler.compile(constraint)
         return self.grammar_compiler
 
 
