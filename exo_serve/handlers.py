@@ -162,9 +162,9 @@ async def show_state(context: ServerContext, exchange: Exchange, _id: str) -> No
 
 async def follow_events(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
-    query = dict(exchange.request.query_params)
+    query = exchange.request.query_params.multi_items()
     if last_event_id := exchange.request.headers.get("last-event-id"):
-        query["after"] = last_event_id
+        query = [*(item for item in query if item[0] != "after"), ("after", last_event_id)]
     after = parse_query(query, EventsQuery).after
     await exchange.read_body()
     if exchange.request.method == "HEAD":  # the stream would never end

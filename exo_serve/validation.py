@@ -6,7 +6,7 @@ would constrain the answer is rejected by name.
 
 import logging
 import re
-from collections.abc import Mapping
+from collections.abc import Sequence
 from typing import Annotated, Any, ClassVar, TypeVar, get_args
 
 from pydantic import (
@@ -181,12 +181,17 @@ def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Bo
         raise _to_usage_error(error) from None
 
 
-def parse_query(query: Mapping[str, str], query_type: type[Body]) -> Body:
-    """Validate query parameters. Raises UsageError like `parse_body`."""
+def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:
+    """Validate every value of each query parameter and keep the last. Raises UsageError like `parse_body`."""
+    values = dict(query)
     try:
-        return query_type.model_validate(query, strict=False)
+        parsed = query_type.model_validate(values, strict=False)
+        for name, value in query:
+            if value != values[name]:
+                query_type.model_validate(values | {name: value}, strict=False)
     except ValidationError as error:
         raise _to_usage_error(error) from None
+    return parsed
 
 
 def _to_usage_error(error: ValidationError) -> UsageError:

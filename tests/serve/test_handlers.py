@@ -35,6 +35,7 @@ async def test_event_stream_follows_log_until_server_stops(node, context, api):
     [
         ("/events", {}, None),
         ("/events?after=-1", {}, -1),
+        ("/events?after=2&after=3", {}, 3),
         ("/events?after=3", {"last_event_id": "8"}, 8),
     ],
 )
@@ -46,7 +47,7 @@ async def test_event_stream_resumes_from_query_or_last_event_id(node, api, path,
     assert fake.requests[0]["params"].get("after") == after
 
 
-@pytest.mark.parametrize("query", ["after=x", "after=", "after=-2", "after=1.5", "before=3"])
+@pytest.mark.parametrize("query", ["after=x", "after=", "after=-2", "after=1.5", "before=3", "after=x&after=0.0"])
 async def test_invalid_events_query_returns_400(api, query):
     response = await api.request("GET", f"/events?{query}")
     assert (response.status, response.error["param"]) == (400, query.partition("=")[0])
