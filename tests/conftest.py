@@ -4,11 +4,17 @@ import itertools
 import os
 import signal
 
+import hypothesis
 import pytest
 
 pytest_plugins = ["tests.support.cli_fixtures"]
 
 _HOME_IDS = itertools.count()
+
+# Generated inputs repeat between runs. --hypothesis-profile=explore draws new ones.
+hypothesis.settings.register_profile("explore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.register_profile("repeatable", hypothesis.settings.get_profile("explore"), derandomize=True)
+hypothesis.settings.load_profile("repeatable")
 
 
 def pytest_addoption(parser):

@@ -217,6 +217,7 @@ def test_full_schemathesis_run_passes(openapi_url, tmp_path):
     program = Path(sys.executable).with_name("schemathesis")
     (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS_CONFIG)
     args = ["--max-examples", "60", "--exclude-checks", EXCLUDED_CHECK, "--generation-database", "none", "--no-color"]
+    args += ["--seed", "0"] if settings().derandomize else []
     process = subprocess.run(
         [program, "run", openapi_url, *args], cwd=tmp_path, capture_output=True, text=True, check=False
     )
