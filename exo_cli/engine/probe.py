@@ -1,6 +1,6 @@
 """Hardware probe: a node's memory, cores, addresses, disk space and inference backends.
 
-Only the runner program may import MLX, so backends are probed in a subprocess and cached until packages change.
+Only the runner program may import MLX, so backends are probed in a subprocess and the result is cached.
 """
 
 import json
@@ -25,6 +25,7 @@ from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.plugins import discover_engine_plugins
 from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
@@ -80,7 +81,7 @@ def probe_node(
     """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'."""
     capabilities, pids = probe_backends(cache), tuple(runner_pids)
     total, available = memory_bytes()
-    model_bytes = available + sum(map(_private_rss_bytes, pids))
+    model_bytes = available + sum(map(_process_memory_bytes, pids))
     if capabilities.working_set_bytes:
         available, model_bytes = (min(size, capabilities.working_set_bytes) for size in (available, model_bytes))
     if capabilities.names[:1] == ("mlx_cuda",):
@@ -93,6 +94,7 @@ def probe_node(
         memory_bytes=total,
         memory_available_bytes=available,
         model_memory_bytes=model_bytes,
+        gpu_limit_bytes=capabilities.working_set_bytes if "mlx_metal" in capabilities.names else None,
         bytes_per_second=capabilities.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
         backends=capabilities.names,
@@ -158,13 +160,14 @@ def _query_nvidia_smi(program: str, *arguments: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
 
 
-def _private_rss_bytes(pid: int) -> int:
+def _process_memory_bytes(pid: int) -> int:
     """Return the resident memory that a process would free on exit, excluding shared pages."""
     try:
         memory = psutil.Process(pid).memory_info()
     except psutil.Error:
         return 0
-    return max(0, int(memory.rss) - int(getattr(memory, "shared", 0)))
+    # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
+    return max(physical_footprint_bytes(pid) or 0, int(memory.rss) - int(getattr(memory, "shared", 0)))
 
 
 def _link_megabits(address: str) -> int | None:
@@ -206,8 +209,10 @@ def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
 
 
 def install_fingerprint() -> str:
-    """Return the probe cache key: platform, package versions, engine plugins and presence of an NVIDIA driver."""
+    """Return the probe cache key: platform, package versions, engine plugins, NVIDIA driver and GPU memory limit."""
     parts = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
+    if (limit := wired_limit_mb()) is not None:
+        parts.append(f"iogpu.wired_limit_mb={limit}")
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
             parts.append(f"{name}={version(name)}")

@@ -12,6 +12,8 @@ import pytest
 
 from exo_cli.engine import probe
 from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.probe import (
     Backends,
     gpu_memory_bytes,
@@ -195,3 +197,27 @@ def test_unsupported_architecture_is_rejected_before_download():
         check_architecture(make_place_command(card, engine="mlx"))
     check_architecture(make_place_command(card, engine="third-party"))
     check_architecture(make_place_command(card.model_copy(update={"own_code": True}), engine="mlx"))
+
+
+def test_gpu_limit_is_named_in_rejections_and_reread_when_raised(monkeypatch, tmp_path):
+    monkeypatch.setattr(probe, "memory_bytes", lambda: (64 << 30, 60 << 30))
+    command = make_place_command(make_card(n_layers=50, layer_bytes=1 << 30))
+
+    def plan_with_limit(gib):
+        output = PROBE_OUTPUT | {"memory": {"working_set_bytes": gib << 30}, "engines": [command.engine]}
+        stub_probe_process(monkeypatch, tmp_path, f"print({json.dumps(output)!r})")
+        monkeypatch.setattr(probe, "wired_limit_mb", lambda: gib << 10)
+        facts = probe_node("studio", ("127.0.0.1:7101",), cache=tmp_path)
+        return plan_placement(State(nodes={"a": Node(facts=facts)}), command)
+
+    reason = plan_with_limit(48).reason
+    assert "studio: macOS limits the GPU to 48.0 GiB of 64.0 GiB" in reason
+    assert "sudo sysctl iogpu.wired_limit_mb=" in reason
+    assert plan_with_limit(58).missing_bytes == 0
+
+
+def test_loaded_metal_buffers_count_towards_the_model_budget(monkeypatch):
+    monkeypatch.setattr(probe, "probe_backends", lambda _: Backends(("mlx_metal",), ("mlx",), 56 << 30))
+    monkeypatch.setattr(probe, "memory_bytes", lambda: (64 << 30, 10 << 30))
+    monkeypatch.setattr(probe, "physical_footprint_bytes", lambda _: 40 << 30)
+    assert probe_node("studio", runner_pids=[os.getpid()]).model_memory_bytes == 50 << 30

@@ -14,6 +14,7 @@ class NodeFacts(FrozenModel):
 
     Attributes:
         model_memory_bytes: The memory budget of all its runners, including current use. Null from older versions.
+        gpu_limit_bytes: The most memory that macOS lets the GPU use. Absent on other systems.
         bytes_per_second: The memory bandwidth for reading weights, if known.
         link_megabits: The link speed of the listening interface in Mbit/s, if known.
         trusts_code: Whether the node runs a model's remote code. Null means false.
@@ -28,6 +29,7 @@ class NodeFacts(FrozenModel):
     memory_bytes: int = Field(ge=0)
     memory_available_bytes: int = Field(ge=0)
     model_memory_bytes: int | None = Field(default=None, ge=0)
+    gpu_limit_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
     backends: tuple[str, ...] = ()
     cores: int = Field(ge=1)
     bytes_per_second: float | None = Field(default=None, gt=0, allow_inf_nan=False)

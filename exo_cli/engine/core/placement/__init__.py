@@ -10,6 +10,7 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.placement.explain import (
     Fit,
     check_restart_memory,
+    explain_gpu_limits,
     explain_instance,
     explain_plan,
     format_place_command,
@@ -73,7 +74,7 @@ def _reject_insufficient_memory(state: State, command: PlaceInstance, plan: Plan
     )
     fallback_hint = f"{format_place_command(command)} --force" if fits_total_memory else "exo node list"
     hint = fit.nearest.command if fit.nearest else fallback_hint
-    lines = [fit.lines[0] + format_cordon_suffix(state, command), *fit.lines[1:]]
+    lines = [fit.lines[0] + format_cordon_suffix(state, command), *fit.lines[1:], *explain_gpu_limits(state, fit)]
     return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
 
 

@@ -89,9 +89,24 @@ def _format_node_fit(node: NodeFit) -> str:
     needs = "" if node.needed_bytes is None else f"needs {format_bytes(node.needed_bytes)}, "
     sizes = {"free": node.free_bytes, "headroom": node.margin_bytes, "reserved": node.reserved_bytes}
     breakdown = ", ".join(f"{format_bytes(size)} {label}" for label, size in sizes.items() if size or label == "free")
-    # Node names are untrusted: keep each on one short line.
-    name = " ".join(node.name.split())[:40] or node.node_id
-    return f"{name}: {needs}usable {format_bytes(node.usable_bytes)} ({breakdown})"
+    return f"{_format_node_name(node)}: {needs}usable {format_bytes(node.usable_bytes)} ({breakdown})"
+
+
+def _format_node_name(node: NodeFit) -> str:
+    """Keep an untrusted node name on one short line."""
+    return " ".join(node.name.split())[:40] or node.node_id
+
+
+def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
+    """Yield a line for each Mac whose shard does not fit and whose budget is capped by its GPU memory limit."""
+    for node in fit.memory[:_MAX_NODE_LINES]:
+        facts = state.nodes[node.node_id].facts
+        limit = facts.gpu_limit_bytes
+        if limit and limit == facts.model_memory_bytes and (node.needed_bytes or 0) > node.usable_bytes:
+            yield (
+                f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(limit)} of"
+                f" {format_bytes(facts.memory_bytes)}; raise it with: sudo sysctl iogpu.wired_limit_mb=N"
+            )
 
 
 def explain_plan(plan: Plan, nearest: Nearest | None = None) -> Fit:

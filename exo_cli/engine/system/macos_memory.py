@@ -1,0 +1,36 @@
+"""macOS memory figures that psutil does not provide. Each function returns None on other systems."""
+
+import ctypes
+import struct
+import sys
+from functools import cache
+
+_RUSAGE_INFO_V0 = 0
+# struct rusage_info_v0 in <sys/resource.h>: a UUID and ten counters, of which ri_phys_footprint is the eighth.
+_RUSAGE_FOOTPRINT = struct.Struct("=16x56xQ16x")
+
+
+@cache
+def _libsystem() -> ctypes.CDLL | None:
+    return ctypes.CDLL("/usr/lib/libSystem.B.dylib") if sys.platform == "darwin" else None
+
+
+def wired_limit_mb() -> int | None:
+    """Return the `iogpu.wired_limit_mb` sysctl, the user's GPU memory limit. 0 selects the system default."""
+    value = ctypes.c_uint64()  # Little-endian, so a 32-bit sysctl also reads correctly.
+    size = ctypes.c_size_t(ctypes.sizeof(value))
+    library = _libsystem()
+    if library is None or library.sysctlbyname(
+        b"iogpu.wired_limit_mb", ctypes.pointer(value), ctypes.pointer(size), None, ctypes.c_size_t(0)
+    ):
+        return None
+    return value.value
+
+
+def physical_footprint_bytes(pid: int) -> int | None:
+    """Return the memory charged to a process. Unlike RSS, it includes Metal buffers."""
+    usage = ctypes.create_string_buffer(_RUSAGE_FOOTPRINT.size)
+    library = _libsystem()
+    if library is None or library.proc_pid_rusage(pid, _RUSAGE_INFO_V0, usage):
+        return None
+    return int(_RUSAGE_FOOTPRINT.unpack(usage.raw)[0])
