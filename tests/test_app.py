@@ -288,6 +288,7 @@ def test_broken_pipe_exits_silently_by_sigpipe(node, start_program):
     assert process.stderr.read() == b""
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_full_disk_prints_error_without_traceback(node, program_path):
     node(runners=reply_with(RUNNERS))
     with Path("/dev/full").open("wb") as full:

@@ -38,6 +38,7 @@ def test_closed_stdout_prints_error_and_hint(node, argv):
         assert (process.returncode, process.stdout, process.stderr) == (1, "", "")
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_version_reports_full_disk():
     with Path("/dev/full").open("wb") as full:
         process = subprocess.run([PROGRAM, "--version"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)

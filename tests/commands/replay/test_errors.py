@@ -66,7 +66,9 @@ def bad_inputs(tmp_path, monkeypatch):
         (("x" * 5000,), 12, "File name too long"),
         (("x" * 5000, "--follow"), 12, "File name too long"),
         (("loop", "empty"), 12, "Too many levels"),
-        (("/proc/self/mem",), 12, "Input/output error"),
+        pytest.param(
+            ("/proc/self/mem",), 12, "Input/output error", marks=pytest.mark.skipif("sys.platform != 'linux'")
+        ),
         (("empty", "--without", "0"), 12, "empty contains no event log"),
         (("empty", "--export", "-"), 12, "empty contains no event log"),
         ((STALE, "--at", "-99999"), 3, "has fewer than 99999 records"),
