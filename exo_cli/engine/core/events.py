@@ -9,7 +9,7 @@ from pydantic import Field
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.shards import Instance, Placement
 from exo_cli.engine.core.tasks import Task, TaskStatus
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
@@ -37,6 +37,47 @@ class InstanceDeleted(FrozenModel):
 
     type: Literal["InstanceDeleted"] = "InstanceDeleted"
     instance_id: Identifier
+    reason: DeleteReason = DeleteReason.REQUESTED
+
+
+class PendingReason(StrEnum):
+    """The reason a placement has no instance."""
+
+    RESCHEDULING = "rescheduling"  # the master has not tried yet
+    INSUFFICIENT_NODES = "insufficient_nodes"
+    INSUFFICIENT_MEMORY = "insufficient_memory"
+    DOWNLOAD_DEFERRED = "download_deferred"
+
+
+class PlacementAdopted(FrozenModel):
+    """An instance from a format 1 log became a placement."""
+
+    type: Literal["PlacementAdopted"] = "PlacementAdopted"
+    instance_id: Identifier
+    placement: Placement
+
+
+class PlacementBlocked(FrozenModel):
+    """A pending placement could not be rescheduled. `missing_bytes` is the memory shortfall or the download size."""
+
+    type: Literal["PlacementBlocked"] = "PlacementBlocked"
+    placement_id: Identifier
+    reason: PendingReason
+    missing_bytes: int = Field(default=0, ge=0)
+
+
+class PlacementRestored(FrozenModel):
+    """A placement made on the losing side of a partition became pending. `instance` is the one that it had there."""
+
+    type: Literal["PlacementRestored"] = "PlacementRestored"
+    instance: Instance
+
+
+class PlacementDeleted(FrozenModel):
+    """A placement without an instance ended. Any other placement ends with the `InstanceDeleted` of its instance."""
+
+    type: Literal["PlacementDeleted"] = "PlacementDeleted"
+    placement_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
 
 
@@ -223,6 +264,10 @@ Event = Annotated[
     InstanceCreated
     | InstanceDeleted
     | KeepAliveChanged
+    | PlacementAdopted
+    | PlacementBlocked
+    | PlacementRestored
+    | PlacementDeleted
     | RunnerStatusUpdated
     | TaskCreated
     | TaskStatusUpdated

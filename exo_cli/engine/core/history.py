@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import cast
 
+from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.events import (
     By,
     DeleteReason,
@@ -22,6 +23,10 @@ from exo_cli.engine.core.events import (
     NodeJoined,
     NodeTimedOut,
     NodeUncordoned,
+    PlacementAdopted,
+    PlacementBlocked,
+    PlacementDeleted,
+    PlacementRestored,
     Record,
     RunnerStatusUpdated,
     SuccessorNamed,
@@ -81,14 +86,16 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
         case RunnerStatusUpdated():
             yield "runner", event.runner_id
             yield from _iter_runner_owners(state.instance_of_runner(event.runner_id), event.runner_id)
-        case InstanceCreated():
+        case InstanceCreated() | PlacementRestored():
             yield from _iter_instance_entities(event.instance)
         case InstanceDeleted():
             yield "instance", event.instance_id
             if (instance := state.instances.get(event.instance_id)) is not None:
                 yield from _iter_instance_entities(instance)
             yield from _iter_instance_tasks(state, event.instance_id)
-        case KeepAliveChanged():
+        case PlacementBlocked() | PlacementDeleted():
+            yield from _iter_placement_entities(state, event.placement_id)
+        case KeepAliveChanged() | PlacementAdopted():
             yield "instance", event.instance_id
         case TaskCreated():
             yield "task", event.task_id
@@ -124,6 +131,13 @@ def _iter_instance_entities(instance: Instance) -> Iterator[EntityKey]:
     yield "model", instance.model_card.model_id
     yield from (("runner", runner_id) for runner_id in instance.runner_ids)
     yield from (("node", node_id) for node_id in instance.node_ids)
+
+
+def _iter_placement_entities(state: State, placement_id: str) -> Iterator[EntityKey]:
+    yield "instance", placement_id
+    if (pending := state.pending_placements.get(placement_id)) is not None:
+        yield "instance", pending.instance.instance_id
+        yield "model", pending.instance.model_card.model_id
 
 
 def _iter_runner_owners(instance: Instance | None, runner_id: str) -> Iterator[EntityKey]:
@@ -163,6 +177,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
         case KeepAliveChanged(keep_alive_seconds=seconds):
             duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
             return f"instance {event.instance_id} kept alive {duration}"
+        case PlacementAdopted() | PlacementBlocked() | PlacementRestored() | PlacementDeleted():
+            return _describe_placement_event(event)
         case TaskCreated(task=task):
             return f"{task.type} {event.task_id} for instance {task.instance_id}: {task.task_status}"
         case TaskStatusUpdated():
@@ -190,6 +206,19 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return f"{edge.source} no longer reaches {edge.sink} at {edge.address}"
         case _:
             return _describe_cluster_event(event)
+
+
+def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | PlacementRestored | PlacementDeleted) -> str:
+    match event:
+        case PlacementAdopted():
+            return f"instance {event.instance_id} became a placement"
+        case PlacementBlocked():
+            reason = describe_pending_reason(event.reason, event.missing_bytes)
+            return f"placement {event.placement_id} is pending: {reason}"
+        case PlacementRestored(instance=instance):
+            return f"placement {instance.placement_id} of {instance.model_card.model_id} restored after a partition"
+        case PlacementDeleted():
+            return f"placement {event.placement_id} deleted: {event.reason}"
 
 
 def _describe_cluster_event(event: _ClusterEvent) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final
 
+from exo_cli.engine.core.desired_state import placement_instances
 from exo_cli.engine.core.events import (
     DeleteReason,
     Event,
@@ -21,6 +22,10 @@ from exo_cli.engine.core.events import (
     NodeJoined,
     NodeTimedOut,
     NodeUncordoned,
+    PlacementAdopted,
+    PlacementBlocked,
+    PlacementDeleted,
+    PlacementRestored,
     Record,
     RunnerStatusUpdated,
     SuccessorNamed,
@@ -49,6 +54,7 @@ from exo_cli.engine.core.runners import (
 )
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import (
+    MAX_ENDED_PLACEMENTS,
     MAX_OUTCOMES,
     MAX_TOMBSTONES,
     Cordon,
@@ -56,10 +62,11 @@ from exo_cli.engine.core.state import (
     Failures,
     Node,
     Outcome,
+    PendingPlacement,
     Runner,
     State,
 )
-from exo_cli.engine.core.tasks import GENERATION_TYPES
+from exo_cli.engine.core.tasks import GENERATION_TYPES, TaskStatus
 
 STABLE_SECONDS = 60.0
 FAILURES_MAX = 5
@@ -76,13 +83,20 @@ def clear_terminal_failure(state: State, runner_id: str) -> None:
 def record_runner_failure(
     state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
 ) -> None:
-    """Increment an instance's consecutive failure count. The failure is terminal at `FAILURES_MAX`."""
+    """Increment an instance's consecutive failure count. `FAILURES_MAX` non-network failures are terminal."""
     instance_id = instance.instance_id
     siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
-    if any(sibling is not None and isinstance(sibling.status, RunnerFailed) for sibling in siblings):
+    failed = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
+    if failed and (status.is_network_error or not all(other.is_network_error for other in failed)):
         return  # a failure reported by several ranks counts once
     previous = state.failures.get(instance_id)
-    count = previous.count + 1 if previous is not None and not _has_recovered(previous, at) else 1
+    count, network_count = 0, 0
+    if previous is not None and not _has_recovered(previous, at):
+        count, network_count = previous.count, previous.network_count or 0
+    if failed and network_count:
+        network_count -= 1  # this crash caused the network error that a sibling reported first
+    else:
+        count, network_count = count + 1, network_count + bool(status.is_network_error)
     state.failures[instance_id] = Failures(
         count=count,
         last_index=index,
@@ -90,7 +104,8 @@ def record_runner_failure(
         last_error=status.error_message,
         runner_id=runner_id,
         phase=status.phase,
-        terminal=count >= FAILURES_MAX,
+        terminal=count - network_count >= FAILURES_MAX,
+        network_count=network_count or None,
     )
 
 
@@ -175,6 +190,7 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
 
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
     state.instances[event.instance.instance_id] = event.instance
+    state.pending_placements.pop(event.instance.placement_id, None)
     _touch_instance(state, event.instance.instance_id, at)
 
 
@@ -184,14 +200,24 @@ def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None
 
 
 def _on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
+    updates = {"keep_alive_seconds": event.keep_alive_seconds}
     if (instance := state.instances.get(event.instance_id)) is not None:
-        updates = {"keep_alive_seconds": event.keep_alive_seconds}
         state.instances[event.instance_id] = copy_with(instance, updates)
+    for placement_id, pending in state.pending_placements.items():
+        if pending.instance.instance_id == event.instance_id:
+            state.pending_placements[placement_id] = copy_with(
+                pending, {"instance": copy_with(pending.instance, updates)}
+            )
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
         _record_tombstone(state, instance, event.reason)
+        if instance.placement is not None and not placement_instances(state, instance.placement_id):
+            if event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
+                _mark_pending(state, instance, at)
+            else:
+                _end_placement(state, instance.placement_id, event.reason)
     state.failures.pop(event.instance_id, None)
     state.used_at.pop(event.instance_id, None)
     state.past_instances[event.instance_id] = index
@@ -205,9 +231,42 @@ def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) ->
         model_id=instance.model_card.model_id,
         keep_alive_seconds=instance.keep_alive_seconds,
         node_ids=instance.node_ids,
+        placement_id=instance.placement_id if instance.placement else None,
     )
     if len(state.endings) > MAX_TOMBSTONES:
         del state.endings[next(iter(state.endings))]
+
+
+def _mark_pending(state: State, instance: Instance, at: datetime | None) -> None:
+    names = tuple(node.facts.name if (node := state.nodes.get(node_id)) else node_id for node_id in instance.node_ids)
+    state.pending_placements[instance.placement_id] = PendingPlacement(instance=instance, node_names=names, since=at)
+
+
+def _end_placement(state: State, placement_id: str, reason: DeleteReason) -> None:
+    state.pending_placements.pop(placement_id, None)
+    state.ended_placements[placement_id] = reason
+    if len(state.ended_placements) > MAX_ENDED_PLACEMENTS:
+        del state.ended_placements[next(iter(state.ended_placements))]
+
+
+def _on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
+    if (instance := state.instances.get(event.instance_id)) is not None:
+        state.instances[event.instance_id] = copy_with(instance, {"placement": event.placement})
+
+
+def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:
+    if (pending := state.pending_placements.get(event.placement_id)) is not None:
+        updates = {"reason": event.reason, "missing_bytes": event.missing_bytes}
+        state.pending_placements[event.placement_id] = copy_with(pending, updates)
+
+
+def _on_placement_restored(state: State, event: PlacementRestored, index: int, at: datetime | None) -> None:
+    _record_tombstone(state, event.instance, DeleteReason.NODE_LOST)
+    _mark_pending(state, event.instance, at)
+
+
+def _on_placement_deleted(state: State, event: PlacementDeleted, index: int, at: datetime | None) -> None:
+    _end_placement(state, event.placement_id, event.reason)
 
 
 def _on_task_created(state: State, event: TaskCreated, index: int, at: datetime | None) -> None:
@@ -223,6 +282,18 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
     if type(task) in GENERATION_TYPES:
         updates |= {name: value for name in _TASK_RESULT_FIELDS if (value := getattr(event, name)) is not None}
     state.tasks[event.task_id] = copy_with(task, updates)
+    if state.failures and event.task_status is TaskStatus.COMPLETE:
+        _clear_failures_after_request(state, task.instance_id)
+
+
+def _clear_failures_after_request(state: State, instance_id: str) -> None:
+    """Reset the failure count, unless the report arrived after a newer failure or the log has format 1."""
+    failures, instance = state.failures.get(instance_id), state.instances.get(instance_id)
+    if failures is None or failures.terminal or instance is None or instance.placement is None:
+        return
+    runners = (state.runners.get(runner_id) for runner_id in instance.runner_ids)
+    if all(runner is not None and runner.status.type in SERVING for runner in runners):
+        del state.failures[instance_id]
 
 
 def _on_task_deleted(state: State, event: TaskDeleted, index: int, at: datetime | None) -> None:
@@ -298,6 +369,10 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
     InstanceCreated: _on_instance_created,
     InstanceDeleted: _on_instance_deleted,
     KeepAliveChanged: _on_keep_alive_changed,
+    PlacementAdopted: _on_placement_adopted,
+    PlacementBlocked: _on_placement_blocked,
+    PlacementRestored: _on_placement_restored,
+    PlacementDeleted: _on_placement_deleted,
     RunnerStatusUpdated: _on_runner_status_updated,
     TaskCreated: _on_task_created,
     TaskStatusUpdated: _on_task_status_updated,
@@ -321,7 +396,10 @@ def _record_outcome(state: State, command_id: str, record: Record) -> None:
     event = record.event
     subject = event.instance.instance_id if isinstance(event, InstanceCreated) else None
     subject = event.instance_id if isinstance(event, InstanceDeleted) else subject
-    changed = {InstanceCreated: "created", InstanceDeleted: "deleted"}.get(type(event), "changed")
+    subject = event.placement_id if isinstance(event, PlacementDeleted) else subject
+    changed = {InstanceCreated: "created", InstanceDeleted: "deleted", PlacementDeleted: "deleted"}.get(
+        type(event), "changed"
+    )
     previous = state.outcomes.pop(command_id, None)
     if previous is not None and previous.subject is not None:
         subject, changed = previous.subject, previous.changed

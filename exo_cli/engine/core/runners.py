@@ -100,13 +100,17 @@ class RunnerShutdown(FrozenModel):
 
 
 class RunnerFailed(FrozenModel):
-    """The process died or reported a fatal error. `phase` is its status at the time."""
+    """The process died or reported a fatal error. `phase` is its status at the time.
+
+    `is_network_error` marks a failed connection to another rank. The node sets it; the runner never sends it.
+    """
 
     type: Literal["RunnerFailed"] = "RunnerFailed"
     error_message: str | None = None
     phase: str | None = None
     signal: int | None = None
     exit_code: int | None = None
+    is_network_error: bool | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 RunnerStatus = Annotated[

@@ -56,11 +56,29 @@ class Shard(FrozenModel):
     part = partial_layers  # type: ignore[pydantic-field]
 
 
+class Placement(FrozenModel):
+    """The identity and node constraints that an instance passes on to its replacements.
+
+    Attributes:
+        placement_id: The ID of the first instance.
+        reschedule: Whether the placement survives the loss of a node.
+        original_shards: The layout before the first node loss. Those nodes are expected to still have their files.
+    """
+
+    placement_id: Identifier
+    min_nodes: int = Field(default=1, ge=1)
+    nodes: tuple[Identifier, ...] = ()
+    layers: tuple[int, ...] | None = None
+    force: bool = False
+    reschedule: bool = True
+    original_shards: tuple[Shard, ...] | None = None
+
+
 class Instance(FrozenModel):
     """A placed model: its card, its sharding strategy and its shards in rank order.
 
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
-    delete once this one is ready.
+    delete once this one is ready. `placement` is null in format 1 logs.
     """
 
     instance_id: Identifier
@@ -71,6 +89,13 @@ class Instance(FrozenModel):
     shards: tuple[Shard, ...] = Field(min_length=1)
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     replaces: Identifier | None = None
+    placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
+    kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
+
+    @property
+    def placement_id(self) -> str:
+        """The ID that this instance shares with its predecessors and replacements."""
+        return self.placement.placement_id if self.placement else self.instance_id
 
     def shard_on_node(self, node_id: str) -> Shard | None:
         """Return this instance's shard on a node, if any. A node holds at most one."""

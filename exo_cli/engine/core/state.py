@@ -12,7 +12,7 @@ from typing import TypeVar, cast, dataclass_transform
 
 from pydantic import ConfigDict, Field, TypeAdapter
 
-from exo_cli.engine.core.events import DeleteReason, DownloadProgress
+from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Instance, Shard
@@ -22,6 +22,7 @@ from exo_cli.engine.core.topology import Edge, NodeFacts
 SCHEMA = 1
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
+MAX_ENDED_PLACEMENTS = 1000
 
 
 _T = TypeVar("_T")
@@ -66,9 +67,10 @@ class Cordon(FrozenModel):
 
 
 class Failures(FrozenModel):
-    """The consecutive runner failures of an instance, cleared after it has served for a minute.
+    """The consecutive runner failures of an instance, cleared by a completed request or a minute of serving.
 
     `runner_id` and `phase` describe the latest failure. `serving_since` is when the instance resumed serving.
+    `network_count` is how many of the failures were network errors, which are retried without limit.
     """
 
     count: int = Field(ge=1)
@@ -79,6 +81,7 @@ class Failures(FrozenModel):
     phase: str | None = None
     serving_since: datetime | None = None
     terminal: bool = False
+    network_count: int | None = None
 
 
 class Outcome(FrozenModel):
@@ -96,6 +99,17 @@ class Ending(FrozenModel):
     model_id: ModelName
     keep_alive_seconds: int | None = None
     node_ids: tuple[str, ...] = ()
+    placement_id: Identifier | None = None
+
+
+class PendingPlacement(FrozenModel):
+    """A placement that awaits rescheduling: its lost instance, which has its options, and that instance's hosts."""
+
+    instance: Instance
+    node_names: tuple[str, ...]
+    since: datetime | None = None
+    reason: PendingReason = PendingReason.RESCHEDULING
+    missing_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -107,6 +121,8 @@ class State:
 
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
+
+    `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`.
     """
 
     index: int = -1
@@ -128,6 +144,8 @@ class State:
     cordons: dict[str, Cordon] = field(default_factory=dict[str, Cordon])
     successor: str = ""
     is_strict: bool = False
+    pending_placements: dict[str, PendingPlacement] = field(default_factory=dict[str, PendingPlacement])
+    ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
@@ -179,7 +197,8 @@ class State:
 
     def dump(self) -> dict[str, object]:
         """Serialize the state to JSON-compatible values, as used by snapshots and `exo replay`."""
-        return cast("dict[str, object]", ADAPTER.dump_python(self, mode="json", exclude_none=True))
+        dumped = cast("dict[str, object]", ADAPTER.dump_python(self, mode="json", exclude_none=True))
+        return {name: value for name, value in dumped.items() if value or name not in _DUMPED_IF_SET}
 
     def hash(self) -> str:
         """Return the SHA-256 of the state's canonical JSON (sorted keys, no whitespace, no timestamps)."""
@@ -197,6 +216,8 @@ _DICT_FIELDS = tuple(entry.name for entry in fields(State) if entry.default_fact
 _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "endings"})
 # Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
+# Omitted while empty, so that format 1 snapshots are reproduced exactly.
+_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements"})
 
 
 def load(dumped: object) -> State:

@@ -21,6 +21,7 @@ class NodeFacts(FrozenModel):
         votes: False for a non-voting node. Null means that it votes when needed.
         founds_strict: Whether a cluster created by this node requires a quorum.
         widens: Whether its CPU backend upcasts weights to float32 when memory allows.
+        protocol: Its peer protocol version. Null means 1, so that recordings of that version rerun with its rules.
     """
 
     name: str = Field(max_length=128)
@@ -41,6 +42,7 @@ class NodeFacts(FrozenModel):
     votes: bool | None = None
     founds_strict: bool | None = None
     widens: bool | None = None
+    protocol: int | None = None
 
 
 class Edge(FrozenModel):

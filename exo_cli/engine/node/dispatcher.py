@@ -6,14 +6,17 @@ Messages from another protocol or cluster are rejected and counted.
 
 from collections.abc import Awaitable, Callable
 
+from exo_cli.engine.core.consensus.effects import JournalEntry
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.limits import check_generation, check_size
 from exo_cli.engine.core.protocol.messages import (
+    PROTOCOL_VERSION,
     ControlRequest,
     Envelope,
     ErrorResponse,
     GetFileChunk,
     GetModelInventory,
+    Hello,
     InvalidMessageError,
     Message,
     PollRequest,
@@ -22,6 +25,7 @@ from exo_cli.engine.core.protocol.messages import (
     decode_envelope,
     encode_envelope,
 )
+from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.model_sharing import SharingStore
@@ -45,18 +49,36 @@ class RequestDispatcher:
         return await self._handle(payload, self._dispatch_data)
 
     async def _handle(self, payload: bytes, dispatch: Callable[[Envelope], Awaitable[Message]]) -> bytes:
+        version = PROTOCOL_VERSION
         try:
             envelope = decode_envelope(payload)
+            version = envelope.v
             if isinstance(envelope.body, ControlRequest):
                 check_size(len(payload))
             elif isinstance(envelope.body, StartGeneration):
                 check_generation(envelope.body.params)
-            response = await dispatch(envelope)
+            is_client = not envelope.cluster and isinstance(envelope.body, ControlRequest | PollRequest)
+            is_compatible = is_client or version == PROTOCOL_VERSION
+            response = await dispatch(envelope) if is_compatible else self._reject_older_peer(envelope)
         except UsageError as error:
             response = ErrorResponse(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
         except InvalidMessageError as error:
             response = self._reject(error.reason, str(error)[:2000])
-        return encode_envelope(self._event_loop.replica.build_envelope(response))
+        # An older node reads a response, and so shows its reason, only if it has that node's version.
+        return encode_envelope(copy_with(self._event_loop.replica.build_envelope(response), {"v": version}))
+
+    def _reject_older_peer(self, envelope: Envelope) -> ErrorResponse:
+        hello = envelope.body if isinstance(envelope.body, Hello) else None
+        older, newer = hello.facts.name if hello else envelope.source, self._event_loop.replica.facts.name
+        reason = (
+            f"{older} uses protocol {envelope.v}, but {newer} uses {PROTOCOL_VERSION}; "
+            f"upgrade exo on {older} and restart its node"
+        )
+        if hello:
+            self._event_loop.diagnostics.record(
+                JournalEntry("hello refused", {"address": hello.address, "why": reason})
+            )
+        return self._reject("protocol", reason)
 
     def _reject(self, reason: str, text: str) -> ErrorResponse:
         self._event_loop.diagnostics.count_dropped(reason)

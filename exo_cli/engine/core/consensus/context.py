@@ -13,7 +13,7 @@ from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.consensus.reconciler import Reconciler, ReportTracker
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner
-from exo_cli.engine.core.protocol.log_format import SegmentHeader
+from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentHeader
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
@@ -87,6 +87,11 @@ class ReplicaContext:
         node = self.state.nodes.get(self.node_id)
         return node is not None and node.incarnation == self.incarnation
 
+    @property
+    def manages_placements(self) -> bool:
+        """Whether placements are desired state. False only when rerunning a protocol 1 recording."""
+        return self.facts.protocol is not None
+
     def record_master_contact(self, now: float) -> None:
         """Reset the election timer."""
         self.last_master_contact = max(self.last_master_contact, now)
@@ -137,6 +142,7 @@ class ReplicaContext:
         `adopted_from` is the index and term of the log that a snapshot replaced.
         """
         return SegmentHeader(
+            format=LOG_FORMAT_VERSION if self.manages_placements else 1,
             version=self.version,
             cluster_id=self.state.cluster_id or "c-none",
             node_id=self.node_id,

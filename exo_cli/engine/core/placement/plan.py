@@ -58,6 +58,7 @@ class Plan:
             context_tokens=self.context_tokens,
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
+            kv_bits=self.problem.command.kv_bits,
         )
 
 

@@ -26,6 +26,8 @@ class PlaceInstance(FrozenModel):
         planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
         evict: Allow deleting idle instances to free memory.
         keep_alive_seconds: The idle timeout of a newly created instance.
+        reschedule: Whether to place the model again after a node loss. Null in protocol 1, which has no placements.
+        kv_bits: The quantization of the KV cache, if any.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -41,6 +43,8 @@ class PlaceInstance(FrozenModel):
     force: bool = False
     evict: bool = False
     keep_alive_seconds: int | None = Field(default=None, ge=1)
+    reschedule: bool | None = None
+    kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class DeleteInstance(FrozenModel):

@@ -21,7 +21,8 @@ from exo_cli.engine.core.strategies import STRATEGIES
 # The alias prefix for each ID field.
 _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
-    "instance_id": "i", "subject": "i", "replaces": "i",
+    "nodes": "n",
+    "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t",
     "model_id": "m",
@@ -33,6 +34,7 @@ _MAP_KEY_FIELDS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
     "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id",
+    "pending_placements": "placement_id", "ended_placements": "placement_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.
 _KNOWN_LITERALS: Final = ("scripted", "hub", "folder", "gguf", "silent", "created", "deleted", "changed", "unchanged")

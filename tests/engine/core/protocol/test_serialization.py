@@ -311,8 +311,8 @@ def test_deeply_nested_json_is_rejected(bomb):
 
 def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
-    envelope |= {"v": 2, "more": True}
-    with pytest.raises(InvalidMessageError, match="protocol 2") as caught:
+    envelope |= {"v": 3, "more": True}
+    with pytest.raises(InvalidMessageError, match="protocol 3.*upgrade exo on this machine") as caught:
         decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
@@ -320,7 +320,7 @@ def test_protocol_mismatch_error_includes_version():
 def test_protocol_mismatch_is_rejected_despite_valid_fields():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     with pytest.raises(InvalidMessageError) as caught:
-        decode_envelope(json.dumps(envelope | {"v": 2}).encode())
+        decode_envelope(json.dumps(envelope | {"v": 3}).encode())
     assert caught.value.reason == "protocol"
 
 

@@ -1,0 +1,79 @@
+"""State queries for placements: the desired state that outlives the instances which implement it.
+
+A placement is carried by its instance (by two during a drain), or is in `State.pending_placements`, or has ended.
+"""
+
+from dataclasses import dataclass
+
+from exo_cli.engine.core.events import DeleteReason, PendingReason
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.state import PendingPlacement, State
+
+DOWNLOAD_GRACE_SECONDS = 600.0
+"""How long a placement waits for its lost nodes before it may start a large download."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlacementStatus:
+    """What became of an instance's placement. Exactly one field is set."""
+
+    instance: Instance | None = None
+    pending: PendingPlacement | None = None
+    ended: DeleteReason | None = None
+
+
+def placement_id_of(state: State, instance_id: str) -> str:
+    """Return the placement ID of a current or recent instance. Return any other ID unchanged."""
+    if (instance := state.instances.get(instance_id)) is not None:
+        return instance.placement_id
+    if (tombstone := state.endings.get(instance_id)) is not None:
+        return tombstone.placement_id or instance_id
+    pending = state.pending_placements.items()
+    return next((key for key, entry in pending if entry.instance.instance_id == instance_id), instance_id)
+
+
+def placement_instances(state: State, placement_id: str) -> list[Instance]:
+    """Return the instances of a placement, oldest first."""
+    return [instance for instance in state.instances.values() if instance.placement_id == placement_id]
+
+
+def placement_status(state: State, instance_id: str) -> PlacementStatus:
+    """Return the instance or its replacement, else its pending placement, else why the placement ended."""
+    if (instance := state.instances.get(instance_id)) is not None:
+        return PlacementStatus(instance=instance)
+    placement_id = placement_id_of(state, instance_id)
+    if instances := placement_instances(state, placement_id):
+        return PlacementStatus(instance=instances[0])
+    if (pending := state.pending_placements.get(placement_id)) is not None:
+        return PlacementStatus(pending=pending)
+    tombstone = state.endings.get(instance_id)
+    fallback = tombstone.reason if tombstone else DeleteReason.UNKNOWN
+    return PlacementStatus(ended=state.ended_placements.get(placement_id, fallback))
+
+
+def desired_instances(state: State) -> list[Instance]:
+    """Return all instances, followed by the lost instance of each pending placement."""
+    return [*state.instances.values(), *(pending.instance for pending in state.pending_placements.values())]
+
+
+def describe_pending(state: State, pending: PendingPlacement) -> str:
+    """Explain in one line why a placement has no instance."""
+    nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
+    absent = ", ".join(name for node_id, name in nodes if node_id not in state.nodes)
+    reason = describe_pending_reason(pending.reason, pending.missing_bytes)
+    return f"lost {absent}; {reason}" if absent else reason
+
+
+def describe_pending_reason(reason: PendingReason, missing_bytes: int) -> str:
+    """Describe what blocks rescheduling."""
+    match reason:
+        case PendingReason.RESCHEDULING:
+            return "rescheduling"
+        case PendingReason.INSUFFICIENT_NODES:
+            return "too few available nodes match the placement's options"
+        case PendingReason.INSUFFICIENT_MEMORY:
+            return f"needs {format_bytes(missing_bytes)} more memory"
+        case PendingReason.DOWNLOAD_DEFERRED:
+            minutes = DOWNLOAD_GRACE_SECONDS / 60
+            return f"waiting up to {minutes:g} minutes before downloading {format_bytes(missing_bytes)} to other nodes"
