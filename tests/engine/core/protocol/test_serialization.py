@@ -312,7 +312,7 @@ def test_deeply_nested_json_is_rejected(bomb):
 def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     envelope |= {"v": 3, "more": True}
-    with pytest.raises(InvalidMessageError, match="protocol 3.*upgrade exo on this machine") as caught:
+    with pytest.raises(InvalidMessageError, match=r"protocol 3.*upgrade exo on this machine") as caught:
         decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
